@@ -380,7 +380,7 @@ impl<'a> Load<'a> {
     }
 }
 
-/// What became of a `Load` that was answered `Ok`. The body is that of a job with one result.
+/// What became of a `Load` that was answered `Ok`. The body is that of a procedure with one result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loaded<'a> {
     /// The part is in the collection.
@@ -398,14 +398,14 @@ pub enum Loaded<'a> {
 impl<'a> Loaded<'a> {
     /// Reads the body.
     pub fn decode(body: &'a [u8]) -> Result<Self, ReplyError> {
-        let reply = crate::job::JobReply::decode(body)?;
+        let reply = crate::procedure::ProcedureReply::decode(body)?;
         Ok(
             match (reply.refusal, reply.results.and_then(|results| results.get(5..))) {
                 (Some(reason), _) if reason.status() == crate::status::Status::OutOfMemory => Self::OutOfMemory,
                 (None, Some(b":1\r\n")) => Self::Done,
                 (None, Some(b":0\r\n")) => Self::Present,
                 (None, Some([b'-', text @ .., b'\r', b'\n'])) if !text.starts_with(b"TRYAGAIN") => {
-                    let text = str::from_utf8(text).map_err(|_| ReplyError("job results"))?;
+                    let text = str::from_utf8(text).map_err(|_| ReplyError("procedure results"))?;
                     Self::Refused(text.split_once(' ').map_or(text, |(_, reason)| reason))
                 }
                 _ => Self::Again,

@@ -21,7 +21,6 @@ mod error;
 pub mod forward;
 pub mod frame;
 pub mod glob;
-pub mod job;
 pub mod keyspace;
 pub mod leaders;
 pub mod limits;
@@ -31,6 +30,7 @@ pub mod options;
 pub mod peer;
 pub mod placement;
 pub mod prefix;
+pub mod procedure;
 pub mod reply;
 pub mod request;
 pub mod retry;
@@ -42,6 +42,11 @@ pub mod trace;
 pub mod txn;
 pub mod watch;
 pub mod wire;
+
+/// The released names of [`procedure`] and its types.
+pub mod job {
+    pub use crate::procedure::{Procedure as Job, ProcedureReply as JobReply};
+}
 
 pub use error::RequestError;
 pub use frame::{Decoder, Frame, FrameError, Side};

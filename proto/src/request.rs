@@ -11,11 +11,11 @@ use crate::diagnostics::Topic;
 pub use crate::error::RequestError;
 use crate::error::{check_key, check_value, in_range};
 use crate::frame::{self, Frame};
-use crate::job::Job;
 use crate::limits::{Limits, MAX_BATCH, MAX_NAME_LEN, MAX_PING_LEN, MAX_SHARDS, SESSION_WINDOW};
 pub use crate::opcode::Opcode;
 use crate::options::{RequestOptions, Session, bit, request_tag as tag};
 use crate::prefix::DeletePrefix;
+use crate::procedure::Procedure;
 use crate::txn::Txn;
 use crate::watch::Watch;
 use crate::wire::{take, take_bytes};
@@ -119,7 +119,7 @@ pub enum Operation<'a> {
     /// Executes a transaction whose steps are all gets, as a read.
     TxnRead(Txn<'a>),
     /// Runs Redis scripts, blocks or commands at a shard's leader.
-    Job(Job<'a>),
+    Job(Procedure<'a>),
     /// Reads collections of one slot.
     Query(Query<'a>),
     /// Writes a part of a collection.
@@ -186,7 +186,7 @@ pub enum Operation<'a> {
 /// What an operation is routed by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope<'a> {
-    /// Nothing: the node that is asked handles it. It routes a job by itself.
+    /// Nothing: the node that is asked handles it. It routes a procedure by itself.
     Node,
     /// A key.
     Key(&'a [u8]),
@@ -553,7 +553,7 @@ impl<'a> Operation<'a> {
             }
             Opcode::Txn => Self::Txn(Txn::decode_spanning(std::mem::take(&mut rest), limits)?),
             Opcode::TxnRead => Self::TxnRead(read_only(Txn::decode_spanning(std::mem::take(&mut rest), limits)?)?),
-            Opcode::Job => Self::Job(Job::decode(std::mem::take(&mut rest))?),
+            Opcode::Job => Self::Job(Procedure::decode(std::mem::take(&mut rest))?),
             Opcode::Query => Self::Query(Query::decode(std::mem::take(&mut rest), limits)?),
             Opcode::Load => Self::Load(Load::decode(std::mem::take(&mut rest), limits)?),
             Opcode::DeletePrefix => Self::DeletePrefix(DeletePrefix::decode(std::mem::take(&mut rest))?),
@@ -626,7 +626,7 @@ impl<'a> Operation<'a> {
             Self::MultiGet(list) | Self::MultiDelete(list) => size_of::<U32>() + list.bytes.len(),
             Self::MultiPut(list) => size_of::<U32>() + list.bytes.len(),
             Self::Txn(txn) | Self::TxnRead(txn) => txn.body().len(),
-            Self::Job(job) => job.len(),
+            Self::Job(procedure) => procedure.len(),
             Self::Query(query) => query.len(),
             Self::Load(load) => load.len(),
             Self::DeletePrefix(step) => step.len(),
@@ -686,7 +686,7 @@ impl<'a> Operation<'a> {
                 out.extend_from_slice(scan.prefix);
             }
             Self::Txn(txn) | Self::TxnRead(txn) => out.extend_from_slice(txn.body()),
-            Self::Job(job) => job.encode(out),
+            Self::Job(procedure) => procedure.encode(out),
             Self::Query(query) => query.encode(out),
             Self::Load(load) => load.encode(out),
             Self::DeletePrefix(step) => step.encode(out),

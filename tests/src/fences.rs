@@ -88,7 +88,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("generation-client", &["generation-proto"]),
-    // Not the node: an edit there must not recompile it, nor the reverse. The console edits collections with a Redis job.
+    // Not the node: an edit there must not recompile it, nor the reverse. The console edits collections with a Redis procedure.
     (
         "generation-http",
         &[

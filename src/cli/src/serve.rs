@@ -63,7 +63,7 @@ pub struct Args {
     /// Memory budget for entries, such as 256MiB.
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteSize>,
-    /// Maximum number of entries on the node.
+    /// Maximum number of entries in the cluster, divided over its shards.
     #[arg(long, value_name = "N")]
     max_records: Option<u64>,
     /// Log filter, such as `info` or `info,generation_node=debug`.

@@ -1,4 +1,4 @@
-//! Log operations on several entries: transactions, the steps of a deletion by prefix, and the effects of jobs.
+//! Log operations on several entries: transactions, the steps of a deletion by prefix, and the effects of procedures.
 //!
 //! A transaction's body and every [`Answer`] have the layout of the client protocol (`PROTOCOL.md`), so a node copies them between
 //! frames and the log without re-encoding. The engine validates a body itself, because it also reads it from disks and peers.
@@ -51,7 +51,7 @@ pub enum Request<'a> {
     Txn(Txn<'a>),
     /// One step of a deletion by prefix.
     DeletePrefix(DeletePrefix<'a>),
-    /// What a job did at the leader. Each effect names its own database. Needs [`Feature::Jobs`].
+    /// What a procedure did at the leader. Each effect names its own database. Needs [`Feature::Procedures`].
     Effects(Effects<'a>),
 }
 
@@ -185,7 +185,7 @@ impl<'a> Atomic<'a> {
             Request::Txn(_) | Request::DeletePrefix(_) => Feature::Transactions,
             Request::Effects(Effects {
                 stage: Stage::Checked, ..
-            }) => Feature::Jobs,
+            }) => Feature::Procedures,
             Request::Effects(_) => Feature::LongUnits,
         }
     }

@@ -136,7 +136,7 @@ pub enum Operation<'a> {
         /// The database of its keys, below [`DATABASES`]. Any but 0 needs [`Feature::Databases`].
         database: u8,
     },
-    /// A transaction, a step of a deletion by prefix, or a job's effects. Needs at least [`Feature::Transactions`].
+    /// A transaction, a step of a deletion by prefix, or a procedure's effects. Needs at least [`Feature::Transactions`].
     Atomic(Atomic<'a>),
     /// Opens a session; opening an open one again changes nothing but its activity.
     OpenSession {

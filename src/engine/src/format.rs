@@ -18,7 +18,7 @@ pub const SERVICE: u8 = 4;
 /// Format 5, which adds transactions among other [features](Feature::format).
 pub const ATOMIC: u8 = 5;
 
-/// Format 6, which adds jobs among other [features](Feature::format).
+/// Format 6, which adds procedures among other [features](Feature::format).
 pub const JOBS: u8 = 6;
 
 /// Format 7, which adds long scripts among other [features](Feature::format).
@@ -57,8 +57,8 @@ pub enum Feature {
     NodeNames,
     /// The peer message that fetches another replica's eviction order.
     EvictionOrders,
-    /// Jobs that run at a shard's leader, their effects in the log, and collections.
-    Jobs,
+    /// Procedures that run at a shard's leader, their effects in the log, and collections.
+    Procedures,
     /// The peer message that shares Redis scripts.
     SharedScripts,
     /// The peer message that collects the addresses of Redis listeners.
@@ -117,7 +117,7 @@ impl Feature {
             | Self::SharedBudgets
             | Self::NodeNames
             | Self::EvictionOrders => ATOMIC,
-            Self::Jobs
+            Self::Procedures
             | Self::SharedScripts
             | Self::RedisEndpoints
             | Self::PubSub

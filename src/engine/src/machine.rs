@@ -65,9 +65,10 @@ pub enum Reply {
     Outcome(Outcome),
     /// An atomic operation was executed, now or when it came first.
     Atomic(Answer),
-    /// A job's effects were applied, up to the first unit that did not fit. A job that came again is answered [`Reply::Atomic`].
+    /// A procedure's effects were applied, up to the first unit that did not fit. A procedure that came again is answered
+    /// [`Reply::Atomic`].
     Effects(Answer),
-    /// Not executed: the job has read a state that is no longer the shard's.
+    /// Not executed: the procedure has read a state that is no longer the shard's.
     Outdated,
     /// Not executed: the earlier transactions of the log entry have copied too many bytes.
     Throttled,
@@ -196,7 +197,8 @@ pub struct Machine {
     next_replica_id: u64,
     clock_offset_ms: u64,
     index_offset: u64,
-    /// The last entry in which a job was not applied whole. Its later jobs have built on that one. It matters only within the entry.
+    /// The last entry in which a procedure was not applied whole. Its later procedures have built on that one. It matters only within the
+    /// entry.
     void_index: u64,
     /// The log index of the last entry applied, while the shard follows its parent.
     follower_index: u64,
@@ -559,7 +561,7 @@ impl Machine {
         }
     }
 
-    /// Calls `run` for a job unless its session has decided it. If that declines, the reply is `Busy`.
+    /// Calls `run` for a procedure unless its session has decided it. If that declines, the reply is `Busy`.
     fn in_session(
         &mut self,
         effects: &Effects<'_>,
@@ -571,10 +573,11 @@ impl Machine {
         let verdict = match session {
             None => run().map_or(Verdict::Busy, Verdict::Executed),
             Some(write) => {
-                // What a job has taken out of a collection exists only in its reply.
+                // What a procedure has taken out of a collection exists only in its reply.
                 let has_written = effects.changes() > 0 || effects.stage == Stage::End;
                 let reply_len = effects.reply.filter(|_| has_written).map_or(0, <[u8]>::len);
-                self.sessions.execute_job(now_ms, write, (bare_len(0), reply_len), run)
+                self.sessions
+                    .execute_procedure(now_ms, write, (bare_len(0), reply_len), run)
             }
         };
         match verdict {

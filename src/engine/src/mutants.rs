@@ -160,25 +160,25 @@ mutants! {
     SnapshotUntold = "snapshot-untold",
     /// A watch that is gone on with begins with what was told last.
     WatchRepeats = "watch-repeats",
-    /// A job runs on a state that lacks entries of the log, and its effects hold whatever index it read. Either alone does no harm.
+    /// A procedure runs on a state that lacks entries of the log, and its effects hold whatever index it read. Either alone does no harm.
     JobUnguarded = "job-unguarded",
-    /// A job that wrote nothing is answered before the entries that it saw are committed.
+    /// A procedure that wrote nothing is answered before the entries that it saw are committed.
     EarlyReply = "early-reply",
     /// A key is reported absent although its removal is not committed.
     DirtyMiss = "dirty-miss",
     /// Taking changes back leaves the oldest of them.
     UndoSkipped = "undo-skipped",
-    /// A paused job goes on, and an entry is proposed, although the leader's term has changed since they ran.
+    /// A paused procedure goes on, and an entry is proposed, although the leader's term has changed since they ran.
     ProposalAcrossTerms = "proposal-across-terms",
-    /// The retry of a job is not logged if it writes nothing.
+    /// The retry of a procedure is not logged if it writes nothing.
     RetryUnlogged = "retry-unlogged",
     /// A snapshot that is taken inside a long unit leaves out what would undo it.
     UnitNotInSnapshot = "unit-not-in-snapshot",
     /// A new leader does not abort its predecessor's long unit.
     AbortForgotten = "abort-forgotten",
-    /// A job is logged without its session, so a retry is executed again.
+    /// A procedure is logged without its session, so a retry is executed again.
     JobSessionless = "job-sessionless",
-    /// A job's reply is not stored in its session.
+    /// A procedure's reply is not stored in its session.
     JobReplyUnstored = "job-reply-unstored",
     /// A script over a limit keeps its writes.
     StoppedScriptKept = "stopped-script-kept",

@@ -12,7 +12,8 @@
 //!   without executing. Bytes are counted as [`SESSION_BYTES`] and [`REPLY_BYTES`], the same on every replica.
 //! - **The [`Answer`] of a transaction is kept too**, and counts its length. It is kept without its values if it is longer than
 //!   [`MAX_KEPT_ANSWER_BYTES`], or if the table or its [`ANSWER_BYTES`] are half used.
-//! - **The reply of a job that has written is kept whole**, or the job is refused without executing, unless it is longer than half the table.
+//! - **The reply of a procedure that has written is kept whole**, or the procedure is refused without executing, unless it is longer than
+//!   half the table.
 //! - **Time is shard time.** A session expires once it has been idle for `idle_ms`; activity is noted in steps of
 //!   [`ACTIVITY_STEP_MS`] (rounded up), so a session lives that much longer at most and never shorter. From that instant it is
 //!   dead to every operation, whether or not [`SessionTable::expire`] has removed it: so removal can be spread over log entries of
@@ -78,7 +79,7 @@ pub const MAX_KEPT_ANSWER_BYTES: usize = 64 << 10;
 /// Most bytes of answers in one table, so that a session always fits a chunk of a snapshot.
 pub const ANSWER_BYTES: u64 = 8 << 20;
 
-/// The longest reply of a job that may use the last quarter of a table, in bytes.
+/// The longest reply of a procedure that may use the last quarter of a table, in bytes.
 const SHORT_REPLY_BYTES: u64 = 4 << 10;
 
 /// Activity is noted in steps of this many milliseconds, rounded up.
@@ -352,7 +353,7 @@ impl SessionTable {
     ) -> Verdict<Answer> {
         let run = |spare_bytes| {
             let answer = run()?;
-            // The leader has bounded what it logged of a job's reply.
+            // The leader has bounded what it logged of a procedure's reply.
             let is_short = answer.body().len() <= MAX_KEPT_ANSWER_BYTES || answer.is_of_job();
             let fits = is_short && answer.bytes().len() as u64 <= spare_bytes;
             let kept = if fits { answer.clone() } else { answer.without_values() };
@@ -361,8 +362,8 @@ impl SessionTable {
         self.execute_once(now_ms, write, bare_len as u64, run, Kept::answer)
     }
 
-    /// [`SessionTable::execute_atomic`] for a job whose answer has `reply_len` bytes that must not be lost.
-    pub(crate) fn execute_job(
+    /// [`SessionTable::execute_atomic`] for a procedure whose answer has `reply_len` bytes that must not be lost.
+    pub(crate) fn execute_procedure(
         &mut self,
         now_ms: u64,
         write: &SessionWrite,

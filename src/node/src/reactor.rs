@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use generation_engine::format::Feature;
 use generation_proto::close_code;
 
-use generation_redis::job::Runner;
+use generation_redis::procedure::Runner;
 
 use self::control::Control;
 use self::socket::Socket;

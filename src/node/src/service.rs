@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! inbox ─▶ dispatch ─▶ admission ─▶ router ─┬─▶ batcher ─▶ execute ─▶ shard ─┬─▶ replies ─▶ channels
-//!                                           ├─▶ jobs ─▶ shard ───────────────┤
+//!                                           ├─▶ procedures ─▶ shard ───────────────┤
 //!                                           ├─▶ mesh, to another core ───────┤
 //!                                           └─▶ forward, to another node ────┘
 //! ```
@@ -35,7 +35,6 @@ mod execute;
 mod expiry;
 mod forward;
 mod inbox;
-mod jobs;
 mod keyspace;
 mod lengths;
 mod listener;
@@ -46,6 +45,7 @@ mod openings;
 mod outcome;
 mod parts;
 mod principal;
+mod procedures;
 mod refusals;
 mod replies;
 mod retained;
@@ -68,7 +68,7 @@ use generation_engine::databases::Retention;
 use generation_engine::settings::Key;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Operation, Request, Status};
-use generation_redis::job::Runner;
+use generation_redis::procedure::Runner;
 use generation_redis::{Chunks, Wait, Wake};
 
 use self::access::Access;
@@ -89,11 +89,11 @@ use self::forward::Forwarder;
 pub(crate) use self::forward::Mailbox;
 use self::inbox::Inbox;
 pub(crate) use self::inbox::{Intake, Moment};
-use self::jobs::Jobs;
 pub(crate) use self::listener::Listener;
 use self::map::ShardMap;
 use self::observe::Observer;
 use self::principal::Principal;
+use self::procedures::Procedures;
 use self::replies::Replies;
 use self::router::Router;
 use self::throttle::Throttle;
@@ -164,7 +164,7 @@ pub(crate) struct Service<D: Disk> {
     router: Router,
     batcher: Batcher<'static>,
     budgets: Budgets,
-    jobs: Jobs,
+    procedures: Procedures,
     blocking: Blocking,
     shards: LocalShards<D>,
     replies: Replies,
@@ -356,9 +356,9 @@ impl<D: Disk> Service<D> {
         self.blocking.exchange(waits)
     }
 
-    /// Stops this core's long jobs of an identity, or of all if that is empty. Returns how many there are.
+    /// Stops this core's long procedures of an identity, or of all if that is empty. Returns how many there are.
     pub(crate) fn kill_scripts(&mut self, identity: &[u8]) -> usize {
-        self.jobs.kill(identity)
+        self.procedures.kill(identity)
     }
 
     pub(crate) fn stats(&mut self) -> &mut NodeStats {
@@ -415,7 +415,7 @@ impl<D: Disk> Service<D> {
         let router = Router::new(databases.partition(), core, cores, assignment);
         let mut service = Self {
             budgets: Budgets::new(config, core, peers.clone(), shared),
-            jobs: Jobs::new(runner.unbounded()),
+            procedures: Procedures::new(runner.unbounded()),
             blocking: Blocking::new((config.node, core), peers.clone(), mailbox),
             limits: config.limits,
             node_limits: config.node_limits.clone(),
@@ -480,8 +480,8 @@ impl<D: Disk> Service<D> {
             // What the forwarder executes on this node belongs to this turn, whose messages to other nodes it shares.
             self.execute(moment);
         }
-        if !self.jobs.is_idle() {
-            self.advance_jobs(moment);
+        if !self.procedures.is_idle() {
+            self.advance_procedures(moment);
         }
         if self.blocking.is_active() {
             self.blocking.advance(blocking_context!(self, moment.now));
@@ -556,7 +556,7 @@ impl<D: Disk> Service<D> {
             shards: &mut self.shards,
             replies: &mut self.replies,
             forwarder: self.forwarder.as_mut(),
-            jobs: &mut self.jobs,
+            procedures: &mut self.procedures,
             blocking: &self.blocking,
             map: &mut self.map,
             watches: &mut self.watches,
@@ -580,8 +580,8 @@ impl<D: Disk> Service<D> {
     }
 
     #[inline(never)]
-    fn advance_jobs(&mut self, moment: Moment) {
-        self.jobs.advance(&mut jobs::Context {
+    fn advance_procedures(&mut self, moment: Moment) {
+        self.procedures.advance(&mut procedures::Context {
             executor: &mut executor!(self, moment),
             shards: &mut self.shards,
             budgets: &mut self.budgets,
@@ -628,7 +628,7 @@ impl<D: Disk> Service<D> {
         !self.inbox.requests().is_empty()
             || self.clients.has_closing()
             || self.budgets.has_backlog()
-            || self.jobs.has_work()
+            || self.procedures.has_work()
             || self.blocking.has_backlog()
             || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
     }
@@ -885,7 +885,7 @@ impl<D: Disk> Service<D> {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let waiting = earlier(self.throttle.next_deadline(), self.jobs.next_deadline());
+        let waiting = earlier(self.throttle.next_deadline(), self.procedures.next_deadline());
         earlier(
             earlier(self.shards.next_deadline(), self.blocking.next_deadline()),
             waiting,
@@ -911,7 +911,7 @@ impl<D: Disk> Service<D> {
     pub(crate) fn is_empty(&self) -> bool {
         self.is_mesh_idle()
             && self.admin.is_idle()
-            && self.jobs.is_idle()
+            && self.procedures.is_idle()
             && self.shards.is_idle()
             && self.clients.is_empty()
     }
@@ -955,7 +955,7 @@ impl<D: Disk> Service<D> {
         {
             let cx = &mut forward::Context {
                 now,
-                job_time: jobs::WAIT_FACTOR * self.node_limits.script_time,
+                procedure_time: procedures::WAIT_FACTOR * self.node_limits.script_time,
                 map: &self.map,
                 inbox: &mut self.inbox,
                 replies: &mut self.replies,

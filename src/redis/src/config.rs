@@ -67,8 +67,8 @@ impl Default for Config {
 impl Config {
     /// The memory of the Lua interpreter with which each core compiles new scripts, in bytes.
     pub const INTERPRETER_BYTES: usize = MEMORY_BYTES;
-    /// The memory of each core for the jobs of all listeners, in bytes. A node without one leads shards too.
-    pub const RUNNER_BYTES: usize = crate::job::Runner::MEMORY_BYTES;
+    /// The memory of each core for the procedures of all listeners, in bytes. A node without one leads shards too.
+    pub const RUNNER_BYTES: usize = crate::procedure::Runner::MEMORY_BYTES;
     /// The memory of the node's script cache, in bytes.
     pub const SCRIPT_CACHE_BYTES: usize = CACHE_BYTES;
 

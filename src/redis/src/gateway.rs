@@ -68,7 +68,7 @@ use self::sequencer::Sequencer;
 use self::shared::Shared;
 pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
 use crate::config::{Config, Node};
-use crate::job::Runner;
+use crate::procedure::Runner;
 use crate::script::{Clock, ScriptOwner};
 use crate::submission::Submission;
 use crate::topology::{Port, Topology};
@@ -463,7 +463,7 @@ impl Gateway {
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.runnable.is_empty()
-            || !self.shared.legacy_jobs.is_empty()
+            || !self.shared.legacy_procedures.is_empty()
             || self.rounds.has_work()
             || self.shared.outbox.has_work()
             || self.deliveries.has_work()

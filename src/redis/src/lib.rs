@@ -2,13 +2,15 @@
 //! requests that come out, and hands back their replies.
 //!
 //! ```text
-//! bytes ─▶ parser ─▶ command ─▶ plan ─┬─▶ pipeline ─▶ chain ─┬─▶ calls ─▶ native requests, jobs
+//! bytes ─▶ parser ─▶ command ─▶ plan ─┬─▶ pipeline ─▶ chain ─┬─▶ calls ─▶ native requests, procedures
 //!                                     └─▶ tasks ─────────────┘
-//! at a shard's leader:  job ─▶ script ─▶ plan ─▶ the node's draft
+//! at a shard's leader:  procedure ─▶ script ─▶ plan ─▶ the node's draft
 //! ```
 //!
-//! Most commands are one native request, which stays [decoded](Plain) if it is about one key, and a `MULTI` block is one transaction. Scripts, larger blocks and writes of collections are
-//! [jobs](job), which the shard's leader runs, and reads of collections are queries. No entry is kept or merged here. Nothing here decides access: every request passes the service's admission under its client's identity.
+//! Most commands are one native request, which stays [decoded](Plain) if it is about one key, and a `MULTI` block is one transaction.
+//! Scripts, larger blocks and writes of collections are [procedures](procedure), which the shard's leader runs, and reads of collections
+//! are queries. No entry is kept or merged here. Nothing here decides access: every request passes the service's admission under its
+//! client's identity.
 
 #![deny(unsafe_code)]
 #![expect(
@@ -22,12 +24,12 @@ mod collections;
 mod command;
 mod config;
 mod gateway;
-pub mod job;
 mod message;
 mod notifications;
 mod number;
 mod parser;
 mod plan;
+pub mod procedure;
 mod rows;
 mod scan;
 mod script;
@@ -47,6 +49,8 @@ pub use gateway::{
 pub use gateway::{Wait, WaitedKey, Wake};
 pub use notifications::KeyspaceEvents;
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
+/// The released name of [`procedure`].
+pub use procedure as job;
 pub use script::{Clock, ScriptCache, Sharing};
 pub use submission::{Chunks, Plain, Submission};
 pub use topology::{Endpoint, Endpoints, Port, Topology};

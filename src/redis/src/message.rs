@@ -1,9 +1,9 @@
-//! A published message, as it travels in a job's results and between cores and nodes. Numbers are little-endian.
+//! A published message, as it travels in a procedure's results and between cores and nodes. Numbers are little-endian.
 //!
 //! ```text
 //! u8 kind, u8 the publisher's database, u32 place of its count (see Message::count_at), u32 length and the channel,
 //! u32 length and the payload
-//! kind  0 a channel, 1 a shard channel, and in a job's results from format 7 on, 2 a keyspace event (see crate::notifications)
+//! kind  0 a channel, 1 a shard channel, and in a procedure's results from format 7 on, 2 a keyspace event (see crate::notifications)
 //! ```
 
 use bytes::Buf as _;
@@ -73,7 +73,7 @@ pub(crate) struct Message<'a> {
     /// Access to its channel is decided in this database.
     pub(crate) database: u8,
     /// In a block: where its reply, a count of 0 until it is delivered, starts after the first line of the block's.
-    /// Among the counts that a job brings along: the count itself.
+    /// Among the counts that a procedure brings along: the count itself.
     pub(crate) count_at: Option<u32>,
     pub(crate) channel: &'a [u8],
     pub(crate) payload: &'a [u8],

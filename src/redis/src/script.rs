@@ -363,8 +363,8 @@ mod tests {
     #[test]
     fn a_reply_of_similar_values_takes_steps_in_proportion_to_its_size() {
         let mut fixture = Fixture::new();
-        let job = |number| Value::bulk(format!(r#"{{"id":"{number:08}","data":"{}"}}"#, "x".repeat(970)));
-        fixture.recorder.reply = Value::Array((0..5_000).map(job).collect());
+        let procedure = |number| Value::bulk(format!(r#"{{"id":"{number:08}","data":"{}"}}"#, "x".repeat(970)));
+        fixture.recorder.reply = Value::Array((0..5_000).map(procedure).collect());
         assert_eq!(fixture.run("return #redis.call('lrange')").unwrap(), ":5000");
         assert!(fixture.pauses <= 1, "{} pauses", fixture.pauses);
     }

@@ -1,5 +1,5 @@
 //! Gateways in front of a model shard that reorders, refuses and loses requests, by seed. Its leader is one of format 5; the simulator
-//! does the same to leaders that run jobs.
+//! does the same to leaders that run procedures.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -81,7 +81,7 @@ pub struct Args {
     /// Memory budget for entries, per node.
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]
     memory: ByteSize,
-    /// Maximum number of entries per node, regardless of their size.
+    /// Maximum number of entries in the cluster, regardless of their size.
     #[arg(long, value_name = "N")]
     max_records: Option<u64>,
     /// Directory for data, certificates and configuration.

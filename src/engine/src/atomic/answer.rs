@@ -9,7 +9,7 @@ use crate::version::Version;
 const PREFIX_LEN: usize = 9;
 const KIND_TXN: u8 = 0;
 const KIND_DELETED: u8 = 1;
-const KIND_JOB: u8 = 2;
+const KIND_PROCEDURE: u8 = 2;
 
 /// The head of a transaction's body: flags, reason of an abort, and the number of results or the step at fault.
 const TXN_HEAD_LEN: usize = 4;
@@ -93,28 +93,33 @@ impl Answer {
         Self(bytes.into())
     }
 
-    /// A job's head is as long as a transaction's: flags, the reason for refusing a unit, and the number of units before that one.
-    pub(crate) fn of_job(version: Version, applied: u16, refusal: Option<StepOutcome>, reply: Option<&[u8]>) -> Self {
+    /// A procedure's head is as long as a transaction's: flags, the reason for refusing a unit, and the number of units before that one.
+    pub(crate) fn of_procedure(
+        version: Version,
+        applied: u16,
+        refusal: Option<StepOutcome>,
+        reply: Option<&[u8]>,
+    ) -> Self {
         let mut head = [0; bare_len(0)];
         put_at(&mut head, 0, version.get().to_le_bytes());
-        head[8] = KIND_JOB;
+        head[8] = KIND_PROCEDURE;
         head[PREFIX_LEN] = if reply.is_some() { 0 } else { VALUES_OMITTED };
         head[PREFIX_LEN + 1] = refusal.map_or(0, |reason| reason as u8);
         put_at(&mut head, PREFIX_LEN + 2, applied.to_le_bytes());
         Self([&head, reply.unwrap_or_default()].concat().into())
     }
 
-    /// The answer of a job that has written nothing in so many units.
+    /// The answer of a procedure that has written nothing in so many units.
     pub fn of_reads(units: u16, reply: &[u8]) -> Self {
-        Self::of_job(Version::ABSENT, units, None, Some(reply))
+        Self::of_procedure(Version::ABSENT, units, None, Some(reply))
     }
 
-    /// The answer of a job whose first unit has found no room.
+    /// The answer of a procedure whose first unit has found no room.
     pub fn of_no_room() -> Self {
-        Self::of_job(Version::ABSENT, 0, Some(StepOutcome::OutOfMemory), Some(&[]))
+        Self::of_procedure(Version::ABSENT, 0, Some(StepOutcome::OutOfMemory), Some(&[]))
     }
 
-    /// The answer of a job, with the reply that was not logged.
+    /// The answer of a procedure, with the reply that was not logged.
     #[must_use]
     pub fn with_reply(&self, reply: &[u8]) -> Self {
         let mut bytes = [&self.0[..bare_len(0)], reply].concat();
@@ -122,9 +127,9 @@ impl Answer {
         Self(bytes.into())
     }
 
-    /// Whether it is a job's.
+    /// Whether it is a procedure's.
     pub fn is_of_job(&self) -> bool {
-        self.0[8] == KIND_JOB
+        self.0[8] == KIND_PROCEDURE
     }
 
     /// Whether it is that of a transaction which has aborted because it needed a string where there is a collection.
@@ -132,7 +137,7 @@ impl Answer {
         self.0[8] == KIND_TXN && self.0[PREFIX_LEN + 1] == StepOutcome::WrongType as u8
     }
 
-    /// Whether the shard has refused the transaction, or a unit of the job, for lack of room.
+    /// Whether the shard has refused the transaction, or a unit of the procedure, for lack of room.
     pub fn lacks_room(&self) -> bool {
         self.0[8] != KIND_DELETED && self.0[PREFIX_LEN + 1] == StepOutcome::OutOfMemory as u8
     }

@@ -1,11 +1,11 @@
-//! The effects of a job: what a script, a block or a run of commands did at the leader, as a [`Unit`](crate::Unit).
+//! The effects of a procedure: what a script, a block or a run of commands did at the leader, as a [`Unit`](crate::Unit).
 //!
-//! A job has *units*, each of which takes effect as a whole and has versions and events of its own.
+//! A procedure has *units*, each of which takes effect as a whole and has versions and events of its own.
 //!
 //! # Format
 //! After the code, flags and session of [`crate::batch`], little-endian:
 //! ```text
-//! operation  u8 0, [with code 8: stage], u64 index that the job read, u32 bytes and u32 entries that it adds at most,
+//! operation  u8 0, [with code 8: stage], u64 index that the procedure read, u32 bytes and u32 entries that it adds at most,
 //!            u32 length and units, u8 1 if the reply follows, [u32 length and reply]
 //! stage      u8 0 whole, 1 first part, 2 later part, 3 end, 4 abort; of a part: u16 slot, u16 databases
 //! unit       u32 length, effects
@@ -22,7 +22,7 @@ use crate::collection::element::{put_varint, take_varint};
 use crate::collection::{LAST_KIND, Size, are_edits};
 use crate::config::{DATABASES, MAX_VALUE_BYTES};
 
-/// Most units of a job, and most entries that a [checked](Stage::Checked) one changes.
+/// Most units of a procedure, and most entries that a [checked](Stage::Checked) one changes.
 pub const MAX_EFFECTS: usize = 16_384;
 
 const DELETE: u8 = 0;
@@ -33,7 +33,7 @@ const COLLECTION: u8 = 3;
 /// What an operation takes beside its units and its reply.
 pub(super) const HEAD_LEN: usize = 30;
 
-/// The keys that a job may use: those of one slot in some databases.
+/// The keys that a procedure may use: those of one slot in some databases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scope {
     /// The slot.
@@ -54,8 +54,8 @@ impl Scope {
     }
 }
 
-/// What effects are of their job. All but the first kind need [`crate::format::Feature::LongUnits`], and are not refused for lack of room: the
-/// leader has checked that on the same state.
+/// What effects are of their procedure. All but the first kind need [`crate::format::Feature::LongUnits`], and are not refused for lack of
+/// room: the leader has checked that on the same state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// All of it. Each replica checks that each unit fits.
@@ -66,13 +66,13 @@ pub enum Stage {
     First(Scope),
     /// A later part.
     Part(Scope),
-    /// The end of the long unit, with the job's reply.
+    /// The end of the long unit, with the procedure's reply.
     End,
     /// One step of taking the long unit back.
     Abort,
 }
 
-/// A job's effects, checked from end to end. They hold only in the entry directly after the one that the job read.
+/// A procedure's effects, checked from end to end. They hold only in the entry directly after the one that the procedure read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Effects<'a> {
     pub(crate) read_index: u64,
@@ -148,7 +148,7 @@ pub(crate) enum Origin<K> {
 }
 
 impl<'a> Effects<'a> {
-    /// Effects without units, for the entry after `read_index`. A `reply` is kept in the job's session.
+    /// Effects without units, for the entry after `read_index`. A `reply` is kept in the procedure's session.
     pub const fn empty(stage: Stage, read_index: u64, reply: Option<&'a [u8]>) -> Self {
         Self {
             read_index,
@@ -162,7 +162,7 @@ impl<'a> Effects<'a> {
         }
     }
 
-    /// Effects that are valid in no entry, so that only a job's session answers them. They ask for so many bytes and entries.
+    /// Effects that are valid in no entry, so that only a procedure's session answers them. They ask for so many bytes and entries.
     pub fn void((bytes, records): (u64, u64)) -> Self {
         let clamp = |amount: u64| u32::try_from(amount).unwrap_or(u32::MAX);
         Self {
@@ -363,7 +363,7 @@ impl<'a> Rework<'a> {
     }
 }
 
-/// Collects the units of one job.
+/// Collects the units of one procedure.
 #[derive(Debug, Default)]
 pub struct EffectsWriter {
     bytes: Vec<u8>,
@@ -392,7 +392,7 @@ impl EffectsWriter {
     /// The memory that an empty one keeps, in bytes.
     const KEPT_BYTES: usize = 64 << 10;
 
-    /// The effects, for the entry after `read_index`. A `reply` is kept in the job's session.
+    /// The effects, for the entry after `read_index`. A `reply` is kept in the procedure's session.
     pub fn finish<'a>(&'a self, stage: Stage, read_index: u64, reply: Option<&'a [u8]>) -> Effects<'a> {
         let (totals, clamp) = (self.totals, |amount: i64| u32::try_from(amount).unwrap_or(u32::MAX));
         Effects {
@@ -428,7 +428,7 @@ impl EffectsWriter {
         self.end_unit(start, (0, 0));
     }
 
-    /// Makes it ready for another job.
+    /// Makes it ready for another procedure.
     pub fn clear(&mut self) {
         self.return_to(Totals::default());
         self.bytes.shrink_to(Self::KEPT_BYTES);

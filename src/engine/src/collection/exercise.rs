@@ -41,17 +41,17 @@ pub(crate) fn exercise(data: &[u8]) {
         Model::new(),
     );
     let mut image: Option<(Restore, u128)> = None;
-    for job in steps.chunks(16).take(40) {
-        match job[job.len() - 1] >> 5 {
+    for procedure in steps.chunks(16).take(40) {
+        match procedure[procedure.len() - 1] >> 5 {
             0 => {
                 let hash = pair.leader.state_hash();
-                pair.short(job, &mut model.clone());
+                pair.short(procedure, &mut model.clone());
                 pair.leader.rewind();
                 assert_eq!(pair.leader.state_hash(), hash);
             }
-            kind @ (1 | 2) => pair.long(job, &mut model, kind == 1),
+            kind @ (1 | 2) => pair.long(procedure, &mut model, kind == 1),
             _ => {
-                pair.short(job, &mut model);
+                pair.short(procedure, &mut model);
                 pair.commit();
             }
         }
@@ -99,18 +99,18 @@ impl Pair {
         assert_eq!(self.follower.state_hash(), self.leader.state_hash());
     }
 
-    /// Runs a job of up to four steps in a new entry.
-    fn short(&mut self, job: &[u8], model: &mut Model) {
+    /// Runs a procedure of up to four steps in a new entry.
+    fn short(&mut self, procedure: &[u8], model: &mut Model) {
         let (index, mut effects, mut draft) = (self.open(), EffectsWriter::default(), model.clone());
         let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
         let admission = Admission {
             loan_bytes: u64::MAX,
             claim: Claim::None,
-            is_checked: job.len() % 2 == 1,
+            is_checked: procedure.len() % 2 == 1,
             max_bytes: 1 << 20,
         };
         unit.begin(shard);
-        for step in job.chunks_exact(4) {
+        for step in procedure.chunks_exact(4) {
             run(unit, shard, step, &mut draft);
             match step[3] % 4 {
                 0 => {
@@ -135,9 +135,9 @@ impl Pair {
     }
 
     /// Runs a unit with a part for each step. The follower then starts again from a snapshot, and the unit ends or is aborted.
-    fn long(&mut self, job: &[u8], model: &mut Model, is_aborted: bool) {
+    fn long(&mut self, procedure: &[u8], model: &mut Model, is_aborted: bool) {
         let mut draft = model.clone();
-        for (place, step) in job.chunks_exact(4).enumerate() {
+        for (place, step) in procedure.chunks_exact(4).enumerate() {
             let (index, mut effects) = (self.open(), EffectsWriter::default());
             let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
             let stage = if place == 0 {

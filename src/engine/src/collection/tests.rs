@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn jobs_reach_the_shard_and_its_snapshots_as_their_leader_ran_them(data in prop::collection::vec(any::<u8>(), 100..300)) {
+    fn procedures_reach_the_shard_and_its_snapshots_as_their_leader_ran_them(data in prop::collection::vec(any::<u8>(), 100..300)) {
         exercise::exercise(&data);
     }
 

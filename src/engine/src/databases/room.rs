@@ -6,10 +6,10 @@ use crate::units::size_text;
 /// The share of a quota, in thousandths, that entries which cannot be evicted fill when a database counts as near it.
 pub const NEAR_QUOTA_PERMILLE: u64 = 800;
 
-/// The share at which it counts as full. The end of a quota is kept for workers, so producers are refused below 1,000.
+/// The share at which it counts as full. A write is refused as soon as it would not fit, which is below 1,000.
 pub const AT_QUOTA_PERMILLE: u64 = 950;
 
-/// What to do about a shard without room. It does not advise eviction, which would lose jobs.
+/// What to do about a shard without room. It does not advise eviction, which would lose procedures.
 pub const SHARD_REMEDY: &str = "delete keys (`generation diagnostics large-keys` shows the largest), raise the budget with `generation \
                                 cluster config set memory_budget SIZE`, or add nodes";
 

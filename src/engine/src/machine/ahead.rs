@@ -1,7 +1,7 @@
 //! A leader executes each log entry before it proposes it, and keeps what takes the entry back until it is committed.
 //!
 //! ```text
-//! open_entry ─▶ operations and jobs ─▶ close_entry ─▶ … ─▶ commit_entry
+//! open_entry ─▶ operations and procedures ─▶ close_entry ─▶ … ─▶ commit_entry
 //!      └───────────────── rewind ─────────────────────┘
 //! ```
 //!
@@ -46,7 +46,7 @@ impl Ahead {
     }
 }
 
-/// What a session says of a job that is about to run.
+/// What a session says of a procedure that is about to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// It may run. It has to be logged even if it writes nothing when it acknowledges long replies.
@@ -94,7 +94,7 @@ impl Machine {
         self.told_index() < self.shard.applied_index()
     }
 
-    /// Begins the next log entry. Its operations follow through [`Machine::apply_operation`] and [`Machine::finish_job`].
+    /// Begins the next log entry. Its operations follow through [`Machine::apply_operation`] and [`Machine::finish_procedure`].
     ///
     /// # Panics
     /// If one is open, or the shard is frozen by a split.
@@ -157,7 +157,7 @@ impl Machine {
         }
     }
 
-    /// What its session says of a job.
+    /// What its session says of a procedure.
     pub fn standing(&self, write: &SessionWrite) -> Standing {
         let fresh = self.sessions.acknowledged_by_new(self.shard.shard_time_ms(), write);
         fresh.map_or(Standing::Decided, |acknowledged_bytes| Standing::New {
@@ -165,15 +165,15 @@ impl Machine {
         })
     }
 
-    /// Does in the sessions what applying a job's effects would, after its units have run in the open entry and assigned versions up to
-    /// `version`. `None`: its session has no room, so the units must be taken back, and it must be logged as void.
-    pub fn finish_job(
+    /// Does in the sessions what applying a procedure's effects would, after its units have run in the open entry and assigned versions up
+    /// to `version`. `None`: its session has no room, so the units must be taken back, and it must be logged as void.
+    pub fn finish_procedure(
         &mut self,
         effects: &Effects<'_>,
         session: Option<&SessionWrite>,
         version: Version,
     ) -> Option<Answer> {
-        let run = |_: &mut _| Some(Answer::of_job(version, effects.units, None, effects.reply));
+        let run = |_: &mut _| Some(Answer::of_procedure(version, effects.units, None, effects.reply));
         match self.in_session(effects, session, run) {
             Reply::Effects(answer) => Some(answer),
             _ => None,

@@ -85,7 +85,7 @@ impl Machine {
             Operation::Atomic(atomic) if matches!(atomic.request, Request::DeletePrefix(_)) => {
                 self.shard.ownership().pruning == Pruning::Due
             }
-            // The effects of a job hold only on the state that it has read, whose slots it was checked against.
+            // The effects of a procedure hold only on the state that it has read, whose slots it was checked against.
             Operation::Atomic(atomic) => !owns(atomic.database, atomic.first_key()),
             _ => false,
         }

@@ -1,5 +1,5 @@
-//! Applies what a job did at the leader, from format 7 on. The leader has checked that it fits, and an effect replaces whatever its key
-//! holds, expired or not.
+//! Applies what a procedure did at the leader, from format 7 on. The leader has checked that it fits, and an effect replaces whatever its
+//! key holds, expired or not.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,7 @@ use crate::store::Lifetime;
 use crate::version::Version;
 
 impl Shard {
-    /// Applies a job's effects. Also returns whether all were applied. `None`: they belong to a long unit that is not open.
+    /// Applies a procedure's effects. Also returns whether all were applied. `None`: they belong to a long unit that is not open.
     pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> Option<(Answer, bool)> {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         match effects.stage {
@@ -45,7 +45,7 @@ impl Shard {
             Stage::End => (version, applied) = (self.end_long(tell)?, 1),
             Stage::Abort => self.abort_part(),
         }
-        Some((Answer::of_job(version, applied, None, effects.reply), true))
+        Some((Answer::of_procedure(version, applied, None, effects.reply), true))
     }
 
     /// Returns the highest version that it has assigned.

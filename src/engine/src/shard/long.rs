@@ -75,7 +75,7 @@ impl Long {
     }
 }
 
-/// The slot of a job that is paused at this leader. It is not replicated.
+/// The slot of a procedure that is paused at this leader. It is not replicated.
 #[derive(Debug)]
 pub(super) struct Hold {
     scope: Scope,
@@ -92,13 +92,13 @@ impl Shard {
         self.long.as_ref().map(Long::first_index)
     }
 
-    /// Whether a long unit is open that no job of this replica is running, so that its leader has to abort it.
+    /// Whether a long unit is open that no procedure of this replica is running, so that its leader has to abort it.
     #[inline]
     pub fn has_orphan(&self) -> bool {
         self.long.is_some() && self.hold.is_none()
     }
 
-    /// Keeps other writes away from a paused job's slot, or lets them at it again.
+    /// Keeps other writes away from a paused procedure's slot, or lets them at it again.
     pub fn hold(&mut self, scope: Option<Scope>) {
         let shared_bytes = self.store.scrap().shared_bytes;
         self.hold = scope.map(|scope| Hold {
@@ -117,7 +117,7 @@ impl Shard {
         copied + self.store.scrap().shared_bytes.saturating_sub(hold.shared_bytes)
     }
 
-    /// Whether a job of this replica holds a slot.
+    /// Whether a procedure of this replica holds a slot.
     pub const fn is_held(&self) -> bool {
         self.hold.is_some()
     }
@@ -128,7 +128,7 @@ impl Shard {
         self.long.is_some() || self.hold.is_some()
     }
 
-    /// Whether a job on this slot and these databases has to wait.
+    /// Whether a procedure on this slot and these databases has to wait.
     pub fn is_scope_locked(&self, scope: Scope) -> bool {
         self.locks()
             .any(|lock| lock.slot == scope.slot && lock.databases & scope.databases != 0)

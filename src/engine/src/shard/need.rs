@@ -1,4 +1,4 @@
-//! Makes room for one write whose growth is known exactly, without evicting a key that it, or a paused job, uses.
+//! Makes room for one write whose growth is known exactly, without evicting a key that it, or a paused procedure, uses.
 
 use super::rules::numbers;
 use super::txn::draft::Draft;

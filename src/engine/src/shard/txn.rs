@@ -77,7 +77,7 @@ impl Shard {
         }
     }
 
-    /// Applies the units of a job of format 6 up to the first that does not fit. Also returns whether all were applied.
+    /// Applies the units of a procedure of format 6 up to the first that does not fit. Also returns whether all were applied.
     pub(super) fn apply_checked(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> (Answer, bool) {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         for mut unit in effects.units() {
@@ -86,13 +86,16 @@ impl Shard {
             let (slots, position) = (draft.slots, draft.position);
             if let Some(reason) = fault.or_else(|| self.refuses(&slots)) {
                 self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
-                return (Answer::of_job(version, applied, Some(reason), effects.reply), false);
+                return (
+                    Answer::of_procedure(version, applied, Some(reason), effects.reply),
+                    false,
+                );
             }
             let tell = |change: Change<'_>| tell.iter_mut().for_each(|tell| tell(change));
             version = version.max(self.commit(slots, position, tell));
             applied += 1;
         }
-        (Answer::of_job(version, applied, None, effects.reply), true)
+        (Answer::of_procedure(version, applied, None, effects.reply), true)
     }
 
     /// Counts the entries that were only read as used.

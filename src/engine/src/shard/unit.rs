@@ -1,4 +1,4 @@
-//! Runs the *units* of a job on the leader's shard, in place. A unit is one command, block or script.
+//! Runs the *units* of a procedure on the leader's shard, in place. A unit is one command, block or script.
 //!
 //! Every change is recorded in the open log entry's undo log, so a unit can be taken back. What it has done to each key is noted, so that
 //! its net effect can be logged when it ends, or with each part of a [long](super::long) one.

@@ -44,7 +44,8 @@ impl Config {
         // The kernel doubles both of a socket's buffers.
         let base = PROCESS_BYTES + per_core(CORE_BYTES + 4 * self.network.socket_buffer.as_u64()) + per_shard(MIB / 2);
         let in_flight = per_shard(2 * (self.limits.max_value.as_u64() + MIB));
-        let jobs = (RedisConfig::RUNNER_BYTES + NodeLimits::QUEUED_JOB_BYTES) as u64 + NodeLimits::SAVED_BYTES;
+        let procedures =
+            (RedisConfig::RUNNER_BYTES + NodeLimits::QUEUED_PROCEDURE_BYTES) as u64 + NodeLimits::SAVED_BYTES;
         MemoryBound {
             parts: vec![
                 ("base", base),
@@ -60,7 +61,7 @@ impl Config {
                 ("buffers", per_core(self.buffer_bytes(cores))),
                 ("connections", per_core(connections)),
                 ("http", http),
-                ("scripts", per_core(jobs)),
+                ("scripts", per_core(procedures)),
                 ("redis", self.redis.memory_bound(cores, self.unfinished_bytes(cores))),
             ],
         }

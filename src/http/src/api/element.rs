@@ -3,8 +3,8 @@
 use axum::extract::{Request, State};
 use generation_proto::Operation;
 use generation_proto::collection::Kind;
-use generation_proto::job::{Job, JobReply};
-use generation_redis::job::ElementChange;
+use generation_proto::procedure::{Procedure, ProcedureReply};
+use generation_redis::procedure::ElementChange;
 use http::StatusCode;
 use serde::Deserialize;
 
@@ -53,15 +53,15 @@ pub(super) async fn change(
         old: &old,
         new: new.as_deref(),
     };
-    let job = Job {
+    let procedure = Procedure {
         slot: Some(caller.routing().placement.slot_of(database, &key)),
         databases: 1 << database,
         program: &change.program(),
         caller: &[],
     };
-    let answer = caller.ask(Operation::Job(job)).await?;
+    let answer = caller.ask(Operation::Job(procedure)).await?;
     let reply = answer.reply();
-    let done = JobReply::decode(reply.body)?;
+    let done = ProcedureReply::decode(reply.body)?;
     let no_room = |message: &str| ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "out_of_memory", message);
     if let Some(refusal) = done.refusal {
         return Err(no_room(reply.options.message.unwrap_or(refusal.message())));

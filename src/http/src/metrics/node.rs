@@ -78,7 +78,7 @@ const SHARD_COUNTERS: [(&str, &str); 4] = [
 ];
 
 /// Series that exist from the start, because `rate` misses the first events of a new series.
-const OPERATIONS: [&str; 12] = [
+const OPERATIONS: [&str; 13] = [
     "get",
     "put",
     "delete",
@@ -87,6 +87,7 @@ const OPERATIONS: [&str; 12] = [
     "txn",
     "txn_read",
     "job",
+    "query",
     "multi_get",
     "multi_put",
     "multi_delete",

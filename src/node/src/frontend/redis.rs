@@ -196,7 +196,7 @@ impl RedisFrontend {
             limits,
             session_window,
             routing: *service.routing(),
-            leaders: if supports(Feature::Jobs) {
+            leaders: if supports(Feature::Procedures) {
                 Leaders::RunJobs
             } else if supports(Feature::Transactions) {
                 Leaders::RunTransactions

@@ -137,8 +137,8 @@ impl Access {
         self.audit.peer_refusal(self.now, remote, reason, stats);
     }
 
-    /// Records that a job has used a key outside its caller's grants.
-    pub(super) fn refused_job(&mut self, caller: &Caller, reason: &str, stats: &mut NodeStats) {
+    /// Records that a procedure has used a key outside its caller's grants.
+    pub(super) fn refused_procedure(&mut self, caller: &Caller, reason: &str, stats: &mut NodeStats) {
         self.refused_action((&caller.name, caller.remote), "Job", reason, stats);
     }
 

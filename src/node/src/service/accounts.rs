@@ -30,12 +30,12 @@ pub(crate) struct Account {
     /// The weight of its watchers, and the bytes of their long notices that other cores have not taken.
     pub(super) watches: Gauge,
     pub(super) notices: Gauge,
-    /// Its requests at other cores, at the forwarder, in the queues of jobs, and delayed for its limits.
+    /// Its requests at other cores, at the forwarder, in the queues of procedures, and delayed for its limits.
     pub(super) at_cores: Queued,
     pub(super) forwarded: Queued,
-    pub(super) jobs: Queued,
+    pub(super) procedures: Queued,
     pub(super) delayed: Gauge,
-    /// The recent work of its jobs, in Lua instructions.
+    /// The recent work of its procedures, in Lua instructions.
     pub(super) script_work: Cell<usize>,
     pub(super) allowance: Allowance,
 }

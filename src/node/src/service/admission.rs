@@ -144,7 +144,7 @@ impl Admission {
             cx.stats.requests_rejected += 1;
             (
                 Status::PermissionDenied,
-                "only a node's Redis listener and its console may send jobs",
+                "only a node's Redis listener and its console may send procedures",
             )
         } else if request.options.idempotency.is_some()
             && client.frontend != Frontend::Bridge

@@ -35,7 +35,7 @@ use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::env::disk::Disk;
 use crate::peers::Peers;
-use crate::shard::entry::of_job;
+use crate::shard::entry::of_procedure;
 use crate::shard::local::Member;
 use crate::types::config::CoreConfig;
 use crate::types::mesh::BudgetMail;
@@ -133,7 +133,7 @@ impl Budgets {
         }
     }
 
-    /// The bytes above which a shard's jobs have to [ask](Self::defers_job) for a larger budget.
+    /// The bytes above which a shard's procedures have to [ask](Self::defers_procedure) for a larger budget.
     pub(super) fn loan_bytes<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, now: Instant) -> u64 {
         let Some(room) = member.room() else { return u64::MAX };
         let demand = Demand {
@@ -148,9 +148,9 @@ impl Budgets {
         if may_wait { room.budget_bytes } else { u64::MAX }
     }
 
-    /// Whether a job that needs so many more bytes has to wait for a loan or can never fit, in which case it is dealt with here. What it
-    /// has read would not outlast the wait, so void effects ask for the room, and are answered `Busy` when it is there.
-    pub(super) fn defers_job<D: Disk>(
+    /// Whether a procedure that needs so many more bytes has to wait for a loan or can never fit, in which case it is dealt with here. What
+    /// it has read would not outlast the wait, so void effects ask for the room, and are answered `Busy` when it is there.
+    pub(super) fn defers_procedure<D: Disk>(
         &mut self,
         (shard, member): (u16, &mut Member<D>),
         (origin, session): (Origin, Option<SessionWrite>),
@@ -161,7 +161,7 @@ impl Budgets {
         let mut batch = Batch::default();
         batch
             .operations
-            .push((origin, of_job(Effects::void((bytes, 0)), session)));
+            .push((origin, of_procedure(Effects::void((bytes, 0)), session)));
         self.admit(shard, member, &mut batch, replies, now);
         batch.operations.is_empty()
     }

@@ -4,9 +4,9 @@
 //! Nothing here waits. A request is answered, batched, forwarded or deferred, and then forgotten.
 
 mod fast;
-mod jobs;
 mod keys;
 mod placement;
+mod procedures;
 mod sticky;
 
 use std::collections::BTreeMap;
@@ -43,10 +43,10 @@ use super::clients::{Clients, Frontend};
 use super::counters::Counters;
 use super::forward::{Forward, Forwarder, is_forwardable, needs_atomic_format, reframe};
 use super::inbox::{Incoming, Moment, Source};
-use super::jobs::Jobs;
 use super::map::ShardMap;
 use super::observe::{Observer, TRACED_PARTS};
 use super::parts::Parts;
+use super::procedures::Procedures;
 use super::replies::{Hop, Replies};
 use super::router::Router;
 use super::watches::{Sink, Watches};
@@ -96,7 +96,7 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) shards: &'s mut LocalShards<D>,
     pub(super) replies: &'s mut Replies,
     pub(super) forwarder: Option<&'s mut Forwarder<D>>,
-    pub(super) jobs: &'s mut Jobs,
+    pub(super) procedures: &'s mut Procedures,
     pub(super) blocking: &'s Blocking,
     pub(super) map: &'s mut ShardMap,
     pub(super) watches: &'s mut Watches,
@@ -167,12 +167,14 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             deadline: incoming.deadline.or(timeout.map(|timeout| incoming.arrival + timeout)),
         };
         self.count_if_sticky(&admitted, verdict);
-        if let (Operation::Job(job), Verdict::Execute | Verdict::ForwardUnlessLeading) = (request.operation, verdict) {
-            return self.job(&admitted, job, verdict == Verdict::ForwardUnlessLeading);
+        if let (Operation::Job(procedure), Verdict::Execute | Verdict::ForwardUnlessLeading) =
+            (request.operation, verdict)
+        {
+            return self.procedure(&admitted, procedure, verdict == Verdict::ForwardUnlessLeading);
         }
         if is_admitted
             && matches!(request.operation, Operation::Query(_) | Operation::Load(_))
-            && !self.runs_jobs(origin)
+            && !self.runs_procedures(origin)
         {
             return;
         }

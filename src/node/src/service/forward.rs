@@ -221,8 +221,8 @@ impl Mailbox {
 /// What the forwarder works with.
 pub(super) struct Context<'a> {
     pub(super) now: Instant,
-    /// What a job may take beyond any other request.
-    pub(super) job_time: Duration,
+    /// What a procedure may take beyond any other request.
+    pub(super) procedure_time: Duration,
     pub(super) map: &'a ShardMap,
     pub(super) inbox: &'a mut Inbox,
     pub(super) replies: &'a mut Replies,
@@ -550,10 +550,13 @@ impl<D: Disk> Forwarder<D> {
         } else {
             bundle::join(keys.iter().map(request), bytes).into()
         };
-        let has_job = keys
+        let has_procedure = keys
             .iter()
             .any(|key| self.tickets[*key].frame.opcode == Opcode::Job.code());
-        let timeout = cx.now + CALL_TIMEOUT + cx.job_time * has_job.into() + CALL_TIME_PER_BYTE * payload.len() as u32;
+        let timeout = cx.now
+            + CALL_TIMEOUT
+            + cx.procedure_time * has_procedure.into()
+            + CALL_TIME_PER_BYTE * payload.len() as u32;
         let timeout = deadline.map_or(timeout, |deadline| deadline.max(timeout));
         let core = self.context.views.core(node, shard).unwrap_or(0);
         let call = self

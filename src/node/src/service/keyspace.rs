@@ -1,4 +1,4 @@
-//! Shows the keys of one command to its function (`generation_redis::job::Keyspace`), on a shard. The caller has admitted them.
+//! Shows the keys of one command to its function (`generation_redis::procedure::Keyspace`), on a shard. The caller has admitted them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
-use generation_redis::job::{Element, Held, Keyspace, Setting, stopped};
+use generation_redis::procedure::{Element, Held, Keyspace, Setting, stopped};
 
 use super::atomic;
 use crate::types::time::ShardTime;
@@ -20,7 +20,7 @@ const _: () = assert!(
     "the protocol names the engine's kinds"
 );
 
-/// The error for an edit outside a job. No command that reads makes one.
+/// The error for an edit outside a procedure. No command that reads makes one.
 const READ_ONLY: &str = "ERR internal error: a read has tried to write";
 
 /// Keys that are compared one by one.

@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | outcomes | every reply, where it enters a client's channel | one increment |
 //! | latencies, hot keys | a weighted [sample](sampler) of the requests, from arrival to reply | about 250 samples a second |
-//! | slow requests | every log entry, `ReadIndex` round, job, forwarded request and turn | a comparison each |
-//! | large keys | long writes, a sample of the jobs, and a slow scan | 128 entries a tick |
+//! | slow requests | every log entry, `ReadIndex` round, procedure, forwarded request and turn | a comparison each |
+//! | large keys | long writes, a sample of the procedures, and a slow scan | 128 entries a tick |
 //! | spans | requests with a sampled trace context | none unless enabled |
 //!
 //! # Invariants
@@ -14,8 +14,8 @@
 //! - Every list has a fixed bound.
 
 mod hot;
-mod jobs;
 mod large;
+mod procedures;
 mod readiness;
 mod replicas;
 mod sampler;
@@ -32,8 +32,8 @@ use generation_proto::trace::TraceContext;
 use generation_proto::{Class, Frame, Limits, Opcode, Operation, Status};
 
 use self::hot::HotKeys;
-pub(super) use self::jobs::EndedJob;
 use self::large::LargeKeys;
+pub(super) use self::procedures::EndedProcedure;
 use self::readiness::Readiness;
 use self::sampler::Sampler;
 use self::slow::SlowLog;
@@ -78,8 +78,8 @@ pub(super) struct Waited<I> {
 pub(super) struct Observer {
     core: CoreId,
     sampler: Sampler,
-    /// Chooses among the jobs that end here.
-    job_sampler: Sampler,
+    /// Chooses among the procedures that end here.
+    procedure_sampler: Sampler,
     /// By opcode.
     latencies: BTreeMap<u8, Histogram>,
     finished: Vec<Finished>,
@@ -98,7 +98,7 @@ impl Observer {
         Self {
             core,
             sampler: Sampler::new(core.into()),
-            job_sampler: Sampler::new(core.into()),
+            procedure_sampler: Sampler::new(core.into()),
             latencies: BTreeMap::new(),
             finished: Vec::new(),
             slow: SlowLog::new(limits.slow_request),
@@ -142,8 +142,8 @@ impl Observer {
         };
         channel.timers().weigh(request.id, incoming.arrival, weight);
         let is_write = request.operation.opcode().is_write();
-        if let Operation::Job(job) = request.operation {
-            self.count_job(job.program, weight.into());
+        if let Operation::Job(procedure) = request.operation {
+            self.count_procedure(procedure.program, weight.into());
         } else if let Some(key) = request.operation.key() {
             self.hot.count((request.options.database, key), weight.into(), is_write);
         } else if let Some(parts) = Parts::of(&request) {
@@ -300,7 +300,7 @@ impl Observer {
     pub(super) fn tick<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
         self.has_logged_turn = false;
         self.sampler.tick();
-        self.job_sampler.tick();
+        self.procedure_sampler.tick();
         self.hot.tick(now);
         self.large.tick(now, shards, active);
         if let Some(traces) = &mut self.traces {

@@ -1,9 +1,9 @@
 //! The outcome under which a reply is counted and traced.
 //!
-//! A transaction, a job or a multi-key request is answered `Ok` once it has been evaluated, and what became of it is in the body. Its
+//! A transaction, a procedure or a multi-key request is answered `Ok` once it has been evaluated, and what became of it is in the body. Its
 //! outcome is that of its worst part. A missing key or a failed condition is the outcome only if it is that of every part.
 
-use generation_proto::job::JobReply;
+use generation_proto::procedure::ProcedureReply;
 use generation_proto::reply::MultiResult;
 use generation_proto::txn::TxnReply;
 use generation_proto::{Class, Opcode, Status};
@@ -43,13 +43,13 @@ fn of_body(opcode: u8, body: &[u8]) -> u8 {
     match Opcode::from_code(opcode) {
         Some(Opcode::Txn | Opcode::TxnRead) => worst(TxnReply::statuses(body).map(Status::code)),
         Some(Opcode::Job | Opcode::Load) => {
-            let Ok(reply) = JobReply::decode(body) else {
+            let Ok(reply) = ProcedureReply::decode(body) else {
                 return Status::Internal.code();
             };
             if let Some(refusal) = reply.refusal {
                 return refusal.status().code();
             }
-            let statuses = generation_redis::job::statuses(reply.results.unwrap_or_default());
+            let statuses = generation_redis::procedure::statuses(reply.results.unwrap_or_default());
             worst(statuses.into_iter().map(Status::code))
         }
         _ => worst(MultiResult::decode_all(body).map_while(|result| Some(result.ok()?.status))),

@@ -101,13 +101,13 @@ impl Replies {
         self.refuse(origin, Status::Busy, &message);
     }
 
-    /// Refuses a job whose shard has changed since it ran.
+    /// Refuses a procedure whose shard has changed since it ran.
     pub(super) fn outdated(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "the shard changed while the script or block ran");
     }
 
-    /// Refuses a request that has waited too long for a job, or behind too many others.
-    pub(super) fn behind_job(&mut self, origin: Origin) {
+    /// Refuses a request that has waited too long for a procedure, or behind too many others.
+    pub(super) fn behind_procedure(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "a long script is running on the shard");
     }
 

@@ -41,8 +41,8 @@ impl StickyRequests {
     /// Counts a decoded request for each key that it has, or for its shard.
     pub(super) fn count_request(&mut self, router: &Router, request: &Request<'_>) {
         let database = request.options.database;
-        if let Operation::Job(job) = request.operation {
-            if let Some(slot) = job.slot {
+        if let Operation::Job(procedure) = request.operation {
+            if let Some(slot) = procedure.slot {
                 self.count(router.shard_of_slot(slot), 1);
             }
             return;

@@ -164,7 +164,7 @@ fn cost(request: &Incoming, limits: &Limits) -> Option<Spent> {
 fn operations(operation: &Operation<'_>) -> usize {
     match (operation, operation.scope()) {
         (Operation::Txn(txn) | Operation::TxnRead(txn), _) => txn.then().count().max(txn.otherwise().count()),
-        (Operation::Job(job), _) => generation_redis::job::commands_in(job.program),
+        (Operation::Job(procedure), _) => generation_redis::procedure::commands_in(procedure.program),
         (_, Scope::Multi(multi)) => multi.count(),
         _ => 1,
     }

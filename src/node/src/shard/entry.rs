@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - The victims that make room for a write precede it in the entry, so every replica removes the same entries at the same position.
-//! - No key that a transaction or a paused job uses is evicted for it.
+//! - No key that a transaction or a paused procedure uses is evicted for it.
 //! - A write to a locked slot is not executed.
 
 use generation_engine::atomic::{Atomic, Effects, Request, Stage};
@@ -35,8 +35,8 @@ pub(crate) fn expiry(hash: u64, version: Version) -> Operation<'static> {
     Command::Expire { hash, version }.into()
 }
 
-/// The operation of a job's effects.
-pub(crate) const fn of_job(effects: Effects<'_>, session: Option<SessionWrite>) -> Operation<'_> {
+/// The operation of a procedure's effects.
+pub(crate) const fn of_procedure(effects: Effects<'_>, session: Option<SessionWrite>) -> Operation<'_> {
     Operation::Atomic(Atomic {
         request: Request::Effects(effects),
         database: 0,
@@ -191,7 +191,7 @@ impl Entry<'_> {
             })
     }
 
-    /// Takes back some parts of a long unit whose job is gone.
+    /// Takes back some parts of a long unit whose procedure is gone.
     #[inline]
     pub(crate) fn abort_orphan(&mut self) {
         for _ in 0..ABORTED_PARTS {
@@ -199,7 +199,7 @@ impl Entry<'_> {
                 return;
             }
             let step = Effects::empty(Stage::Abort, self.shard().current_index() - 1, None);
-            if self.append(&of_job(step, None)).is_err() {
+            if self.append(&of_procedure(step, None)).is_err() {
                 return;
             }
         }

@@ -83,7 +83,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// What waits for a log entry.
 #[derive(Debug, Clone)]
 pub(crate) enum Token {
-    /// A client's write, or a job.
+    /// A client's write, or a procedure.
     Write(Origin),
     /// No client: the entry sets the shard's configuration.
     Configured,

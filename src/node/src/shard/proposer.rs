@@ -6,7 +6,7 @@
 //!   counts from when its batch was opened, or from when a long append to a voter last made progress.
 //! - **An entry is executed only on the state that it will follow.** The leader has applied an entry of its term, its log ends with the
 //!   last entry that it has executed, and openraft appends the proposal only in that term. If another entry comes between all the same,
-//!   the state is rewound, and the late entry is applied like any other. The effects of its jobs are void then.
+//!   the state is rewound, and the late entry is applied like any other. The effects of its procedures are void then.
 //! - At most [`PIPELINE`] entries are in flight, and later writes are batched into the next, so entries grow with the load: an entry costs
 //!   the same with one operation or with hundreds. More follow without waiting when one could not take all that waited, up to a window.
 //! - An entry [lingers](super::linger) if more writes are likely.
@@ -42,7 +42,7 @@ use crate::types::memory::Charge;
 /// Entries of a shard in flight at once, unless one has left work behind.
 pub const PIPELINE: usize = 1;
 
-/// The most entries in flight, and the bytes that those of jobs may have in the log and in undo logs, or more on a long path.
+/// The most entries in flight, and the bytes that those of procedures may have in the log and in undo logs, or more on a long path.
 const WINDOW_ENTRIES: usize = 64;
 const WINDOW_BYTES: usize = 4 << 20;
 
@@ -96,9 +96,9 @@ enum Confirmation {
     Failed,
 }
 
-/// Whether jobs want the next entry. If so, it is theirs to open, and the backlog joins them.
+/// Whether procedures want the next entry. If so, it is theirs to open, and the backlog joins them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Jobs {
+pub(crate) enum Procedures {
     #[default]
     None,
     /// They wait for the entries in flight.
@@ -124,7 +124,7 @@ pub struct Proposer<K> {
     answers: Answers<K>,
     /// The leader of the open entry.
     leader: Option<LeaderId>,
-    jobs: Jobs,
+    procedures: Procedures,
     confirmation: Rc<Cell<Confirmation>>,
     linger: Linger,
     /// The linger that it joined when its last entry was applied.
@@ -136,7 +136,7 @@ pub struct Proposer<K> {
     held: bool,
     /// Reads wait for a moment without uncommitted entries.
     yields: bool,
-    /// The last entry changed the configuration, so jobs go before the next such one.
+    /// The last entry changed the configuration, so procedures go before the next such one.
     follows_control: bool,
 }
 
@@ -148,7 +148,7 @@ impl<K> Proposer<K> {
             flights: Flights::new(timeout),
             answers: Answers::default(),
             leader: None,
-            jobs: Jobs::None,
+            procedures: Procedures::None,
             confirmation: Rc::default(),
             linger,
             wait: None,
@@ -181,7 +181,7 @@ impl<K> Proposer<K> {
         self.answers.landed()
     }
 
-    /// How often what had been executed has not reached the log as it was. A paused job has built on it.
+    /// How often what had been executed has not reached the log as it was. A paused procedure has built on it.
     pub(crate) const fn mishaps(&self) -> u64 {
         self.flights.mishaps
     }
@@ -343,7 +343,7 @@ impl<K> Proposer<K> {
     /// The earliest time at which an entry in flight becomes in doubt, or a pending batch is proposed or times out.
     #[inline]
     pub fn next_deadline(&self) -> Option<Instant> {
-        let has_writes = !self.writer.backlog().is_empty() || self.jobs != Jobs::None;
+        let has_writes = !self.writer.backlog().is_empty() || self.procedures != Procedures::None;
         let waits = self.flights.is_empty() && !self.held && self.confirmation.get() == Confirmation::None;
         let wait = self.wait.as_deref().filter(|_| waits && has_writes).map(Wait::until);
         let deadlines = [
@@ -355,15 +355,15 @@ impl<K> Proposer<K> {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Says whether jobs wait, of which so many have just arrived. Those end a linger as writes do.
-    pub(crate) fn expect_jobs(&mut self, jobs: Jobs, (now, arrived): (Instant, usize)) {
-        self.jobs = jobs;
+    /// Says whether procedures wait, of which so many have just arrived. Those end a linger as writes do.
+    pub(crate) fn expect_procedures(&mut self, procedures: Procedures, (now, arrived): (Instant, usize)) {
+        self.procedures = procedures;
         if arrived > 0 {
             self.linger.arrive(now, arrived);
         }
     }
 
-    /// Opens an entry for jobs, or goes on with the one that they have left open. Returns whether there is one.
+    /// Opens an entry for procedures, or goes on with the one that they have left open. Returns whether there is one.
     pub(crate) fn open<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) -> bool {
         if self.writer.is_open() {
             return self.check_open(cx.replica);
@@ -385,7 +385,7 @@ impl<K> Proposer<K> {
         true
     }
 
-    /// Whether the entry that jobs have left open can still follow the log. If not, it has been given up.
+    /// Whether the entry that procedures have left open can still follow the log. If not, it has been given up.
     pub(crate) fn check_open<D: Disk, T: Transport>(&mut self, replica: &Replica<D, T>) -> bool {
         let is_next =
             replica.machine().with(|machine| machine.has_open_entry()) && replica.leader_of_next().ok() == self.leader;
@@ -406,9 +406,9 @@ impl<K> Proposer<K> {
         machine.writing(|machine, history| Some(work(&mut self.writer.page(machine, history)?)))
     }
 
-    /// Adds the backlog to the open entry, in which these jobs have run, and proposes that.
-    pub(crate) fn close<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, jobs: Vec<Landing<K>>) {
-        self.writer.add_jobs(jobs);
+    /// Adds the backlog to the open entry, in which these procedures have run, and proposes that.
+    pub(crate) fn close<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, procedures: Vec<Landing<K>>) {
+        self.writer.add_procedures(procedures);
         let closing = |machine: &mut _, history: Option<&mut _>| self.writer.close(machine, history, cx.now);
         let (Some(open), Some(leader)) = (cx.replica.machine().writing(closing), self.leader) else {
             return;
@@ -426,9 +426,9 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// Proposes the next entry if one is due, unless that is left to jobs.
+    /// Proposes the next entry if one is due, unless that is left to procedures.
     pub(crate) fn send<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) {
-        if self.jobs == Jobs::None {
+        if self.procedures == Procedures::None {
             self.send_backlog(cx);
         } else if self.flights.is_empty() && self.wait.is_none() && !self.held && !self.writer.is_open() {
             // Their stage of this turn may be over.
@@ -436,7 +436,7 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// Proposes the next entry if one is due, without jobs.
+    /// Proposes the next entry if one is due, without procedures.
     pub(crate) fn send_backlog<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) {
         self.retry_at = None;
         if self.writer.is_open() || !cx.replica.machine().with(|machine| self.writer.has_work(machine)) {
@@ -464,7 +464,7 @@ impl<K> Proposer<K> {
         self.retry_at = None;
         self.wait.take_if(|wait| wait.until() <= now);
         let is_due = if self.flights.is_empty() {
-            self.wait.is_none() || self.writer.backlog().len() > 1 || self.jobs == Jobs::Behind
+            self.wait.is_none() || self.writer.backlog().len() > 1 || self.procedures == Procedures::Behind
         } else {
             self.has_room_in_flight(replica)
         };
@@ -493,12 +493,16 @@ impl<K> Proposer<K> {
     fn has_room_in_flight<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> bool {
         // A batch with another behind it is full, and gains nothing by waiting.
         let is_full = self.writer.backlog().len() > 1;
-        if self.yields || self.flights.len() >= WINDOW_ENTRIES || !(is_full || self.jobs == Jobs::Behind) {
+        if self.yields || self.flights.len() >= WINDOW_ENTRIES || !(is_full || self.procedures == Procedures::Behind) {
             return false;
         }
         let undo_bytes = replica.machine().with(|machine| machine.undo_bytes()) as usize;
         let (bytes, window) = (self.flights.len_bytes(), replica.window_bytes());
-        let least = if self.jobs == Jobs::Behind { WINDOW_BYTES } else { 0 };
+        let least = if self.procedures == Procedures::Behind {
+            WINDOW_BYTES
+        } else {
+            0
+        };
         bytes < window.max(least) && undo_bytes < 2 * window.max(WINDOW_BYTES)
     }
 
@@ -522,7 +526,7 @@ impl<K> Proposer<K> {
         machine.with(|machine| self.writer.open(machine, cx.now, cx.now_ms));
     }
 
-    /// Proposes an entry without jobs.
+    /// Proposes an entry without procedures.
     fn write_backlog<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, leader: LeaderId) {
         let control = self.writer.backlog().front().and_then(|front| front.control);
         if let Some(Control { is_rule: true, .. }) = control {

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - An entry has the next index, and is stamped with the node's clock unless shard time is ahead. What exceeds it continues in the next.
-//! - While no job is under way, nothing could take an entry back or has to wait, so its writes need neither bytes nor an undo log.
+//! - While no procedure is under way, nothing could take an entry back or has to wait, so its writes need neither bytes nor an undo log.
 
 use std::time::Instant;
 
@@ -89,7 +89,7 @@ impl Standalone {
         self.entries
     }
 
-    /// Whether no job is under way, and no request waits for one.
+    /// Whether no procedure is under way, and no request waits for one.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.writer.len() == 0 && !self.shard().has_lock() && self.withheld.is_empty()
@@ -122,7 +122,7 @@ impl Standalone {
         batch.clear();
     }
 
-    /// Executes operations of any kind, or has them wait for a job.
+    /// Executes operations of any kind, or has them wait for a procedure.
     pub(crate) fn write<'o>(
         &mut self,
         (now, now_ms): (Instant, u64),
@@ -179,7 +179,7 @@ impl Standalone {
         }
     }
 
-    /// Opens an entry for jobs, unless one is open or the next belongs to other writes. Returns whether there is one.
+    /// Opens an entry for procedures, unless one is open or the next belongs to other writes. Returns whether there is one.
     pub(crate) fn open(&mut self, now: Instant, now_ms: u64) -> bool {
         if !self.writer.is_open() && !self.writer.is_starved() {
             self.writer.open(&mut self.machine, now, now_ms);
@@ -197,9 +197,9 @@ impl Standalone {
         Some(work(&mut self.writer.page(&mut self.machine, self.history.as_mut())?))
     }
 
-    /// Adds the writes that wait to the open entry, in which these jobs have run, and commits it.
-    pub(crate) fn close(&mut self, now: Instant, jobs: Vec<Landing<Token>>) {
-        self.writer.add_jobs(jobs);
+    /// Adds the writes that wait to the open entry, in which these procedures have run, and commits it.
+    pub(crate) fn close(&mut self, now: Instant, procedures: Vec<Landing<Token>>) {
+        self.writer.add_procedures(procedures);
         let Some(open) = self.writer.close(&mut self.machine, self.history.as_mut(), now) else {
             return;
         };

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! writes ─▶ backlog ─────────────────▶ ┐
-//! jobs ─▶ open ─▶ they run in place ─▶ close ─▶ the entry's bytes, and the reply for each token
+//! procedures ─▶ open ─▶ they run in place ─▶ close ─▶ the entry's bytes, and the reply for each token
 //! ```
 //!
 //! # Invariants
 //! - Writes are executed in the order of their arrival, except that those on a locked slot are parked until it is free.
 //! - An operation that [changes the configuration](Operation::is_control) is a batch of its own, and is not executed here.
-//! - A batch holds half a megabyte, or one longer write. So does an entry, beside the effects of jobs.
+//! - A batch holds half a megabyte, or one longer write. So does an entry, beside the effects of procedures.
 //! - The backlog holds writes as the log does, so a batch that needs no evictions between its writes becomes the entry without a copy.
 //!
 //! Not here: when an entry may be opened, and what becomes of it.
@@ -92,7 +92,7 @@ impl<K> Open<K> {
     }
 }
 
-/// What jobs work with while an entry is open.
+/// What procedures work with while an entry is open.
 pub(crate) struct Page<'a> {
     pub(crate) entry: Entry<'a>,
     /// The longest that the entry may become.
@@ -101,7 +101,7 @@ pub(crate) struct Page<'a> {
 }
 
 impl Page<'_> {
-    /// Notes when a job has come, and what the first has written, for diagnostics.
+    /// Notes when a procedure has come, and what the first has written, for diagnostics.
     pub(crate) fn describe(&mut self, since: Instant, first: Option<Described>) {
         self.arrival.since = self.arrival.since.min(since);
         self.arrival.first = self.arrival.first.take().or(first);
@@ -115,7 +115,7 @@ pub(crate) struct Writer<K> {
     parked: VecDeque<Gathered<K>>,
     len_bytes: Charge,
     open: Option<Open<K>>,
-    /// The first batch found no room behind the jobs of the last entry.
+    /// The first batch found no room behind the procedures of the last entry.
     is_starved: bool,
     pub(super) may_evict: bool,
     /// The largest entry that the journal accepts.
@@ -295,8 +295,8 @@ impl<K> Writer<K> {
         self.open.take().is_some()
     }
 
-    /// Adds the replies of the jobs that have run in the open entry.
-    pub(super) fn add_jobs(&mut self, landings: Vec<Landing<K>>) {
+    /// Adds the replies of the procedures that have run in the open entry.
+    pub(super) fn add_procedures(&mut self, landings: Vec<Landing<K>>) {
         if let Some(open) = &mut self.open {
             open.landings = landings;
         }

@@ -112,8 +112,8 @@ pub struct NodeLimits {
 }
 
 impl NodeLimits {
-    /// The jobs that may wait on a core, in bytes.
-    pub const QUEUED_JOB_BYTES: usize = 64 << 20;
+    /// The procedures that may wait on a core, in bytes.
+    pub const QUEUED_PROCEDURE_BYTES: usize = 64 << 20;
     /// What a long unit may keep for its abort before that counts against its shard's budget, in bytes.
     pub const SAVED_BYTES: u64 = 64 << 20;
 }

@@ -1,6 +1,6 @@
 //! Transactions and prefix deletions, encoded by the protocol and applied by the engine through log entries.
 
-mod jobs;
+mod procedures;
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Replies that are a range of a collection. A job builds one in slices. A query writes it in parts, each short enough for one turn.
+//! Replies that are a range of a collection. A procedure builds one in slices. A query writes it in parts, each short enough for one turn.
 
 use std::borrow::Cow;
 use std::ops::Range;

@@ -19,8 +19,8 @@ use super::shared::{Leaders, Shared, Wait, WaitedKey};
 use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking;
 use crate::command::{Command, Kind};
-use crate::job::program::Unit;
 use crate::parser::{Args, OwnedArgs};
+use crate::procedure::program::Unit;
 use crate::value::{Error, PAGE, Value};
 
 /// Keys of one command that blocks, and their bytes.
@@ -277,7 +277,7 @@ impl Blocked {
             let absent: Vec<_> = awaited.map(|(key, _)| (key.to_vec(), 0)).collect();
             let mut unit = Unit::block(self.database, self.database, &absent);
             unit.add_command(self.command, args.args());
-            return Entry::of_job(unit, (*slot, self.database));
+            return Entry::of_procedure(unit, (*slot, self.database));
         }
         let Phase::Resolving(key) = self.phase else {
             return queries::entry(

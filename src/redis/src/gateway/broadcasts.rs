@@ -14,8 +14,8 @@ use super::outbox::{
 };
 use super::registry::{Audience, Topic};
 use super::shared::Host;
-use crate::job::program::{put_string, take_string};
 use crate::message::Message;
+use crate::procedure::program::{put_string, take_string};
 use crate::scan::GLOB_STEPS;
 use crate::value::{Error, Protocol, Value};
 

@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
 
-use generation_proto::job::Job;
 use generation_proto::map::SlotRange;
+use generation_proto::procedure::Procedure;
 use generation_proto::retry::Attempt;
 use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status};
 use slab::Slab;
@@ -16,7 +16,7 @@ use slab::Slab;
 use super::frames::frame;
 use super::sessions::{Sessions, Ticket};
 use crate::config::Node;
-use crate::job::program::{Asks, ProgramWriter, as_retry};
+use crate::procedure::program::{Asks, ProgramWriter, as_retry};
 use crate::submission::{Chunks, Submission};
 use crate::value::{Error, Protocol};
 
@@ -194,7 +194,7 @@ impl Calls {
         let call = self.slab.remove(key);
         if let (Some(sessions), Some((shard, ticket))) = (&mut self.sessions, call.shard.zip(call.ticket)) {
             sessions.release(shard, ticket);
-            // The results of a job that has written nothing are short, or not kept.
+            // The results of a procedure that has written nothing are short, or not kept.
             if reply.opcode == Opcode::Job.code() && reply.meta.version != 0 {
                 sessions.note_kept(shard, ticket, reply.body.len());
             }
@@ -202,14 +202,15 @@ impl Calls {
         Some((call, ending))
     }
 
-    /// Follows a job that has ended with an empty one, if its session has fallen idle with long replies. The shard would keep those until the
-    /// session's next write, and refuse others for lack of room. Returns whether it has started such a call, on the same connection.
+    /// Follows a procedure that has ended with an empty one, if its session has fallen idle with long replies. The shard would keep those
+    /// until the session's next write, and refuse others for lack of room. Returns whether it has started such a call, on the same
+    /// connection.
     #[inline]
     pub(super) fn acknowledge(&mut self, ended: &Call, now: Instant) -> bool {
-        ended.request.opcode() == Opcode::Job.code() && self.start_empty_job(ended, now).is_some()
+        ended.request.opcode() == Opcode::Job.code() && self.start_empty_procedure(ended, now).is_some()
     }
 
-    fn start_empty_job(&mut self, ended: &Call, now: Instant) -> Option<()> {
+    fn start_empty_procedure(&mut self, ended: &Call, now: Instant) -> Option<()> {
         let ticket = self
             .sessions
             .as_mut()?
@@ -219,10 +220,10 @@ impl Calls {
             .decode(&generation_proto::Limits::default())
             .map(|request| request.operation)
         {
-            Ok(Operation::Job(job)) => job.slot,
+            Ok(Operation::Job(procedure)) => procedure.slot,
             _ => unreachable!("invariant: it was encoded here"),
         };
-        let job = Job {
+        let procedure = Procedure {
             slot,
             databases: 0,
             program: &ProgramWriter::default().finish(Protocol::Resp2, Asks::default()),
@@ -230,7 +231,7 @@ impl Calls {
         };
         let key = self.slab.insert(Call {
             owner: Owner::Nobody,
-            request: frame(&mut self.chunks, Operation::Job(job), RequestOptions::default()).into(),
+            request: frame(&mut self.chunks, Operation::Job(procedure), RequestOptions::default()).into(),
             deadline: now + LONG_WAIT,
             ticket: Some(ticket),
             attempts: 0,
@@ -352,14 +353,19 @@ impl Calls {
     }
 }
 
-/// Has a job that is in doubt logged even if it writes nothing. Otherwise its earlier attempt could still run, and its reply be lost.
+/// Has a procedure that is in doubt logged even if it writes nothing. Otherwise its earlier attempt could still run, and its reply be lost.
 fn mark_retry(request: &mut Submission, chunks: &mut Chunks) {
     let Ok(decoded) = request.decode(&generation_proto::Limits::default()) else {
         return;
     };
-    if let Operation::Job(job) = decoded.operation
-        && let Some(program) = &as_retry(job.program)
+    if let Operation::Job(procedure) = decoded.operation
+        && let Some(program) = &as_retry(procedure.program)
     {
-        *request = frame(chunks, Operation::Job(Job { program, ..job }), decoded.options).into();
+        *request = frame(
+            chunks,
+            Operation::Job(Procedure { program, ..procedure }),
+            decoded.options,
+        )
+        .into();
     }
 }

@@ -1,16 +1,16 @@
-//! A *chain* is the writes, blocks and scripts of one connection that wait for the same slot. They travel as one job, which keeps their
-//! order without a round trip for each. Every one stays a unit of its own, so a watcher sees what it would see without the chain.
+//! A *chain* is the writes, blocks and scripts of one connection that wait for the same slot. They travel as one procedure, which keeps
+//! their order without a round trip for each. Every one stays a unit of its own, so a watcher sees what it would see without the chain.
 
 use bytes::BytesMut;
-use generation_proto::job::{Job, JobReply};
+use generation_proto::procedure::{Procedure, ProcedureReply};
 use generation_proto::txn::{Outcome, Program};
 use generation_proto::{Frame, Operation, Reply, RequestOptions};
 
 use super::frames::plain_step;
 use super::pipeline::{Class, NO_SLOT, Pipeline, State};
 use super::shared::{Leaders, Shared};
-use crate::job::program::{Asks, ProgramWriter, UnitResult};
 use crate::plan::error_of;
+use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
 use crate::submission::Submission;
 use crate::value::Error;
 
@@ -21,11 +21,11 @@ const MAX_BYTES: usize = 256 << 10;
 /// After so many attempts, a script that keeps choosing other channels runs without their counts.
 pub(super) const MAX_RECOUNTS: u8 = 5;
 
-/// Makes a job of an entry and those that wait behind it. Returns it with the number of its entries, unless the entry is better sent as
-/// it is.
+/// Makes a procedure of an entry and those that wait behind it. Returns it with the number of its entries, unless the entry is better sent
+/// as it is.
 pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) -> Option<(Frame, usize)> {
     let head = pipeline.get(first)?;
-    let (slot, is_job) = (head.slot, matches!(head.state, State::HeldJob(_)));
+    let (slot, is_procedure) = (head.slot, matches!(head.state, State::HeldProcedure(_)));
     let most = match shared.leaders {
         Leaders::RunJobs if !head.is_alone => MAX_UNITS,
         Leaders::RunTransactions if slot != NO_SLOT => return None,
@@ -37,7 +37,7 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
         && (count == 0 || (count < most && !entry.is_alone && program.len_bytes() + entry.size() <= MAX_BYTES))
     {
         match (&entry.state, entry.class) {
-            (State::HeldJob(unit), _) => {
+            (State::HeldProcedure(unit), _) => {
                 program.add(unit, entry.resends > 0);
                 needs_counts |=
                     entry.resends < MAX_RECOUNTS && unit.scripts.iter().any(|script| !script.ignores_counts());
@@ -52,13 +52,13 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
         }
         (seq, count) = (entry.next, count + 1);
     }
-    if count < 2 && !is_job {
+    if count < 2 && !is_procedure {
         return None;
     }
     let asks = Asks {
         wants_events: shared.is_labelling(),
         needs_counts: needs_counts && shared.is_upgraded,
-        counts: if let State::HeldJob(unit) = &head.state {
+        counts: if let State::HeldProcedure(unit) = &head.state {
             &unit.counts
         } else {
             &[]
@@ -71,14 +71,16 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
         entry.state = std::mem::replace(&mut entry.state, State::Started).chained();
         seq = entry.next;
     }
-    let job = Job {
+    let procedure = Procedure {
         slot: (slot != NO_SLOT).then_some(slot),
         databases: program.databases,
         program: &bytes,
         caller: &[],
     };
     Some((
-        shared.frames.request(Operation::Job(job), RequestOptions::default()),
+        shared
+            .frames
+            .request(Operation::Job(procedure), RequestOptions::default()),
         count,
     ))
 }
@@ -113,16 +115,19 @@ pub(super) enum Fate<'r> {
 
 /// The fates of an executed chain's entries, in their order. It does not end.
 pub(super) fn fates<'r>(reply: &Reply<'r>) -> impl Iterator<Item = Fate<'r>> + use<'r> {
-    let job = JobReply::decode(reply.body).unwrap_or(JobReply {
+    let procedure = ProcedureReply::decode(reply.body).unwrap_or(ProcedureReply {
         applied: u16::MAX,
         refusal: Some(Outcome::TooLarge),
         results: None,
     });
-    // Without its results, a job that has written nothing is as good as not run.
-    let is_void = job.results.is_none() && reply.meta.version == 0 && job.applied != u16::MAX;
-    let (mut results, explained) = (job.results.unwrap_or_default(), super::render::lack_of_room(reply));
+    // Without its results, a procedure that has written nothing is as good as not run.
+    let is_void = procedure.results.is_none() && reply.meta.version == 0 && procedure.applied != u16::MAX;
+    let (mut results, explained) = (
+        procedure.results.unwrap_or_default(),
+        super::render::lack_of_room(reply),
+    );
     (0..).map(
-        move |place: usize| match (place.cmp(&job.applied.into()), job.refusal) {
+        move |place: usize| match (place.cmp(&procedure.applied.into()), procedure.refusal) {
             (std::cmp::Ordering::Less, _) if is_void => Fate::NotRun,
             (std::cmp::Ordering::Less, _) => UnitResult::take(&mut results).map_or(Fate::Forgotten, Fate::Result),
             (std::cmp::Ordering::Equal, Some(reason)) if place == 0 || !is_void => {

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use generation_proto::job::JobReply;
 use generation_proto::keyspace::databases_in;
+use generation_proto::procedure::ProcedureReply;
 use generation_proto::txn::TxnReply;
 use generation_proto::watch::Notice;
 use generation_proto::{Operation, Reply, Status};
@@ -15,8 +15,8 @@ use super::coverage::Coverage;
 use super::frames::plain_step;
 use super::shared::{Feed, Host};
 use super::tracking::Mode;
-use crate::job::events;
 use crate::notifications::{KeyspaceEvents, Label};
+use crate::procedure::events;
 
 /// How often a connection is told to drop everything while the changes of its prefixes are not followed.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
@@ -145,10 +145,12 @@ impl Gateway {
         // Only the highest version of a request is known, and that all are of one log entry.
         let (database, mut first) = (request.options.database, meta.version & !u64::from(u16::MAX));
         match request.operation {
-            Operation::Job(job) => {
-                let results = JobReply::decode(reply.body).ok().map(|job| (job.applied, job.results));
+            Operation::Job(procedure) => {
+                let results = ProcedureReply::decode(reply.body)
+                    .ok()
+                    .map(|procedure| (procedure.applied, procedure.results));
                 if let Some((applied, Some(results))) = results {
-                    log.add_job(job.program, results, applied.into(), &limits);
+                    log.add_procedure(procedure.program, results, applied.into(), &limits);
                 }
             }
             Operation::Txn(txn) => {

@@ -9,8 +9,8 @@ use bytes::Buf as _;
 
 use super::outbox::CLIENTS;
 use crate::command::{Word, integer};
-use crate::job::program::{put_string, take_string};
 use crate::parser::Args;
+use crate::procedure::program::{put_string, take_string};
 use crate::value::{Error, shown};
 
 /// Arguments of each command.

@@ -21,12 +21,12 @@ use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::queries;
 use super::render::{Render, transaction};
-use super::shared::{Host, LegacyJob, Shared};
+use super::shared::{Host, LegacyProcedure, Shared};
 use super::split::Split;
 use super::tasks::Advance;
-use crate::job::program::UnitResult;
-use crate::job::query::is_long;
 use crate::parser::{ParseLimits, Parser};
+use crate::procedure::program::UnitResult;
+use crate::procedure::query::is_long;
 use crate::submission::Submission;
 use crate::value::{Error, Value};
 
@@ -82,7 +82,7 @@ pub(super) struct Connection {
     /// When its input last advanced or was resumed, and its output.
     received_at: Instant,
     sent_at: Instant,
-    /// Its calls and jobs that have not ended.
+    /// Its calls and procedures that have not ended.
     pub(super) pending: usize,
     /// The gateway's bookkeeping: its share of the buffers, and the lists that it is in.
     pub(super) accounted: usize,
@@ -517,7 +517,7 @@ impl Connection {
     #[inline]
     fn start(&mut self, mut seq: u64, shared: &mut Shared) {
         while let Some(entry) = self.pipeline.get(seq)
-            && matches!(entry.state, State::Held(_) | State::HeldJob(_))
+            && matches!(entry.state, State::Held(_) | State::HeldProcedure(_))
             && self.pipeline.blocker(entry).is_none_or(|previous| {
                 let overlaps = entry.class != Class::Write && entry.class == previous.class && !entry.is_alone;
                 overlaps && matches!(previous.state, State::Started)
@@ -525,7 +525,8 @@ impl Connection {
         {
             let (slot, next) = (entry.slot, entry.next);
             let deadline = if entry.is_late { shared.now } else { shared.deadline };
-            let may_chain = entry.class == Class::Write && (next != 0 || matches!(entry.state, State::HeldJob(_)));
+            let may_chain =
+                entry.class == Class::Write && (next != 0 || matches!(entry.state, State::HeldProcedure(_)));
             let (id, times) = (self.client.id, (shared.now, deadline));
             self.pending += 1;
             if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, seq, shared) {
@@ -544,7 +545,7 @@ impl Connection {
                         .calls
                         .start((id, Owner::Entry(seq)), Target::Slot(slot), request, times);
                 }
-                Some(State::HeldJob(unit)) => shared.legacy_jobs.push(LegacyJob {
+                Some(State::HeldProcedure(unit)) => shared.legacy_procedures.push(LegacyProcedure {
                     unit,
                     protocol: self.pipeline.protocol,
                     slot,
@@ -576,7 +577,7 @@ impl Connection {
                 return self.repeat(seq, request, has_room, shared);
             }
             if matches!(entry.render, Render::Query) && ending == Ending::Executed && is_long(reply.body) {
-                queries::make_job(&mut self.pipeline, seq, &request, shared);
+                queries::make_procedure(&mut self.pipeline, seq, &request, shared);
                 return self.start(seq, shared);
             }
             if matches!(entry.render, Render::Query)
@@ -652,7 +653,7 @@ impl Connection {
                     entry.render.body(body, reply.meta.server_time_ms)
                 }
                 (Ending::Executed, Fate::Result(UnitResult::Published { reply, messages })) => {
-                    if let State::HeldJob(unit) = held {
+                    if let State::HeldProcedure(unit) = held {
                         shared.counters.scripts += unit.scripts.len() as u64;
                     }
                     if !self.hold_messages(this, reply, messages) {
@@ -693,7 +694,7 @@ impl Connection {
                     continue;
                 }
             };
-            if let State::HeldJob(unit) = held {
+            if let State::HeldProcedure(unit) = held {
                 shared.counters.scripts += unit.scripts.len() as u64;
             }
             match value {

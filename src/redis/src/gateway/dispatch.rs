@@ -32,11 +32,11 @@ use super::render::Render;
 use super::shared::{Host, Leaders, Shared};
 use super::tasks::Task;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
-use crate::job::program::Unit;
-use crate::job::query::without_keys;
-use crate::job::{NEEDS_UPGRADE, is_workers_key};
 use crate::parser::Args;
 use crate::plan::Plan;
+use crate::procedure::program::Unit;
+use crate::procedure::query::without_keys;
+use crate::procedure::{NEEDS_UPGRADE, is_workers_key};
 use crate::submission::Submission;
 use crate::value::{Error, Value};
 
@@ -130,9 +130,9 @@ impl Dispatcher<'_> {
         Progress::Taken
     }
 
-    /// Adds a job to the pipeline. One without a slot is a barrier, because it may turn out to use a key.
-    pub(super) fn job(&mut self, unit: Unit, slot: u16) -> Result<Progress, Error> {
-        let entry = Entry::of_job(unit, (slot, self.client.database))?;
+    /// Adds a procedure to the pipeline. One without a slot is a barrier, because it may turn out to use a key.
+    pub(super) fn procedure(&mut self, unit: Unit, slot: u16) -> Result<Progress, Error> {
+        let entry = Entry::of_procedure(unit, (slot, self.client.database))?;
         if slot == NO_SLOT && !self.is_idle {
             return Ok(Progress::Postponed);
         }
@@ -141,9 +141,9 @@ impl Dispatcher<'_> {
         Ok(Progress::Taken)
     }
 
-    /// Adds the job of one command.
-    fn command_job(&mut self, command: Command, args: Args<'_>, slot: u16) -> Result<Progress, Error> {
-        self.job(Unit::of(self.client.database, command, args), slot)
+    /// Adds the procedure of one command.
+    fn command_procedure(&mut self, command: Command, args: Args<'_>, slot: u16) -> Result<Progress, Error> {
+        self.procedure(Unit::of(self.client.database, command, args), slot)
     }
 
     /// Runs plans key by key, each in its database, as a barrier.
@@ -190,7 +190,7 @@ impl Dispatcher<'_> {
         if (routing.changing != 0 || self.client.awaits_placement_since.is_some()) && self.awaits_placement(command)? {
             return Ok(Progress::Postponed);
         }
-        // Jobs wait while the format is not known.
+        // Procedures wait while the format is not known.
         if !self.shared.is_upgraded && self.shared.leaders != Leaders::Unknown && command.needs_format_7(args) {
             return self.invalid(Error::new(NEEDS_UPGRADE), args);
         }
@@ -214,7 +214,7 @@ impl Dispatcher<'_> {
             Kind::Script => {
                 let mut unit = Unit::command(self.client.database);
                 unit.add_script(command, args, self.script(command, args)?);
-                self.job(unit, self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?)
+                self.procedure(unit, self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?)
             }
             Kind::Server => self.server(command, args),
         }
@@ -267,9 +267,9 @@ impl Dispatcher<'_> {
                 if matches!(command, Command::Rename | Command::RenameNx) && slot_of(self, args.at(2)) != slot {
                     return Err(Error::CROSS_SLOT);
                 }
-                // Only a job may use the reserve of a full database, and a worker that cannot take its lock exits.
+                // Only a procedure may use the reserve of a full database, and a worker that cannot take its lock exits.
                 if step.condition == Test::Absent && is_workers_key(step.key) {
-                    return self.command_job(command, args, slot);
+                    return self.command_procedure(command, args, slot);
                 }
                 let steps = std::slice::from_ref(&step);
                 let request = self.shared.frames.steps((slot, database), steps, &limits)?;
@@ -281,10 +281,10 @@ impl Dispatcher<'_> {
                     Some((slot, Ok(request))) => Ok(self.request(request, Render::Command(shape), slot)),
                     Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
                         let unit = Unit::of(database, command, args);
-                        if self.exceeds_job(&unit, steps.iter()) && self.shared.config.cross_slot {
+                        if self.exceeds_procedure(&unit, steps.iter()) && self.shared.config.cross_slot {
                             return self.gather(vec![(database, Plan::Many(steps, shape))], false);
                         }
-                        self.job(unit, slot)
+                        self.procedure(unit, slot)
                     }
                     Some((_, Err(error))) if !self.shared.config.cross_slot => Err(error),
                     _ => self.gather(vec![(database, Plan::Many(steps, shape))], false),
@@ -302,9 +302,9 @@ impl Dispatcher<'_> {
                 if let Ok(frame) = self.shared.frames.transaction(database, &compares, &steps, &limits) {
                     return Ok(self.request(frame.into(), Render::Succeeded, slot));
                 }
-                self.command_job(command, args, slot)
+                self.command_procedure(command, args, slot)
             }
-            Plan::AddFloat(key, _) => self.command_job(command, args, slot_of(self, key)),
+            Plan::AddFloat(key, _) => self.command_procedure(command, args, slot_of(self, key)),
             Plan::Call(_) => self.call(command, args),
             // A load balancer checks its nodes with it.
             Plan::Reply(_) if command == Command::Ping && self.host.is_cut_off() => Err(CUT_OFF),

@@ -160,7 +160,7 @@ impl Frames {
 pub(super) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: RequestOptions) -> Frame {
     let len = match operation {
         Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
-        Operation::Job(job) => job.program.len(),
+        Operation::Job(procedure) => procedure.program.len(),
         Operation::Query(query) => query.program.len() + query.keys().map(|key| key.len() + 2).sum::<usize>(),
         Operation::Keys(scan) | Operation::Scan(scan) => scan.prefix.len(),
         Operation::DeletePrefix(step) => step.prefix.len(),

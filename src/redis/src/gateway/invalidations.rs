@@ -14,7 +14,7 @@ use super::calls::ConnectionId;
 use super::outbox::{Scope, Waiting, redirect_request};
 use super::registry::Topic;
 use super::tracking::{CHANNEL, Mode};
-use crate::job::program::{put_string, take_string};
+use crate::procedure::program::{put_string, take_string};
 use crate::value::{Protocol, Value};
 
 impl Gateway {

@@ -26,9 +26,9 @@ use bytes::Bytes;
 
 use super::calls::ConnectionId;
 use super::tracking::Options;
-use crate::job::program::put_string;
 use crate::message::Message;
 use crate::notifications::{KeyspaceEvents, Label};
+use crate::procedure::program::put_string;
 
 pub(super) const DELIVER: u8 = 0;
 pub(super) const MATCH: u8 = 1;

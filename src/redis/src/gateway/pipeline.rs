@@ -12,8 +12,8 @@ use std::ops::Range;
 use super::parts::Parts;
 use super::render::Render;
 use super::split::Split;
-use crate::job::program::Unit;
 use crate::plan::Shape;
+use crate::procedure::program::Unit;
 use crate::submission::Submission;
 use crate::value::{Error, Protocol, Value};
 
@@ -23,8 +23,9 @@ pub(super) const MAX_DEPTH: usize = 1_024;
 /// The slot of entries without keys.
 pub(super) const NO_SLOT: u16 = u16::MAX;
 
-/// The longest command, script call or block that runs as a job. With its sources and its caller's grants, it is one message between nodes.
-pub(super) const MAX_JOB_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
+/// The longest command, script call or block that runs as a procedure. With its sources and its caller's grants, it is one message between
+/// nodes.
+pub(super) const MAX_PROCEDURE_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
 
 /// Lists by which an entry finds its predecessor. Slots share them.
 const BUCKETS: usize = 128;
@@ -36,18 +37,18 @@ pub(super) const KEPT_BYTES: usize = 32 << 10;
 pub(super) enum Class {
     /// With its opcode.
     Read(u8),
-    /// Also every job.
+    /// Also every procedure.
     Write,
 }
 
 #[derive(Debug)]
 pub(super) enum State {
     Held(Submission),
-    HeldJob(Box<Unit>),
+    HeldProcedure(Box<Unit>),
     Started,
     /// In a chain, and held again if the chain does not run it.
     Chained(Submission),
-    ChainedJob(Box<Unit>),
+    ChainedProcedure(Box<Unit>),
     Split(Box<Split>),
     Parts(Box<Parts>),
     /// Its reply, among the parked ones.
@@ -62,7 +63,7 @@ impl State {
     pub(super) fn chained(self) -> Self {
         match self {
             Self::Held(request) => Self::Chained(request),
-            Self::HeldJob(unit) => Self::ChainedJob(unit),
+            Self::HeldProcedure(unit) => Self::ChainedProcedure(unit),
             other => other,
         }
     }
@@ -72,7 +73,7 @@ impl State {
     pub(super) fn unchained(self) -> Option<Self> {
         match self {
             Self::Chained(request) => Some(Self::Held(request)),
-            Self::ChainedJob(unit) => Some(Self::HeldJob(unit)),
+            Self::ChainedProcedure(unit) => Some(Self::HeldProcedure(unit)),
             _ => None,
         }
     }
@@ -106,7 +107,7 @@ impl Entry {
     pub(super) fn new(state: State, class: Class, render: Render, (slot, database): (u16, u8)) -> Self {
         let size = match &state {
             State::Held(request) => request.payload().len(),
-            State::HeldJob(job) => job.len_bytes(),
+            State::HeldProcedure(procedure) => procedure.len_bytes(),
             _ => 0,
         };
         Self {
@@ -136,12 +137,12 @@ impl Entry {
         Self::new(State::Held(request), class, render, place)
     }
 
-    pub(super) fn of_job(unit: Unit, place: (u16, u8)) -> Result<Self, Error> {
-        if unit.len_bytes() > MAX_JOB_BYTES {
-            return Err(format!("ERR the arguments of a script, an atomic block or a command on a collection may have {MAX_JOB_BYTES} bytes").into());
+    pub(super) fn of_procedure(unit: Unit, place: (u16, u8)) -> Result<Self, Error> {
+        if unit.len_bytes() > MAX_PROCEDURE_BYTES {
+            return Err(format!("ERR the arguments of a script, an atomic block or a command on a collection may have {MAX_PROCEDURE_BYTES} bytes").into());
         }
         Ok(Self::new(
-            State::HeldJob(Box::new(unit)),
+            State::HeldProcedure(Box::new(unit)),
             Class::Write,
             Render::Succeeded,
             place,

@@ -1,4 +1,4 @@
-//! The request of a command that runs as a function on its keys: a query if it only reads, and otherwise a job.
+//! The request of a command that runs as a function on its keys: a query if it only reads, and otherwise a procedure.
 
 use generation_proto::Operation;
 use generation_proto::collection::Query;
@@ -7,23 +7,23 @@ use super::pipeline::{Class, Entry, Pipeline, State};
 use super::render::Render;
 use super::shared::{Leaders, Shared};
 use crate::command::{Command, Kind};
-use crate::job::program::Unit;
-use crate::job::{NEEDS_UPGRADE, query};
 use crate::parser::Args;
+use crate::procedure::program::Unit;
+use crate::procedure::{NEEDS_UPGRADE, query};
 use crate::submission::Submission;
 use crate::value::{Error, Protocol};
 
 /// The arguments of a query. Its replica opens all keys in one piece.
 const MAX_ARGUMENTS: usize = 1_024;
 
-/// Makes a job of a query that was [too long](query::is_long) for one.
+/// Makes a procedure of a query that was [too long](query::is_long) for one.
 #[cold]
-pub(super) fn make_job(pipeline: &mut Pipeline, seq: u64, request: &Submission, shared: &Shared) {
+pub(super) fn make_procedure(pipeline: &mut Pipeline, seq: u64, request: &Submission, shared: &Shared) {
     let operation = request.decode(&shared.context.limits).map(|request| request.operation);
     let (Some(entry), Ok(Operation::Query(read))) = (pipeline.get_mut(seq), operation) else {
         unreachable!("invariant: the entry is a query that was encoded here");
     };
-    entry.state = State::HeldJob(Box::new(query::unit_of(read.program, entry.database)));
+    entry.state = State::HeldProcedure(Box::new(query::unit_of(read.program, entry.database)));
     (entry.class, entry.is_alone) = (Class::Write, true);
     // A read that overlaps it would see an earlier state, so it is repeated.
     let next = entry.next;
@@ -55,5 +55,5 @@ pub(super) fn entry(
             return Ok(Entry::of_request(frame.into(), Render::Query, (slot, database)));
         }
     }
-    Entry::of_job(Unit::of(database, command, args), (slot, database))
+    Entry::of_procedure(Unit::of(database, command, args), (slot, database))
 }

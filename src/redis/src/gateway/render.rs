@@ -4,8 +4,8 @@ use generation_proto::collection::QueryReply;
 use generation_proto::txn::{Outcome, StepResult, TxnReply};
 use generation_proto::{Opcode, Reply, Status};
 
-use crate::job::out_of_memory;
 use crate::plan::{Shape, error_of};
+use crate::procedure::out_of_memory;
 use crate::value::{Error, Value};
 
 /// One command of a block.

@@ -25,7 +25,7 @@ struct Window {
     first_unacked: u64,
     /// From `first_unacked` on: whether each write has ended.
     ended: VecDeque<bool>,
-    /// Bytes of the replies to jobs since the last write was numbered, which the shard still keeps.
+    /// Bytes of the replies to procedures since the last write was numbered, which the shard still keeps.
     kept_bytes: usize,
 }
 

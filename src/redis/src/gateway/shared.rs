@@ -11,9 +11,9 @@ use super::outbox::Outbox;
 use super::registry::Registry;
 use super::tracking::Tracking;
 use crate::config::{Config, Node};
-use crate::job::program::Unit;
 use crate::notifications::Switches;
 use crate::plan::Context;
+use crate::procedure::program::Unit;
 use crate::script::{Clock, Interpreter, Sharing};
 use crate::topology::Endpoint;
 use crate::usage::Usage;
@@ -126,7 +126,7 @@ pub enum Feed {
 /// What every node of the cluster can do when it leads a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leaders {
-    /// It is not known yet, or less than transactions. Jobs wait.
+    /// It is not known yet, or less than transactions. Procedures wait.
     Unknown,
     /// Scripts run on the gateway, and commit through transactions.
     RunTransactions,
@@ -134,9 +134,9 @@ pub enum Leaders {
     RunJobs,
 }
 
-/// A job on the way to the [legacy](super::legacy) queue of its slot.
+/// A procedure on the way to the [legacy](super::legacy) queue of its slot.
 #[derive(Debug)]
-pub(super) struct LegacyJob {
+pub(super) struct LegacyProcedure {
     pub(super) unit: Box<Unit>,
     pub(super) protocol: Protocol,
     pub(super) slot: u16,
@@ -163,7 +163,7 @@ pub struct WaitedKey {
     pub slot: u16,
     /// The key.
     pub key: Vec<u8>,
-    /// For [`crate::job::Awaited::decode`].
+    /// For [`crate::procedure::Awaited::decode`].
     pub condition: Vec<u8>,
 }
 
@@ -228,7 +228,7 @@ pub(super) struct Shared {
     pub(super) frames: Frames,
     pub(super) discovery: Discovery,
     pub(super) leaders: Leaders,
-    pub(super) legacy_jobs: Vec<LegacyJob>,
+    pub(super) legacy_procedures: Vec<LegacyProcedure>,
     /// The blocking commands so far, what the node has yet to learn of them, and when they time out.
     pub(super) waiters: u64,
     pub(super) waits: Vec<Wait>,
@@ -247,7 +247,7 @@ pub(super) struct Shared {
     pub(super) is_upgraded: bool,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
-    /// The interpreter's count at the start of this turn, and the turn's other work on jobs.
+    /// The interpreter's count at the start of this turn, and the turn's other work on procedures.
     instructions: usize,
     pub(super) work: usize,
 }
@@ -267,7 +267,7 @@ impl Shared {
             frames: Frames::default(),
             discovery: Discovery::new(node.id, config.endpoints.clone()),
             leaders: Leaders::Unknown,
-            legacy_jobs: Vec::new(),
+            legacy_procedures: Vec::new(),
             waiters: 0,
             waits: Vec::new(),
             timers: BTreeSet::new(),

@@ -7,8 +7,8 @@ use generation_proto::{Frame, Limits, Operation, Reply, Request};
 
 use super::render::Render;
 use super::shared::Shared;
-use crate::job::calls::without_value;
 use crate::plan::{error_of, is_plain};
+use crate::procedure::calls::without_value;
 use crate::submission::Submission;
 use crate::value::{Error, Value};
 

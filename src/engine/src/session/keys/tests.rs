@@ -52,7 +52,7 @@ fn answer(index: u64, len: usize) -> Receipt {
     Receipt::Answer {
         index,
         time_ms: 99,
-        answer: Answer::of_job(Version::ABSENT, 1, None, Some(&vec![7; len])),
+        answer: Answer::of_procedure(Version::ABSENT, 1, None, Some(&vec![7; len])),
     }
 }
 

@@ -169,7 +169,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         }
     }
 
-    /// Gives a key the state that a job has left it in.
+    /// Gives a key the state that a procedure has left it in.
     pub(in crate::shard) fn restore(&mut self, effect: &Effect<'a>) -> Result<(), StepOutcome> {
         self.database = effect.database;
         let slot = self.slot(effect.key);

@@ -1,9 +1,9 @@
-//! The identity and the grants that travel with a job. A script names keys while it runs, so only the leader can check them.
+//! The identity and the grants that travel with a procedure. A script names keys while it runs, so only the leader can check them.
 //!
 //! # Format
 //! A *string* is a little-endian u16 length and as many bytes.
 //! ```text
-//! the identity as a string, and nothing more if it may use all keys of the job's databases
+//! the identity as a string, and nothing more if it may use all keys of the procedure's databases
 //! its address as a string; then in ascending order: u8 database * 2, plus 1 for writing, and a prefix as a string
 //! ```
 
@@ -13,11 +13,11 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use generation_access::Permission;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::{Step, Txn};
-use generation_redis::job::Access;
+use generation_redis::procedure::Access;
 
 use super::{Principal, rules};
 
-/// Who has sent a job, and which keys they may use.
+/// Who has sent a procedure, and which keys they may use.
 #[derive(Debug)]
 pub(in crate::service) struct Caller {
     pub(super) name: String,
@@ -27,7 +27,7 @@ pub(in crate::service) struct Caller {
 }
 
 impl Caller {
-    /// What to append to a job on these databases.
+    /// What to append to a procedure on these databases.
     pub(in crate::service) fn encode(principal: &Principal, remote: SocketAddr, databases: u16) -> Vec<u8> {
         let grants = || databases_in(databases).map(|database| principal.grants.in_database(database));
         let mut out = Vec::with_capacity(2 + principal.name.len());
@@ -47,7 +47,7 @@ impl Caller {
         out
     }
 
-    /// The identity in what was appended to a job, and whether grants follow it. A job without either belongs to nobody.
+    /// The identity in what was appended to a procedure, and whether grants follow it. A procedure without either belongs to nobody.
     pub(in crate::service) fn identity(bytes: &[u8]) -> Option<(&str, bool)> {
         let Some((len, rest)) = bytes.split_first_chunk() else {
             return bytes.is_empty().then_some(("", false));

@@ -55,7 +55,7 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         Operation::Query(query) => query.keys().try_for_each(|key| on_key(Read, key)),
         Operation::Load(load) => on_key(Write, load.key),
         // The leader checks each key that it uses.
-        Operation::Job(job) => job.slot.map_or(Ok(()), |_| any(Read).or_else(|_| any(Write))),
+        Operation::Job(procedure) => procedure.slot.map_or(Ok(()), |_| any(Read).or_else(|_| any(Write))),
         Operation::DeletePrefix(step) => need(grants, Write, Scope::Prefix(step.prefix)),
         Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => {
             need(grants, Read, Scope::Prefix(scan.prefix))

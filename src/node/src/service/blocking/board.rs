@@ -16,7 +16,7 @@ use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{DATABASES, Shard};
 use generation_proto::collection::Kind;
-use generation_redis::job::Awaited;
+use generation_redis::procedure::Awaited;
 
 use crate::env::disk::Disk;
 use crate::service::lengths;

@@ -53,7 +53,7 @@ impl Executor<'_> {
         let mut keys = Keys::new(state, &mut opened, self.limits, self.time);
         let setting = keys.setting(self.time.now_ms ^ self.stats.reads.rotate_left(41));
         let mut reply = std::mem::take(&mut self.scratch.query);
-        match generation_redis::job::answer(&query, &mut keys, setting, &mut reply) {
+        match generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply) {
             Ok(answered) => {
                 self.count_returned(3 * reply.len() + BYTES_PER_WORK * answered.work);
                 self.observer

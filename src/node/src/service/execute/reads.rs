@@ -132,11 +132,17 @@ impl Executor<'_> {
             }));
     }
 
-    /// Answers a job that has taken no entry, once it is certain that this replica led when it ran.
-    pub(super) fn confirm_job<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, origin: Origin, job: Executed) {
+    /// Answers a procedure that has taken no entry, once it is certain that this replica led when it ran.
+    pub(super) fn confirm_procedure<D: Disk>(
+        &mut self,
+        shard: u16,
+        group: &mut Group<D>,
+        origin: Origin,
+        procedure: Executed,
+    ) {
         let read = Read {
             origin,
-            what: What::Executed(Box::new(job)),
+            what: What::Executed(Box::new(procedure)),
             database: 0,
             consistency: Consistency::Linearizable,
             deadline: None,
@@ -244,11 +250,13 @@ impl Executor<'_> {
         let is_executed = |read: &mut Read| matches!(read.what, What::Executed(_));
         for read in reads.extract_if(.., is_executed) {
             match read.what {
-                What::Executed(job)
-                    if leads && replica.term() == job.term && replica.machine().shard_index() >= job.index =>
+                What::Executed(procedure)
+                    if leads
+                        && replica.term() == procedure.term
+                        && replica.machine().shard_index() >= procedure.index =>
                 {
-                    let (place, machine) = ((shard, job.index), replica.machine());
-                    machine.with(|machine| self.answer_write(place, read.origin, job.reply, machine.shard()));
+                    let (place, machine) = ((shard, procedure.index), replica.machine());
+                    machine.with(|machine| self.answer_write(place, read.origin, procedure.reply, machine.shard()));
                 }
                 _ => self.replies.outdated(read.origin),
             }
@@ -293,7 +301,7 @@ impl Executor<'_> {
             match obstacle(&read).filter(|_| leads) {
                 Some(obstacle) => {
                     if let Some(refused) = group.withheld.push(now, (read, obstacle), freshness.age_ms()) {
-                        self.replies.behind_job(refused.origin);
+                        self.replies.behind_procedure(refused.origin);
                     }
                 }
                 None => self
@@ -313,7 +321,7 @@ impl Executor<'_> {
             .machine()
             .with(|machine| group.withheld.take(machine.shard(), now));
         for read in late {
-            self.replies.behind_job(read.origin);
+            self.replies.behind_procedure(read.origin);
         }
         if !reads.is_empty() {
             self.serve(shard, group, reads, Freshness::AsAsked(age_ms));

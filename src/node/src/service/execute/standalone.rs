@@ -1,4 +1,4 @@
-//! Executes the batches of a shard without a log, and the requests that have waited for one of its jobs.
+//! Executes the batches of a shard without a log, and the requests that have waited for one of its procedures.
 
 use generation_engine::{Obstacle, Version};
 use generation_proto::{ReplyOptions, Status};
@@ -48,7 +48,7 @@ impl Executor<'_> {
         }
     }
 
-    /// Goes on with the requests that wait for a job, as far as they can.
+    /// Goes on with the requests that wait for a procedure, as far as they can.
     pub(in crate::service) fn resume_standalone(&mut self, shard: u16, standalone: &mut Standalone) {
         let now = self.moment.now;
         standalone.flush(now, self.time.now_ms);
@@ -60,7 +60,7 @@ impl Executor<'_> {
         let ((reads, _), late) = withheld.take(standalone.shard(), now);
         standalone.withheld = withheld;
         for read in late {
-            self.replies.behind_job(read.origin);
+            self.replies.behind_procedure(read.origin);
         }
         self.serve_standalone(shard, standalone, reads);
     }
@@ -69,17 +69,17 @@ impl Executor<'_> {
     fn answer_writes(&mut self, shard: u16, standalone: &mut Standalone) {
         standalone.drain(|state, origin, reply| match reply {
             Some(reply) => self.answer_write((shard, state.applied_index()), origin, reply, state),
-            None => self.replies.behind_job(origin),
+            None => self.replies.behind_procedure(origin),
         });
     }
 
-    /// Serves reads beside a job that is under way.
+    /// Serves reads beside a procedure that is under way.
     #[cold]
     fn serve_standalone(&mut self, shard: u16, standalone: &mut Standalone, mut reads: Vec<Read>) {
         let (now, mut waiting) = (self.moment.now, Vec::new());
         self.drop_late(&mut reads);
         while !reads.is_empty() {
-            // The job of an open entry may yet extend an entry that is due.
+            // The procedure of an open entry may yet extend an entry that is due.
             let least = standalone.check_open().then_some(Obstacle::Uncommitted);
             let is_free = |read: &mut Read| obstacle(standalone.shard(), read).or(least).is_none();
             let free = reads.extract_if(.., is_free).collect();
@@ -100,7 +100,7 @@ impl Executor<'_> {
         for read in waiting {
             let obstacle = obstacle(standalone.shard(), &read).unwrap_or(Obstacle::Uncommitted);
             if let Some(refused) = standalone.withheld.push(now, (read, obstacle), 0) {
-                self.replies.behind_job(refused.origin);
+                self.replies.behind_procedure(refused.origin);
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use generation_engine::atomic::Program;
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
-use generation_redis::job::command_of_operation;
+use generation_redis::procedure::command_of_operation;
 
 use super::Executor;
 use crate::env::disk::Disk;

@@ -121,7 +121,7 @@ impl Executor<'_> {
             Answer::Applied { index, reply } => self.applied(shard, index + group.index_offset, origin, reply),
             Answer::Read { index, term, reply } => {
                 let index = index + group.index_offset;
-                self.confirm_job(shard, group, origin, Executed { index, term, reply });
+                self.confirm_procedure(shard, group, origin, Executed { index, term, reply });
             }
             Answer::NotProposed(_) => {
                 let replica = group.replica();

@@ -1,8 +1,8 @@
 //! The largest entries of one core, in each database. Lists, sorted sets and streams are ranked apart, so that other keys hide no queue.
 //!
-//! The key of a long write or of a sampled job is a *suspect*, which the next tick or report looks up. A slow scan finds the rest: short
-//! values, and what was replicated or restored. It rests while a shard is unchanged. Candidates are looked up before they are reported, so
-//! a deleted entry is never shown.
+//! The key of a long write or of a sampled procedure is a *suspect*, which the next tick or report looks up. A slow scan finds the rest:
+//! short values, and what was replicated or restored. It rests while a shard is unchanged. Candidates are looked up before they are
+//! reported, so a deleted entry is never shown.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -109,7 +109,7 @@ impl LargeKeys {
             .insert(place, (Suspect { shard, database, key }, len_bytes));
     }
 
-    /// Notes a key that a job may have made larger.
+    /// Notes a key that a procedure may have made larger.
     pub(super) fn note_edit(&mut self, shard: u16, database: u8, key: &[u8]) {
         let key = key.into();
         let suspect = Suspect { shard, database, key };

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use generation_proto::diagnostics::{Detail, Key};
 use generation_proto::{Limits, Opcode, Operation};
 use generation_redis::Submission;
-use generation_redis::job::{command_of_operation, command_of_query, command_of_transaction, visit_uses};
+use generation_redis::procedure::{command_of_operation, command_of_query, command_of_transaction, visit_uses};
 
 use crate::service::parts::Parts;
 
@@ -27,8 +27,8 @@ impl Subject {
         Self::new(command_of_query(program), database, Key::new(key))
     }
 
-    /// That of one unit of a job: its first command that has a key, or else its first.
-    pub(in crate::service) fn of_job(program: &[u8], unit: usize) -> Self {
+    /// That of one unit of a procedure: its first command that has a key, or else its first.
+    pub(in crate::service) fn of_procedure(program: &[u8], unit: usize) -> Self {
         let mut subject = None;
         visit_uses(program, &mut |used| {
             if used.unit == unit && (subject.is_none() || !used.key.is_empty()) {
@@ -62,7 +62,7 @@ impl Subject {
             parts.for_each(|_, part, _| key = key.or(Some(part)));
         }
         let command = match request.operation {
-            Operation::Job(job) => return (Self::of_job(job.program, 0), job.slot),
+            Operation::Job(procedure) => return (Self::of_procedure(procedure.program, 0), procedure.slot),
             Operation::Query(query) => command_of_query(query.program),
             Operation::Txn(txn) | Operation::TxnRead(txn) => Some(command_of_transaction(txn)),
             operation => command_of_operation(operation.opcode()),

@@ -49,11 +49,11 @@ pub(crate) enum What {
         cursor: u64,
         prefix: Bytes,
     },
-    /// Nothing more: a job has run at this leader, and has written nothing.
+    /// Nothing more: a procedure has run at this leader, and has written nothing.
     Executed(Box<Executed>),
 }
 
-/// The reply of a job, which holds if its replica still leads in `term`, and has committed the shard's `index`.
+/// The reply of a procedure, which holds if its replica still leads in `term`, and has committed the shard's `index`.
 #[derive(Debug, Clone)]
 pub(crate) struct Executed {
     pub(crate) index: u64,

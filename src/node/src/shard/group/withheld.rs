@@ -32,7 +32,7 @@ pub(crate) fn obstacle(state: &Shard, read: &Read) -> Option<Obstacle> {
             ..
         } => state.listing_obstacle(*databases),
         What::Page { .. } => state.listing_obstacle(1 << read.database),
-        What::Executed(job) => (job.index > state.applied_index()).then_some(Obstacle::Uncommitted),
+        What::Executed(procedure) => (procedure.index > state.applied_index()).then_some(Obstacle::Uncommitted),
     }
 }
 

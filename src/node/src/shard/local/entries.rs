@@ -1,4 +1,4 @@
-//! The open log entry in which jobs run, whether their shard is standalone or replicated.
+//! The open log entry in which procedures run, whether their shard is standalone or replicated.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::shard::proposer::Proposer;
 use crate::shard::writer::{Landing, Page};
 
 impl<D: Disk> Member<D> {
-    /// Whether all of the shard's replicas know long units, and leave it to their leader to check that a job fits.
+    /// Whether all of the shard's replicas know long units, and leave it to their leader to check that a procedure fits.
     pub(crate) fn has_long_units(&self) -> bool {
         self.group()
             .is_none_or(|group| format::supports(group.format(), Feature::LongUnits))
@@ -54,14 +54,14 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Adds the other writes that wait to the open entry, in which these jobs have run, and ends it.
-    pub(crate) fn close_entry(&mut self, (now, now_ms): (Instant, u64), jobs: Vec<Landing<Token>>) {
+    /// Adds the other writes that wait to the open entry, in which these procedures have run, and ends it.
+    pub(crate) fn close_entry(&mut self, (now, now_ms): (Instant, u64), procedures: Vec<Landing<Token>>) {
         match self {
             Self::Elsewhere => {}
-            Self::Standalone(standalone) => standalone.close(now, jobs),
+            Self::Standalone(standalone) => standalone.close(now, procedures),
             Self::Group(group) => {
-                group.meter.count(jobs.len() as u64);
-                group.proposing((now, now_ms), |proposer, cx| proposer.close(cx, jobs));
+                group.meter.count(procedures.len() as u64);
+                group.proposing((now, now_ms), |proposer, cx| proposer.close(cx, procedures));
             }
         }
     }

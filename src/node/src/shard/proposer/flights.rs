@@ -66,7 +66,7 @@ impl<K> Answers<K> {
             .extend(never.tokens.into_iter().map(|(token, _)| (token, answer())));
     }
 
-    /// Answers the jobs of an entry that was not needed.
+    /// Answers the procedures of an entry that was not needed.
     pub(super) fn read(&mut self, landings: Vec<Landing<K>>, index: u64, term: u64) {
         let answer = |Landing { token, reply, .. }| (token, Answer::Read { index, term, reply });
         self.tokens.extend(landings.into_iter().map(answer));

@@ -17,8 +17,8 @@ use crate::gateway::outbox::{COUNT, Publication, Scope, Waiting};
 use crate::gateway::pipeline::{Entry, State};
 use crate::gateway::registry::{Match, Offer, Source};
 use crate::gateway::shared::Shared;
-use crate::job::program::UnitResult;
 use crate::message::Message;
+use crate::procedure::program::UnitResult;
 use crate::value::{Protocol, Value};
 
 /// The output up to which a message is copied into it. Beyond that, subscribers share the message.
@@ -158,7 +158,7 @@ impl Connection {
         if let Some(mut held) = self.pipeline.begin(seq).and_then(State::unchained)
             && let Some(entry) = self.pipeline.get_mut(seq)
         {
-            if let State::HeldJob(unit) = &mut held {
+            if let State::HeldProcedure(unit) = &mut held {
                 // A script that chooses its channels by their counts needs the earlier ones too.
                 unit.counts.splice(..0, counts);
             }

@@ -1,4 +1,4 @@
-//! `MULTI` blocks and `WATCH`. A block of one slot is one transaction whose comparisons are the watches, or a job if no transaction
+//! `MULTI` blocks and `WATCH`. A block of one slot is one transaction whose comparisons are the watches, or a procedure if no transaction
 //! expresses it. A block of plain reads and writes that spans slots, or is too large to be atomic, runs key by key.
 
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use super::bulk::Bulk;
 use super::handshake;
 use super::{Dispatcher, Progress, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
-use crate::gateway::pipeline::{MAX_JOB_BYTES, State};
+use crate::gateway::pipeline::{MAX_PROCEDURE_BYTES, State};
 use crate::gateway::render::{Piece, Render, render_block};
 use crate::gateway::shared::Leaders;
-use crate::job::program::{Unit, Watch};
 use crate::parser::Args;
 use crate::plan::{Plan, is_plain};
+use crate::procedure::program::{Unit, Watch};
 use crate::script::Script;
 use crate::value::{Error, Value};
 
@@ -69,7 +69,7 @@ impl<'a> Part<'a> {
             Self::Command(_, database, plan) => (database, plan),
             Self::Reply(value) => (0, Plan::Reply(value)),
             Self::Select(_) => (0, Plan::Reply(Value::OK)),
-            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => unreachable!("invariant: only a job runs it"),
+            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => unreachable!("invariant: only a procedure runs it"),
         }
     }
 
@@ -82,7 +82,7 @@ impl<'a> Part<'a> {
             }
             Self::Reply(value) => Piece::Value(value.clone()),
             Self::Select(_) => Piece::Value(Value::OK),
-            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => unreachable!("invariant: only a job runs it"),
+            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => unreachable!("invariant: only a procedure runs it"),
         }
     }
 }
@@ -247,7 +247,7 @@ impl Dispatcher<'_> {
         let progress = self.run_parts(parts, slot, watches)?;
         if progress == Progress::Taken && database != self.client.database {
             let added = self.pipeline.get(entries).map(|entry| &entry.state);
-            if matches!(added, Some(State::Held(_) | State::HeldJob(_))) {
+            if matches!(added, Some(State::Held(_) | State::HeldProcedure(_))) {
                 // A block that is aborted selects nothing.
                 self.client.transaction.begin_selecting(entries, database);
                 self.client.awaits_idle = true;
@@ -278,12 +278,12 @@ impl Dispatcher<'_> {
     }
 
     /// Whether plain steps are too many, or too long, to run as one unit. The length of values that are read is not known beforehand.
-    pub(super) fn exceeds_job<'a>(&self, unit: &Unit, steps: impl Iterator<Item = &'a Step<'a>>) -> bool {
+    pub(super) fn exceeds_procedure<'a>(&self, unit: &Unit, steps: impl Iterator<Item = &'a Step<'a>>) -> bool {
         let (count, reads) = steps.fold((0, false), |(count, reads), step| {
             (count + 1, reads || step.returns_value)
         });
         if self.shared.is_upgraded && !reads {
-            return unit.len_bytes() > MAX_JOB_BYTES;
+            return unit.len_bytes() > MAX_PROCEDURE_BYTES;
         }
         count > MAX_ATOMIC_STEPS || unit.len_bytes() + count * STEP_BYTES > self.shared.context.limits.max_txn_len()
     }
@@ -337,12 +337,12 @@ impl Dispatcher<'_> {
         // What works key by key without a tag must not fail with one.
         let is_sharded = self.shared.context.routing.placement.home(database).is_none();
         let may_fail = self.shared.leaders == Leaders::RunTransactions
-            || self.exceeds_job(&unit, steps())
+            || self.exceeds_procedure(&unit, steps())
             || (is_sharded && is_in_one_database && steps().any(|step| step.returns_value));
         if may_gather && may_fail && self.shared.config.cross_slot {
             return gather(self, parts);
         }
-        self.job(unit, slot)
+        self.procedure(unit, slot)
     }
 
     fn unit(&self, parts: &[Part<'_>], watches: &[Watch]) -> Unit {

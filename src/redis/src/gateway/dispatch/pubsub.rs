@@ -15,10 +15,10 @@ use crate::gateway::outbox::{LOOK_UP, MATCH, MATCH_WITHIN, Publication, Question
 use crate::gateway::registry::{Reach, Topic};
 use crate::gateway::shared::{Feed, Leaders};
 use crate::gateway::tracking;
-use crate::job::program::put_string;
 use crate::message::{Message, check_channel, is_sentinel_channel, is_sentinel_pattern};
 use crate::notifications;
 use crate::parser::Args;
+use crate::procedure::program::put_string;
 use crate::topology::Port;
 use crate::value::{Error, Protocol, Value, shown};
 

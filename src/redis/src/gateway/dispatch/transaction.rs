@@ -1,7 +1,7 @@
 //! What `WATCH` and `MULTI` build up until `EXEC`.
 
 use super::block::Block;
-use crate::job::program::Watch;
+use crate::procedure::program::Watch;
 use crate::value::Value;
 
 /// See the module.

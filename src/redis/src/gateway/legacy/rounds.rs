@@ -1,5 +1,5 @@
-//! Each slot has a queue of jobs, and a *round* reads, runs and commits one of them. So the clients of one core never conflict with each
-//! other. Between cores and nodes, the queue nearest to the leader would win every race, so a queue that keeps winning pauses for long
+//! Each slot has a queue of procedures, and a *round* reads, runs and commits one of them. So the clients of one core never conflict with
+//! each other. Between cores and nodes, the queue nearest to the leader would win every race, so a queue that keeps winning pauses for long
 //! enough that the others get a round in.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,12 +15,12 @@ use crate::command::Command;
 use crate::gateway::calls::{ConnectionId, Ending, Owner, Target};
 use crate::gateway::connection::Connection;
 use crate::gateway::render::{Failure, transaction};
-use crate::gateway::shared::{LegacyJob, Shared};
-use crate::job::program::{Asks, Item, Kind, ProgramWriter, Unit, UnitResult};
-use crate::job::{Run, Runner};
+use crate::gateway::shared::{LegacyProcedure, Shared};
+use crate::procedure::program::{Asks, Item, Kind, ProgramWriter, Unit, UnitResult};
+use crate::procedure::{Run, Runner};
 use crate::value::{Error, Value};
 
-/// The keys of one job. Each takes a comparison and a step to commit.
+/// The keys of one procedure. Each takes a comparison and a step to commit.
 const MAX_KEYS: usize = MAX_TXN_STEPS / 2;
 
 /// A queue pauses after this many commits in a row, if they have taken this long.
@@ -40,9 +40,9 @@ enum Phase {
     /// It is due for its next read, or will be after a pause.
     Waiting,
     Reading(Vec<Vec<u8>>),
-    /// Its first job is due to start or to go on.
+    /// Its first procedure is due to start or to go on.
     Running(View, Option<Box<Run>>),
-    /// It commits the job that has this reply.
+    /// It commits the procedure that has this reply.
     Committing(Vec<u8>),
 }
 
@@ -56,7 +56,7 @@ struct Streak {
 }
 
 struct Queue {
-    jobs: VecDeque<LegacyJob>,
+    procedures: VecDeque<LegacyProcedure>,
     phase: Phase,
     began: Instant,
     streak: Option<Streak>,
@@ -76,7 +76,7 @@ struct Round<'a> {
     queue: &'a mut Queue,
     shared: &'a mut Shared,
     connections: &'a mut Slab<Connection>,
-    /// The connections whose jobs have ended.
+    /// The connections whose procedures have ended.
     changed: &'a mut Vec<ConnectionId>,
 }
 
@@ -107,17 +107,17 @@ impl Rounds {
         });
     }
 
-    /// Queues the new jobs, and does what is due within the turn's budget. Returns the connections whose jobs have ended.
+    /// Queues the new procedures, and does what is due within the turn's budget. Returns the connections whose procedures have ended.
     pub(in crate::gateway) fn advance(
         &mut self,
         shared: &mut Shared,
         connections: &mut Slab<Connection>,
     ) -> Vec<ConnectionId> {
         let (now, mut changed) = (shared.now, Vec::new());
-        for job in std::mem::take(&mut shared.legacy_jobs) {
-            let slot = job.slot;
+        for procedure in std::mem::take(&mut shared.legacy_procedures) {
+            let slot = procedure.slot;
             let queue = self.queues.entry(slot).or_insert_with(|| Queue::new(now));
-            queue.jobs.push_back(job);
+            queue.procedures.push_back(procedure);
             self.schedule(slot, now);
         }
         while self.paused.first().is_some_and(|(at, _)| *at <= now) {
@@ -143,7 +143,7 @@ impl Rounds {
         changed
     }
 
-    /// Handles the end of a round's call. Returns the connections whose jobs have ended.
+    /// Handles the end of a round's call. Returns the connections whose procedures have ended.
     pub(in crate::gateway) fn ended(
         &mut self,
         slot: u16,
@@ -164,12 +164,12 @@ impl Rounds {
         changed
     }
 
-    /// Arranges the next slice of a queue's job, or the next round of an idle queue with jobs.
+    /// Arranges the next slice of a queue's procedure, or the next round of an idle queue with procedures.
     fn schedule(&mut self, slot: u16, now: Instant) {
         let queue = self.queues.get_mut(&slot).expect(ONLY_IDLE);
         match queue.phase {
             Phase::Running(..) if !self.due.contains(&slot) => self.due.push_back(slot),
-            Phase::Idle if !queue.jobs.is_empty() => {
+            Phase::Idle if !queue.procedures.is_empty() => {
                 queue.phase = Phase::Waiting;
                 if queue.paused_until > now {
                     self.paused.insert((queue.paused_until, slot));
@@ -187,7 +187,7 @@ const ONLY_IDLE: &str = "invariant: only idle queues are forgotten";
 impl Queue {
     fn new(now: Instant) -> Self {
         Self {
-            jobs: VecDeque::new(),
+            procedures: VecDeque::new(),
             phase: Phase::Idle,
             began: now,
             streak: None,
@@ -213,11 +213,11 @@ impl Queue {
 impl Round<'_> {
     fn read(&mut self) {
         self.queue.began = self.shared.now;
-        let job = &self.queue.jobs[0];
-        if !self.connections[job.connection].awaits(job.seq) {
+        let procedure = &self.queue.procedures[0];
+        if !self.connections[procedure.connection].awaits(procedure.seq) {
             return self.finish(Err(Ending::Stopping));
         }
-        let keys = match declared_keys(&job.unit) {
+        let keys = match declared_keys(&procedure.unit) {
             Ok(keys) => keys,
             Err(error) => return self.finish(Err(Ending::Refused(error))),
         };
@@ -226,25 +226,25 @@ impl Round<'_> {
             return;
         }
         let steps: Vec<_> = keys.iter().map(|key| Step::get(key)).collect();
-        let (database, limits) = (job.unit.parse().database, self.shared.context.limits);
+        let (database, limits) = (procedure.unit.parse().database, self.shared.context.limits);
         let frame = self.shared.frames.transaction(database, &[], &steps, &limits);
-        self.call(frame, job.deadline, Phase::Reading(keys));
+        self.call(frame, procedure.deadline, Phase::Reading(keys));
     }
 
-    /// Runs a slice of the first job, and commits its changes if that was the last.
+    /// Runs a slice of the first procedure, and commits its changes if that was the last.
     fn run(&mut self, mut view: View, mut run: Option<Box<Run>>, runner: &mut Runner) {
-        let (job, cx) = (&self.queue.jobs[0], view.context);
+        let (procedure, cx) = (&self.queue.procedures[0], view.context);
         if run.is_none() && runner.has_room() {
             let mut program = ProgramWriter::default();
-            program.add(&job.unit, true);
-            let program = program.finish(job.protocol, Asks::default()).into();
+            program.add(&procedure.unit, true);
+            let program = program.finish(procedure.protocol, Asks::default()).into();
             run = Some(Box::new(runner.start(
                 program,
-                Some(job.slot),
+                Some(procedure.slot),
                 (cx.limits, cx.routing),
                 cx.unix_ms,
             )));
-            self.shared.counters.scripts += job.unit.scripts.len() as u64;
+            self.shared.counters.scripts += procedure.unit.scripts.len() as u64;
         }
         let before = runner.work();
         let finished = run.as_mut().and_then(|run| runner.advance(run, &mut view));
@@ -260,9 +260,9 @@ impl Round<'_> {
         if changes.is_empty() {
             return self.finish(Ok(reply.to_vec()));
         }
-        let (database, frames) = (job.unit.parse().database, &mut self.shared.frames);
+        let (database, frames) = (procedure.unit.parse().database, &mut self.shared.frames);
         let frame = frames.transaction(database, &view.compares(), &changes, &cx.limits);
-        // A commit that is in doubt needs time to find out, however long its job has waited.
+        // A commit that is in doubt needs time to find out, however long its procedure has waited.
         self.call(frame, self.shared.deadline, Phase::Committing(reply.to_vec()));
     }
 
@@ -271,7 +271,7 @@ impl Round<'_> {
             Ok(frame) => frame,
             Err(error) => return self.finish(Err(Ending::Refused(error))),
         };
-        let LegacyJob { connection, slot, .. } = self.queue.jobs[0];
+        let LegacyProcedure { connection, slot, .. } = self.queue.procedures[0];
         self.connections[connection].pending += 1;
         let (owner, times) = ((connection, Owner::Round(slot)), (self.shared.now, deadline));
         self.shared.calls.start(owner, Target::Slot(slot), frame.into(), times);
@@ -301,26 +301,30 @@ impl Round<'_> {
             (Phase::Committing(_), Ok(_)) => {
                 self.shared.counters.conflicts += 1;
                 self.queue.streak = None;
-                if self.queue.jobs[0].deadline <= self.shared.now {
+                if self.queue.procedures[0].deadline <= self.shared.now {
                     return self.finish(Err(Ending::TimedOut(CONTENDED)));
                 }
-                // A connection has one job in a queue, so the others may go first.
-                self.queue.jobs.rotate_left(1);
+                // A connection has one procedure in a queue, so the others may go first.
+                self.queue.procedures.rotate_left(1);
             }
             (_, Err(ending)) => self.finish(Err(ending)),
             _ => unreachable!("invariant: only a reading or committing queue has a call"),
         }
     }
 
-    /// Ends the first job.
+    /// Ends the first procedure.
     fn finish(&mut self, result: Result<Vec<u8>, Ending>) {
-        let job = self.queue.jobs.pop_front().expect("invariant: a round has a job");
-        let connection = &mut self.connections[job.connection];
+        let procedure = self
+            .queue
+            .procedures
+            .pop_front()
+            .expect("invariant: a round has a procedure");
+        let connection = &mut self.connections[procedure.connection];
         connection.pending -= 1;
-        self.changed.push(job.connection);
+        self.changed.push(procedure.connection);
         match result {
-            Ok(reply) => connection.finish(job.seq, &Value::Encoded(reply.into()), self.shared),
-            Err(ending) => connection.fail(job.seq, ending, self.shared),
+            Ok(reply) => connection.finish(procedure.seq, &Value::Encoded(reply.into()), self.shared),
+            Err(ending) => connection.fail(procedure.seq, ending, self.shared),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A private copy of the keys that one job declares. Its steps run here as a shard would run them.
+//! A private copy of the keys that one procedure declares. Its steps run here as a shard would run them.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use generation_proto::txn::{
     Action, Compare, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test, Txn, TxnReply,
 };
 
-use crate::job::{Draft, stopped};
 use crate::number::parse_i64;
 use crate::plan::Context;
+use crate::procedure::{Draft, stopped};
 use crate::value::shown;
 
 /// Bytes of values that one script or block may read and build.
-const JOB_BYTES: usize = 128 << 20;
+const PROCEDURE_BYTES: usize = 128 << 20;
 
 /// What has to be committed for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +41,7 @@ struct Record {
 pub(super) struct View {
     records: BTreeMap<Bytes, Record>,
     pub(super) context: Context,
-    /// What the job has used of [`JOB_BYTES`].
+    /// What the procedure has used of [`PROCEDURE_BYTES`].
     spent_bytes: usize,
     /// The reply to the last transaction.
     reply: BytesMut,
@@ -57,10 +57,10 @@ impl Draft for View {
             )));
         }
         let done: Vec<_> = txn.then().map(|step| self.step(&step)).collect();
-        if self.spent_bytes > JOB_BYTES {
+        if self.spent_bytes > PROCEDURE_BYTES {
             return Err(stopped(&format_args!(
                 "it read and built more than {} MiB of values",
-                JOB_BYTES >> 20
+                PROCEDURE_BYTES >> 20
             )));
         }
         let results = done.iter().map(|(result, value)| StepResult {
@@ -77,7 +77,7 @@ impl Draft for View {
         Ok(&self.reply)
     }
 
-    fn list(&mut self, _: crate::job::Listing<'_>, _: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
+    fn list(&mut self, _: crate::procedure::Listing<'_>, _: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
         Err("ERR a script may list keys once every node runs this release: finish the upgrade first".to_owned())
     }
 
@@ -91,7 +91,7 @@ impl Draft for View {
     }
 
     fn admit_flush(&mut self, _database: u8) -> Result<(), String> {
-        Err(crate::job::NEEDS_UPGRADE.to_owned())
+        Err(crate::procedure::NEEDS_UPGRADE.to_owned())
     }
 
     fn keep(&mut self) -> Result<(), String> {
@@ -150,7 +150,7 @@ impl View {
     fn record(&mut self, key: &[u8]) -> &mut Record {
         self.records
             .get_mut(key)
-            .expect("invariant: a job's keys are read before it runs")
+            .expect("invariant: a procedure's keys are read before it runs")
     }
 
     /// Executes a step as a shard would. Returns its result, and the earlier value if it is asked for.

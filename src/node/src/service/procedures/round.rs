@@ -1,7 +1,7 @@
-//! A *round* is the jobs that share a log entry. They run one after the other, so each sees what those before it wrote.
+//! A *round* is the procedures that share a log entry. They run one after the other, so each sees what those before it wrote.
 //!
 //! # Invariants
-//! - A unit that pauses behind others of its job is taken back, and comes again as the first of another job.
+//! - A unit that pauses behind others of its procedure is taken back, and comes again as the first of another procedure.
 //! - A first unit that pauses becomes [long](super::long). If it cannot, it is *pinned*: the entry stays open for it, for a short while.
 //! - Nothing follows a long unit's step in its entry, so that watchers can be told of all entries before the next one.
 
@@ -14,7 +14,7 @@ use generation_engine::machine::{Reply, Standing};
 use generation_engine::mutants::{Mutant, active};
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
-use generation_redis::job::{Finished, is_retry, statuses, stopped, visit_uses};
+use generation_redis::procedure::{Finished, is_retry, statuses, stopped, visit_uses};
 
 use super::Queued;
 use super::draft::{FULL_KEYS, Fate, Work};
@@ -29,14 +29,14 @@ use crate::shard::timing::Described;
 use crate::shard::writer::{Landing, Page};
 use crate::types::origin::Origin;
 
-/// Jobs of a round, and the bytes of their results after which it takes no more.
-const MAX_JOBS: usize = 1_024;
+/// Procedures of a round, and the bytes of their results after which it takes no more.
+const MAX_PROCEDURES: usize = 1_024;
 const MAX_RESULT_BYTES: usize = 1 << 20;
 
-/// How long a job may stay pinned.
+/// How long a procedure may stay pinned.
 const PINNED_TIME: Duration = Duration::from_millis(250);
 
-/// The bytes of stored replies that a job may acknowledge without a log entry.
+/// The bytes of stored replies that a procedure may acknowledge without a log entry.
 const UNLOGGED_ACKNOWLEDGEMENT_BYTES: u64 = 16 << 10;
 
 /// What a round works with in one turn.
@@ -44,10 +44,10 @@ pub(super) struct Turn<'a, 'b, 's> {
     pub(super) tools: &'a mut Tools<'b, 's>,
     pub(super) lines: &'a mut Lines,
     pub(super) long: &'a mut Option<Box<Long>>,
-    /// The core's right to run a long job.
+    /// The core's right to run a long procedure.
     pub(super) slot: &'a mut Slot,
     pub(super) spare: &'a mut Option<Box<Work>>,
-    /// The runner's work at which no further job starts.
+    /// The runner's work at which no further procedure starts.
     pub(super) work: (usize, usize),
     pub(super) basis: (Option<(u32, u64)>, u64),
     /// Why bulk writes are refused, if they are.
@@ -59,45 +59,45 @@ pub(super) struct Turn<'a, 'b, 's> {
 pub(super) struct Round {
     pub(super) landings: Vec<Landing<Token>>,
     result_bytes: usize,
-    /// When its first job came, and what that has written.
+    /// When its first procedure came, and what that has written.
     first: Option<(Instant, Option<Described>)>,
     pub(super) pinned: Option<Running>,
-    /// A job has been pinned in it, so its time is too old for another.
+    /// A procedure has been pinned in it, so its time is too old for another.
     has_paused: bool,
-    /// Jobs that have found no room, each with what it needs.
+    /// Procedures that have found no room, each with what it needs.
     pub(super) put_off: Vec<(Queued, Box<Need>)>,
-    /// The bytes that the long job asks for.
+    /// The bytes that the long procedure asks for.
     pub(super) loan_bytes: u64,
 }
 
 impl Round {
-    /// Who waits for its jobs.
+    /// Who waits for its procedures.
     pub(super) fn origins(&self) -> impl Iterator<Item = Origin> {
         let others = self
             .pinned
             .iter()
-            .map(|pinned| &pinned.job)
-            .chain(self.put_off.iter().map(|(job, _)| job));
+            .map(|pinned| &pinned.procedure)
+            .chain(self.put_off.iter().map(|(procedure, _)| procedure));
         let landings = self.landings.iter().filter_map(|landing| landing.token.origin());
-        landings.chain(others.map(|job| job.origin))
+        landings.chain(others.map(|procedure| procedure.origin))
     }
 
-    /// Runs jobs in the open entry, and then a step of the long one unless it `waits`.
+    /// Runs procedures in the open entry, and then a step of the long one unless it `waits`.
     pub(super) fn run(&mut self, page: &mut Page<'_>, turn: &mut Turn<'_, '_, '_>, waits: bool) {
         let had_long = turn.long.is_some();
         if let Some(pinned) = self.pinned.take() {
             self.advance(pinned, &mut page.entry, turn);
         }
         while self.has_room(&page.entry, turn) && had_long == turn.long.is_some() {
-            let is_locked = |job: &Queued| {
+            let is_locked = |procedure: &Queued| {
                 let shard = page.entry.machine.shard();
-                (shard.has_lock() && shard.is_scope_locked(job.scope()))
-                    || (job.is_long && !may_be_long(&page.entry, turn.slot))
+                (shard.has_lock() && shard.is_scope_locked(procedure.scope()))
+                    || (procedure.is_long && !may_be_long(&page.entry, turn.slot))
             };
-            let Some(job) = turn.lines.pop(turn.tools.executor.moment.now, is_locked) else {
+            let Some(procedure) = turn.lines.pop(turn.tools.executor.moment.now, is_locked) else {
                 break;
             };
-            if let Some(running) = self.start(job, page, turn) {
+            if let Some(running) = self.start(procedure, page, turn) {
                 self.advance(running, &mut page.entry, turn);
             }
         }
@@ -120,46 +120,46 @@ impl Round {
         !self.has_paused
             && runner.has_room()
             && runner.work().wrapping_sub(before) < most
-            && self.landings.len() < MAX_JOBS
+            && self.landings.len() < MAX_PROCEDURES
             && self.result_bytes < MAX_RESULT_BYTES
-            // The other half is for the long job.
+            // The other half is for the long procedure.
             && len_bytes < turn.tools.terms.full_bytes() / (1 + usize::from(turn.long.is_some()))
             && positions < FULL_KEYS
     }
 
-    /// Starts a job, unless it is dealt with otherwise.
-    fn start(&mut self, mut job: Queued, page: &mut Page<'_>, turn: &mut Turn<'_, '_, '_>) -> Option<Running> {
+    /// Starts a procedure, unless it is dealt with otherwise.
+    fn start(&mut self, mut procedure: Queued, page: &mut Page<'_>, turn: &mut Turn<'_, '_, '_>) -> Option<Running> {
         let (terms, entry) = (turn.tools.terms, &mut page.entry);
         // It has waited while the shard was split.
-        if job.slot.is_some_and(|slot| !entry.shard().ownership().has(slot)) {
+        if procedure.slot.is_some_and(|slot| !entry.shard().ownership().has(slot)) {
             let replies = &mut *turn.tools.executor.replies;
-            replies.not_executed(terms.shard, job.origin, Refused::Splitting);
+            replies.not_executed(terms.shard, procedure.origin, Refused::Splitting);
             return None;
         }
-        let must_log = match job.session.map(|session| entry.machine.standing(&session)) {
+        let must_log = match procedure.session.map(|session| entry.machine.standing(&session)) {
             None => false,
             Some(Standing::Decided) => {
-                self.landings.push(decide(&job, entry));
+                self.landings.push(decide(&procedure, entry));
                 return None;
             }
             // An earlier attempt may still be on its way, and must find its number used up.
             Some(Standing::New { acknowledged_bytes }) => {
                 !terms.has_long_units
                     || acknowledged_bytes > UNLOGGED_ACKNOWLEDGEMENT_BYTES
-                    || (is_retry(&job.program) && !active(Mutant::RetryUnlogged))
+                    || (is_retry(&procedure.program) && !active(Mutant::RetryUnlogged))
             }
         };
-        if job.need.as_mut().is_some_and(|need| !entry.evict(need)) || entry.extent().1 >= 2 * FULL_KEYS {
-            turn.lines.push_front(job, turn.tools.executor.moment.now);
+        if procedure.need.as_mut().is_some_and(|need| !entry.evict(need)) || entry.extent().1 >= 2 * FULL_KEYS {
+            turn.lines.push_front(procedure, turn.tools.executor.moment.now);
             self.has_paused = true;
             return None;
         }
         let work = turn.spare.take().unwrap_or_default();
-        let running = Running::start(job, work, Some(entry), turn.tools);
+        let running = Running::start(procedure, work, Some(entry), turn.tools);
         Some(Running { must_log, ..running })
     }
 
-    /// Runs a slice of a job that is not long.
+    /// Runs a slice of a procedure that is not long.
     fn advance(&mut self, mut running: Running, entry: &mut Entry<'_>, turn: &mut Turn<'_, '_, '_>) {
         if let Some(finished) = running.advance(Some(entry), turn.tools) {
             return self.end(running, &finished, entry, turn);
@@ -183,8 +183,8 @@ impl Round {
             self.stepped(long, step, entry, turn);
         } else if has_long_units && (running.since + PINNED_TIME <= now || running.work.is_part_due(turn.tools.terms)) {
             running.undo(entry);
-            running.job.is_long = true;
-            turn.lines.push_front(running.job, now);
+            running.procedure.is_long = true;
+            turn.lines.push_front(running.procedure, now);
         } else {
             (self.pinned, self.has_paused) = (Some(running), true);
         }
@@ -204,7 +204,7 @@ impl Round {
         turn.slot.release(turn.tools.executor.moment.now);
     }
 
-    /// Logs a job that has ended, unless it has to run again.
+    /// Logs a procedure that has ended, unless it has to run again.
     fn end(&mut self, mut running: Running, finished: &Finished, entry: &mut Entry<'_>, turn: &mut Turn<'_, '_, '_>) {
         let (terms, executor) = (turn.tools.terms, &mut *turn.tools.executor);
         let len_bytes = running.work.effects.len_bytes();
@@ -213,16 +213,18 @@ impl Round {
             std::mem::take(&mut running.work.fate),
             turn.throttled.filter(|_| is_bulk),
         ) {
-            (Fate::PutOff(need), _) if finished.units == 0 => self.put_off.push((running.job, need)),
+            (Fate::PutOff(need), _) if finished.units == 0 => self.put_off.push((running.procedure, need)),
             (_, Some(refused)) => {
                 running.undo(entry);
-                executor.replies.not_executed(terms.shard, running.job.origin, refused);
+                executor
+                    .replies
+                    .not_executed(terms.shard, running.procedure.origin, refused);
             }
             (_, None) => {
                 self.first
-                    .get_or_insert_with(|| (running.job.arrival, describe(running.run.program())));
+                    .get_or_insert_with(|| (running.procedure.arrival, describe(running.run.program())));
                 let mut landing = running.log(entry, terms, finished);
-                if running.job.is_load && statuses(&finished.results).contains(&Status::OutOfMemory) {
+                if running.procedure.is_load && statuses(&finished.results).contains(&Status::OutOfMemory) {
                     landing.reply = Reply::Atomic(Answer::of_no_room());
                 }
                 *if landing.ordinal.is_some() {
@@ -241,12 +243,12 @@ impl Round {
     }
 }
 
-/// Whether a job that pauses now becomes long.
+/// Whether a procedure that pauses now becomes long.
 fn may_be_long(entry: &Entry<'_>, slot: &Slot) -> bool {
     slot.is_free() && !entry.machine.shard().has_lock()
 }
 
-/// A job's first command that has a key.
+/// A procedure's first command that has a key.
 fn describe(program: &[u8]) -> Option<Described> {
     let mut first = None;
     visit_uses(program, &mut |used| {

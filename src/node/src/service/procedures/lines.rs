@@ -1,4 +1,4 @@
-//! The jobs that wait for one shard: a line for each identity, and those that are parked because they cannot run yet.
+//! The procedures that wait for one shard: a line for each identity, and those that are parked because they cannot run yet.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -11,20 +11,20 @@ use crate::shard::writer::LOCK_TIMEOUT;
 use crate::types::config::NodeLimits;
 use crate::types::queue::TakeFront as _;
 
-/// Jobs that wait on a core. Beyond its share of them, an identity is answered `Busy`.
+/// Procedures that wait on a core. Beyond its share of them, an identity is answered `Busy`.
 const MAX_QUEUED: Load = Load {
     requests: 65_536,
-    bytes: NodeLimits::QUEUED_JOB_BYTES,
+    bytes: NodeLimits::QUEUED_PROCEDURE_BYTES,
 };
 
-/// How long a job may wait in its line.
+/// How long a procedure may wait in its line.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What waits in all lines of a core.
 pub(super) type Total = Rc<Cell<(usize, usize)>>;
 
 struct Waiting {
-    job: Queued,
+    procedure: Queued,
     deadline: Instant,
     /// `None`: it has been admitted before, and comes back.
     _claim: Option<Claim>,
@@ -47,7 +47,7 @@ impl Lines {
         }
     }
 
-    /// Whether a job could start.
+    /// Whether a procedure could start.
     pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
@@ -56,33 +56,34 @@ impl Lines {
         self.ready.is_empty() && self.parked.is_empty()
     }
 
-    /// Adds a job at the end of its line. It comes back if too many wait.
-    pub(super) fn push(&mut self, job: Queued) -> Option<Queued> {
+    /// Adds a procedure at the end of its line. It comes back if too many wait.
+    pub(super) fn push(&mut self, procedure: Queued) -> Option<Queued> {
         let (requests, bytes) = self.total.get();
-        let Some(claim) = job
-            .account
-            .jobs
-            .claim(MAX_QUEUED, Load { requests, bytes }, job.program.len())
+        let Some(claim) =
+            procedure
+                .account
+                .procedures
+                .claim(MAX_QUEUED, Load { requests, bytes }, procedure.program.len())
         else {
-            return Some(job);
+            return Some(procedure);
         };
-        let (deadline, claim) = (job.arrival + QUEUE_TIMEOUT, Some(claim));
-        self.total.set((requests + 1, bytes + job.program.len()));
-        self.line_of(&job).push_back(Waiting {
-            job,
+        let (deadline, claim) = (procedure.arrival + QUEUE_TIMEOUT, Some(claim));
+        self.total.set((requests + 1, bytes + procedure.program.len()));
+        self.line_of(&procedure).push_back(Waiting {
+            procedure,
             deadline,
             _claim: claim,
         });
         None
     }
 
-    /// Puts a job back that has to run again.
-    pub(super) fn push_front(&mut self, job: Queued, now: Instant) {
+    /// Puts a procedure back that has to run again.
+    pub(super) fn push_front(&mut self, procedure: Queued, now: Instant) {
         let (deadline, claim) = (now + QUEUE_TIMEOUT, None);
         self.total
-            .update(|(requests, bytes)| (requests + 1, bytes + job.program.len()));
-        self.line_of(&job).push_front(Waiting {
-            job,
+            .update(|(requests, bytes)| (requests + 1, bytes + procedure.program.len()));
+        self.line_of(&procedure).push_front(Waiting {
+            procedure,
             deadline,
             _claim: claim,
         });
@@ -93,27 +94,27 @@ impl Lines {
         self.ready.iter().map(|line| account(line).script_work.get()).min()
     }
 
-    /// The first job of that identity. Those before it that are `locked` out are parked.
+    /// The first procedure of that identity. Those before it that are `locked` out are parked.
     pub(super) fn pop(&mut self, now: Instant, is_locked: impl Fn(&Queued) -> bool) -> Option<Queued> {
         loop {
             let place = (0..self.ready.len()).min_by_key(|place| account(&self.ready[*place]).script_work.get())?;
             let mut next = self.pop_from(place)?;
-            if !is_locked(&next.job) {
+            if !is_locked(&next.procedure) {
                 return Some(self.dequeued(next));
             }
-            next.deadline = (next.job.arrival + LOCK_TIMEOUT).max(now);
+            next.deadline = (next.procedure.arrival + LOCK_TIMEOUT).max(now);
             self.parked.push_back(next);
         }
     }
 
-    /// Puts the parked jobs back at the front of their lines.
+    /// Puts the parked procedures back at the front of their lines.
     pub(super) fn unpark(&mut self) {
         while let Some(parked) = self.parked.pop_back() {
-            self.line_of(&parked.job).push_front(parked);
+            self.line_of(&parked.procedure).push_front(parked);
         }
     }
 
-    /// A job that is overdue at `now`; without that, any.
+    /// A procedure that is overdue at `now`; without that, any.
     pub(super) fn pop_overdue(&mut self, now: Option<Instant>) -> Option<Queued> {
         let is_due = |waiting: &Waiting| now.is_none_or(|now| waiting.deadline <= now);
         let place = self.ready.iter().position(|line| is_due(&line[0]));
@@ -122,11 +123,11 @@ impl Lines {
         Some(self.dequeued(next))
     }
 
-    fn line_of(&mut self, job: &Queued) -> &mut VecDeque<Waiting> {
+    fn line_of(&mut self, procedure: &Queued) -> &mut VecDeque<Waiting> {
         let place = self
             .ready
             .iter()
-            .position(|line| Rc::ptr_eq(account(line), &job.account));
+            .position(|line| Rc::ptr_eq(account(line), &procedure.account));
         let place = place.unwrap_or_else(|| {
             self.ready.push(VecDeque::new());
             self.ready.len() - 1
@@ -142,13 +143,13 @@ impl Lines {
         Some(next)
     }
 
-    fn dequeued(&self, Waiting { job, .. }: Waiting) -> Queued {
+    fn dequeued(&self, Waiting { procedure, .. }: Waiting) -> Queued {
         self.total
-            .update(|(requests, bytes)| (requests - 1, bytes - job.program.len()));
-        job
+            .update(|(requests, bytes)| (requests - 1, bytes - procedure.program.len()));
+        procedure
     }
 }
 
 fn account(line: &VecDeque<Waiting>) -> &Rc<Account> {
-    &line[0].job.account
+    &line[0].procedure.account
 }

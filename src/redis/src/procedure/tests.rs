@@ -181,7 +181,7 @@ impl Bench {
         None
     }
 
-    /// Runs a read as a query, and checks its work. Returns whether it asks to be sent as a job.
+    /// Runs a read as a query, and checks its work. Returns whether it asks to be sent as a procedure.
     fn query(&mut self, command: Command, args: &OwnedArgs) -> bool {
         let (program, mut buffer, mut body) = (query::program(args.args(), Protocol::Resp2), Vec::new(), Vec::new());
         let read = Query::new(command.keys(args.args()), &program, &mut buffer);
@@ -391,7 +391,7 @@ fn long_commands_of_a_script_pause_it_and_give_their_whole_reply() {
 }
 
 #[test]
-fn a_job_ends_with_a_script_that_has_paused_for_lack_of_time() {
+fn a_procedure_ends_with_a_script_that_has_paused_for_lack_of_time() {
     let (start, readings) = (clock::start(), std::cell::Cell::new(0));
     let clock = move || start + std::time::Duration::from_millis(2) * readings.replace(readings.get() + 1);
     let (mut runner, mut model, mut program) = (

@@ -12,7 +12,7 @@ use crate::message::Message;
 use crate::parser::Args;
 use crate::value::Value;
 
-/// What a message counts as, in Lua instructions. That also bounds their number.
+/// What a message counts as, in Lua instructions.
 const MESSAGE_WORK: usize = 4_000;
 
 /// The channels of one unit that are counted.

@@ -9,7 +9,7 @@ use crate::rows::Rows;
 use crate::value::{Error, Protocol, Value};
 
 /// How far such a command is.
-pub(in crate::job) struct Steps {
+pub(in crate::procedure) struct Steps {
     each: Each,
     /// The keys whose condition has been checked, and those whose step has run.
     checked: usize,

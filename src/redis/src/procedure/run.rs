@@ -1,4 +1,4 @@
-//! Runs jobs in slices, so that a long one yields to the rest of its core.
+//! Runs procedures in slices, so that a long one yields to the rest of its core.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -23,13 +23,13 @@ use crate::script::{
 };
 use crate::value::{Protocol, Value, put_length};
 
-/// Jobs of one core that may be under way at once. Each has an interpreter, so one slow script holds up no other shard's.
+/// Procedures of one core that may be under way at once. Each has an interpreter, so one slow script holds up no other shard's.
 const LANES: usize = 2;
 
-/// The sources that a core keeps for other nodes' jobs, in bytes.
+/// The sources that a core keeps for other nodes' procedures, in bytes.
 const SOURCE_BYTES: usize = 4 << 20;
 
-/// The work between commands after which a job pauses, and after which it starts no further unit, in Lua instructions.
+/// The work between commands after which a procedure pauses, and after which it starts no further unit, in Lua instructions.
 const SLICE_WORK: usize = 200_000;
 
 /// The work of a block after which it is stopped, unless the runner is [unbounded](Runner::unbounded).
@@ -41,11 +41,11 @@ const MAX_REPLY_BYTES: usize = 32 << 20;
 /// Bytes of results after which no further unit starts.
 const FULL_RESULT_BYTES: usize = 32 << 10;
 
-/// What the jobs of one core share.
+/// What the procedures of one core share.
 pub struct Runner {
     clock: Clock,
     idle: Vec<Interpreter>,
-    /// Each job under way holds a clone.
+    /// Each procedure under way holds a clone.
     lanes: Rc<()>,
     sources: ScriptCache,
     seed: u128,
@@ -58,7 +58,7 @@ pub struct Runner {
     is_bounded: bool,
 }
 
-/// A job under way. Dropping it cancels it.
+/// A procedure under way. Dropping it cancels it.
 pub struct Run {
     program: Bytes,
     slot: Option<u16>,
@@ -71,7 +71,7 @@ pub struct Run {
     command: Option<Box<Pending>>,
     interpreter: Option<Interpreter>,
     finished: Finished,
-    /// It ends with the unit that has paused. That may be long, and nothing shares a long unit's job.
+    /// It ends with the unit that has paused. That may be long, and nothing shares a long unit's procedure.
     has_paused: bool,
     work: usize,
     messages: Vec<u8>,
@@ -95,11 +95,11 @@ struct Underway {
     /// The replies so far, and their number.
     replies: Vec<u8>,
     count: usize,
-    /// The job's work when it started.
+    /// The procedure's work when it started.
     work: usize,
 }
 
-/// What a job has done.
+/// What a procedure has done.
 #[derive(Debug, Default)]
 pub struct Finished {
     /// How many of its units have ended. Each has ended with one call of [`Draft::keep`].
@@ -109,7 +109,7 @@ pub struct Finished {
 }
 
 impl Runner {
-    /// The most memory that a runner takes, in bytes. Only the job that is long has the time to fill a command's room.
+    /// The most memory that a runner takes, in bytes. Only the procedure that is long has the time to fill a command's room.
     pub const MEMORY_BYTES: usize = LANES * MEMORY_BYTES + SOURCE_BYTES + crate::rows::ROOM_BYTES;
 
     /// The clock bounds scripts, and `seed` is the secret behind their random numbers.
@@ -138,12 +138,12 @@ impl Runner {
         }
     }
 
-    /// Whether another job may start.
+    /// Whether another procedure may start.
     pub fn has_room(&self) -> bool {
         Rc::strong_count(&self.lanes) <= LANES
     }
 
-    /// The work of all jobs so far, in Lua instructions. It wraps.
+    /// The work of all procedures so far, in Lua instructions. It wraps.
     pub fn work(&self) -> usize {
         self.work
     }
@@ -153,7 +153,7 @@ impl Runner {
         Duration::from_micros((work / INSTRUCTIONS_PER_MICROSECOND) as u64)
     }
 
-    /// Starts a job on the keys of `slot`. The time is the one that its commands see.
+    /// Starts a procedure on the keys of `slot`. The time is the one that its commands see.
     pub fn start(
         &mut self,
         program: Bytes,
@@ -182,7 +182,7 @@ impl Runner {
         }
     }
 
-    /// Runs a job for one slice, on the same draft each time. Returns what it has done once it has ended.
+    /// Runs a procedure for one slice, on the same draft each time. Returns what it has done once it has ended.
     pub fn advance(&mut self, run: &mut Run, draft: &mut dyn Draft) -> Option<Finished> {
         let bytes = run.program.clone();
         let Some(program) = Program::parse(&bytes) else {
@@ -244,7 +244,8 @@ impl Run {
         self.work
     }
 
-    /// Ends a job that has paused, whose current unit the caller takes back. `error` is the reply of that unit. Without one it has not run.
+    /// Ends a procedure that has paused, whose current unit the caller takes back. `error` is the reply of that unit. Without one it has
+    /// not run.
     pub fn cut(&mut self, error: Option<&str>) -> Finished {
         let mut finished = std::mem::take(&mut self.finished);
         if let Some(error) = error {
@@ -257,7 +258,7 @@ impl Run {
     }
 }
 
-/// A job during one slice.
+/// A procedure during one slice.
 struct Slice<'a> {
     runner: &'a mut Runner,
     run: &'a mut Run,
@@ -267,7 +268,7 @@ struct Slice<'a> {
 }
 
 impl<'a> Slice<'a> {
-    /// Runs units. Returns whether the job has ended, as opposed to paused.
+    /// Runs units. Returns whether the procedure has ended, as opposed to paused.
     fn units(&mut self) -> bool {
         loop {
             let ended = match self.run.unit.take() {
@@ -525,7 +526,7 @@ impl<'a> Slice<'a> {
         Ok(true)
     }
 
-    /// The job's work so far.
+    /// The procedure's work so far.
     fn work(&self) -> usize {
         self.run.work + self.calls.work
     }

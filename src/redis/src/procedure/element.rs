@@ -1,4 +1,4 @@
-//! The job by which the console changes or deletes one element of a collection.
+//! The procedure by which the console changes or deletes one element of a collection.
 //!
 //! A queue's version changes all the time, so the condition is on the element: it must still be what the user has seen.
 
@@ -31,7 +31,7 @@ pub struct ElementChange<'a> {
 }
 
 impl ElementChange<'_> {
-    /// The program of its job.
+    /// The program of its procedure.
     ///
     /// # Panics
     /// Never: the script is a constant.
@@ -53,7 +53,7 @@ impl ElementChange<'_> {
         program.finish(Protocol::Resp2, Asks::default())
     }
 
-    /// Reads the results of its job: whether the element was still there, or the text of a Redis error. `None`: it did not run.
+    /// Reads the results of its procedure: whether the element was still there, or the text of a Redis error. `None`: it did not run.
     pub fn outcome(mut results: &[u8]) -> Option<Result<bool, String>> {
         let (UnitResult::Reply(reply) | UnitResult::Published { reply, .. }) = UnitResult::take(&mut results)? else {
             return None;

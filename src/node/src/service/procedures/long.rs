@@ -1,4 +1,4 @@
-//! A job whose only unit outlasts a slice. Its slot is held, and the shard's other work goes on between its slices.
+//! A procedure whose only unit outlasts a slice. Its slot is held, and the shard's other work goes on between its slices.
 //!
 //! ```text
 //! slice ─▶ its writes, as a part ─▶ do the parts fit? ─▶ slice ─▶ … ─▶ the end, with the reply
@@ -6,7 +6,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Its job ends with its unit, whatever has made that pause.
+//! - Its procedure ends with its unit, whatever has made that pause.
 //! - Between two slices it has no unlogged writes, so its entry can be closed.
 //! - While it has only read, nothing is logged, and others may read its slot. That ends once it has met an entry which could expire under
 //!   it. From its first part on, its time stands still.
@@ -18,16 +18,16 @@ use std::time::Duration;
 use generation_engine::Misfit;
 use generation_engine::atomic::{Effects, Scope, Stage};
 use generation_engine::machine::Reply;
-use generation_redis::job::{Finished, Runner, out_of_memory, stopped};
+use generation_redis::procedure::{Finished, Runner, out_of_memory, stopped};
 
 use super::draft::Fate;
 use super::running::{Running, Tools, kept_results, session_of};
-use crate::shard::entry::{Entry, of_job};
+use crate::shard::entry::{Entry, of_procedure};
 use crate::shard::group::Token;
 use crate::shard::writer::Landing;
 use crate::types::config::NodeLimits;
 
-/// How many times its running time a job may take with its waits for the log and for other work.
+/// How many times its running time a procedure may take with its waits for the log and for other work.
 pub(in crate::service) const WAIT_FACTOR: u32 = 3;
 
 /// What a long unit asks for beyond its need, at most.
@@ -44,7 +44,7 @@ pub(super) enum Step {
     Borrows(u64),
     /// It has ended, and is answered when the entry is committed.
     Landed(Landing<Token>),
-    /// It has logged no part, or they are to be aborted. So it ends as any other job.
+    /// It has logged no part, or they are to be aborted. So it ends as any other procedure.
     Ended(Finished),
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Long {
     unchecked: Option<bool>,
 }
 
-/// The error for a job that has exceeded its time, if it has.
+/// The error for a procedure that has exceeded its time, if it has.
 pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<String> {
     let (limit, now) = (tools.executor.node_limits.script_time, tools.executor.moment.now);
     // Its work bounds it under a clock that stands still.
@@ -77,7 +77,7 @@ pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<Strin
 }
 
 impl Long {
-    /// Takes a job that has just paused in its first unit.
+    /// Takes a procedure that has just paused in its first unit.
     pub(super) fn new(running: Running, basis: (Option<(u32, u64)>, u64), entry: Option<&mut Entry<'_>>) -> Self {
         let long = Self {
             running,
@@ -92,7 +92,7 @@ impl Long {
         long
     }
 
-    /// Runs a slice of a job without keys. Returns what it has done once it has ended.
+    /// Runs a slice of a procedure without keys. Returns what it has done once it has ended.
     pub(super) fn step_keyless(&mut self, tools: &mut Tools<'_, '_>) -> Option<Finished> {
         match self.objection(tools) {
             Some(error) => Some(self.running.cut(None, Some(&error))),
@@ -149,8 +149,10 @@ impl Long {
             unit.encode_part(entry.shard(), &mut work.effects);
             let part = work.effects.finish(stage, entry.shard().current_index() - 1, None);
             let fits = work.effects.len_bytes() <= tools.terms.room_bytes(entry);
-            if !fits || entry.log(&of_job(part, None)).is_err() {
-                let error = tools.terms.error(entry.shard(), &self.running.job, &Misfit::Length);
+            if !fits || entry.log(&of_procedure(part, None)).is_err() {
+                let error = tools
+                    .terms
+                    .error(entry.shard(), &self.running.procedure, &Misfit::Length);
                 return self.fail(entry, &error);
             }
             unit.keep_part(entry.shard(), scope, &part);
@@ -164,7 +166,10 @@ impl Long {
     fn check(&mut self, entry: &mut Entry<'_>, tools: &mut Tools<'_, '_>) -> Step {
         let (running, terms) = (&mut self.running, tools.terms);
         if let Some(has_asked) = self.unchecked {
-            let (mut admission, unit) = (terms.admission(&running.job, &running.work, 0), &running.work.unit);
+            let (mut admission, unit) = (
+                terms.admission(&running.procedure, &running.work, 0),
+                &running.work.unit,
+            );
             let charged = entry.shard().saved_bytes().saturating_sub(NodeLimits::SAVED_BYTES);
             let (excess, added) = (
                 (entry.shard().used_bytes() + charged).saturating_sub(terms.loan_bytes),
@@ -182,7 +187,7 @@ impl Long {
                 }
             }
             if let Err(misfit) = unit.check_parts(entry.shard(), admission) {
-                let error = terms.error(entry.shard(), &running.job, &misfit);
+                let error = terms.error(entry.shard(), &running.procedure, &misfit);
                 return self.fail(entry, &error);
             }
             if charged > 0 && !entry.shard().has_room(charged, 0) {
@@ -193,13 +198,13 @@ impl Long {
         let Some(finished) = &self.finished else {
             return Step::GoesOn;
         };
-        let kept = kept_results(&running.job, finished, true, terms.room_bytes(entry));
+        let kept = kept_results(&running.procedure, finished, true, terms.room_bytes(entry));
         let end = Effects::empty(Stage::End, entry.shard().current_index() - 1, kept);
-        let Ok((ordinal, reply)) = entry.append(&of_job(end, session_of(&running.job))) else {
+        let Ok((ordinal, reply)) = entry.append(&of_procedure(end, session_of(&running.procedure))) else {
             return Step::GoesOn;
         };
         Step::Landed(Landing {
-            token: Token::Write(running.job.origin),
+            token: Token::Write(running.procedure.origin),
             ordinal: Some(ordinal),
             reply: match reply {
                 Reply::Effects(answer) => Reply::Atomic(answer.with_reply(&finished.results)),
@@ -227,6 +232,6 @@ impl Long {
     }
 
     fn scope(&self) -> Scope {
-        self.running.job.scope()
+        self.running.procedure.scope()
     }
 }

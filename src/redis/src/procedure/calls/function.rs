@@ -5,9 +5,9 @@ use crate::collections::fiber::{Fiber, OwnedKey};
 use crate::collections::pace::{Keys, LONG, SLICE_WORK, WINDOW, window};
 use crate::collections::{Access, Call, Handler, Keyspace, NoKeys};
 use crate::command::{Command, Flags, Kind, Price};
-use crate::job::events::Edits;
-use crate::job::stopped;
 use crate::parser::{Args, OwnedArgs};
+use crate::procedure::events::Edits;
+use crate::procedure::stopped;
 use crate::value::{Error, Protocol, Value};
 
 /// What a call and the opening of a key count as, in Lua instructions, and the bytes of keys that count as one.
@@ -40,12 +40,12 @@ struct Ended {
 }
 
 /// A function between two slices.
-pub(in crate::job) struct Sliced {
+pub(in crate::procedure) struct Sliced {
     function: Function,
     fiber: Fiber<Ended>,
     /// The keys that it has open.
     keys: Vec<OwnedKey>,
-    /// Its edits so far and its arguments, if the job wants keyspace events.
+    /// Its edits so far and its arguments, if the procedure wants keyspace events.
     events: Option<(Edits, OwnedArgs)>,
 }
 
@@ -220,7 +220,10 @@ impl Calls<'_> {
     #[inline]
     fn end(&mut self, function: Function, ended: Ended) -> Started {
         self.work += ended.work;
-        if function.command.is_some_and(|command| command.has(Flags::TAKES_JOBS)) {
+        if function
+            .command
+            .is_some_and(|command| command.has(Flags::TAKES_PROCEDURES))
+        {
             self.draft.admit_to_reserve();
         }
         match ended.result {

@@ -1,13 +1,13 @@
-//! `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB` in a script or a block. They need an unsharded database, all of whose keys the job
-//! sees. They read it page by page, in as many slices as that takes.
+//! `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB` in a script or a block. They need an unsharded database, all of whose keys the
+//! procedure sees. They read it page by page, in as many slices as that takes.
 
 use generation_proto::glob::Glob;
 use generation_proto::txn::{Action, Step};
 
 use super::{Calls, Halt, Pending, Started};
 use crate::command::Command;
-use crate::job::Listing;
 use crate::parser::{Args, OwnedArgs};
+use crate::procedure::Listing;
 use crate::rows::Rows;
 use crate::scan::{ScanArgs, check_flush, matches};
 use crate::value::{Error, PAGE, Protocol, Value};
@@ -33,7 +33,7 @@ enum Goal {
 }
 
 /// How far such a command is.
-pub(in crate::job) struct Walk {
+pub(in crate::procedure) struct Walk {
     goal: Goal,
     scan: ScanArgs,
     /// Where the next page starts, and whether there is one.
@@ -48,7 +48,7 @@ pub(in crate::job) struct Walk {
 
 impl Calls<'_> {
     /// Starts a [keyspace](Command::is_keyspace) command. Its own errors are its reply.
-    pub(in crate::job) fn keyspace(&mut self, command: Command, args: Args<'_>, protocol: Protocol) -> Started {
+    pub(in crate::procedure) fn keyspace(&mut self, command: Command, args: Args<'_>, protocol: Protocol) -> Started {
         let (database, name) = (self.database, command.spec().name);
         if self.context.routing.placement.home(database).is_none() {
             let error = format!(

@@ -1,7 +1,7 @@
 //! The keyspace events of writes. A command's [row](crate::command) names those of its function. Steps have theirs by their action, since
 //! most of them reach a shard without their command.
 //!
-//! A leader adds a unit's events to its result if the job [asks](super::program::Asks) for them.
+//! A leader adds a unit's events to its result if the procedure [asks](super::program::Asks) for them.
 
 use std::ops::Range;
 
@@ -94,8 +94,8 @@ impl<'a> Log<'a> {
         }
     }
 
-    /// Adds the events of the first units of a job.
-    pub(crate) fn add_job(&mut self, program: &[u8], mut results: &[u8], applied: usize, limits: &Limits) {
+    /// Adds the events of the first units of a procedure.
+    pub(crate) fn add_procedure(&mut self, program: &[u8], mut results: &[u8], applied: usize, limits: &Limits) {
         let mut units = Program::parse(program).map_or(&[][..], |program| program.units);
         let pairs = std::iter::from_fn(|| {
             take_string(&mut units)

@@ -1,5 +1,5 @@
-//! The bytes of a job and of its results. Nodes of format 6 and later exchange them. Numbers are little-endian, and a *string* is a u32
-//! length and as many bytes.
+//! The bytes of a procedure and of its results. Nodes of format 6 and later exchange them. Numbers are little-endian, and a *string* is a
+//! u32 length and as many bytes.
 //!
 //! ```text
 //! program  u8 RESP version and flags, string of sources, then each unit as a string
@@ -15,7 +15,7 @@
 //!          u8 2, string: a reply that is known beforehand
 //! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
 //!          [messages](crate::message). After them, if the next unit could not run:
-//!          2 (empty) it needs a full job, or 3 (u16 slot) it uses a key although the job has no slot,
+//!          2 (empty) it needs a full procedure, or 3 (u16 slot) it uses a key although the procedure has no slot,
 //!          or 5 (messages without payloads) it needs the counts of these channels
 //! ```
 //! Sessions keep results, so their format is also a stored one.
@@ -30,7 +30,7 @@ use crate::parser::{Args, Span};
 use crate::script::Script;
 use crate::value::{Protocol, Value};
 
-/// Scripts up to this length always travel with their job. A leader asks for longer ones if it does not know them.
+/// Scripts up to this length always travel with their procedure. A leader asks for longer ones if it does not know them.
 const SHORT_SCRIPT_BYTES: usize = 512;
 
 /// The digits of a SHA-1.
@@ -55,7 +55,7 @@ const ITEM_REPLY: u8 = 2;
 /// A key, and the version that `WATCH` saw.
 pub(crate) type Watch = (Vec<u8>, u64);
 
-/// What a job asks of its leader beside running its units.
+/// What a procedure asks of its leader beside running its units.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Asks<'a> {
     /// To add keyspace events to their results.
@@ -192,7 +192,7 @@ impl ProgramWriter {
         self.databases |= 1 << database;
     }
 
-    /// Adds a unit and its short scripts. A *full* job has the long ones too, and names every database for them.
+    /// Adds a unit and its short scripts. A *full* procedure has the long ones too, and names every database for them.
     pub(crate) fn add(&mut self, unit: &Unit, is_full: bool) {
         put_string(&mut self.units, &unit.bytes);
         self.databases |= unit.databases;
@@ -276,7 +276,7 @@ impl<'a> Program<'a> {
     }
 }
 
-/// Whether an earlier attempt of a job may have been executed, or may be yet.
+/// Whether an earlier attempt of a procedure may have been executed, or may be yet.
 pub fn is_retry(program: &[u8]) -> bool {
     Program::parse(program).is_some_and(|program| program.sources.starts_with(RETRY))
 }
@@ -289,7 +289,7 @@ pub(crate) fn as_retry(mut program: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// How many commands a job's program has. A script counts as one.
+/// How many commands a procedure's program has. A script counts as one.
 pub fn commands_in(program: &[u8]) -> usize {
     let (mut units, mut spans) = (
         Program::parse(program).map_or(&[][..], |program| program.units),
@@ -394,9 +394,10 @@ pub(crate) enum UnitResult<'a> {
     Reply(&'a [u8]),
     /// A Redis reply, and messages for the gateway to publish.
     Published { reply: &'a [u8], messages: &'a [u8] },
-    /// It did not run, because the leader does not know one of its scripts, or a script selects a database that the job does not name.
+    /// It did not run, because the leader does not know one of its scripts, or a script selects a database that the procedure does not
+    /// name.
     NeedsFullJob,
-    /// It did not run, because it uses a key of this slot and the job has none.
+    /// It did not run, because it uses a key of this slot and the procedure has none.
     NeedsSlot(u16),
     /// It did not run, because a script needs the counts of the channels of these messages.
     NeedsCounts(&'a [u8]),

@@ -1,11 +1,11 @@
-//! A *query* is a read of collections outside a job. It runs at any replica that may serve a `Get`, and leaves nothing in the log.
+//! A *query* is a read of collections outside a procedure. It runs at any replica that may serve a `Get`, and leaves nothing in the log.
 //!
 //! ```text
 //! program  u8 RESP version, one item (`program`) and u8 1, or `Query::items`
 //! ```
 //!
-//! It runs in one piece. One that turns out to be [long](is_long) says so, and its gateway sends it again as a job. Gateways of format 6
-//! cannot do that. They leave out the last byte, and get more time.
+//! It runs in one piece. One that turns out to be [long](is_long) says so, and its gateway sends it again as a procedure. Gateways of
+//! format 6 cannot do that. They leave out the last byte, and get more time.
 
 use generation_proto::Status;
 use generation_proto::collection::{Query, QueryReply};
@@ -17,8 +17,8 @@ use crate::command::{Command, Kind};
 use crate::parser::Args;
 use crate::value::{Error, Protocol, Value};
 
-/// Ends the program of a gateway that can send it again as a job.
-const MAY_BE_JOB: u8 = 1;
+/// Ends the program of a gateway that can send it again as a procedure.
+const MAY_BE_PROCEDURE: u8 = 1;
 
 /// The work that a query of any other gateway may take, in Lua instructions.
 const LEGACY_WORK: usize = 16 * SLICE_WORK;
@@ -37,11 +37,11 @@ pub(crate) fn program(args: Args<'_>, protocol: Protocol) -> Vec<u8> {
     let mut program = Vec::with_capacity(64);
     program.push(protocol as u8);
     put_command(&mut program, args.len(), args.iter());
-    program.push(MAY_BE_JOB);
+    program.push(MAY_BE_PROCEDURE);
     program
 }
 
-/// Whether the body of a reply asks for the query to be sent again as a job.
+/// Whether the body of a reply asks for the query to be sent again as a procedure.
 #[inline]
 pub(crate) fn is_long(body: &[u8]) -> bool {
     matches!(body.get(QueryReply::HEAD_LEN..), Some([b'-', text @ .., b'\r', b'\n']) if text == LONG.0.as_bytes())
@@ -97,7 +97,11 @@ fn command(
     };
     let spec = Command::of(args).ok()?.spec();
     let handler = spec.handler.filter(|_| spec.kind == Kind::Read)?;
-    let budget = if rest == [MAY_BE_JOB] { SLICE_WORK } else { LEGACY_WORK };
+    let budget = if rest == [MAY_BE_PROCEDURE] {
+        SLICE_WORK
+    } else {
+        LEGACY_WORK
+    };
     let (mut call, mut next) = (
         Call::new(Keys::Whole(keys), (spec.name, args), (setting, protocol), budget),
         None,

@@ -1,6 +1,6 @@
-//! Jobs: Redis scripts, blocks and runs of commands that a shard's leader executes on its own state.
+//! Procedures: Redis scripts, blocks and runs of commands that a shard's leader executes on its own state.
 //!
-//! Only a node's Redis listener makes them, and only nodes exchange them. A job's program and its replies are opaque here.
+//! Only a node's Redis listener makes them, and only nodes exchange them. A procedure's program and its replies are opaque here.
 
 use bytes::{BufMut as _, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32};
@@ -11,7 +11,7 @@ use crate::opcode::Opcode;
 use crate::txn::Outcome;
 use crate::wire::{take, take_bytes};
 
-/// The slot field of a job without keys.
+/// The slot field of a procedure without keys.
 const NO_SLOT: u16 = u16::MAX;
 
 /// The flag of a reply whose results were not kept.
@@ -19,18 +19,18 @@ const RESULTS_OMITTED: u8 = 2;
 
 /// Body of `Job`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Job<'a> {
-    /// The slot of all its keys. A job without one runs on the node that made it.
+pub struct Procedure<'a> {
+    /// The slot of all its keys. A procedure without one runs on the node that made it.
     pub slot: Option<u16>,
     /// The databases that it may use, a bit for each.
     pub databases: u16,
     /// What to run.
     pub program: &'a [u8],
-    /// Who asks, and which keys they may use. The node that admits the job appends this.
+    /// Who asks, and which keys they may use. The node that admits the procedure appends this.
     pub caller: &'a [u8],
 }
 
-impl<'a> Job<'a> {
+impl<'a> Procedure<'a> {
     pub(crate) const fn len(&self) -> usize {
         8 + self.program.len() + self.caller.len()
     }
@@ -59,10 +59,10 @@ impl<'a> Job<'a> {
     }
 }
 
-/// Body of the reply to `Job`. The reply's version is the highest that the job has written, or 0.
+/// Body of the reply to `Job`. The reply's version is the highest that the procedure has written, or 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct JobReply<'a> {
-    /// How many of the job's units, from the first, have taken effect. The others have not.
+pub struct ProcedureReply<'a> {
+    /// How many of the procedure's units, from the first, have taken effect. The others have not.
     pub applied: u16,
     /// Why the shard refused the next unit, if it did.
     pub refusal: Option<Outcome>,
@@ -70,7 +70,7 @@ pub struct JobReply<'a> {
     pub results: Option<&'a [u8]>,
 }
 
-impl<'a> JobReply<'a> {
+impl<'a> ProcedureReply<'a> {
     /// Appends the body.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u8(self.results.map_or(RESULTS_OMITTED, |_| 0));
@@ -81,7 +81,7 @@ impl<'a> JobReply<'a> {
 
     /// Reads the body.
     pub fn decode(body: &'a [u8]) -> Result<Self, ReplyError> {
-        let malformed = ReplyError("job results");
+        let malformed = ReplyError("procedure results");
         let (&[flags, reason, low, high], results) = body.split_first_chunk().ok_or(malformed)?;
         let reason = Outcome::from_code(reason).ok_or(malformed)?;
         Ok(Self {

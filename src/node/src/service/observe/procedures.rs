@@ -1,4 +1,4 @@
-//! Observes the Redis commands, blocks and scripts that run as jobs or queries.
+//! Observes the Redis commands, blocks and scripts that run as procedures or queries.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 use generation_proto::Opcode;
 use generation_proto::collection::Query;
 use generation_proto::diagnostics::SlowRequest;
-use generation_redis::job::{commands_in, units_in, visit_some_uses, visit_uses};
+use generation_redis::procedure::{commands_in, units_in, visit_some_uses, visit_uses};
 
 use super::{Observer, Subject, micros};
 use crate::raft::runtime::current;
 use crate::types::origin::Origin;
 
-/// The units of a sampled job that are read, and the keys of those that are counted. They stand for all.
+/// The units of a sampled procedure that are read, and the keys of those that are counted. They stand for all.
 const SAMPLED_KEYS: usize = 8;
 
 /// The work from which a query is timed, in Lua instructions: some tens of microseconds.
 const TIMED_WORK: usize = 10_000;
 
-/// A job that has ended at its shard's leader, whatever its outcome.
+/// A procedure that has ended at its shard's leader, whatever its outcome.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::service) struct EndedJob<'a> {
-    /// `None` for a job without keys.
+pub(in crate::service) struct EndedProcedure<'a> {
+    /// `None` for a procedure without keys.
     pub(in crate::service) shard: Option<u16>,
     /// It names the commands, their databases and their keys.
     pub(in crate::service) program: &'a [u8],
@@ -37,14 +37,14 @@ pub(in crate::service) struct EndedJob<'a> {
 }
 
 impl Observer {
-    /// Logs a job if it was slow, and notes the keys of a sample as candidates for the largest. Otherwise it costs two comparisons.
+    /// Logs a procedure if it was slow, and notes the keys of a sample as candidates for the largest. Otherwise it costs two comparisons.
     #[inline]
-    pub(in crate::service) fn job_ended(&mut self, job: &EndedJob<'_>) {
-        if self.slow.is_slow(job.arrival, job.end) {
-            self.log_job(job);
+    pub(in crate::service) fn procedure_ended(&mut self, procedure: &EndedProcedure<'_>) {
+        if self.slow.is_slow(procedure.arrival, procedure.end) {
+            self.log_procedure(procedure);
         }
-        if self.job_sampler.next(0, 1).is_some() {
-            self.suspect_keys(job);
+        if self.procedure_sampler.next(0, 1).is_some() {
+            self.suspect_keys(procedure);
         }
     }
 
@@ -78,8 +78,8 @@ impl Observer {
         }
     }
 
-    /// Counts the keys of a job that a client of this core has sent, as a sample of this weight.
-    pub(super) fn count_job(&mut self, program: &[u8], weight: u64) {
+    /// Counts the keys of a procedure that a client of this core has sent, as a sample of this weight.
+    pub(super) fn count_procedure(&mut self, program: &[u8], weight: u64) {
         let (units, mut count) = (self.choose_among(units_in(program)), 0_usize);
         visit_some_uses(program, units, &mut |used| {
             count += usize::from(!used.key.is_empty());
@@ -105,26 +105,29 @@ impl Observer {
     }
 
     #[cold]
-    fn log_job(&mut self, job: &EndedJob<'_>) {
-        let running_us = job.running.as_micros() as u64;
+    fn log_procedure(&mut self, procedure: &EndedProcedure<'_>) {
+        let running_us = procedure.running.as_micros() as u64;
         let request = SlowRequest {
-            shard: job.shard,
+            shard: procedure.shard,
             opcode: Opcode::Job.code(),
-            requests: commands_in(job.program) as u32,
-            queue_us: micros(job.arrival, job.end).saturating_sub(running_us),
+            requests: commands_in(procedure.program) as u32,
+            queue_us: micros(procedure.arrival, procedure.end).saturating_sub(running_us),
             apply_us: running_us,
-            client: job.identity.to_owned(),
+            client: procedure.identity.to_owned(),
             ..SlowRequest::default()
         };
-        self.slow
-            .add(request, Subject::of_job(job.program, job.slowest_unit), None);
+        self.slow.add(
+            request,
+            Subject::of_procedure(procedure.program, procedure.slowest_unit),
+            None,
+        );
     }
 
     #[inline(never)]
-    fn suspect_keys(&mut self, job: &EndedJob<'_>) {
-        let Some(shard) = job.shard else { return };
+    fn suspect_keys(&mut self, procedure: &EndedProcedure<'_>) {
+        let Some(shard) = procedure.shard else { return };
         let mut left = 2 * SAMPLED_KEYS;
-        visit_uses(job.program, &mut |used| {
+        visit_uses(procedure.program, &mut |used| {
             if used.is_write && !used.key.is_empty() {
                 self.large.note_edit(shard, used.database, used.key);
             }

@@ -1,17 +1,17 @@
-//! Jobs: steps run in place at the leader, and a follower applies their effects.
+//! Procedures: steps run in place at the leader, and a follower applies their effects.
 
 use generation_engine::atomic::{EffectsWriter, Stage};
 use generation_engine::collection::{LIST, ZSET};
 use generation_engine::{Admission, Misfit, Obstacle, Unit, UnitLimit};
 use generation_proto::collection::Kind;
-use generation_proto::job::JobReply;
+use generation_proto::procedure::ProcedureReply;
 
 use super::*;
 
-/// A job that has run, with the index that it read.
-struct Job(EffectsWriter, u64, Stage);
+/// A procedure that has run, with the index that it read.
+struct Procedure(EffectsWriter, u64, Stage);
 
-impl Job {
+impl Procedure {
     fn operation(&self, seq: Option<u64>) -> Operation<'_> {
         Operation::Atomic(Atomic {
             request: Request::Effects(self.0.finish(self.2, self.1, Some(b"results"))),
@@ -42,7 +42,7 @@ impl Replica {
     }
 
     /// Runs each list of steps as a unit of the open entry, one step at a time.
-    fn try_job(&mut self, stage: Stage, units: &[&[Step<'_>]]) -> Result<Job, Misfit> {
+    fn try_procedure(&mut self, stage: Stage, units: &[&[Step<'_>]]) -> Result<Procedure, Misfit> {
         let (mut unit, mut effects, shard) = (Unit::default(), EffectsWriter::default(), self.machine.shard_mut());
         for steps in units {
             unit.begin(shard);
@@ -55,15 +55,15 @@ impl Replica {
             let kept = unit.keep(shard, &mut effects, admission(stage), Some(&mut tell));
             kept.inspect_err(|_| unit.discard(shard))?;
         }
-        Ok(Job(effects, shard.current_index() - 1, stage))
+        Ok(Procedure(effects, shard.current_index() - 1, stage))
     }
 
-    /// A job that has run in an entry of its own, which was taken back.
-    fn job(&mut self, units: &[&[Step<'_>]]) -> Job {
+    /// A procedure that has run in an entry of its own, which was taken back.
+    fn procedure(&mut self, units: &[&[Step<'_>]]) -> Procedure {
         self.open();
-        let job = self.try_job(Stage::Whole, units).unwrap();
+        let procedure = self.try_procedure(Stage::Whole, units).unwrap();
         self.machine.rewind();
-        job
+        procedure
     }
 
     /// The changes of each unit of the last entry, by key.
@@ -97,7 +97,7 @@ fn applied(reply: &Reply) -> (u16, Option<Outcome>) {
     let Reply::Effects(answer) = reply else {
         panic!("{reply:?}");
     };
-    let reply = JobReply::decode(answer.body()).unwrap();
+    let reply = ProcedureReply::decode(answer.body()).unwrap();
     (reply.applied, reply.refusal)
 }
 
@@ -142,21 +142,24 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
             .collect();
         direct.apply(&operations);
         let (before, hash) = (led.machine.shard().used_bytes(), leader.machine.state_hash());
-        // Two jobs share the entry.
+        // Two procedures share the entry.
         let lists: Vec<_> = units.iter().map(Vec::as_slice).collect();
         let (first, second) = lists.split_at(below(lists.len()));
         let mut run = |stage| {
             leader.machine.rewind();
             leader.open();
-            Ok::<_, Misfit>([leader.try_job(stage, first)?, leader.try_job(stage, second)?])
+            Ok::<_, Misfit>([
+                leader.try_procedure(stage, first)?,
+                leader.try_procedure(stage, second)?,
+            ])
         };
         // The older format cannot say everything.
         let older = run(Stage::Checked).ok().filter(|_| round % 2 == 0);
-        let jobs = older.unwrap_or_else(|| run(Stage::Whole).unwrap());
+        let procedures = older.unwrap_or_else(|| run(Stage::Whole).unwrap());
         assert_eq!(leader.machine.state_hash(), hash, "nothing is committed");
         leader.machine.close_entry();
         leader.machine.commit_entry();
-        let operations = jobs.each_ref().map(|job| job.operation(None));
+        let operations = procedures.each_ref().map(|procedure| procedure.operation(None));
         let replies = led.apply(&operations);
         assert_eq!(applied(&replies[1]), (second.len() as u16, None));
         assert_eq!(led.entries(), direct.entries(), "{units:?}");
@@ -172,24 +175,27 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
 fn effects_hold_only_directly_after_the_entry_that_they_read() {
     let mut replica = Replica::new();
     replica.steps(&[Step::put(A, b"1")]);
-    let job = replica.job(&[&[incr(A, 1, 0, 9)]]);
+    let procedure = replica.procedure(&[&[incr(A, 1, 0, 9)]]);
     replica.apply(&[]);
-    assert_eq!(replica.apply(&[job.operation(None)]), [Reply::Outdated]);
+    assert_eq!(replica.apply(&[procedure.operation(None)]), [Reply::Outdated]);
     assert_eq!(replica.value(A), Some(&b"1"[..]));
 }
 
 #[test]
-fn a_repeated_job_gets_its_first_results_and_voids_those_that_built_on_its_second_run() {
+fn a_repeated_procedure_gets_its_first_results_and_voids_those_that_built_on_its_second_run() {
     let mut replica = Replica::new();
     replica.apply(&[Operation::OpenSession { session: 7 }]);
     let count: &[&[Step<'_>]] = &[&[incr(A, 1, 0, 9)]];
-    let first = replica.job(count);
+    let first = replica.procedure(count);
     let Reply::Effects(answer) = replica.apply(&[first.operation(Some(1))]).remove(0) else {
         panic!("not applied");
     };
-    assert_eq!(JobReply::decode(answer.body()).unwrap().results, Some(&b"results"[..]));
+    assert_eq!(
+        ProcedureReply::decode(answer.body()).unwrap().results,
+        Some(&b"results"[..])
+    );
     replica.open();
-    let [again, next] = [(); 2].map(|()| replica.try_job(Stage::Whole, count).unwrap());
+    let [again, next] = [(); 2].map(|()| replica.try_procedure(Stage::Whole, count).unwrap());
     let replies = replica.apply(&[again.operation(Some(1)), next.operation(Some(2))]);
     assert_eq!(replies, [Reply::Atomic(answer), Reply::Outdated]);
     assert_eq!(replica.value(A), Some(&b"1"[..]));
@@ -204,7 +210,7 @@ fn a_unit_that_does_not_fit_changes_nothing() {
     });
     replica.open();
     let units: [&[Step<'_>]; 2] = [&[Step::put(A, b"1")], &[Step::put(A, b"2"), Step::put(B, &[0; 2_000])]];
-    assert!(matches!(replica.try_job(Stage::Whole, &units), Err(Misfit::Room(need)) if need.bytes > 2_000));
+    assert!(matches!(replica.try_procedure(Stage::Whole, &units), Err(Misfit::Room(need)) if need.bytes > 2_000));
     assert_eq!([A, B].map(|key| replica.value(key)), [Some(&b"1"[..]), None]);
 }
 
@@ -263,7 +269,7 @@ fn what_is_not_committed_cannot_be_read_and_is_taken_back() {
     let hash = replica.machine.state_hash();
     replica.open();
     let unit = [Step::put(A, b"4"), Step::new(B, Action::Delete)];
-    replica.try_job(Stage::Whole, &[&unit]).unwrap();
+    replica.try_procedure(Stage::Whole, &[&unit]).unwrap();
     replica.machine.apply_operation(&Operation::OpenSession { session: 7 });
     let obstacles = |replica: &Replica| [A, B, C].map(|key| replica.machine.shard().obstacle(0, key));
     let uncommitted = Some(Obstacle::Uncommitted);
@@ -279,9 +285,9 @@ fn an_append_logs_only_what_it_appends() {
     let mut replica = Replica::new();
     replica.steps(&[Step::put(A, &vec![b'x'; 1 << 20])]);
     let append = Step::new(A, Action::Append { value: b"y" });
-    let job = replica.job(&[&[append, append]]);
-    assert!(job.0.len_bytes() < 64);
-    replica.apply(&[job.operation(None)]);
+    let procedure = replica.procedure(&[&[append, append]]);
+    assert!(procedure.0.len_bytes() < 64);
+    replica.apply(&[procedure.operation(None)]);
     assert!(replica.value(A).unwrap().ends_with(b"xxyy"));
 }
 
@@ -296,7 +302,7 @@ fn one_unit_spans_databases_and_watchers_see_all_of_it() {
             .unwrap();
     }
     unit.keep(shard, &mut effects, admission(Stage::Whole), None).unwrap();
-    replica.apply(&[Job(effects, 0, Stage::Whole).operation(None)]);
+    replica.apply(&[Procedure(effects, 0, Stage::Whole).operation(None)]);
     let puts = [(A, true), (A, true), (B, true), (C, false)]
         .map(|(key, continues)| (ChangeKind::Put, key.to_vec(), continues));
     assert_eq!(replica.changes, puts);

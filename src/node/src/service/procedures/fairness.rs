@@ -1,24 +1,24 @@
-//! How jobs share a core: one long job at a time, and rests for other requests.
+//! How procedures share a core: one long procedure at a time, and rests for other requests.
 
 use std::time::{Duration, Instant};
 
-use generation_redis::job::Runner;
+use generation_redis::procedure::Runner;
 
-/// The work on jobs after which a turn takes no more, in Lua instructions: about 4 ms, or 1 ms beside other requests.
+/// The work on procedures after which a turn takes no more, in Lua instructions: about 4 ms, or 1 ms beside other requests.
 const TURN_WORK: usize = 200_000;
 const SHARED_TURN_WORK: usize = 50_000;
 
-/// For how long after another request jobs leave half of the core's time.
+/// For how long after another request procedures leave half of the core's time.
 const NEIGHBOUR_TIME: Duration = Duration::from_secs(1);
 
 /// The longest work that is followed by an equal rest.
 const MAX_REST: Duration = Duration::from_millis(4);
 
-/// For how long long jobs may follow each other, and the gap that follows. Backups and splits begin in a gap.
+/// For how long long procedures may follow each other, and the gap that follows. Backups and splits begin in a gap.
 const BUSY_TIME: Duration = Duration::from_secs(1);
 const GAP: Duration = Duration::from_millis(100);
 
-/// A core's right to run one long job.
+/// A core's right to run one long procedure.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     is_taken: bool,
@@ -52,20 +52,20 @@ impl Slot {
     }
 }
 
-/// When jobs may run.
+/// When procedures may run.
 ///
 /// A request takes several turns, more if it needs other nodes, and would wait for a slice of a script in each. So while the core has other
-/// requests, a turn that is long because of jobs is followed by as much time without them.
+/// requests, a turn that is long because of procedures is followed by as much time without them.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// The core's count of other requests when jobs last looked, and until when that counts as recent.
+    /// The core's count of other requests when procedures last looked, and until when that counts as recent.
     others: u64,
     shared_until: Option<Instant>,
     rest_until: Option<Instant>,
 }
 
 impl Pace {
-    /// Begins a turn, given the count of the reads and writes that were not jobs. Returns the work that it may take.
+    /// Begins a turn, given the count of the reads and writes that were not procedures. Returns the work that it may take.
     pub(super) fn begin(&mut self, now: Instant, others: u64) -> usize {
         if std::mem::replace(&mut self.others, others) != others {
             self.shared_until = Some(now + NEIGHBOUR_TIME);
@@ -79,7 +79,7 @@ impl Pace {
         }
     }
 
-    /// Ends the turn that began at `now`, and has taken this much work. `others` is the count after its jobs' own writes.
+    /// Ends the turn that began at `now`, and has taken this much work. `others` is the count after its procedures' own writes.
     pub(super) fn end(&mut self, now: Instant, work: usize, others: u64) {
         self.others = others;
         if self.shared_until.is_some() && work >= SHARED_TURN_WORK {

@@ -44,7 +44,7 @@ pub(super) enum Halt {
 
 impl Halt {
     pub(super) fn malformed() -> Self {
-        Self::Failed(Error::new("ERR internal error: the job cannot be read"))
+        Self::Failed(Error::new("ERR internal error: the procedure cannot be read"))
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) enum Pending {
     Walk(Walk),
 }
 
-/// The draft of one job, as commands use it.
+/// The draft of one procedure, as commands use it.
 pub(super) struct Calls<'a> {
     pub(super) draft: &'a mut dyn Draft,
     pub(super) stack: &'a mut SpareStack,
@@ -333,7 +333,7 @@ pub(crate) fn without_value(result: &StepResult<'_>) -> StepResult<'static> {
 pub(super) struct ScriptCalls<'c, 'a> {
     pub(super) calls: &'c mut Calls<'a>,
     pub(super) is_read_only: bool,
-    /// The work of the job's commands at which its slice ends.
+    /// The work of the procedure's commands at which its slice ends.
     pub(super) pause_at: usize,
     /// Why the script was stopped, if a command did that.
     pub(super) halt: Option<Halt>,

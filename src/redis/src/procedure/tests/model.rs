@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, Outcome, StepResult, Txn, TxnReply};
 
-use crate::job::{Access, Draft, Element, Held, Keyspace, Listing};
+use crate::procedure::{Access, Draft, Element, Held, Keyspace, Listing};
 
 /// The most that one edit may add, unless it is one element or a stream's entry with its state.
 const EDIT_BYTES: usize = 256 << 10;

@@ -1,11 +1,11 @@
-//! A shard as one job may use it: checks the caller's rights to each key, and ends the job's units.
+//! A shard as one procedure may use it: checks the caller's rights to each key, and ends the procedure's units.
 
 use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Claim, Cursor, DATABASES, Misfit, Need, Shard, Unit};
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
-use generation_redis::job::{
+use generation_redis::procedure::{
     Access as KeyAccess, Draft, Keyspace, Listing, is_requeued, is_results_key, is_workers_key, out_of_memory, stopped,
 };
 
@@ -23,19 +23,19 @@ use crate::types::time::ShardTime;
 /// Entries that a command may look at to list a page of keys.
 const PAGE_WORK: usize = 16 << 10;
 
-/// What a job takes in the log beside its effects and its reply: its head, and its units that have written nothing.
+/// What a procedure takes in the log beside its effects and its reply: its head, and its units that have written nothing.
 const HEAD_BYTES: usize = 2 << 10;
 
-/// The keys that a job writes before it ends or pauses, unless one command writes more.
+/// The keys that a procedure writes before it ends or pauses, unless one command writes more.
 pub(super) const FULL_KEYS: usize = 8_192;
 
-/// What a job has written so far. Its memory serves one job after the other.
+/// What a procedure has written so far. Its memory serves one procedure after the other.
 #[derive(Debug, Default)]
 pub(super) struct Work {
     pub(super) unit: Unit,
     /// Those of the units that have ended.
     pub(super) effects: EffectsWriter,
-    /// Keys that the evictions behind the job are to spare.
+    /// Keys that the evictions behind the procedure are to spare.
     pub(super) spared: Vec<u64>,
     pub(super) fate: Fate,
     /// One of its units has taken an entry for absent because of its expiry.
@@ -52,7 +52,7 @@ impl Work {
     }
 }
 
-/// What has become of a job's last unit, if it was not simply kept or refused.
+/// What has become of a procedure's last unit, if it was not simply kept or refused.
 #[derive(Debug, Default)]
 pub(super) enum Fate {
     #[default]
@@ -65,11 +65,11 @@ pub(super) enum Fate {
     Aborted,
 }
 
-/// What a shard allows the jobs of one log entry.
+/// What a shard allows the procedures of one log entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Terms {
     pub(super) shard: u16,
-    /// Its replicas know long units, and leave it to their leader to check that a job fits.
+    /// Its replicas know long units, and leave it to their leader to check that a procedure fits.
     pub(super) has_long_units: bool,
     /// The bytes above which it has to ask for a larger budget.
     pub(super) loan_bytes: u64,
@@ -78,7 +78,7 @@ pub(super) struct Terms {
 }
 
 impl Terms {
-    /// The room for the effects and the reply of one more job in `entry`.
+    /// The room for the effects and the reply of one more procedure in `entry`.
     pub(super) fn room_bytes(&self, entry: &Entry<'_>) -> usize {
         self.max_bytes.saturating_sub(entry.extent().0 + HEAD_BYTES)
     }
@@ -88,10 +88,14 @@ impl Terms {
         ENTRY_BYTES.min(self.max_bytes / 4)
     }
 
-    /// What a unit of a job may take.
-    pub(super) fn admission(&self, job: &Queued, work: &Work, max_bytes: usize) -> Admission {
+    /// What a unit of a procedure may take.
+    pub(super) fn admission(&self, procedure: &Queued, work: &Work, max_bytes: usize) -> Admission {
         Admission {
-            loan_bytes: if job.need.is_some() { u64::MAX } else { self.loan_bytes },
+            loan_bytes: if procedure.need.is_some() {
+                u64::MAX
+            } else {
+                self.loan_bytes
+            },
             claim: work.claim,
             is_checked: !self.has_long_units,
             max_bytes,
@@ -99,9 +103,9 @@ impl Terms {
     }
 
     /// The error for a unit whose writes cannot stay.
-    pub(super) fn error(&self, shard: &Shard, job: &Queued, misfit: &Misfit) -> String {
+    pub(super) fn error(&self, shard: &Shard, procedure: &Queued, misfit: &Misfit) -> String {
         match misfit {
-            Misfit::Room(_) => out_of_memory(&shard.lack_of_room(self.shard, job.databases)),
+            Misfit::Room(_) => out_of_memory(&shard.lack_of_room(self.shard, procedure.databases)),
             Misfit::Pins => out_of_memory(Outcome::PinLimit.message()),
             Misfit::Length if self.has_long_units => stopped(&format_args!(
                 "one of its commands wrote more than fits a log entry, {} MiB: raise `journal.segment`",
@@ -115,12 +119,12 @@ impl Terms {
 }
 
 /// See the module.
-pub(super) struct JobDraft<'a, 'e> {
-    /// `None` for a job without keys.
+pub(super) struct ProcedureDraft<'a, 'e> {
+    /// `None` for a procedure without keys.
     pub(super) entry: Option<&'a mut Entry<'e>>,
     pub(super) terms: Terms,
     pub(super) databases: &'a KnownDatabases,
-    pub(super) job: &'a Queued,
+    pub(super) procedure: &'a Queued,
     pub(super) work: &'a mut Work,
     pub(super) time: ShardTime,
     pub(super) limits: Limits,
@@ -132,7 +136,7 @@ pub(super) struct JobDraft<'a, 'e> {
     pub(super) stats: &'a mut NodeStats,
 }
 
-impl JobDraft<'_, '_> {
+impl ProcedureDraft<'_, '_> {
     /// The state that a key of a database is in, if `check` lets the caller at it.
     #[inline]
     fn admit(
@@ -142,12 +146,12 @@ impl JobDraft<'_, '_> {
     ) -> Result<(&mut Unit, &mut Shard), String> {
         let is_admitted = self.covers(database)?;
         let Some(entry) = self.entry.as_mut().filter(|_| is_admitted) else {
-            return Err("ERR internal error: the job was not admitted for this key".to_owned());
+            return Err("ERR internal error: the procedure was not admitted for this key".to_owned());
         };
-        if let Some(caller) = &self.job.caller
+        if let Some(caller) = &self.procedure.caller
             && let Err(reason) = check(caller)
         {
-            self.access.refused_job(caller, &reason, self.stats);
+            self.access.refused_procedure(caller, &reason, self.stats);
             return Err(format!("NOPERM {reason}"));
         }
         let shard = entry.shard();
@@ -175,7 +179,7 @@ fn claim_of((key, edits): (&[u8], &[u8])) -> Claim {
     }
 }
 
-impl Draft for JobDraft<'_, '_> {
+impl Draft for ProcedureDraft<'_, '_> {
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
         let logged = atomic::txn(txn.body(), &self.limits, self.time);
         let (unit, shard) = self.admit((database, txn.key()), |caller| caller.check(database, txn))?;
@@ -238,24 +242,26 @@ impl Draft for JobDraft<'_, '_> {
     }
 
     fn permits(&self, database: u8, txn: Txn<'_>) -> bool {
-        let caller = self.job.caller.as_ref();
+        let caller = self.procedure.caller.as_ref();
         caller.is_none_or(|caller| caller.check(database, txn).is_ok())
     }
 
     fn covers(&self, database: u8) -> Result<bool, String> {
-        Ok(self.job.databases >> database & 1 == 1)
+        Ok(self.procedure.databases >> database & 1 == 1)
     }
 
     fn check_publish(&mut self, database: u8, channel: &[u8]) -> Result<(), String> {
-        let Some(caller) = &self.job.caller else { return Ok(()) };
+        let Some(caller) = &self.procedure.caller else {
+            return Ok(());
+        };
         caller.check_publish(database, channel).map_err(|reason| {
-            self.access.refused_job(caller, &reason, self.stats);
+            self.access.refused_procedure(caller, &reason, self.stats);
             format!("NOPERM {reason}")
         })
     }
 
     fn admit_flush(&mut self, database: u8) -> Result<(), String> {
-        let who = (&*self.job.account.name, UNKNOWN_ADDRESS);
+        let who = (&*self.procedure.account.name, UNKNOWN_ADDRESS);
         let verdict = self.access.admit_flush(who, ("FLUSHDB", Some(database)), self.stats);
         verdict.map_err(|reason| format!("NOPERM {reason}"))
     }
@@ -284,7 +290,7 @@ impl Draft for JobDraft<'_, '_> {
         }
         let max_bytes = if work.unit.has_written() { max_bytes } else { usize::MAX };
         let kept = loop {
-            let admission = self.terms.admission(self.job, work, max_bytes);
+            let admission = self.terms.admission(self.procedure, work, max_bytes);
             let kept =
                 entry.telling(|machine, tell| work.unit.keep(machine.shard_mut(), &mut work.effects, admission, tell));
             if work.claim != Claim::None || !matches!(kept, Err(Misfit::Room(_))) {
@@ -304,13 +310,14 @@ impl Draft for JobDraft<'_, '_> {
             return Ok(());
         };
         let is_first = work.effects.units() == 0;
-        let may_wait = |need: &Need, shard: &Shard| (!is_first || self.job.need.is_none()) && may_fit(shard, need);
+        let may_wait =
+            |need: &Need, shard: &Shard| (!is_first || self.procedure.need.is_none()) && may_fit(shard, need);
         work.fate = match misfit {
             Misfit::Room(need) if may_wait(&need, entry.shard()) => Fate::PutOff(need),
             Misfit::Length if !is_first || entry.extent().1 > 0 => Fate::PutOff(Box::default()),
             misfit => {
                 work.unit.discard(entry.shard());
-                return Err(self.terms.error(entry.shard(), self.job, &misfit));
+                return Err(self.terms.error(entry.shard(), self.procedure, &misfit));
             }
         };
         Err(String::new())

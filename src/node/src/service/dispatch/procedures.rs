@@ -1,45 +1,47 @@
-//! Takes a job to its shard's leader. It is the one request that admission changes: its caller's identity and grants are appended.
+//! Takes a procedure to its shard's leader. It is the one request that admission changes: its caller's identity and grants are appended.
 
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_proto::collection::Load;
-use generation_proto::job::Job;
+use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
-use generation_redis::job::program_of_load;
+use generation_redis::procedure::program_of_load;
 
 use super::{Admitted, Dispatcher};
 use crate::env::disk::Disk;
 use crate::service::access::Caller;
 use crate::service::clients::Frontend;
 use crate::service::inbox::{Incoming, Source};
-use crate::service::jobs::Queued;
+use crate::service::procedures::Queued;
 use crate::types::origin::Origin;
 
 impl<D: Disk> Dispatcher<'_, '_, D> {
-    /// Queues a job here, or sends it on. Unless it `may_forward`, it stays on this node.
-    pub(super) fn job(&mut self, admitted: &Admitted<'_>, job: Job<'_>, may_forward: bool) {
+    /// Queues a procedure here, or sends it on. Unless it `may_forward`, it stays on this node.
+    pub(super) fn procedure(&mut self, admitted: &Admitted<'_>, procedure: Procedure<'_>, may_forward: bool) {
         let (origin, payload) = (admitted.origin, admitted.incoming.request.payload());
-        let own = self.caller(admitted.incoming.source, job.databases);
-        let shard = job.slot.map(|slot| self.router.shard_of_slot(slot));
+        let own = self.caller(admitted.incoming.source, procedure.databases);
+        let shard = procedure.slot.map(|slot| self.router.shard_of_slot(slot));
         if let Some(shard) = shard {
-            if !self.runs_jobs(origin) {
+            if !self.runs_procedures(origin) {
                 return;
             }
             let is_here = self.router.is_local(shard) && (!may_forward || self.map.leads(shard));
-            if self.router.routing().changing & job.databases != 0 && job.databases != u16::MAX {
+            if self.router.routing().changing & procedure.databases != 0 && procedure.databases != u16::MAX {
                 return self.replies.misplaced(origin);
             }
             let mut frame = admitted.incoming.frame().clone();
             if let Some(own) = own.as_ref().filter(|_| !is_here) {
-                frame.payload = [&payload[..payload.len() - job.caller.len()], own].concat().into();
+                frame.payload = [&payload[..payload.len() - procedure.caller.len()], own]
+                    .concat()
+                    .into();
             }
-            if !self.claim_job(admitted, shard, frame, may_forward) {
+            if !self.claim_procedure(admitted, shard, frame, may_forward) {
                 return;
             }
         }
         let session = admitted.request.options.session;
         let session = session.map(|session| self.numbered(origin, session, admitted.request.options.idempotency));
-        let caller = own.unwrap_or_else(|| payload.slice_ref(job.caller));
+        let caller = own.unwrap_or_else(|| payload.slice_ref(procedure.caller));
         let read = Caller::identity(&caller).and_then(|(name, is_restricted)| {
             let grants = if is_restricted {
                 Some(Caller::decode(caller.clone())?)
@@ -49,14 +51,14 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
             Some((self.clients.accounts.of(name), grants))
         });
         let Some((account, caller)) = read else {
-            return self.reject(origin, Status::Malformed, "the grants of a job cannot be read");
+            return self.reject(origin, Status::Malformed, "the grants of a procedure cannot be read");
         };
         if session != Some(None) {
             let queued = Queued {
                 origin,
-                slot: job.slot,
-                databases: job.databases,
-                program: payload.slice_ref(job.program),
+                slot: procedure.slot,
+                databases: procedure.databases,
+                program: payload.slice_ref(procedure.program),
                 account,
                 caller,
                 session: session.flatten(),
@@ -65,11 +67,11 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
                 is_long: false,
                 is_load: false,
             };
-            self.jobs.submit(shard, queued, self.replies);
+            self.procedures.submit(shard, queued, self.replies);
         }
     }
 
-    /// Queues the job that writes a part of a collection. Admission has checked its key.
+    /// Queues the procedure that writes a part of a collection. Admission has checked its key.
     pub(super) fn load(&mut self, admitted: &Admitted<'_>, shard: u16, load: &Load<'_>) {
         let (origin, options) = (admitted.origin, &admitted.request.options);
         let session = options
@@ -90,14 +92,14 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
                 is_long: false,
                 is_load: true,
             };
-            self.jobs.submit(Some(shard), queued, self.replies);
+            self.procedures.submit(Some(shard), queued, self.replies);
         }
     }
 
-    /// Whether every node runs jobs and knows collections. If not, the request has been refused.
-    pub(super) fn runs_jobs(&mut self, origin: Origin) -> bool {
+    /// Whether every node runs procedures and knows collections. If not, the request has been refused.
+    pub(super) fn runs_procedures(&mut self, origin: Origin) -> bool {
         let context = self.shards.context();
-        let is_upgraded = context.is_none_or(|context| context.agreement.get().supports(Feature::Jobs));
+        let is_upgraded = context.is_none_or(|context| context.agreement.get().supports(Feature::Procedures));
         if !is_upgraded {
             // A new cluster is in this state too, until its nodes have heard from each other.
             let message = "collections, and scripts at their shard's leader, start once every node runs this release";
@@ -106,7 +108,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         is_upgraded
     }
 
-    /// What is appended to the job of a client of this core.
+    /// What is appended to the procedure of a client of this core.
     fn caller(&self, source: Source, databases: u16) -> Option<Bytes> {
         let Source::Channel(channel) = source else {
             return None;
@@ -117,8 +119,8 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         grants.map(Bytes::from)
     }
 
-    /// Whether this core runs the job. If not, `frame` has been sent on or refused.
-    fn claim_job(&mut self, admitted: &Admitted<'_>, shard: u16, frame: Frame, may_forward: bool) -> bool {
+    /// Whether this core runs the procedure. If not, `frame` has been sent on or refused.
+    fn claim_procedure(&mut self, admitted: &Admitted<'_>, shard: u16, frame: Frame, may_forward: bool) -> bool {
         let incoming = &Incoming {
             request: frame.into(),
             positions: Box::default(),

@@ -12,7 +12,7 @@ use crate::command::{Command, Kind};
 /// One key of one command.
 #[derive(Debug, Clone, Copy)]
 pub struct Use<'a> {
-    /// The place of its unit in the job.
+    /// The place of its unit in the procedure.
     pub unit: usize,
     /// Its database.
     pub database: u8,
@@ -26,7 +26,7 @@ pub struct Use<'a> {
     pub is_write: bool,
 }
 
-/// Visits the uses of a job's program in order, until `visit` breaks. What cannot be read is left out.
+/// Visits the uses of a procedure's program in order, until `visit` breaks. What cannot be read is left out.
 pub fn visit_uses(program: &[u8], visit: &mut dyn FnMut(Use<'_>) -> ControlFlow<()>) {
     visit_some_uses(program, (0, 1), visit);
 }
@@ -43,7 +43,7 @@ pub fn visit_some_uses(
         .try_for_each(|(place, unit)| visit_unit(place, &unit, visit));
 }
 
-/// How many units a job's program has.
+/// How many units a procedure's program has.
 pub fn units_in(program: &[u8]) -> usize {
     units_of(program).count()
 }

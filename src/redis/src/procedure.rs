@@ -1,9 +1,9 @@
-//! A *job* is what a shard's leader runs on its own state: one connection's scripts, blocks and writes for one slot.
+//! A *procedure* is what a shard's leader runs on its own state: one connection's scripts, blocks and writes for one slot.
 //!
 //! It is a list of *units*. Each is one command, block or script, and takes effect as a whole, with versions and events of its own. The
 //! leader may stop after any unit, and the gateway then sends the rest again.
 //!
-//! Not here: when a job runs, how its effects are logged, and who may use which key. Those are the node's, behind [`Draft`].
+//! Not here: when a procedure runs, how its effects are logged, and who may use which key. Those are the node's, behind [`Draft`].
 
 pub(crate) mod calls;
 mod element;
@@ -47,7 +47,7 @@ pub struct Listing<'a> {
     pub page: (u32, usize),
 }
 
-/// The state that a job runs on. Nobody else sees its writes until the node has committed them.
+/// The state that a procedure runs on. Nobody else sees its writes until the node has committed them.
 ///
 /// An error is the text of a Redis error reply. It ends the current unit, which is then discarded.
 pub trait Draft {
@@ -88,18 +88,18 @@ pub trait Draft {
     /// Visits keys as the current unit sees them, each with the code of its kind or 0. Returns the next cursor, 0 at the end, and how many entries it has looked at.
     fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String>;
 
-    /// Whether the job's caller may run a transaction, in whichever slot.
+    /// Whether the procedure's caller may run a transaction, in whichever slot.
     fn permits(&self, database: u8, txn: Txn<'_>) -> bool;
 
-    /// Whether the job has come with its caller's grants for a database. An error is the reply to the script that has selected it.
+    /// Whether the procedure has come with its caller's grants for a database. An error is the reply to the script that has selected it.
     fn covers(&self, database: u8) -> Result<bool, String>;
 
-    /// Checks that the job's caller may publish on a channel.
+    /// Checks that the procedure's caller may publish on a channel.
     fn check_publish(&mut self, _database: u8, _channel: &[u8]) -> Result<(), String> {
         Err(stopped(&"it may publish once every node runs this release"))
     }
 
-    /// Checks that the job's caller may empty a database, and logs that it does.
+    /// Checks that the procedure's caller may empty a database, and logs that it does.
     fn admit_flush(&mut self, database: u8) -> Result<(), String>;
 
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.
@@ -111,7 +111,7 @@ pub trait Draft {
     /// Forgets the writes of the current unit.
     fn discard(&mut self);
 
-    /// Whether the unit that was discarded is to run again later, so that the job ends before it.
+    /// Whether the unit that was discarded is to run again later, so that the procedure ends before it.
     fn is_put_off(&self) -> bool {
         false
     }
@@ -139,7 +139,7 @@ pub fn out_of_memory(reason: &str) -> String {
     )
 }
 
-/// What became of a job's units and of their steps, each status once. An error that has no status of its own is `InvalidArgument`.
+/// What became of a procedure's units and of their steps, each status once. An error that has no status of its own is `InvalidArgument`.
 pub fn statuses(mut results: &[u8]) -> Vec<Status> {
     let mut statuses = Vec::new();
     let mut add = |status| {

@@ -1,24 +1,25 @@
-//! Runs the Redis listeners' jobs at their shards' leaders, in place.
+//! Runs the Redis listeners' procedures at their shards' leaders, in place.
 //!
 //! ```text
-//! line ─▶ the next entry is due ─▶ a round of jobs runs in it ─▶ the other writes join ─▶ commit ─▶ replies
+//! line ─▶ the next entry is due ─▶ a round of procedures runs in it ─▶ the other writes join ─▶ commit ─▶ replies
 //!                                   └─▶ nothing was written ─▶ ReadIndex ─▶ replies
 //! ```
 //!
 //! # Invariants
-//! - One identity's jobs on a slot run in the order of their arrival. Among identities, the one with the least recent script time is next.
+//! - One identity's procedures on a slot run in the order of their arrival. Among identities, the one with the least recent script time is
+//!   next.
 //! - A shard's other writes go into the entries of its rounds, or between them, so none starves.
-//! - A core runs one [long] job at a time, and a slice of it in each turn.
-//! - No job is answered before all that it has seen is committed. One whose entry goes astray is answered `Busy`.
+//! - A core runs one [long] procedure at a time, and a slice of it in each turn.
+//! - No procedure is answered before all that it has seen is committed. One whose entry goes astray is answered `Busy`.
 //!
 //! | module | mechanism |
 //! |---|---|
-//! | `lines`, `fairness` | the jobs that wait, and how they share the core |
-//! | `round` | the jobs of one entry |
-//! | `running`, `draft` | one job, and the shard as it sees it |
-//! | `long` | a job that spans entries |
+//! | `lines`, `fairness` | the procedures that wait, and how they share the core |
+//! | `round` | the procedures of one entry |
+//! | `running`, `draft` | one procedure, and the shard as it sees it |
+//! | `long` | a procedure that spans entries |
 //!
-//! Not here: what a job's commands do (`generation_redis::job`).
+//! Not here: what a procedure's commands do (`generation_redis::procedure`).
 
 mod draft;
 mod fairness;
@@ -35,8 +36,8 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::Need;
 use generation_engine::atomic::Scope;
 use generation_engine::session::SessionWrite;
-use generation_proto::job::JobReply;
-use generation_redis::job::{Finished, Runner};
+use generation_proto::procedure::ProcedureReply;
+use generation_redis::procedure::{Finished, Runner};
 
 use self::draft::{Terms, Work};
 use self::fairness::{Pace, Slot};
@@ -57,7 +58,7 @@ use crate::shard::proposer;
 use crate::types::origin::Origin;
 use crate::types::time::ShardTime;
 
-/// A job that has been admitted.
+/// A procedure that has been admitted.
 #[derive(Debug)]
 pub(super) struct Queued {
     pub(super) origin: Origin,
@@ -86,17 +87,17 @@ impl Queued {
     }
 }
 
-/// The jobs of one shard, or those without keys.
+/// The procedures of one shard, or those without keys.
 struct Queue {
     lines: Lines,
-    /// Jobs that have come since the proposer last heard of any.
+    /// Procedures that have come since the proposer last heard of any.
     arrived: usize,
-    /// A round whose entry is open for a pinned job.
+    /// A round whose entry is open for a pinned procedure.
     round: Option<Box<Round>>,
     long: Option<Box<Long>>,
-    /// Whether the shard had a lock, and the core's slot was free, when jobs were last parked.
+    /// Whether the shard had a lock, and the core's slot was free, when procedures were last parked.
     parked_under: (bool, bool),
-    /// Its last round has left jobs behind.
+    /// Its last round has left procedures behind.
     is_behind: bool,
 }
 
@@ -106,7 +107,7 @@ impl Queue {
     }
 }
 
-/// What jobs work with, borrowed for one turn.
+/// What procedures work with, borrowed for one turn.
 pub(super) struct Context<'a, 's, D: Disk> {
     pub(super) executor: &'a mut Executor<'s>,
     pub(super) shards: &'a mut LocalShards<D>,
@@ -115,7 +116,7 @@ pub(super) struct Context<'a, 's, D: Disk> {
 }
 
 /// See the module.
-pub(super) struct Jobs {
+pub(super) struct Procedures {
     runner: Runner,
     /// By shard.
     queues: BTreeMap<Option<u16>, Queue>,
@@ -125,7 +126,7 @@ pub(super) struct Jobs {
     pace: Pace,
     slot: Slot,
     spare: Option<Box<Work>>,
-    /// A job was paused when the last turn began, so its lane may have become free just now.
+    /// A procedure was paused when the last turn began, so its lane may have become free just now.
     was_paused: bool,
     /// The runner's work when this turn began, and how much may follow, in Lua instructions.
     turn_work: (usize, usize),
@@ -133,7 +134,7 @@ pub(super) struct Jobs {
     has_work: bool,
 }
 
-impl Jobs {
+impl Procedures {
     pub(super) fn new(runner: Runner) -> Self {
         Self {
             runner,
@@ -149,8 +150,8 @@ impl Jobs {
         }
     }
 
-    /// Queues a job for a shard of this core, or for none if it has no keys.
-    pub(super) fn submit(&mut self, shard: Option<u16>, job: Queued, replies: &mut Replies) {
+    /// Queues a procedure for a shard of this core, or for none if it has no keys.
+    pub(super) fn submit(&mut self, shard: Option<u16>, procedure: Queued, replies: &mut Replies) {
         let queue = self.queues.entry(shard).or_insert_with(|| Queue {
             lines: Lines::new(Rc::clone(&self.queued)),
             arrived: 0,
@@ -159,16 +160,17 @@ impl Jobs {
             parked_under: (false, true),
             is_behind: false,
         });
-        match queue.lines.push(job) {
+        match queue.lines.push(procedure) {
             Some(refused) => replies.busy(refused.origin),
             None => queue.arrived += 1,
         }
     }
 
-    /// Stops the long jobs of an identity, or of all if that is empty. Returns how many there are.
+    /// Stops the long procedures of an identity, or of all if that is empty. Returns how many there are.
     pub(super) fn kill(&mut self, identity: &[u8]) -> usize {
         let long = self.queues.values_mut().filter_map(|queue| queue.long.as_mut());
-        let meant = long.filter(|long| identity.is_empty() || long.running.job.account.name.as_bytes() == identity);
+        let meant =
+            long.filter(|long| identity.is_empty() || long.running.procedure.account.name.as_bytes() == identity);
         meant.map(|long| long.is_killed = true).count()
     }
 
@@ -183,7 +185,7 @@ impl Jobs {
         self.has_work
     }
 
-    /// When jobs go on after a rest.
+    /// When procedures go on after a rest.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.pace
             .rest_until()
@@ -208,8 +210,8 @@ impl Jobs {
             if has_time {
                 self.last = shard;
             }
-            while let Some(job) = queue.lines.pop_overdue(Some(now)) {
-                cx.executor.replies.busy(job.origin);
+            while let Some(procedure) = queue.lines.pop_overdue(Some(now)) {
+                cx.executor.replies.busy(procedure.origin);
             }
             let (can_go_on, is_awaited) = match shard {
                 Some(shard) => self.advance_shard(shard, &mut queue, has_time, cx),
@@ -231,7 +233,8 @@ impl Jobs {
         self.runner.work().wrapping_sub(self.turn_work.0)
     }
 
-    /// While a paused job takes one of the runner's lanes, the other goes to the identity with this script time, the least of all that wait.
+    /// While a paused procedure takes one of the runner's lanes, the other goes to the identity with this script time, the least of all
+    /// that wait.
     fn least_waiting_work(&mut self) -> Option<usize> {
         let is_paused = self.queues.values().any(Queue::is_paused);
         let is_scarce = std::mem::replace(&mut self.was_paused, is_paused) || is_paused;
@@ -239,8 +242,8 @@ impl Jobs {
         is_scarce.then(|| waiting.filter_map(|queue| queue.lines.least_work()).min())?
     }
 
-    /// Runs jobs that have no keys, and so no entry to wait for. One that pauses while the core has a long job starts again later.
-    /// Returns whether it can go on at once.
+    /// Runs procedures that have no keys, and so no entry to wait for. One that pauses while the core has a long procedure starts again
+    /// later. Returns whether it can go on at once.
     fn advance_keyless<D: Disk>(&mut self, queue: &mut Queue, has_time: bool, cx: &mut Context<'_, '_, D>) -> bool {
         let now = cx.executor.moment.now;
         cx.executor.time = ShardTime::of_wall_clock(cx.executor.moment.clock.wall_ms);
@@ -262,13 +265,15 @@ impl Jobs {
         while has_time
             && tools.runner.has_room()
             && tools.runner.work().wrapping_sub(before) < most
-            && let Some(job) = queue.lines.pop(now, |job| job.is_long && !self.slot.is_free())
+            && let Some(procedure) = queue
+                .lines
+                .pop(now, |procedure| procedure.is_long && !self.slot.is_free())
         {
-            let mut running = Running::start(job, self.spare.take().unwrap_or_default(), None, tools);
+            let mut running = Running::start(procedure, self.spare.take().unwrap_or_default(), None, tools);
             let finished = running.advance(None, tools);
             match finished.or_else(|| (running.run.units() > 0).then(|| running.cut(None, None))) {
                 Some(finished) => {
-                    answer_keyless(running.job.origin, &finished, tools.executor.replies);
+                    answer_keyless(running.procedure.origin, &finished, tools.executor.replies);
                     self.spare = Some(running.work);
                 }
                 None if self.slot.is_free() => {
@@ -278,7 +283,7 @@ impl Jobs {
                 None => queue.lines.push_front(
                     Queued {
                         is_long: true,
-                        ..running.job
+                        ..running.procedure
                     },
                     now,
                 ),
@@ -287,14 +292,14 @@ impl Jobs {
         if let Some(long) = queue.long.as_mut().filter(|_| has_time)
             && let Some(finished) = long.step_keyless(tools)
         {
-            answer_keyless(long.running.job.origin, &finished, tools.executor.replies);
+            answer_keyless(long.running.procedure.origin, &finished, tools.executor.replies);
             queue.long = None;
             self.slot.release(now);
         }
         queue.long.is_some() || (queue.lines.has_ready() && self.runner.has_room())
     }
 
-    /// Returns whether it can go on at once, and whether other requests wait for its jobs.
+    /// Returns whether it can go on at once, and whether other requests wait for its procedures.
     fn advance_shard<D: Disk>(
         &mut self,
         shard: u16,
@@ -318,14 +323,14 @@ impl Jobs {
             is_admitted && (queue.round.is_some() || long_goes_on || (queue.lines.has_ready() && runner.has_room()))
         };
         let wish = |queue: &Queue, is_wanted: bool| match (is_wanted, queue.is_behind) {
-            (false, _) => proposer::Jobs::None,
-            (true, false) => proposer::Jobs::Waiting,
-            (true, true) => proposer::Jobs::Behind,
+            (false, _) => proposer::Procedures::None,
+            (true, false) => proposer::Procedures::Waiting,
+            (true, true) => proposer::Procedures::Behind,
         };
         let mut is_wanted = wants_entry(queue, &self.runner, cx.budgets);
         if let Member::Group(group) = member {
             let arrived = std::mem::take(&mut queue.arrived);
-            group.proposer.expect_jobs(wish(queue, is_wanted), (now, arrived));
+            group.proposer.expect_procedures(wish(queue, is_wanted), (now, arrived));
         }
         let is_open = is_wanted && has_time && member.open_entry(times.0, times.1);
         if is_open {
@@ -341,7 +346,7 @@ impl Jobs {
                 (is_wanted || has_changed || standalone.has_work(), !standalone.is_idle())
             }
             Member::Group(group) => {
-                group.proposer.expect_jobs(wish(queue, is_wanted), (now, 0));
+                group.proposer.expect_procedures(wish(queue, is_wanted), (now, 0));
                 if !is_wanted || !has_time {
                     group.proposing(times, proposer::Proposer::send_backlog);
                 }
@@ -354,22 +359,22 @@ impl Jobs {
         result
     }
 
-    /// Answers the paused jobs whose entries have gone astray, or whose shard has another leader.
+    /// Answers the paused procedures whose entries have gone astray, or whose shard has another leader.
     fn drop_outdated<D: Disk>(&mut self, queue: &mut Queue, member: &mut Member<D>, executor: &mut Executor<'_>) {
         if let Some(round) = queue.round.take_if(|_| !member.check_open()) {
             round.origins().for_each(|origin| executor.replies.outdated(origin));
         }
         let basis = (member.leading_term(), member.mishaps());
         let mut is_held = |slot| member.with(|state| state.is_held() && state.ownership().has(slot)) == Some(true);
-        let is_outdated = |long: &mut Box<Long>| long.basis != basis || !is_held(long.running.job.scope().slot);
+        let is_outdated = |long: &mut Box<Long>| long.basis != basis || !is_held(long.running.procedure.scope().slot);
         if let Some(long) = queue.long.take_if(is_outdated) {
-            executor.replies.outdated(long.running.job.origin);
+            executor.replies.outdated(long.running.procedure.origin);
             member.with(|state| state.hold(None));
             self.slot.release(executor.moment.now);
         }
     }
 
-    /// Runs jobs in a shard's open entry, and ends that unless one is pinned.
+    /// Runs procedures in a shard's open entry, and ends that unless one is pinned.
     fn run_round<D: Disk>(&mut self, shard: u16, queue: &mut Queue, cx: &mut Context<'_, '_, D>) {
         let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
         let mut round = queue.round.take().map(|round| *round).unwrap_or_default();
@@ -407,17 +412,20 @@ impl Jobs {
         if round.loan_bytes > 0 {
             cx.budgets.borrow(shard, round.loan_bytes, now);
         }
-        for (mut job, need) in round.put_off.into_iter().rev() {
-            let (asker, replies) = ((job.origin, job.session), &mut *cx.executor.replies);
-            if !cx.budgets.defers_job((shard, member), asker, need.bytes, replies, now) {
-                job.need = Some(need);
-                queue.lines.push_front(job, now);
+        for (mut procedure, need) in round.put_off.into_iter().rev() {
+            let (asker, replies) = ((procedure.origin, procedure.session), &mut *cx.executor.replies);
+            if !cx
+                .budgets
+                .defers_procedure((shard, member), asker, need.bytes, replies, now)
+            {
+                procedure.need = Some(need);
+                queue.lines.push_front(procedure, now);
             }
         }
     }
 }
 
-/// Whether a shard takes writes here. If not, the jobs that have not started are refused.
+/// Whether a shard takes writes here. If not, the procedures that have not started are refused.
 fn admit<D: Disk>(shard: u16, queue: &mut Queue, member: &mut Member<D>, executor: &mut Executor<'_>) -> bool {
     let now = executor.moment.now;
     let refused = match member {
@@ -438,8 +446,8 @@ fn admit<D: Disk>(shard: u16, queue: &mut Queue, member: &mut Member<D>, executo
             }
         },
     };
-    while let Some(job) = queue.lines.pop_overdue(None) {
-        executor.replies.not_executed(shard, job.origin, refused);
+    while let Some(procedure) = queue.lines.pop_overdue(None) {
+        executor.replies.not_executed(shard, procedure.origin, refused);
     }
     // It is outdated in the next turn.
     let limit = (WAIT_FACTOR + 1) * executor.node_limits.script_time;
@@ -450,7 +458,7 @@ fn admit<D: Disk>(shard: u16, queue: &mut Queue, member: &mut Member<D>, executo
 }
 
 fn answer_keyless(origin: Origin, finished: &Finished, replies: &mut Replies) {
-    let reply = JobReply {
+    let reply = ProcedureReply {
         applied: finished.units,
         refusal: None,
         results: Some(&finished.results),

@@ -1,4 +1,4 @@
-//! A job that has started: runs its slices in its shard's open log entry, and logs what it has done.
+//! A procedure that has started: runs its slices in its shard's open log entry, and logs what it has done.
 
 use std::time::{Duration, Instant};
 
@@ -7,20 +7,20 @@ use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Mark, Need, Unit, Version};
-use generation_redis::job::{Finished, Run, Runner};
+use generation_redis::procedure::{Finished, Run, Runner};
 
 use super::Queued;
-use super::draft::{Fate, JobDraft, Terms, Work};
+use super::draft::{Fate, ProcedureDraft, Terms, Work};
 use crate::raft::runtime::current;
 use crate::service::access::Access;
 use crate::service::execute::Executor;
-use crate::service::observe::EndedJob;
-use crate::shard::entry::{Entry, of_job};
+use crate::service::observe::EndedProcedure;
+use crate::shard::entry::{Entry, of_procedure};
 use crate::shard::group::Token;
 use crate::shard::writer::Landing;
 use crate::types::time::ShardTime;
 
-/// The longest results that are logged for a job that wrote, and for one that did not. The latter can run again if they are lost.
+/// The longest results that are logged for a procedure that wrote, and for one that did not. The latter can run again if they are lost.
 const KEPT_RESULT_BYTES: usize = 4 << 20;
 const KEPT_READ_BYTES: usize = 256;
 
@@ -34,7 +34,7 @@ pub(super) struct Tools<'a, 's> {
 
 /// See the module.
 pub(super) struct Running {
-    pub(super) job: Queued,
+    pub(super) procedure: Queued,
     pub(super) run: Run,
     pub(super) work: Box<Work>,
     /// Where its unlogged writes begin.
@@ -49,9 +49,9 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Starts a job in the open entry, or without one if it has no keys.
+    /// Starts a procedure in the open entry, or without one if it has no keys.
     pub(super) fn start(
-        job: Queued,
+        procedure: Queued,
         mut work: Box<Work>,
         entry: Option<&mut Entry<'_>>,
         tools: &mut Tools<'_, '_>,
@@ -66,10 +66,13 @@ impl Running {
         }
         let placed = (executor.limits, executor.databases.routing());
         Self {
-            run: tools
-                .runner
-                .start(job.program.clone(), job.slot, placed, time.to_wall(time.now_ms)),
-            job,
+            run: tools.runner.start(
+                procedure.program.clone(),
+                procedure.slot,
+                placed,
+                time.to_wall(time.now_ms),
+            ),
+            procedure,
             work,
             start,
             time,
@@ -79,14 +82,14 @@ impl Running {
         }
     }
 
-    /// Runs a slice. Returns what the job has done once it has ended.
+    /// Runs a slice. Returns what the procedure has done once it has ended.
     pub(super) fn advance(&mut self, entry: Option<&mut Entry<'_>>, tools: &mut Tools<'_, '_>) -> Option<Finished> {
         let executor = &mut *tools.executor;
-        let mut draft = JobDraft {
+        let mut draft = ProcedureDraft {
             entry,
             terms: tools.terms,
             databases: executor.databases,
-            job: &self.job,
+            procedure: &self.procedure,
             work: &mut self.work,
             time: self.time,
             limits: executor.limits,
@@ -99,7 +102,10 @@ impl Running {
         let finished = tools.runner.advance(&mut self.run, &mut draft);
         let (work, ended) = (tools.runner.work().wrapping_sub(before), current().now());
         self.spent += ended.saturating_duration_since(began);
-        self.job.account.script_work.update(|sum| sum.saturating_add(work));
+        self.procedure
+            .account
+            .script_work
+            .update(|sum| sum.saturating_add(work));
         if finished.is_some() && !matches!(self.work.fate, Fate::PutOff(_)) {
             self.report(tools, ended);
         }
@@ -108,12 +114,12 @@ impl Running {
 
     /// Tells the observer that it has ended.
     pub(super) fn report(&self, tools: &mut Tools<'_, '_>, end: Instant) {
-        tools.executor.observer.job_ended(&EndedJob {
-            shard: self.job.slot.map(|_| tools.terms.shard),
-            program: &self.job.program,
+        tools.executor.observer.procedure_ended(&EndedProcedure {
+            shard: self.procedure.slot.map(|_| tools.terms.shard),
+            program: &self.procedure.program,
             slowest_unit: 0,
-            identity: &self.job.account.name,
-            arrival: self.job.arrival,
+            identity: &self.procedure.account.name,
+            arrival: self.procedure.arrival,
             end,
             running: self.spent,
         });
@@ -142,7 +148,7 @@ impl Running {
 
     /// Logs the units that it has kept, unless it needs no entry. Then evicts what they have left the shard with above its limits.
     pub(super) fn log(&mut self, entry: &mut Entry<'_>, terms: Terms, finished: &Finished) -> Landing<Token> {
-        let (token, work) = (Token::Write(self.job.origin), &mut *self.work);
+        let (token, work) = (Token::Write(self.procedure.origin), &mut *self.work);
         if work.effects.changes() == 0 && !self.must_log && !work.has_met_expiry {
             let reply = Reply::Atomic(Answer::of_reads(finished.units, &finished.results));
             return Landing {
@@ -152,19 +158,22 @@ impl Running {
             };
         }
         let room_bytes = terms.room_bytes(entry).saturating_sub(work.effects.len_bytes());
-        let kept = kept_results(&self.job, finished, work.effects.changes() > 0, room_bytes);
+        let kept = kept_results(&self.procedure, finished, work.effects.changes() > 0, room_bytes);
         let stage = if terms.has_long_units {
             Stage::Whole
         } else {
             Stage::Checked
         };
         let effects = work.effects.finish(stage, entry.shard().current_index() - 1, kept);
-        let (session, version) = (session_of(&self.job), Unit::last_version(entry.shard(), self.start));
-        let Some(answer) = entry.machine.finish_job(&effects, session.as_ref(), version) else {
+        let (session, version) = (
+            session_of(&self.procedure),
+            Unit::last_version(entry.shard(), self.start),
+        );
+        let Some(answer) = entry.machine.finish_procedure(&effects, session.as_ref(), version) else {
             self.undo(entry);
-            return decide(&self.job, entry);
+            return decide(&self.procedure, entry);
         };
-        let ordinal = entry.log(&of_job(effects, session));
+        let ordinal = entry.log(&of_procedure(effects, session));
         let ordinal = ordinal.expect("invariant: each unit was admitted to the entry's room");
         if entry.needs_room((0, 0)) {
             let spared = std::mem::take(&mut work.spared);
@@ -187,9 +196,9 @@ impl Running {
     }
 }
 
-/// The results that a job's session is to keep, if there is so much room for them.
+/// The results that a procedure's session is to keep, if there is so much room for them.
 pub(super) fn kept_results<'f>(
-    job: &Queued,
+    procedure: &Queued,
     finished: &'f Finished,
     has_written: bool,
     room_bytes: usize,
@@ -199,19 +208,21 @@ pub(super) fn kept_results<'f>(
     } else {
         KEPT_READ_BYTES
     };
-    let is_kept = job.session.is_some() && finished.results.len() <= most.min(room_bytes);
+    let is_kept = procedure.session.is_some() && finished.results.len() <= most.min(room_bytes);
     (is_kept && !active(Mutant::JobReplyUnstored)).then_some(&finished.results[..])
 }
 
-pub(super) fn session_of(job: &Queued) -> Option<SessionWrite> {
-    job.session.filter(|_| !active(Mutant::JobSessionless))
+pub(super) fn session_of(procedure: &Queued) -> Option<SessionWrite> {
+    procedure.session.filter(|_| !active(Mutant::JobSessionless))
 }
 
-/// Logs a job without effects, so that its session answers it.
-pub(super) fn decide(job: &Queued, entry: &mut Entry<'_>) -> Landing<Token> {
-    let appended = entry.append(&of_job(Effects::void((0, 0)), session_of(job))).ok();
+/// Logs a procedure without effects, so that its session answers it.
+pub(super) fn decide(procedure: &Queued, entry: &mut Entry<'_>) -> Landing<Token> {
+    let appended = entry
+        .append(&of_procedure(Effects::void((0, 0)), session_of(procedure)))
+        .ok();
     Landing {
-        token: Token::Write(job.origin),
+        token: Token::Write(procedure.origin),
         ordinal: appended.as_ref().map(|(ordinal, _)| *ordinal),
         reply: appended.map_or(Reply::Outdated, |(_, reply)| reply),
     }
