@@ -96,10 +96,10 @@ groups:
       - alert: GenerationRequestsFailing
         expr: >-
           sum by (job) (generation:requests:rate{
-            operation=~"get|put|delete|incr|touch|txn|txn_read|job|multi_.*|delete_prefix|keys|entries|scan|count|open_session",
+            operation=~"get|put|delete|incr|touch|txn|txn_read|job|query|multi_.*|delete_prefix|keys|entries|scan|count|open_session",
             outcome=~"busy|no_quorum|in_doubt|deadline_exceeded|read_only|disk_failed|internal"})
           / sum by (job) (generation:requests:rate{
-            operation=~"get|put|delete|incr|touch|txn|txn_read|job|multi_.*|delete_prefix|keys|entries|scan|count|open_session"}) > 0.05
+            operation=~"get|put|delete|incr|touch|txn|txn_read|job|query|multi_.*|delete_prefix|keys|entries|scan|count|open_session"}) > 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -140,7 +140,7 @@ groups:
       - alert: GenerationHighLatency
         expr: >-
           histogram_quantile(0.99, sum by (job, le) (generation:request_duration_bucket:rate{
-            operation=~"get|put|delete|incr|touch|txn|txn_read|job|multi_.*"})) > 0.25
+            operation=~"get|put|delete|incr|touch|txn|txn_read|job|query|multi_.*"})) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
