@@ -187,11 +187,13 @@ impl Entries {
 
     /// Gives an entry the tree that its value describes.
     pub(crate) fn attach(&mut self, entry: Ref, tree: Tree) {
-        self.discard_tree(entry);
         self.tree_bytes += Size::of_tree(&tree).cost(0);
         let number = self.tree_number(entry).expect("invariant: it describes a tree");
         if self.trees.len() <= number {
             self.trees.resize(number + 1, None);
+        }
+        if self.trees[number].is_some() {
+            self.discard_tree(entry);
         }
         self.trees[number] = Some(tree);
     }

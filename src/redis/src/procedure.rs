@@ -151,7 +151,7 @@ pub fn statuses(mut results: &[u8]) -> Vec<Status> {
         match result {
             UnitResult::Transaction(body) => TxnReply::statuses(body).for_each(&mut add),
             UnitResult::Reply(reply) | UnitResult::Published { reply, .. } => add(status_of(reply)),
-            UnitResult::NeedsFullJob | UnitResult::NeedsSlot(_) | UnitResult::NeedsCounts(_) => {}
+            UnitResult::NeedsFullProcedure | UnitResult::NeedsSlot(_) | UnitResult::NeedsCounts(_) => {}
         }
     }
     statuses

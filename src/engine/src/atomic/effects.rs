@@ -285,8 +285,9 @@ impl<'a> Effect<'a> {
         }));
         put_name(out, (self.database, self.key));
         let Some(entry) = self.entry else { return };
-        out.extend(entry.expires_at_ms.to_le_bytes());
-        out.push(entry.pinned.into());
+        let mut lifetime = [entry.pinned.into(); 9];
+        lifetime[..8].copy_from_slice(&entry.expires_at_ms.to_le_bytes());
+        out.extend_from_slice(&lifetime);
         match entry.value {
             NewValue::Same => {}
             NewValue::String(unchanged, middle) => {
@@ -483,7 +484,7 @@ fn name<'a>(reader: &mut Reader<'a>) -> Option<(u8, &'a [u8])> {
 }
 
 fn put_name(out: &mut Vec<u8>, (database, key): (u8, &[u8])) {
-    out.push(database);
-    out.extend((key.len() as u16).to_le_bytes());
+    let [low, high] = (key.len() as u16).to_le_bytes();
+    out.extend_from_slice(&[database, low, high]);
     out.extend_from_slice(key);
 }

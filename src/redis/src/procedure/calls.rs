@@ -37,7 +37,7 @@ const DECIMAL_WORK: usize = 500;
 pub(super) enum Halt {
     /// It is answered with this error.
     Failed(Error),
-    NeedsFullJob,
+    NeedsFullProcedure,
     NeedsSlot(u16),
     NeedsCounts(Vec<u8>),
 }
@@ -210,7 +210,7 @@ impl Calls<'_> {
                 self.database = database;
                 Ok(Value::OK)
             }
-            Ok((_, false)) => Err(Halt::NeedsFullJob),
+            Ok((_, false)) => Err(Halt::NeedsFullProcedure),
             Err(error) => Ok(error.into()),
         }
     }

@@ -396,7 +396,7 @@ pub(crate) enum UnitResult<'a> {
     Published { reply: &'a [u8], messages: &'a [u8] },
     /// It did not run, because the leader does not know one of its scripts, or a script selects a database that the procedure does not
     /// name.
-    NeedsFullJob,
+    NeedsFullProcedure,
     /// It did not run, because it uses a key of this slot and the procedure has none.
     NeedsSlot(u16),
     /// It did not run, because a script needs the counts of the channels of these messages.
@@ -417,7 +417,7 @@ impl<'a> UnitResult<'a> {
                 return end_string(out, start);
             }
             Self::NeedsCounts(channels) => (5, channels),
-            Self::NeedsFullJob => (2, &[][..]),
+            Self::NeedsFullProcedure => (2, &[][..]),
             Self::NeedsSlot(number) => {
                 slot = number.to_le_bytes();
                 (3, &slot[..])
@@ -433,7 +433,7 @@ impl<'a> UnitResult<'a> {
         Some(match kind {
             0 => Self::Transaction(bytes),
             1 => Self::Reply(bytes),
-            2 => Self::NeedsFullJob,
+            2 => Self::NeedsFullProcedure,
             3 => Self::NeedsSlot(u16::from_le_bytes(bytes.try_into().ok()?)),
             4 => Self::Published {
                 reply: take_string(&mut bytes)?,

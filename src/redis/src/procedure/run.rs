@@ -290,7 +290,7 @@ impl<'a> Slice<'a> {
                 return true;
             }
             let result = match halt {
-                Halt::NeedsFullJob => UnitResult::NeedsFullJob,
+                Halt::NeedsFullProcedure => UnitResult::NeedsFullProcedure,
                 Halt::NeedsSlot(slot) => UnitResult::NeedsSlot(slot),
                 Halt::NeedsCounts(ref channels) => UnitResult::NeedsCounts(channels),
                 Halt::Failed(error) => {
@@ -467,7 +467,7 @@ impl<'a> Slice<'a> {
         if let Some(known) = self.runner.sources.get(digest) {
             return Ok(known);
         }
-        let source = self.program.source(digest).ok_or(Halt::NeedsFullJob)?;
+        let source = self.program.source(digest).ok_or(Halt::NeedsFullProcedure)?;
         self.calls.work += source.len() / 2;
         Ok(self
             .runner

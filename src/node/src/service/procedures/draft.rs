@@ -210,16 +210,20 @@ impl Draft for ProcedureDraft<'_, '_> {
         keys: &[(u8, &[u8], KeyAccess)],
         run: &mut dyn FnMut(&mut dyn Keyspace),
     ) -> Result<(), String> {
-        let mut open = |&(database, key, access)| {
+        let (limits, time) = (self.limits, self.time);
+        if let [(database, key, access)] = *keys {
             let (unit, shard) = self.admit((database, key), |caller| caller.check_key(database, key, access))?;
-            Ok::<_, String>(unit.open(shard, (database, key), access == KeyAccess::Read))
-        };
-        let opened: &mut [_] = match keys {
-            [only] => &mut [open(only)?],
-            _ => &mut keys.iter().map(open).collect::<Result<Vec<_>, _>>()?,
-        };
+            let mut opened = unit.open(shard, (database, key), access == KeyAccess::Read);
+            Keys::new(shard, std::slice::from_mut(&mut opened), limits, time).edit(unit, run);
+            return Ok(());
+        }
+        let mut opened = Vec::with_capacity(keys.len());
+        for &(database, key, access) in keys {
+            let (unit, shard) = self.admit((database, key), |caller| caller.check_key(database, key, access))?;
+            opened.push(unit.open(shard, (database, key), access == KeyAccess::Read));
+        }
         if let Some(entry) = &mut self.entry {
-            Keys::new(entry.shard(), opened, self.limits, self.time).edit(&mut self.work.unit, run);
+            Keys::new(entry.shard(), &mut opened, limits, time).edit(&mut self.work.unit, run);
         }
         Ok(())
     }

@@ -101,7 +101,7 @@ impl Calls<'_> {
             } else if self.slot != Some(self.context.routing.placement.slot_of(database, key)) {
                 return Ok(Some(Error::OTHER_PLACEMENT.into()));
             } else if !self.draft.covers(database)? {
-                return Err(Halt::NeedsFullJob);
+                return Err(Halt::NeedsFullProcedure);
             }
         }
         self.work += CALL_WORK;
