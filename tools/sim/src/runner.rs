@@ -137,13 +137,8 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     });
     course.queues = plan.workload.redis.filter(|_| plan.workload.has_queues).map(|redis| {
         // A blocking command waits for up to a second.
-        let patience = redis.timeout + Duration::from_secs(1);
-        Queues::new(
-            &mut sim,
-            (plan.nodes, plan.setup.cores),
-            (patience, plan.weather.distance),
-            !workload_seed,
-        )
+        let times = (redis.timeout + Duration::from_secs(1), plan.weather.distance);
+        Queues::new(&mut sim, (plan.nodes, plan.setup.cores), times, !workload_seed)
     });
     course.shifts = (!plan.workload.shifts.is_empty()).then(|| {
         let shape = (plan.nodes, plan.setup.cores, plan.setup.shards);

@@ -162,10 +162,11 @@ impl Tree {
             let end = if place == last { end + 1 } else { child.sum.count };
             child.visit(&(start..end), is_backwards, visit)
         };
+        let mut places = first..last + 1;
         if is_backwards {
-            (first..last + 1).rev().all(each)
+            places.rev().all(each)
         } else {
-            (first..last + 1).all(each)
+            places.all(each)
         }
     }
 

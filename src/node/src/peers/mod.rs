@@ -516,7 +516,7 @@ impl Peers {
         self.with(|exchange| {
             exchange
                 .monitor
-                .adopt_liveness(&mut exchange.pool, now, driver, liveness)
+                .adopt_liveness(&mut exchange.pool, now, driver, liveness);
         });
     }
 

@@ -198,7 +198,7 @@ impl Exchange {
             Class::Control if message.kind == control::RECEIVED => self.pool.receipt(driver, index, message.payload),
             Class::Control if message.kind == control::RELAY => {
                 self.relays
-                    .receive_relayed(&mut self.pool, driver, link, &message.payload)
+                    .receive_relayed(&mut self.pool, driver, link, &message.payload);
             }
             Class::Control => self
                 .monitor
