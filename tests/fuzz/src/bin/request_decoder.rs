@@ -75,7 +75,11 @@ fn check(request: &Request<'_>) {
         Operation::Query(query) => {
             assert!((1..=MAX_BATCH).contains(&query.keys().inspect(|bytes| key(bytes)).count()));
             assert_eq!(query.keys().next(), Some(query.key()));
-            assert!(query.item_limit().is_none_or(|limit| Query::items(limit) == query.program));
+            assert!(
+                query
+                    .item_limit()
+                    .is_none_or(|limit| Query::items(limit) == query.program)
+            );
         }
         Operation::Load(load) => {
             assert!((1..=Load::MAX_ITEMS).contains(&load.items.iter().count()));

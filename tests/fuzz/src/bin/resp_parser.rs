@@ -6,8 +6,9 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_proto::{Limits, Request, Status, reply};
-use generation_redis::{Chunks, 
-    Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing, State,
+use generation_redis::{
+    Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing,
+    State,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -95,8 +96,16 @@ fn serve(data: &[u8]) {
         gateway.advance(&mut Anyone);
         for (_, request) in std::mem::take(gateway.requests()) {
             let frame = request.to_frame(&mut Chunks::default());
-            assert_eq!(Request::decode(&frame, &limits).unwrap(), request.decode(&limits).unwrap());
-            gateway.replied(&reply::refusal(frame.opcode, frame.request_id, Status::PermissionDenied, "no"));
+            assert_eq!(
+                Request::decode(&frame, &limits).unwrap(),
+                request.decode(&limits).unwrap()
+            );
+            gateway.replied(&reply::refusal(
+                frame.opcode,
+                frame.request_id,
+                Status::PermissionDenied,
+                "no",
+            ));
         }
         gateway.tick();
         while gateway.poll_changed().is_some() {}
