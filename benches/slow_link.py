@@ -8,46 +8,20 @@ each send one script at a time. The programs are $GENERATION_BIN, or else the re
 valkey-cli on the PATH.
 """
 
-import hashlib
-import json
-import os
 import select
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import deque
 from contextlib import ExitStack
-from pathlib import Path
 
-RELEASE = Path(__file__).parents[1] / "target/release/generation"
-GENERATION = str(Path(os.environ.get("GENERATION_BIN", RELEASE)).resolve())
-TOKEN = "gen_" + os.urandom(32).hex()
+from nodes import TOKEN, Nodes, ask, bound
+
 SCRIPT = "for i = 1, 10 do redis.call('hset', KEYS[1], 'field' .. i, ARGV[1]) end"
-NODE = """
-listen = "127.0.0.1:{port}"
-advertise = "127.0.0.1:{front}"
-data_dir = "data-{id}"
-shards = 1
-pin = false
-tls = {{ certificate = "certs/node-{id}.pem", key = "certs/node-{id}.key" }}
-cluster = {{ id = "00000000000000000000000000000001", nodes = [{members}] }}
-redis = {{ listen = "127.0.0.1:0", tls = false }}
-access = {{ bootstrap_token_sha256 = "{digest}" }}
-databases = [{{ number = 0, unsharded = true, policy = "no-evict" }}]
-"""
 
 Address = tuple[str, int]
-
-
-def bound() -> socket.socket:
-    new = socket.socket(type=socket.SOCK_DGRAM)
-    new.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-    new.bind(("127.0.0.1", 0))
-    new.setblocking(False)
-    return new
 
 
 class Relay(threading.Thread):
@@ -85,38 +59,15 @@ class Relay(threading.Thread):
                 through.sendto(datagram, to)
 
 
-def ask(port: str, *words: str) -> list[str]:
-    command = ["valkey-cli", "-p", port, "-a", TOKEN, "--no-auth-warning", *words]
-    return subprocess.check_output(command, text=True).split()
-
-
 def measure(round_trip_ms: float, scripts: int) -> list[str]:
     """The rate, and the median and the 99th percentile of a script's wait."""
     with ExitStack() as stack:
-        work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
         with bound() as one, bound() as two, bound() as three:
             ports = [free.getsockname()[1] for free in (one, two, three)]
             relay = Relay(ports, round_trip_ms / 2_000)
         relay.start()
         stack.callback(setattr, relay, "is_over", True)
-        fronts = {id: front.getsockname()[1] for id, front in enumerate(relay.fronts, 1)}
-        members = ", ".join(f'{{ id = {id}, addr = "127.0.0.1:{port}", cores = 1 }}' for id, port in fronts.items())
-        digest = hashlib.sha256(TOKEN.encode()).hexdigest()
-        subprocess.run([GENERATION, "certs", "ca", "--cluster", "link"], cwd=work, check=True, capture_output=True)
-        for id, port in enumerate(ports, 1):
-            subprocess.run([GENERATION, "certs", "node", str(id)], cwd=work, check=True, capture_output=True)
-            settings = NODE.format(id=id, port=port, front=fronts[id], members=members, digest=digest)
-            (work / f"{id}.toml").write_text(settings)
-            command = [GENERATION, "serve", "--json", "--log", "error", "--config", f"{id}.toml"]
-            node = stack.enter_context(subprocess.Popen(command, cwd=work, stdout=subprocess.PIPE))
-            stack.callback(node.kill)
-        assert node.stdout
-        redis = json.loads(node.stdout.readline())["nodes"][0]["redis"].split(":")[1]
-        while ask(redis, "SET", "probe", "1") != ["OK"]:
-            time.sleep(0.2)
-        # The leader's address reaches the others by gossip.
-        time.sleep(3)
-        leader = ask(redis, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "db0")[1]
+        leader = Nodes(stack).start(ports, [front.getsockname()[1] for front in relay.fronts])
         load = ["-p", leader, "-a", TOKEN, "--csv", "-c", "256", "-n", str(scripts), "-r", "10000"]
         call = ["EVALSHA", ask(leader, "SCRIPT", "LOAD", SCRIPT)[0], "1", "job:__rand_int__", "__rand_int__"]
         row = subprocess.check_output(["valkey-benchmark", *load, *call], text=True).splitlines()[-1].split('","')
