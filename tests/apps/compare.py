@@ -41,6 +41,14 @@ def queues(jobs: int = 5_000, *names: str) -> None:
             print("|", " | ".join(map(str, row)), "|", flush=True)
 
 
+def rates(jobs: int = 5_000, *names: str) -> None:
+    """The first column of `queues` alone."""
+    for library in (library for library in trial.LIBRARIES if not names or library.name in names):
+        for kind in STORES:
+            with kind() as store:
+                print(f"| {library.name} | {store.name} | {job_rate(store, library, jobs):.0f} |", flush=True)
+
+
 def fan_out(store: Store, messages: int, depth: int) -> float:
     """The servers' CPU time for one message, in microseconds."""
     subscribers = [store.connect(store.address(NODES[n % 3])) for n in range(SUBSCRIBERS)]
@@ -71,5 +79,7 @@ if __name__ == "__main__":
     count = [int(word) for word in sys.argv[2:3]]
     if sys.argv[1] == "queues":
         queues(*count, *sys.argv[3:])  # type: ignore[arg-type]
+    elif sys.argv[1] == "rates":
+        rates(*count, *sys.argv[3:])  # type: ignore[arg-type]
     else:
         fanout(*count)
