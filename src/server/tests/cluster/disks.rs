@@ -246,7 +246,7 @@ fn fails(mount: impl FnOnce(&Path, &Path) -> Option<Vec<Mounted>>) {
     let Some(_memory) = Mounted::new(&memory, &["-t", "tmpfs", "-o", "size=48m", "tmpfs"]) else {
         return;
     };
-    let Some(_disks) = mount(&memory, &node) else { return };
+    let Some(disks) = mount(&memory, &node) else { return };
     cluster.start_again();
     let load = Load::start(cluster.config(), "failing");
     load.wait_for_more(300);
@@ -276,7 +276,14 @@ fn fails(mount: impl FnOnce(&Path, &Path) -> Option<Vec<Mounted>>) {
     });
     fs::remove_file(filler).unwrap();
     cluster.kill(&[3]);
-    cluster.restart_well(3);
+    if !cluster.restart(3).status.success() {
+        // The kernel may drop a page that it could not write, and then cannot read it either. Such a disk has to be replaced.
+        let errors = cluster.errors();
+        let is_unreadable = |line: &str| line.contains("cannot read") && line.contains("Input/output error");
+        assert!(errors.lines().any(is_unreadable), "{errors}");
+        drop(disks);
+        cluster.restart_well(3);
+    }
     load.wait_for_more(300);
     let keys = load.finish();
     cluster.wait_until_alike(3);
