@@ -6,12 +6,9 @@
 
 use bytes::{BufMut as _, Bytes};
 use generation_proto::peer::HEADER_LEN;
-use generation_quic::{ConnectionKey, Driver};
+use generation_quic::ConnectionKey;
 
-use super::pool::Pool;
 use crate::peers::Payload;
-use crate::peers::calls::Placed;
-use crate::peers::lane::PROMPT;
 
 /// The longest payload of a datagram. With its headers it fits the smallest packet that QUIC allows.
 pub(crate) const MAX_DATAGRAM_PAYLOAD_BYTES: usize = 1_100;
@@ -33,52 +30,23 @@ impl Datagrams {
     pub(super) const fn is_empty(&self) -> bool {
         self.queued.is_empty()
     }
-}
 
-impl Pool {
-    /// Queues a message with this header as a datagram. `None`: it must take a lane.
-    pub(super) fn queue_datagram(
-        &mut self,
-        key: ConnectionKey,
-        header: &[u8; HEADER_LEN],
-        payload: &Payload,
-    ) -> Option<Placed> {
-        let index = self.connections.index_of(key)?;
-        let (connection, Datagrams { queued, buffer }) = (&self.connections[index], &mut self.datagrams);
-        let len = HEADER_LEN + payload.len();
-        if !connection.greeted || payload.len() > MAX_DATAGRAM_PAYLOAD_BYTES || queued.len() >= MAX_QUEUED {
-            return None;
+    /// Queues a message, unless it is too long or too many wait. Returns whether it did.
+    pub(super) fn push(&mut self, key: ConnectionKey, header: &[u8; HEADER_LEN], payload: &Payload) -> bool {
+        if payload.len() > MAX_DATAGRAM_PAYLOAD_BYTES || self.queued.len() >= MAX_QUEUED {
+            return false;
         }
-        if buffer.capacity() < len {
-            buffer.reserve(BUFFER_BYTES);
+        if self.buffer.capacity() < HEADER_LEN + payload.len() {
+            self.buffer.reserve(BUFFER_BYTES);
         }
-        buffer.put_slice(header);
-        payload.pieces().for_each(|piece| buffer.put_slice(piece));
-        queued.push((key, buffer.split().freeze()));
-        // Messages that linger leave with it.
-        if connection.waiting(PROMPT) > 0 {
-            self.connections.mark_dirty(index);
-        }
-        self.count_sent(index, len, false);
-        Some(Placed {
-            connection: key,
-            lane: PROMPT,
-            end: 0,
-        })
+        self.buffer.put_slice(header);
+        payload.pieces().for_each(|piece| self.buffer.put_slice(piece));
+        self.queued.push((key, self.buffer.split().freeze()));
+        true
     }
 
-    /// Hands the queued datagrams to the transport. Those that it does not take go to their lanes.
-    pub(super) fn write_datagrams(&mut self, driver: &mut Driver) {
-        for (key, message) in self.datagrams.queued.drain(..) {
-            if let Err(message) = driver.send_datagram(key, message)
-                && let Some(index) = self.connections.index_of(key)
-                && let Some(lane) = &mut self.connections[index].lanes[PROMPT]
-            {
-                lane.output.append(&message);
-                let connection = &mut self.connections[index];
-                connection.flooded |= connection.waiting(PROMPT) > self.config.limits.unread_bytes;
-                self.connections.mark_dirty(index);
-            }
-        }
+    /// Takes the queued messages, the oldest first.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = (ConnectionKey, Bytes)> {
+        self.queued.drain(..)
     }
 }

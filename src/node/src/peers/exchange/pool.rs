@@ -15,7 +15,6 @@ use super::datagrams::Datagrams;
 use super::linger::Linger;
 use super::links::LinkTable;
 use super::nodes::NodeTable;
-use super::renewal::Retired;
 use super::timers::Timers;
 use super::{Delivery, ReplyTo};
 use crate::env::CoreId;
@@ -33,6 +32,15 @@ pub(super) struct Local {
     pub(super) cluster: String,
     /// The timing of the node's replicas, if it has any.
     pub(super) timing: Option<Timing>,
+}
+
+/// A [retired](super::renewal) connection, which waits for its successor, or to become quiet.
+#[derive(Debug)]
+pub(super) struct Retired {
+    pub(super) key: ConnectionKey,
+    pub(super) link: usize,
+    /// When it last had no successor.
+    pub(super) at: Instant,
 }
 
 /// See the module.

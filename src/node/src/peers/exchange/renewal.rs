@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use generation_proto::close_code;
 use generation_quic::{ConnectionKey, Driver};
 
-use super::pool::Pool;
+use super::pool::{Pool, Retired};
 use crate::peers::lane::{BULK, PROMPT};
 
 /// For how long a retired connection must have been unused.
@@ -19,15 +19,6 @@ const QUIET: Duration = Duration::from_secs(1);
 
 /// After this, one that has a successor is closed even if it is in use: an older release may go on sending on it.
 const LIMIT: Duration = Duration::from_mins(1);
-
-/// A connection that waits for its successor, or to become quiet.
-#[derive(Debug)]
-pub(super) struct Retired {
-    key: ConnectionKey,
-    link: usize,
-    /// When it last had no successor.
-    at: Instant,
-}
 
 /// See the module.
 #[derive(Debug, Default)]

@@ -171,8 +171,42 @@ impl Pool {
         })
     }
 
+    /// Queues a message with this header as a datagram. `None`: it must take a lane.
+    fn queue_datagram(&mut self, key: ConnectionKey, header: &[u8; HEADER_LEN], payload: &Payload) -> Option<Placed> {
+        let index = self.connections.index_of(key)?;
+        let connection = &self.connections[index];
+        if !connection.greeted || !self.datagrams.push(key, header, payload) {
+            return None;
+        }
+        // Messages that linger leave with it.
+        if connection.waiting(PROMPT) > 0 {
+            self.connections.mark_dirty(index);
+        }
+        self.count_sent(index, HEADER_LEN + payload.len(), false);
+        Some(Placed {
+            connection: key,
+            lane: PROMPT,
+            end: 0,
+        })
+    }
+
+    /// Hands the queued datagrams to the transport. Those that it does not take go to their lanes.
+    pub(super) fn write_datagrams(&mut self, driver: &mut Driver) {
+        for (key, message) in self.datagrams.drain() {
+            if let Err(message) = driver.send_datagram(key, message)
+                && let Some(index) = self.connections.index_of(key)
+                && let Some(lane) = &mut self.connections[index].lanes[PROMPT]
+            {
+                lane.output.append(&message);
+                let connection = &mut self.connections[index];
+                connection.flooded |= connection.waiting(PROMPT) > self.config.limits.unread_bytes;
+                self.connections.mark_dirty(index);
+            }
+        }
+    }
+
     /// Counts a message of `len` bytes, header included.
-    pub(super) fn count_sent(&mut self, index: usize, len: usize, is_control: bool) {
+    fn count_sent(&mut self, index: usize, len: usize, is_control: bool) {
         let connection = &mut self.connections[index];
         connection.last_used = self.now;
         let node = &mut self.nodes[connection.node];
