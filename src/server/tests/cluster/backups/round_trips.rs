@@ -146,19 +146,40 @@ fn a_backup_of_format_1_is_restored_whole() {
     }
 }
 
-#[test]
-fn a_backup_of_format_3_is_restored_with_its_collections() {
-    let cluster = Cluster::start(&["--durability", "memory"]);
-    let restored = json(&cluster, &format!("backup restore {DATA}/backup-3"));
-    assert_eq!(restored[0]["restored"], 161);
-    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-6/{name}")).unwrap();
+/// The keys and values in database 0 of a data directory's fixture.
+fn entries_of_fixture(format: u8) -> Entries {
+    let lines = fs::read_to_string(format!("{DATA}/format-{format}/entries.ndjson")).unwrap();
     let entry = |line: &str| {
         let entry: serde_json::Value = serde_json::from_str(line).unwrap();
         let text = |name: &str| entry[name].as_str().unwrap().to_owned();
         (text("key"), text("value"))
     };
-    assert!(entries(&cluster) == fixture("entries.ndjson").lines().map(entry).collect::<Entries>());
+    lines.lines().map(entry).collect()
+}
 
+#[test]
+fn a_backup_of_format_2_is_restored_with_its_pins_and_databases() {
+    let cluster = Cluster::start(&["--durability", "memory"]);
+    let restored = json(&cluster, &format!("backup restore {DATA}/backup-2 --policy keep"));
+    assert_eq!(restored[0]["restored"], 132);
+    assert!(entries(&cluster) == entries_of_fixture(5));
+    assert_eq!(json(&cluster, "kv get log --database 3")[0]["value"], "three");
+
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("get.json");
+    fs::write(&file, r#"{"then":[{"op":"get","key":"log:pinned"}]}"#).unwrap();
+    let reply = json(&cluster, &format!("kv txn {}", file.display()));
+    assert_eq!(reply[0]["results"][0]["pinned"], true);
+}
+
+#[test]
+fn a_backup_of_format_3_is_restored_with_its_collections() {
+    let cluster = Cluster::start(&["--durability", "memory"]);
+    let restored = json(&cluster, &format!("backup restore {DATA}/backup-3"));
+    assert_eq!(restored[0]["restored"], 161);
+    assert!(entries(&cluster) == entries_of_fixture(6));
+
+    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-6/{name}")).unwrap();
     let (mut socket, mut replies) = (TcpStream::connect(cluster.redis(1)).unwrap(), String::new());
     let commands = format!("AUTH {}\n{}QUIT\n", cluster.token(), fixture("queries.redis"));
     socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
