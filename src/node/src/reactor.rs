@@ -42,7 +42,7 @@ use crate::service::{Moment, Service};
 use crate::shard::relocator::Relocator;
 use crate::types::config::CoreConfig;
 use crate::types::mesh::{Agreed, MeshMessage};
-use crate::types::time::{NodeClock, Verdict, earlier};
+use crate::types::time::{NodeClock, Verdict};
 
 /// Messages taken from the mesh in one turn.
 const MESSAGES_PER_TURN: usize = 256;
@@ -108,7 +108,7 @@ pub struct Core<E: Env> {
     redis: Option<Box<RedisFrontend>>,
     listener: SharedListener,
     /// The front ends take turns to submit first, so that none starves another.
-    frontends: [u8; 3],
+    first_frontend: u8,
     service: Service<E::Disk>,
     /// `None` on a node without Raft groups.
     control: Option<Control<E>>,
@@ -164,7 +164,7 @@ impl<E: Env> Core<E> {
             connections: Connections::new(config),
             pipes: config.bridge.clone().map(|bridge| Pipes::new(env.core(), bridge)),
             redis: None,
-            frontends: [0, 1, 2],
+            first_frontend: 0,
             service: Service::new(config, (env.core(), env.cores()), &peers, shared, runner),
             control: groups.map(|groups| {
                 Control::new(
@@ -201,7 +201,7 @@ impl<E: Env> Core<E> {
             if self.turn() || (self.stop.owes_farewell() && self.say_farewell()) {
                 self.env.yield_now().await;
             } else {
-                let park = pin!(self.env.park(self.next_deadline()));
+                let park = pin!(self.env.park(Some(self.next_deadline())));
                 self.tasks.until_work(park).await;
             }
         }
@@ -341,15 +341,21 @@ impl<E: Env> Core<E> {
     /// Has the front ends submit their requests, and executes them.
     fn serve(&mut self, moment: Moment) {
         self.service.begin(moment);
-        let [first, second, third] = self.frontends;
-        self.frontends = [second, third, first];
-        for frontend in self.frontends {
-            match (frontend, &mut self.pipes, &mut self.redis) {
-                (0, ..) => self.connections.read(context!(self, moment.now)),
-                (1, Some(pipes), _) => pipes.read(&mut self.service, moment.now, moment.stopping),
-                (2, _, Some(redis)) => redis.read(&mut self.service, moment),
-                _ => {}
-            }
+        let first = self.first_frontend;
+        self.first_frontend = if first == 2 { 0 } else { first + 1 };
+        // In the order native, pipes, Redis, beginning with `first`.
+        if first == 1 {
+            self.read_pipes(moment);
+        }
+        if first > 0 {
+            self.read_redis(moment);
+        }
+        self.connections.read(context!(self, moment.now));
+        if first != 1 {
+            self.read_pipes(moment);
+        }
+        if first == 0 {
+            self.read_redis(moment);
         }
         let driver = &self.socket.driver;
         self.service.stats().add_driver(&driver.stats(), driver.connections());
@@ -359,6 +365,18 @@ impl<E: Env> Core<E> {
         let control = self.control.as_ref();
         if control.is_some_and(|control| control.context().ready.take_leader_change()) {
             self.service.publish_shards();
+        }
+    }
+
+    fn read_pipes(&mut self, moment: Moment) {
+        if let Some(pipes) = &mut self.pipes {
+            pipes.read(&mut self.service, moment.now, moment.stopping);
+        }
+    }
+
+    fn read_redis(&mut self, moment: Moment) {
+        if let Some(redis) = &mut self.redis {
+            redis.read(&mut self.service, moment);
         }
     }
 
@@ -460,15 +478,22 @@ impl<E: Env> Core<E> {
         }
     }
 
-    fn next_deadline(&self) -> Option<Instant> {
-        let mut next = earlier(Some(self.next_tick), self.tasks.next_deadline());
-        next = earlier(next, self.socket.driver.next_timeout());
-        next = earlier(next, self.peers.next_deadline());
-        next = earlier(next, self.connections.next_deadline());
-        next = earlier(next, self.redis.as_deref().and_then(RedisFrontend::next_deadline));
-        next = earlier(next, self.service.next_deadline());
-        next = earlier(next, self.control.as_ref().and_then(Control::next_deadline));
-        earlier(next, self.stop.next_deadline())
+    fn next_deadline(&self) -> Instant {
+        let mut next = self.next_tick;
+        let mut note = |deadline: Option<Instant>| {
+            if let Some(deadline) = deadline.filter(|deadline| *deadline < next) {
+                next = deadline;
+            }
+        };
+        note(self.tasks.next_deadline());
+        note(self.socket.driver.next_timeout());
+        note(self.peers.next_deadline());
+        note(self.connections.next_deadline());
+        note(self.redis.as_deref().and_then(RedisFrontend::next_deadline));
+        note(self.service.next_deadline());
+        note(self.control.as_ref().and_then(Control::next_deadline));
+        note(self.stop.next_deadline());
+        next
     }
 
     /// Closes what is left, and sends the closing packets.

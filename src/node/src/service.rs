@@ -731,7 +731,11 @@ impl<D: Disk> Service<D> {
 
     /// Updates the map from this core's shards, and sends the changes to the other cores.
     pub(crate) fn publish_shards(&mut self) {
-        self.map.refresh(&mut self.shards, &self.router);
+        self.publish(None);
+    }
+
+    fn publish(&mut self, only: Option<Vec<u16>>) {
+        self.map.refresh(&mut self.shards, &self.router, only);
         let changes = self.map.take_unsent();
         if !changes.is_empty() {
             self.broadcast(|| MeshMessage::Shards(changes.clone()));
@@ -745,25 +749,12 @@ impl<D: Disk> Service<D> {
         self.tick_accounts(now);
         self.shards.vacate();
         self.admin.tick(&mut self.shards, now);
-        let active = self.shards.active();
-        for &shard in &active {
-            let member = self.shards.member_mut(shard);
-            if member.with(|_| ()).is_some() {
-                let now_ms = member.time(reading).now_ms;
-                member.with(|shard| shard.reclaim(now_ms));
-                if let Some(group) = member.group_mut() {
-                    group.measure(now);
-                    group.send_samples(now, active.len());
-                    group.adjust(now, reading);
-                    self.shards.occupy(shard);
-                }
-            }
-        }
-        retained::enforce(&mut self.shards, &active, self.node_limits.old_version_bytes);
+        let attended = self.shards.tick(now, reading);
+        retained::enforce(&mut self.shards, &attended, self.node_limits.old_version_bytes);
         self.tick_affinity(now);
-        self.observer.tick(now, &mut self.shards, &active);
-        self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());
-        self.publish_shards();
+        self.observer.tick(now, &mut self.shards);
+        self.sweeper.begin(&mut self.shards, &attended, self.inbox.submitted());
+        self.publish((!self.shards.is_full_pass()).then_some(attended));
         self.follow_databases(Some(now));
         self.blocking.tick(blocking_context!(self, now));
         self.forward(now, |_, _| true, Forwarder::tick);
@@ -920,6 +911,9 @@ impl<D: Disk> Service<D> {
     fn follow_databases(&mut self, now: Option<Instant>) {
         if let Some((context, standings)) = self.shards.context().zip(self.map.standings()) {
             self.databases.follow(standings, &context.agreement.get(), now);
+            if self.databases.is_changing() {
+                context.shards.dormancy().disturb();
+            }
         }
         if self
             .router

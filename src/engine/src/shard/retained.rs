@@ -88,6 +88,11 @@ impl Shard {
         }
     }
 
+    /// Whether [`Shard::reclaim`] has anything left to free.
+    pub fn has_leftovers(&self) -> bool {
+        !self.readers.retained.is_empty() || self.store.has_scrap()
+    }
+
     /// The memory that only retained versions hold, as [`Shard::reclaim`] has last measured it.
     pub fn retained_bytes(&self) -> u64 {
         self.readers.retained.iter().map(|known| known.held_bytes).sum()

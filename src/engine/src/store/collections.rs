@@ -62,4 +62,8 @@ impl Store {
     pub(crate) const fn scrap(&mut self) -> &mut Scrap {
         &mut self.entries.scrap
     }
+
+    pub(crate) const fn has_scrap(&self) -> bool {
+        !self.entries.scrap.is_empty()
+    }
 }

@@ -200,6 +200,11 @@ impl KnownDatabases {
         );
     }
 
+    /// Whether the files ask for a setting that the shards have yet to log.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.next.get().is_some()
+    }
+
     /// The rule that a shard's leader is to log next. One that is in force comes again while its database exceeds its quota, since each
     /// log entry carries some of the evictions.
     #[inline]

@@ -137,6 +137,7 @@ impl<D: Disk> Quiescer<D> {
 
     /// Handles a change in a node's liveness.
     pub(crate) fn liveness(&self, node: u64, change: Liveness, now: Instant) {
+        self.shards.dormancy().disturb();
         for (shard, replica) in self.shards.replicas() {
             let members = replica.members();
             let leader = replica.leader().map(|leader| leader.place.node);
@@ -186,10 +187,11 @@ impl<D: Disk> Quiescer<D> {
                 replica.allow_elections(may_lead || is_needed);
             }
             if replica.has_ended() {
+                replica.rest().set_quiesced(false);
                 self.speak_for(shard, &replica, now);
                 continue;
             }
-            if !replica.leads() {
+            if replica.rest().is_dormant() || !replica.leads() {
                 continue;
             }
             let mut is_idle = false;
@@ -236,7 +238,8 @@ impl<D: Disk> Quiescer<D> {
         }
         let (verb, term) = (QuiesceVerb::Wake, replica.term());
         let wake = Quiesce { verb, term, index: 0 };
-        let nodes = replica.members().all.into_values().map(|place| place.node);
+        let members = replica.members();
+        let nodes = members.all.values().map(|place| place.node);
         let others = nodes.filter(|node| *node != self.node);
         self.act(shard, others.map(|node| Action::Send(node, wake)).collect());
     }
@@ -320,7 +323,10 @@ impl<D: Disk> Quiescer<D> {
                         );
                     }
                 }
-                Action::StopClock => replica.raft().runtime_config().tick(false),
+                Action::StopClock => {
+                    replica.raft().runtime_config().tick(false);
+                    replica.rest().set_quiesced(true);
+                }
                 Action::StartClock => self.start_clock(shard, &replica),
                 Action::Campaign => self.campaign(&replica, Duration::ZERO),
             }
@@ -328,6 +334,7 @@ impl<D: Disk> Quiescer<D> {
     }
 
     fn start_clock(&self, shard: u16, replica: &Replica<D>) {
+        replica.rest().set_quiesced(false);
         let mut stills = self.stills.borrow_mut();
         let Some(still) = stills.get_mut(&shard) else { return };
         let starts = Rc::clone(&still.starts);

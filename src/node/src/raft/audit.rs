@@ -135,7 +135,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             return;
         };
         let (shard, members) = (replica.config().machine.shard as u16, replica.members());
-        let mut rolled_back = members.all;
+        let mut rolled_back = members.all.clone();
         let ids = replica.integrity().rolled_back(vote);
         rolled_back.retain(|id, _| ids.contains(id));
         let can_replace = replica.has_quorum(|node| rolled_back.values().all(|place| place.node != node));

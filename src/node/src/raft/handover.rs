@@ -297,7 +297,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             }
             all.remove(&shard)?
         };
-        let replica = self.0.replicas.borrow_mut().remove(&shard);
+        let replica = self.take(shard);
         let Some(replica) = replica else {
             self.0.placed.borrow_mut().insert(shard, placed);
             return None;

@@ -156,10 +156,18 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     /// Has every shard seen to whose replica is not as it is to be. To be called now and then.
     pub(crate) fn review(&self) {
-        let mut shards = self.here();
-        self.with_wanted(|wanted| shards.extend(wanted));
+        // A new view begins a full pass, so the wanted shards come first.
+        let mut shards = Vec::new();
+        self.with_wanted(|wanted| {
+            let replicas = self.0.replicas.borrow();
+            let mut here = replicas.keys().peekable();
+            shards.extend(wanted.iter().filter(|shard| {
+                while here.next_if(|other| other < shard).is_some() {}
+                here.next_if_eq(shard).is_none()
+            }));
+        });
+        shards.extend(self.attended(|shard, _| shard));
         shards.sort_unstable();
-        shards.dedup();
         for shard in shards {
             let placed = self.0.placed.borrow().get(&shard).cloned();
             let Some(placed) = placed else { continue };
@@ -190,6 +198,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let wanted = match known.take() {
             Some((of, wanted)) if Arc::ptr_eq(&of, &view) => wanted,
             _ => {
+                self.dormancy().disturb();
                 let wanted = placed
                     .iter()
                     .filter(|(shard, placed)| placed.placement.is_wanted(**shard));

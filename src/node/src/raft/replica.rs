@@ -15,6 +15,7 @@
 //! | `contact` | the last word from a leader, and which candidates that rules out |
 //! | `messages` | requests from other replicas |
 //! | `snapshots`, `snapshot_receiver` | taking snapshots, and installing the leader's |
+//! | `rest` | whether periodic work may skip it |
 //! | `audit_progress`, `sole_voter` | per-replica state of the integrity checks |
 //!
 //! Not here: clients' requests, replies and sessions, and when a snapshot is due.
@@ -28,6 +29,7 @@ mod messages;
 mod proposals;
 mod read_batch;
 mod reads;
+mod rest;
 mod snapshot_receiver;
 mod snapshots;
 mod sole_voter;
@@ -49,9 +51,11 @@ use self::read_batch::ReadBatch;
 use self::reads::Confirmed;
 pub use self::reads::ReadError;
 pub(crate) use self::reads::ReadQuorum;
+use self::rest::Rest;
 use self::snapshot_receiver::SnapshotReceiver;
 pub use self::snapshots::SnapshotError;
 use self::sole_voter::SoleVoter;
+use self::status::KnownMembers;
 pub use self::status::{Leader, Members, ReplicaStatus};
 use super::followers::Followers;
 use super::integrity::{Health, Integrity};
@@ -71,6 +75,7 @@ struct Inner<D: Disk, T> {
     config: ReplicaConfig,
     raft: Raft<Types, StateMachine<D>>,
     metrics: WatchReceiver<openraft::metrics::RaftServerMetrics<Types>>,
+    members: KnownMembers,
     machine: StateMachine<D>,
     log: LogStore<D>,
     transport: T,
@@ -92,6 +97,7 @@ struct Inner<D: Disk, T> {
     integrity: Rc<Integrity>,
     audit_progress: AuditProgress,
     sole_voter: SoleVoter,
+    rest: Rest,
 }
 
 impl<D: Disk, T> Clone for Replica<D, T> {
@@ -133,6 +139,10 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     /// Whether it may serve clients: it is not known to differ from the other replicas.
     pub fn is_sound(&self) -> bool {
         self.0.integrity.health() == Health::Sound
+    }
+
+    pub(crate) fn rest(&self) -> &Rest {
+        &self.0.rest
     }
 
     pub(super) fn integrity(&self) -> &Integrity {

@@ -3,6 +3,7 @@
 //! # What holds
 //! - Snapshots are taken before the journal runs out of room, and writers that outrun them are slowed down ([`compaction`]).
 //! - Logs and snapshots stay within their limits of memory ([`memory`]).
+//! - Idle shards are left out of most periodic work ([`dormancy`]).
 //! - Of a shard whose newest snapshot was found damaged another is taken at once: its state is what it was.
 //! - A replica that has ended is said to have, once, and left alone until the node is restarted.
 //! - In memory, nothing is left of an earlier start.
@@ -12,6 +13,7 @@
 //! Not here: which replicas a core has, what clients ask of them.
 
 mod compaction;
+mod dormancy;
 mod memory;
 mod recency;
 mod schedule;
@@ -31,6 +33,7 @@ use futures_util::future::join_all;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use self::compaction::Compaction;
+use self::dormancy::Dormancy;
 use self::memory::Reclaimer;
 use self::throttle::{Gate, Throttle};
 pub use super::journal::Space;
@@ -184,6 +187,7 @@ pub(super) struct Inner<D: Disk, T> {
     is_fetching_order: Cell<bool>,
     /// Snapshots are taken only where the journal is short of room.
     deferring: Cell<bool>,
+    dormancy: Dormancy,
 }
 
 /// A core's replicas. Clones are the same.
@@ -269,6 +273,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             unordered: RefCell::default(),
             is_fetching_order: Cell::new(false),
             deferring: Cell::new(false),
+            dormancy: Dormancy::default(),
             rebuilt: Cell::new(0),
         }));
         let tending = shards.clone();
@@ -309,13 +314,19 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         replica.machine().pace_with(Rc::clone(&inner.pacing));
         inner.journal.started(shard.into());
         inner.replicas.borrow_mut().insert(shard, replica.clone());
+        inner.dormancy.disturb();
         Ok(replica)
+    }
+
+    /// Takes a replica out of the core's set.
+    pub(super) fn take(&self, shard: u16) -> Option<Replica<D, T>> {
+        self.0.dormancy.disturb();
+        self.0.replicas.borrow_mut().remove(&shard)
     }
 
     /// Stops a shard's replica for good: it does not belong to the group any more. The disk says so too when this returns.
     pub async fn retire(&self, shard: u16) -> io::Result<()> {
-        let replica = self.0.replicas.borrow_mut().remove(&shard);
-        if let Some(replica) = replica {
+        if let Some(replica) = self.take(shard) {
             replica.stop().await;
         }
         self.0.journal.retire(u32::from(shard)).await
@@ -324,6 +335,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     /// The replica of a shard.
     pub fn replica(&self, shard: u16) -> Option<Replica<D, T>> {
         self.0.replicas.borrow().get(&shard).cloned()
+    }
+
+    /// The number of replicas.
+    pub(crate) fn count(&self) -> usize {
+        self.0.replicas.borrow().len()
     }
 
     /// The shards that there is a replica of, ascending.
@@ -497,7 +513,13 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 reviewed = CoreInstant::now();
                 self.review();
             }
-            let mut replicas = self.replicas();
+            // Snapshots are planned over all replicas, and a journal that gets no entries needs no new plan.
+            let is_settled = !is_pressing && !self.0.dormancy.is_full_pass() && compaction.is_settled(self);
+            let mut replicas = if is_settled {
+                self.attended(|shard, replica| (shard, replica.clone()))
+            } else {
+                self.replicas()
+            };
             for (shard, replica) in replicas.extract_if(.., |(_, replica)| replica.has_ended()) {
                 let id = replica.config().id;
                 let ended = replica.ended().filter(|ended| *ended != Ended::Stopped);
@@ -506,7 +528,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 }
             }
             is_pressing = false;
-            if !self.0.deferring.get() || self.0.journal.is_short() {
+            if !is_settled && (!self.0.deferring.get() || self.0.journal.is_short()) {
                 is_pressing = compaction.step(self, &replicas).await;
             }
             is_pressing |= reclaimer.step(self, &replicas).await;

@@ -90,7 +90,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     /// Whether a majority of `voters` appends a new entry of this leader, and so can keep the group available.
     pub(super) async fn is_carried(&self, replica: &Replica<D, T>, voters: &BTreeSet<ReplicaId>) -> bool {
         let own = replica.config().id;
-        let all = replica.members().all;
+        let all = &replica.members().all;
         let are_many = |there: &dyn Fn(&ReplicaId) -> bool| {
             let there = voters.iter().filter(|id| **id == own || there(id));
             there.count() * 2 > voters.len()

@@ -109,6 +109,7 @@ impl<E: Env> Control<E> {
         match message {
             MeshMessage::Agreed(agreed) => {
                 context.agreement.set(&agreed);
+                context.shards.dormancy().disturb();
                 return Some(*agreed);
             }
             MeshMessage::Cluster(cluster) => {
@@ -135,11 +136,14 @@ impl<E: Env> Control<E> {
         None
     }
 
-    /// Follows the cluster's format and settings, and has the replicas compared. Returns new settings, which the caller applies.
+    /// Begins a tick: follows the cluster's format and settings, and has the replicas compared. Returns new settings, which the caller applies.
     pub(super) fn tick_agreement(&mut self, service: &mut Service<E::Disk>, now: Instant) -> Option<Agreed> {
+        let dormancy = self.context.shards.dormancy();
+        dormancy.tick();
         let agreed = self.upkeep.tick(&self.context, &self.peers, now)?;
         service.broadcast(|| MeshMessage::Agreed(Box::new(agreed)));
         self.context.agreement.set(&agreed);
+        dormancy.disturb();
         Some(agreed)
     }
 
@@ -212,6 +216,7 @@ impl<E: Env> Control<E> {
         // Core 0 decides, also for a lower version: it replaces the records of a history that was rolled back.
         if views.with(|view| view.cluster.as_ref() != Some(cluster)) {
             views.replace(View::of(cluster));
+            self.context.shards.dormancy().disturb();
             self.set_neighbours(service);
             self.peers.set_nodes(&views.get().others(self.config.node));
             self.peers.set_gone(views.get().gone());

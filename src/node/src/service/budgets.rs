@@ -217,8 +217,10 @@ impl Budgets {
         }
         let mut shards = std::mem::take(&mut self.busy);
         if is_look {
-            shards.extend(cx.shards.active());
-            self.accounts.retain(|shard, _| shards.contains(shard));
+            shards.extend(cx.shards.attended());
+            if cx.shards.is_full_pass() {
+                self.accounts.retain(|shard, _| shards.contains(shard));
+            }
         }
         let (mut released, mut reports) = (Vec::new(), Vec::<Report>::new());
         let mut is_urgent = false;

@@ -719,7 +719,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     }
 
     fn map(&mut self, origin: Origin) {
-        self.map.refresh(self.shards, self.router);
+        self.map.refresh(self.shards, self.router, None);
         let mut body = BytesMut::new();
         self.map.for_client(self.replies.is_removed()).encode(&mut body);
         self.router.routing().placement.encode(&mut body);
@@ -728,7 +728,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
 
     /// Replies with the current leaders, and subscribes the channel to changes.
     fn leaders(&mut self, admitted: &Admitted<'t>) {
-        self.map.refresh(self.shards, self.router);
+        self.map.refresh(self.shards, self.router, None);
         let (body, changes) = self.map.announcer().all();
         self.replies.ok(admitted.origin, &body);
         if let Origin::Channel { channel, id, .. } = admitted.origin {

@@ -128,19 +128,22 @@ impl ShardMap {
         map
     }
 
-    /// Reads this core's shards from their groups. Shards without a replica here are read only when something they depend on has changed.
-    pub(super) fn refresh<D: Disk>(&mut self, shards: &mut LocalShards<D>, router: &Router) {
+    /// Reads this core's shards from their groups. Shards without a replica here, and those that `only` leaves out, are read only when
+    /// something they depend on has changed.
+    pub(super) fn refresh<D: Disk>(&mut self, shards: &mut LocalShards<D>, router: &Router, only: Option<Vec<u16>>) {
         let inputs = (self.updates, self.peers.liveness_version());
-        let active = shards.active();
-        let before = std::mem::replace(&mut self.active, active.clone());
-        let numbers = if self.refreshed.replace(inputs) == Some(inputs) {
+        let numbers = if self.refreshed.replace(inputs) != Some(inputs) {
+            self.active = shards.active();
+            (0..router.capacity() as u16).collect()
+        } else if let Some(only) = only {
+            only
+        } else {
             // With those whose replica has just left.
-            let mut numbers = [before, active].concat();
+            let mut numbers = std::mem::replace(&mut self.active, shards.active());
+            numbers.extend(&self.active);
             numbers.sort_unstable();
             numbers.dedup();
             numbers
-        } else {
-            (0..router.capacity() as u16).collect()
         };
         for number in numbers.into_iter().filter(|&number| router.is_local(number)) {
             let Some(group) = shards.member_mut(number).group_mut() else {

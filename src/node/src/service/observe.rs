@@ -297,12 +297,13 @@ impl Observer {
 /// Periodic work and reports.
 impl Observer {
     /// `active` are the shards with a replica on this core.
-    pub(super) fn tick<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
+    pub(super) fn tick<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>) {
         self.has_logged_turn = false;
         self.sampler.tick();
         self.procedure_sampler.tick();
         self.hot.tick(now);
-        self.large.tick(now, shards, active);
+        let active = shards.active();
+        self.large.tick(now, shards, &active);
         if let Some(traces) = &mut self.traces {
             traces.tick(now);
         }

@@ -354,6 +354,16 @@ impl<D: Disk> Group<D> {
         }
     }
 
+    /// Keeps the replica from going dormant while it has entries to expire or memory to free.
+    pub(crate) fn note_chores(&self) {
+        let Some(replica) = self.replica() else { return };
+        let has_chores = replica.machine().with(|machine| {
+            let shard = machine.shard();
+            shard.has_leftovers() || (replica.leads() && shard.key_counts().iter().any(|count| count.expiring > 0))
+        });
+        replica.rest().set_chores(has_chores);
+    }
+
     fn notify_replicas(&self, kind: Kind, message: &Bytes) {
         let Some(replica) = self.replica() else { return };
         let members = replica.members();

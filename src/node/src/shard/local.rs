@@ -263,16 +263,57 @@ impl<D: Disk> LocalShards<D> {
 
     /// The shards with a replica here or with waiting requests; on a node without groups, all.
     pub(crate) fn active(&self) -> Vec<u16> {
-        let Some(context) = &self.context else {
+        self.with_occupied(self.context.as_ref().map(|context| context.shards.here()))
+    }
+
+    /// The active shards that periodic work has to look at: not the dormant ones, except in a full pass.
+    pub(crate) fn attended(&self) -> Vec<u16> {
+        let context = self.context.as_ref();
+        self.with_occupied(context.map(|context| context.shards.attended(|shard, _| shard)))
+    }
+
+    /// Whether all active shards are attended.
+    pub(crate) fn is_full_pass(&self) -> bool {
+        let context = self.context.as_ref();
+        context.is_none_or(|context| context.shards.dormancy().is_full_pass())
+    }
+
+    fn with_occupied(&self, replicas: Option<Vec<u16>>) -> Vec<u16> {
+        let Some(mut shards) = replicas else {
             return (0..self.members.len() as u16).collect();
         };
-        let mut active = context.shards.here();
         // The tables take on a new shard with the next turn.
-        active.retain(|shard| usize::from(*shard) < self.members.len());
-        active.extend(&self.occupied);
-        active.sort_unstable();
-        active.dedup();
-        active
+        shards.retain(|shard| usize::from(*shard) < self.members.len());
+        shards.extend(&self.occupied);
+        shards.sort_unstable();
+        shards.dedup();
+        shards
+    }
+
+    /// The periodic work of each shard. Returns those that were attended.
+    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading) -> Vec<u16> {
+        let replicas = self.context.as_ref().map_or(0, |context| context.shards.count());
+        // A weak read wakes no replica.
+        self.members
+            .iter_mut()
+            .filter_map(Member::group_mut)
+            .for_each(|group| group.send_samples(now, replicas));
+        let attended = self.attended();
+        for &shard in &attended {
+            let member = self.member_mut(shard);
+            if member.with(|_| ()).is_none() {
+                continue;
+            }
+            let now_ms = member.time(reading).now_ms;
+            member.with(|shard| shard.reclaim(now_ms));
+            if let Some(group) = member.group_mut() {
+                group.measure(now);
+                group.adjust(now, reading);
+                group.note_chores();
+                self.occupy(shard);
+            }
+        }
+        attended
     }
 
     /// Tracks a group for as long as something waits for it. Call it after working with the group.

@@ -79,7 +79,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let shard = config.shard;
         let marked = self.mark(shard as u16, first_id(config)).await;
         marked.map_err(|error| ReplicaError::Snapshots { shard, error })?;
-        self.0.replicas.borrow_mut().remove(&(shard as u16));
+        self.take(shard as u16);
         old.stop().await;
         while old.machine().is_building() {
             Runtime::sleep(PAUSE).await;

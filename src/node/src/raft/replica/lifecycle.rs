@@ -20,7 +20,9 @@ use super::contact::LeaderContact;
 use super::lease::Lease;
 use super::read_batch::ReadBatch;
 use super::snapshot_receiver::SnapshotReceiver;
+use super::rest::Rest;
 use super::sole_voter::SoleVoter;
+use super::status::KnownMembers;
 use super::{Inner, Replica};
 use crate::env::disk::Disk;
 use crate::raft::journal::Journal;
@@ -161,6 +163,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         });
         let replica = Self(Rc::new(Inner {
             metrics: raft.server_metrics(),
+            members: KnownMembers::default(),
             raft,
             machine,
             transport,
@@ -179,6 +182,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             integrity,
             audit_progress: AuditProgress::default(),
             sole_voter: SoleVoter::default(),
+            rest: Rest::default(),
             snapshot_receiver: SnapshotReceiver::default(),
         }));
         if replica.0.config.beginning == Beginning::Form {

@@ -1,6 +1,9 @@
 //! A replica's view of its group: leader, term, membership and replication progress. Nothing here sends a message or waits.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::ServerState;
@@ -11,7 +14,7 @@ use super::Replica;
 use crate::env::disk::Disk;
 use crate::raft::network::{MIN_FLIGHT_BYTES, Transport, flight_bytes};
 use crate::raft::runtime::{CoreInstant, WatchReceiver};
-use crate::raft::types::{LogId, Place, ReplicaId, Types, Vote};
+use crate::raft::types::{LogId, Place, ReplicaId, StoredMembership, Types, Vote};
 
 /// A shard's leader, as far as this replica knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +55,31 @@ pub struct Members {
     pub all: BTreeMap<ReplicaId, Place>,
     /// Whether a change is under way.
     pub changing: bool,
+}
+
+/// The last result of [`Replica::members`], with the effective and the committed membership that it was derived from.
+#[derive(Default)]
+pub(super) struct KnownMembers(RefCell<Option<(Memberships, Rc<Members>)>>);
+
+type Memberships = [Arc<StoredMembership>; 2];
+
+impl KnownMembers {
+    fn get(&self, effective: &Arc<StoredMembership>, committed: &Arc<StoredMembership>) -> Rc<Members> {
+        let mut known = self.0.borrow_mut();
+        if let Some((of, members)) = &*known
+            && Arc::ptr_eq(&of[0], effective)
+            && Arc::ptr_eq(&of[1], committed)
+        {
+            return Rc::clone(members);
+        }
+        let members = Rc::new(Members {
+            voters: effective.voter_ids().collect(),
+            all: effective.nodes().map(|(id, place)| (*id, *place)).collect(),
+            changing: effective.membership().get_joint_config().len() > 1 || effective != committed,
+        });
+        *known = Some(([Arc::clone(effective), Arc::clone(committed)], Rc::clone(&members)));
+        members
+    }
 }
 
 impl<D: Disk, T: Transport> Replica<D, T> {
@@ -134,15 +162,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     /// The group's voters and learners.
-    pub fn members(&self) -> Members {
+    pub fn members(&self) -> Rc<Members> {
         let metrics = self.0.metrics.borrow_watched();
-        let membership = &metrics.membership_config;
-        Members {
-            voters: membership.voter_ids().collect(),
-            all: membership.nodes().map(|(id, place)| (*id, *place)).collect(),
-            changing: membership.membership().get_joint_config().len() > 1
-                || metrics.membership_config != metrics.committed_membership_config,
-        }
+        self.0
+            .members
+            .get(&metrics.membership_config, &metrics.committed_membership_config)
     }
 
     /// Whether the group is in a joint configuration.

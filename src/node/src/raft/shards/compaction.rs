@@ -58,6 +58,8 @@ pub(super) struct Compaction {
     /// Since when each of these logs has waited for its purge.
     unpurged: BTreeMap<u32, Instant>,
     next_carry: Instant,
+    /// The journal bytes written, if the last step found nothing to do or to wait for.
+    settled_at: Option<u64>,
 }
 
 impl Compaction {
@@ -69,7 +71,14 @@ impl Compaction {
             sized_for: None,
             unpurged: BTreeMap::new(),
             next_carry: now + CARRY_RETRY,
+            settled_at: None,
         }
+    }
+
+    /// Whether a step would find nothing to do, like the last. Without a disk the entries take memory, which is planned for in every step.
+    pub(super) fn is_settled<D: Disk, T: Transport>(&self, shards: &Shards<D, T>) -> bool {
+        let journal = shards.journal();
+        self.settled_at == Some(journal.written_bytes()) && journal.is_durable() && !journal.is_short()
     }
 
     /// One step for the replicas that have not ended, which are sorted by shard. Returns whether the next step should come soon.
@@ -78,7 +87,10 @@ impl Compaction {
         shards: &Shards<D, T>,
         replicas: &Replicas<D, T>,
     ) -> bool {
+        let written_bytes = shards.journal().written_bytes();
+        let mut is_busy = shards.0.deferring.get();
         if let Some((_, replica)) = replicas.iter().find(|(_, replica)| replica.machine().needs_snapshot()) {
+            is_busy = true;
             replica.snapshot().await;
         }
         if !shards.0.deferring.get() {
@@ -96,13 +108,16 @@ impl Compaction {
             if running == 0 || overlaps {
                 replica.snapshot().await;
             }
-        } else if !replicas.iter().any(|(_, replica)| replica.machine().is_building())
-            && let Some((_, replica)) = replicas.iter().find(|(shard, replica)| is_due(shards, *shard, replica))
-        {
+        } else if replicas.iter().any(|(_, replica)| replica.machine().is_building()) {
+            is_busy = true;
+        } else if let Some((_, replica)) = replicas.iter().find(|(shard, replica)| is_due(shards, *shard, replica)) {
+            is_busy = true;
             replica.snapshot().await;
         }
         self.unblock(shards, replicas, &blocked).await;
-        next.is_some() || backlog.is_behind()
+        let is_pressing = next.is_some() || backlog.is_behind();
+        self.settled_at = (!is_busy && !is_pressing && blocked.is_empty()).then_some(written_bytes);
+        is_pressing
     }
 
     /// Lets the journal's limit follow the data.

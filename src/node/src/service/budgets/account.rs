@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use generation_engine::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
 use generation_proto::Status;
 
-use super::post::REPEAT;
 use crate::env::disk::Disk;
 use crate::service::batcher::Batch;
 use crate::service::inbox::Moment;
@@ -21,6 +20,9 @@ pub(super) const WAIT: Duration = Duration::from_secs(3);
 
 /// For how long no write waits after a loan has failed to arrive.
 const BACKOFF: Duration = Duration::from_secs(5);
+
+/// When an unchanged report is repeated. A dormant shard is looked at about once a second, and must report each time.
+const REPORT_AGAIN: Duration = Duration::from_millis(850);
 
 /// A leader that reports to the present coordinator.
 #[derive(Debug)]
@@ -233,7 +235,7 @@ impl Account {
                 || usage.waiting_bytes > 0
                 || old.waiting_bytes > 0
                 || last.members != report.members;
-            (is_awaited || (is_look && has_changed), is_look && *at + REPEAT <= now)
+            (is_awaited || (is_look && has_changed), is_look && *at + REPORT_AGAIN <= now)
         });
         (is_news || is_due).then(|| {
             reporting.last = Some((now, report.clone()));

@@ -14,7 +14,7 @@ use crate::shard::local::LocalShards;
 use crate::types::mesh::{BudgetMail, MeshMessage};
 use crate::types::view::CONTROLLER;
 
-/// How often an unchanged report or notice is repeated.
+/// How often an unchanged notice is repeated.
 pub(super) const REPEAT: Duration = Duration::from_secs(1);
 
 /// What a turn's work on budgets borrows.

@@ -1,0 +1,25 @@
+//! Whether periodic work may skip a replica (`shards::dormancy`).
+
+use std::cell::Cell;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Rest {
+    is_quiesced: Cell<bool>,
+    has_chores: Cell<bool>,
+}
+
+impl Rest {
+    pub(crate) fn set_quiesced(&self, is_quiesced: bool) {
+        self.is_quiesced.set(is_quiesced);
+    }
+
+    /// Says whether time alone brings work for it: entries to expire, or memory to free.
+    pub(crate) fn set_chores(&self, has_chores: bool) {
+        self.has_chores.set(has_chores);
+    }
+
+    pub(crate) fn is_dormant(&self) -> bool {
+        self.is_quiesced.get() && !self.has_chores.get()
+    }
+}
