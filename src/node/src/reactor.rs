@@ -133,7 +133,7 @@ impl<E: Env> Core<E> {
 
     /// The controller's replica, if this is core 0 of a node in a managed cluster.
     pub fn controller(&self) -> Option<&Shards<Rooted<E::Disk>, PeerTransport>> {
-        Some(&self.control.as_ref()?.context().controller.as_ref()?.shards)
+        Some(&self.control.as_ref()?.context().controller.as_ref()?.group.shards)
     }
 
     /// Has the core serve Redis clients too. `config` is the one that it was opened with.

@@ -821,7 +821,8 @@ impl<D: Disk> Service<D> {
     /// Applies the membership and the access policy of a managed cluster.
     pub(crate) fn set_view(&mut self, view: &View) {
         let controller = self.shards.context().and_then(|context| context.controller.as_ref());
-        self.map.set_view(view, controller.map(|controller| controller.addr()));
+        self.map
+            .set_view(view, controller.map(|controller| controller.group.addr()));
         self.replies.set_map_epoch(view.epoch);
         self.follow_splits(view);
         if let Some(cluster) = &view.cluster {

@@ -92,10 +92,10 @@ impl<E: Env> Control<E> {
     /// Applies the controller's newer records, and sends them to the other cores.
     pub(super) fn poll_controller(&mut self, service: &mut Service<E::Disk>) {
         let controller = self.context.controller.as_ref();
-        if controller.is_some_and(|controller| controller.take_replaced()) {
+        if controller.is_some_and(|controller| controller.rollback.take_replaced()) {
             self.broadcast_version = 0;
         }
-        let Some(cluster) = controller.and_then(|controller| controller.newer(self.broadcast_version)) else {
+        let Some(cluster) = controller.and_then(|controller| controller.group.newer(self.broadcast_version)) else {
             return;
         };
         self.broadcast_version = cluster.version();
@@ -123,7 +123,7 @@ impl<E: Env> Control<E> {
             MeshMessage::Failed => context
                 .controller
                 .iter()
-                .for_each(|controller| controller.note_failure()),
+                .for_each(|controller| controller.survey.note_failure()),
             MeshMessage::Assigned(shard, core) => context.assignment.set(shard, core),
             MeshMessage::AssignedElsewhere(node, shard, core) => {
                 context.views.learn(node, shard, core);
@@ -153,7 +153,7 @@ impl<E: Env> Control<E> {
         self.report_failure(service);
         self.exchange_leaders(service);
         if let Some(controller) = &self.context.controller {
-            service.set_policy_age(controller.policy_age(now));
+            service.set_policy_age(controller.survey.policy_age(now));
         }
         if self.env.core() == 0 {
             self.compare_clocks(service, now);
@@ -198,7 +198,7 @@ impl<E: Env> Control<E> {
     /// Stops the replicas.
     pub(super) async fn stop(&self) {
         if let Some(controller) = &self.context.controller {
-            controller.shards.stop().await;
+            controller.group.shards.stop().await;
         }
         self.context.shards.stop().await;
     }
@@ -272,7 +272,7 @@ impl<E: Env> Control<E> {
             return;
         }
         if let Some(controller) = &self.context.controller {
-            controller.note_failure();
+            controller.survey.note_failure();
         } else if self.env.core() > 0 {
             service.post(0, MeshMessage::Failed);
         }
@@ -291,8 +291,8 @@ impl<E: Env> Control<E> {
         let Some(controller) = &self.context.controller else {
             return;
         };
-        controller.set_led(service.led());
-        if let Some(hints) = controller.hints()
+        controller.survey.set_led(service.led());
+        if let Some(hints) = controller.survey.hints()
             && hints != self.hints
         {
             service.broadcast(|| MeshMessage::Hints(hints.clone()));
@@ -312,7 +312,7 @@ impl<E: Env> Control<E> {
         if clocks != leadership.clocks() {
             service.broadcast(|| MeshMessage::Clocks(clocks.clone()));
             if let Some(controller) = &self.context.controller {
-                controller.set_clocks(clocks.clone());
+                controller.survey.set_clocks(clocks.clone());
             }
             leadership.set_clocks(clocks);
         }

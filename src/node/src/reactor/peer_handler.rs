@@ -101,22 +101,24 @@ impl<E: Env> PeerHandler<E> {
             return;
         };
         match Kind::from_code(code) {
-            Some(Kind::Confirm) => answer.reply(controller.shards.confirm(CONTROLLER, payload)),
-            Some(Kind::Audit) => answer.reply(controller.shards.report(CONTROLLER, payload)),
-            Some(Kind::Standing) => answer.reply(controller.shards.standing(CONTROLLER, payload)),
+            Some(Kind::Confirm) => answer.reply(controller.group.shards.confirm(CONTROLLER, payload)),
+            Some(Kind::Audit) => answer.reply(controller.group.shards.report(CONTROLLER, payload)),
+            Some(Kind::Standing) => answer.reply(controller.group.shards.standing(CONTROLLER, payload)),
             // A request without a version is part of the comparison that `may_inform` waits for.
-            Some(Kind::Records | Kind::Admin) if !payload.is_empty() && !controller.may_inform(from) => {}
-            Some(Kind::Records) => answer.reply(controller.records_above(&payload)),
+            Some(Kind::Records | Kind::Admin) if !payload.is_empty() && !controller.rollback.may_inform(from) => {}
+            Some(Kind::Records) => answer.reply(controller.group.records_above(&payload)),
             Some(Kind::Admin) => {
                 let asked = Rc::clone(&controller);
                 controller
+                    .group
                     .shards
-                    .spawn(async move { answer.reply(asked.answer_forwarded(payload).await) });
+                    .spawn(async move { answer.reply(asked.admin.answer_forwarded(payload).await) });
             }
             _ => {
-                controller.quiescer.active(CONTROLLER, self.env.now());
-                let shards = controller.shards.clone();
+                controller.group.quiescer.active(CONTROLLER, self.env.now());
+                let shards = controller.group.shards.clone();
                 controller
+                    .group
                     .shards
                     .spawn(async move { answer.reply(shards.handle(CONTROLLER, code, payload).await) });
             }
@@ -186,12 +188,12 @@ impl<E: Env> PeerHandler<E> {
         let Some(controller) = &self.controller else { return };
         let now = self.env.now();
         match kind {
-            Some(Kind::Quiesce) => controller.quiescer.message(from, CONTROLLER, &payload, now),
-            Some(Kind::RolledBack) => controller.shards.rolled_back(CONTROLLER, payload),
-            Some(Kind::Report) => controller.receive_report(from.node, payload, now),
+            Some(Kind::Quiesce) => controller.group.quiescer.message(from, CONTROLLER, &payload, now),
+            Some(Kind::RolledBack) => controller.group.shards.rolled_back(CONTROLLER, payload),
+            Some(Kind::Report) => controller.survey.receive_report(from.node, payload, now),
             Some(Kind::Commit) => {
-                let shards = controller.shards.clone();
-                controller.shards.spawn(async move {
+                let shards = controller.group.shards.clone();
+                controller.group.shards.spawn(async move {
                     // The sender expects no reply.
                     let _ = shards.handle(CONTROLLER, Kind::Commit.code(), payload).await;
                 });
@@ -334,7 +336,7 @@ impl<E: Env> Handler for PeerHandler<E> {
         }
         self.quiescer.liveness(node, change, self.env.now());
         if let Some(controller) = &self.controller {
-            controller.quiescer.liveness(node, change, self.env.now());
+            controller.group.quiescer.liveness(node, change, self.env.now());
         }
     }
 }

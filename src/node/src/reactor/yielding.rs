@@ -48,7 +48,7 @@ impl<D: Disk> Yielding<D> {
         let [of_shards, of_controller] = &mut self.watches;
         let mut state = of_shards.observe(now, self.context.shards.sample_disk(now));
         if let Some(controller) = &self.context.controller {
-            let sample = controller.shards.sample_disk(now);
+            let sample = controller.group.shards.sample_disk(now);
             state.fault = state.fault.max(of_controller.observe(now, sample).fault);
         }
         if std::mem::replace(&mut self.reported, state) != state {
@@ -103,15 +103,15 @@ impl<D: Disk> Yielding<D> {
         let Some(controller) = self.context.controller.as_ref().filter(|_| leadership.yields()) else {
             return;
         };
-        let Some(replica) = controller.replica().filter(|replica| !replica.is_handing_over()) else {
+        let Some(replica) = controller.group.replica().filter(|replica| !replica.is_handing_over()) else {
             return;
         };
         let target = replica
             .heir(|place| leadership.is_fit(place.node))
             .or_else(|| replica.heir(|place| transport.is_alive(place.node) && leadership.may_succeed(place.node)));
         if let Some(target) = target {
-            controller.quiescer.asked(CONTROLLER, now);
-            controller.shards.spawn(async move {
+            controller.group.quiescer.asked(CONTROLLER, now);
+            controller.group.shards.spawn(async move {
                 // It fails only if the replica has stopped.
                 let _ = replica.hand_over(target).await;
             });
@@ -125,7 +125,7 @@ impl<D: Disk> Yielding<D> {
         let mut replicas = self.context.shards.replicas().into_iter();
         !replicas.any(|(_, replica)| awaits_successor(&replica, leadership, transport))
             && !controller
-                .and_then(|controller| controller.replica())
+                .and_then(|controller| controller.group.replica())
                 .is_some_and(|replica| awaits_successor(&replica, leadership, transport))
     }
 }

@@ -75,11 +75,11 @@ impl<D: Disk> Admin<D> {
         }
         self.pending += 1;
         let (completed, asked) = (Rc::clone(&self.completed), Rc::clone(&controller));
-        controller.shards.spawn(async move {
-            let answer = asked.ask(question, body).await;
+        controller.group.shards.spawn(async move {
+            let answer = asked.admin.ask(question, body).await;
             let answer = answer.map(|body| if body.is_empty() { fallback } else { body });
             completed.borrow_mut().push((origin, answer));
-            asked.wake();
+            asked.group.wake();
         });
     }
 

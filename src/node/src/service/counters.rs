@@ -125,7 +125,8 @@ impl Counters {
             stats::encode_of_core(core, "journal_bytes", group.journal_bytes(), out);
         }
         if let Some(context) = &context {
-            let rebuilt = context.shards.rebuilt() + controller.map_or(0, |controller| controller.shards.rebuilt());
+            let rebuilt =
+                context.shards.rebuilt() + controller.map_or(0, |controller| controller.group.shards.rebuilt());
             stats::encode_of_core(core, "replicas_rebuilt", rebuilt, out);
         }
         if core == 0 {
@@ -170,7 +171,7 @@ impl Counters {
         databases::encode_of_core(core, &self.databases.get(), out);
         self.peers.encode_stats(core, out);
         if let Some(controller) = controller {
-            controller.encode_stats(out);
+            controller.group.encode_stats(out);
         }
         if let Some(gossip) = &self.gossip {
             stats::encode_gossip(&**gossip, out);

@@ -60,7 +60,7 @@ impl Upkeep {
             if agreed.supports(Feature::Audits) {
                 context.shards.audit(round);
                 if let Some(controller) = &context.controller {
-                    controller.shards.audit(round);
+                    controller.group.shards.audit(round);
                 }
             }
         }

@@ -9,7 +9,7 @@ use generation_engine::cluster::{ACCESS_POLICY_KEY, Cluster, Step};
 use generation_engine::format::Feature;
 use generation_proto::Status;
 
-use super::MAX_RECORD_BYTES;
+use super::group::MAX_RECORD_BYTES;
 use super::refusal::refused;
 
 const _: () = assert!(

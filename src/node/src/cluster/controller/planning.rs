@@ -1,7 +1,6 @@
 //! Plans changes of the records on the controller's leader: periodically, and for an administrator's request.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::Cell;
 use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -10,29 +9,24 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::cluster::planner::{Moving, Reason, Stuck, plan};
 use generation_engine::cluster::preflight::Membership;
 use generation_engine::cluster::records::{Node, RecordKey, parse_key};
-use generation_engine::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Step, preflight};
+use generation_engine::cluster::{Cluster, Observed, Step, preflight};
 use generation_proto::Status;
 use generation_proto::cluster::{
     DRY_RUN, NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
 };
 use openraft_rt::Instant as _;
 
-use super::admin::{Question, malformed};
 use super::databases::Placements;
-use super::refusal::refused;
-use super::report::{Led, Report};
-use super::stalls::Stalls;
-use super::{Controller, addresses, databases, memory, settings};
+use super::group::RecordGroup;
+use super::refusal::{malformed, refused};
+use super::splits::Splitting;
+use super::survey::Survey;
+use super::{addresses, databases, memory, settings};
 use crate::env::disk::Disk;
 use crate::raft::runtime::CoreInstant;
-use crate::types::clocks::Clocks;
-use crate::types::view::CONTROLLER;
 
 /// Interval between planning rounds.
 const PLAN_INTERVAL: Duration = Duration::from_millis(250);
-
-/// How long a live node may report the same outdated records before that is shown as a problem.
-const STALLED: Duration = Duration::from_secs(5);
 
 /// How long no node may report that it leads a shard before that is shown as a problem. In a transfer of leadership, the old leader's
 /// report drops the shard before the new one's has it.
@@ -41,33 +35,29 @@ const UNREPORTED_MS: u64 = 3_000;
 /// Lag in log entries that no real log reaches: the group restarted at a high index, and the replica has received nothing yet.
 const EMPTY_LAG: u64 = 1 << 32;
 
-/// What the leader remembers between planning rounds.
-#[derive(Debug)]
-pub(super) struct Planner {
+/// See the module.
+pub(super) struct Planner<D: Disk> {
+    group: Rc<RecordGroup<D>>,
+    survey: Rc<Survey<D>>,
+    splitting: Rc<Splitting<D>>,
     planned_at: Cell<Instant>,
-    clocks: RefCell<Clocks>,
-    /// Shards without a live leader, with their epochs.
-    leaderless: Stalls<u16, u32>,
-    /// Live nodes that report outdated records, with the version.
-    outdated: Stalls<u64, u64>,
     placements: Placements,
 }
 
-impl Planner {
-    pub(super) fn new(now: Instant) -> Self {
+impl<D: Disk> Planner<D> {
+    pub(super) fn new(
+        group: Rc<RecordGroup<D>>,
+        survey: Rc<Survey<D>>,
+        splitting: Rc<Splitting<D>>,
+        now: Instant,
+    ) -> Self {
         Self {
+            group,
+            survey,
+            splitting,
             planned_at: Cell::new(now),
-            clocks: RefCell::default(),
-            leaderless: Stalls::default(),
-            outdated: Stalls::default(),
             placements: Placements::default(),
         }
-    }
-
-    /// Forgets the stalls. Call it while this node does not lead, because it does not observe them then.
-    pub(super) fn reset(&self) {
-        self.leaderless.clear();
-        self.outdated.clear();
     }
 
     /// Starts a round if one is due. Returns whether it did.
@@ -79,151 +69,84 @@ impl Planner {
         is_due
     }
 
-    /// Adds to `seen` which nodes are stuck at outdated records, and for how long shards have had no leader.
-    fn observe_stalls(&self, cluster: &Cluster, seen: &mut Observed, now: Instant) {
-        for (id, node) in &mut seen.nodes {
-            if !node.alive || node.records >= cluster.version() {
-                self.outdated.resolve(id);
-            } else {
-                node.records_stalled = self.outdated.observe(*id, node.records, now) >= STALLED;
-            }
-        }
-        for shard in cluster.shards() {
-            let leader = seen.shards.get(&shard.number).and_then(|group| group.leader);
-            if leader.is_some_and(|leader| seen.is_alive(leader)) {
-                self.leaderless.resolve(&shard.number);
-            } else {
-                let duration = self.leaderless.observe(shard.number, shard.epoch, now);
-                seen.leaderless_ms.insert(shard.number, duration.as_millis() as u64);
-            }
-        }
-    }
-}
-
-impl<D: Disk> Controller<D> {
-    /// Sets the latest comparison of the nodes' clocks.
-    pub(crate) fn set_clocks(&self, clocks: Clocks) {
-        self.planner.clocks.replace(clocks);
-    }
-
-    /// The state of the cluster according to the failure detector and the nodes' reports.
-    pub(super) fn observe(&self, now: Instant) -> Observed {
-        let cluster = self.records.get();
-        let own = self.own.info.node;
-        let own_report = self.own_report();
-        let wrong = self.planner.clocks.borrow().wrong.clone();
-        let mut seen = Observed::default();
-        for node in cluster.nodes() {
-            let node_seen = NodeSeen {
-                alive: node.id == own || self.peers.is_alive(node.id),
-                dead_for_ms: self.silence.duration(node.id, now).as_millis() as u64,
-                clock_ok: !wrong.contains(&node.id),
-                ..NodeSeen::default()
-            };
-            seen.nodes.insert(node.id, node_seen);
-        }
-        let mut terms = BTreeMap::new();
-        let mut add_report = |node, report: &Report| {
-            let silent: BTreeSet<u64> = report.silent.iter().copied().collect();
-            if let Some(seen) = seen.nodes.get_mut(&node) {
-                seen.has_failed = report.has_failed;
-                seen.limit_bytes = report.limit_bytes;
-                seen.file_budget_bytes = report.file_budget_bytes;
-                seen.records = report.records;
-            }
-            for led in &report.led {
-                let recovered = cluster.shard(led.shard).filter(|shard| shard.recovery.is_some());
-                let newest = terms.entry(led.shard).or_insert((0, 0));
-                // The leader of an abandoned epoch or an older term may still report.
-                if recovered.is_some_and(|shard| led.epoch < shard.epoch) || (led.epoch, led.term) < *newest {
-                    continue;
-                }
-                *newest = (led.epoch, led.term);
-                let group = group_seen(node, led, &silent);
-                if led.shard == CONTROLLER {
-                    seen.controller = group;
-                } else {
-                    seen.shards.insert(led.shard, group);
-                }
-            }
-        };
-        self.reports.for_each_recent(now, &mut add_report);
-        add_report(own, &own_report);
-        self.budgets.observe(&cluster, &mut seen);
-        // Counted per group and not per report, because a former leader's report may list the shard too.
-        for group in seen.shards.values() {
-            for voter in &group.voters {
-                if let Some(holder) = seen.nodes.get_mut(voter) {
-                    holder.used_bytes += group.bytes;
-                }
-            }
-        }
-        self.planner.observe_stalls(&cluster, &mut seen, now);
-        seen
-    }
-
     /// Runs a planning round if one is due, and writes its steps.
     pub(super) async fn plan(&self, now: Instant) {
-        if self.records.get().config().is_none() || !self.planner.begin_round(now) {
+        if self.group.records.get().config().is_none() || !self.begin_round(now) {
             return;
         }
-        let seen = self.observe(now);
-        let planned = plan(&self.records.get(), &seen);
+        let seen = self.survey.observe(now);
+        let planned = plan(&self.group.records.get(), &seen);
         let is_stuck = planned
             .stuck
             .iter()
-            .any(|stuck| !is_passing(&self.records.get(), &seen, stuck));
-        self.budgets
-            .note_rebalancing(&self.records.get(), &seen, &planned, is_stuck, now);
-        let upgrade = settings::upgrade(&self.records.get(), &self.views.get(), &self.agreement, &self.peers);
-        let settled = self
-            .planner
-            .placements
-            .settle(&self.records.get(), &self.reports, || self.own_report(), now);
+            .any(|stuck| !is_passing(&self.group.records.get(), &seen, stuck));
+        self.survey
+            .budgets
+            .note_rebalancing(&self.group.records.get(), &seen, &planned, is_stuck, now);
+        let upgrade = settings::upgrade(
+            &self.group.records.get(),
+            &self.group.views.get(),
+            &self.group.agreement,
+            &self.group.peers,
+        );
+        let settled = self.placements.settle(
+            &self.group.records.get(),
+            &self.survey.reports,
+            || self.survey.own_report(),
+            now,
+        );
         for step in planned.steps.into_iter().chain(upgrade).chain(settled) {
             if !self
+                .survey
                 .budgets
-                .admits(&self.records.get(), &step, CoreInstant::now().get())
+                .admits(&self.group.records.get(), &step, CoreInstant::now().get())
             {
                 continue;
             }
             tracing::info!(step = step.text, "controller is updating a record");
-            // WriteError steps are planned again in the next round.
-            if self.write_records(vec![step]).await.is_err() {
+            // Failed steps are planned again in the next round.
+            if self.group.write_records(vec![step]).await.is_err() {
                 return;
             }
         }
     }
 
-    /// Asks the leader, in the background, to correct this node's record if its address, cores or zone have changed.
-    pub(super) fn update_own_record(self: &Rc<Self>, now: Instant) {
-        let info = self.describe();
-        let is_known = {
-            let cluster = self.records.get();
-            let Some(known) = cluster.node(info.node) else { return };
-            known.addr == info.addr && known.cores == info.cores && known.zone == info.zone
-        };
-        if is_known || !self.own_record.begin(now) {
-            return;
+    /// Checks a joining node's description of itself. A node that has lost its disk may return under its id with another directory, while
+    /// its former process is down.
+    fn may_join(&self, info: &NodeInfo) -> Result<(), (Status, String)> {
+        if !info.is_managed {
+            return Err(refused(format!(
+                "node {} is not configured for dynamic membership: set `cluster.id` in its configuration, and \
+                 remove `cluster.nodes`",
+                info.node
+            )));
         }
-        let mut body = BytesMut::new();
-        info.encode(&mut body);
-        let this = Rc::clone(self);
-        self.shards.spawn(async move {
-            if let Err((_, message)) = this.ask_controller(Question::Cluster(Verb::Join), body.freeze()).await {
-                tracing::warn!(
-                    message,
-                    "cannot update this node's address, cores or zone in the cluster metadata"
-                );
-            }
-            this.own_record.end();
-        });
+        if info.addr.ip().is_unspecified() || info.addr.port() == 0 {
+            return Err(refused(format!(
+                "{} is not a reachable address; set `advertise` in the configuration of node {}",
+                info.addr, info.node
+            )));
+        }
+        if info.records > 0 && self.group.records.get().node(info.node).is_none() {
+            return Err(refused(format!(
+                "node {} belongs to a separately bootstrapped cluster with the same name and id; give it an \
+                 empty data directory",
+                info.node
+            )));
+        }
+        if info.shards != self.group.own.info.shards {
+            return Err(refused(format!(
+                "the cluster has {} shards, but node {} is configured for {}; set `shards = {}` there",
+                self.group.own.info.shards, info.node, info.shards, self.group.own.info.shards
+            )));
+        }
+        Ok(())
     }
 
     /// The changes that an administrator asks for, and the reply to send once they are written.
     pub(super) fn changes(&self, verb: Verb, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
-        let cluster = self.records.get();
-        let seen = self.observe(CoreInstant::now().get());
+        let cluster = self.group.records.get();
+        let seen = self.survey.observe(CoreInstant::now().get());
         let one = || {
             decode_nodes::<1>(body)
                 .map(|[node]| node)
@@ -233,7 +156,8 @@ impl<D: Disk> Controller<D> {
             Verb::Join => {
                 let info = NodeInfo::decode(body).ok_or_else(|| malformed(verb))?;
                 self.may_join(&info)?;
-                let seen = addresses::without_former_owner(&cluster, seen, &info, &self.own.info, &self.peers);
+                let seen =
+                    addresses::without_former_owner(&cluster, seen, &info, &self.group.own.info, &self.group.peers);
                 let mut node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
                 let known = cluster.node(info.node);
                 node.generation = known.map_or(1, |known| known.generation);
@@ -265,7 +189,7 @@ impl<D: Disk> Controller<D> {
             Verb::Rebalance => {
                 let steps = plan(&cluster, &seen).steps.into_iter();
                 Ok(steps
-                    .filter(|step| self.budgets.admits(&cluster, step, CoreInstant::now().get()))
+                    .filter(|step| self.survey.budgets.admits(&cluster, step, CoreInstant::now().get()))
                     .collect())
             }
             Verb::Recover => {
@@ -282,13 +206,13 @@ impl<D: Disk> Controller<D> {
             }
             Verb::Configure => {
                 let (name, value) = decode_setting(body).ok_or_else(|| malformed(verb))?;
-                if let Some(steps) = databases::set(&cluster, &self.views, name, value) {
+                if let Some(steps) = databases::set(&cluster, &self.group.views, name, value) {
                     return Ok((steps?, Bytes::new()));
                 }
-                if let Some(changes) = self.set_splits(&seen, name, value) {
+                if let Some(changes) = self.splitting.set(&seen, name, value) {
                     return changes.map_err(refused);
                 }
-                settings::check_capacity(&self.agreement, &self.views.get(), name, value)?;
+                settings::check_capacity(&self.group.agreement, &self.group.views.get(), name, value)?;
                 preflight::set_config(&cluster, name, value)
             }
             Verb::Progress => {
@@ -306,14 +230,14 @@ impl<D: Disk> Controller<D> {
                 let steps = under_way
                     .chain(next)
                     .chain(awaited)
-                    .chain(self.split_progress(&cluster));
+                    .chain(self.splitting.progress(&cluster));
                 let progress = Progress {
-                    leader: self.own.info.node,
+                    leader: self.group.own.info.node,
                     steps: steps.chain(memory::unrecorded(&cluster, &seen)).collect(),
                     stuck: stuck
                         .iter()
                         .map(ToString::to_string)
-                        .chain(self.split_hindrance())
+                        .chain(self.splitting.hindrance())
                         .collect(),
                 };
                 let mut out = BytesMut::new();
@@ -355,19 +279,4 @@ fn describe_move(moving: &Moving) -> String {
     }
     let _ = write!(text, " reason: {}", moving.cause);
     text
-}
-
-/// A group as the leader on `node` reports it, which cannot reach the `silent` nodes.
-fn group_seen(node: u64, led: &Led, silent: &BTreeSet<u64>) -> GroupSeen {
-    GroupSeen {
-        leader: Some(node),
-        record: led.record,
-        learners: led.learners.clone(),
-        changing: led.changing,
-        silent: led.voters.intersection(silent).copied().collect(),
-        bytes: led.bytes,
-        pinned_bytes: 0,
-        load: led.load,
-        voters: led.voters.clone(),
-    }
 }

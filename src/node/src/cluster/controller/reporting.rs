@@ -1,4 +1,4 @@
-//! Sends this node's [`Report`] when it changes and periodically, and keeps the latest report of every other node.
+//! Decides when this node's [`Report`] is sent, and keeps the latest report of every other node.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::Controller;
 use super::report::{Led, Report};
 use crate::env::CoreId;
 use crate::env::disk::Disk;
-use crate::peers::{Kind, PeerId};
+use crate::peers::PeerId;
 use crate::raft::joining::LAG;
 use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;
@@ -28,9 +27,9 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Reporter {
     /// The shards that this node leads.
-    led: RefCell<Vec<Led>>,
+    pub(super) led: RefCell<Vec<Led>>,
     /// The journal of one of this node's cores has failed.
-    has_failed: Cell<bool>,
+    pub(super) has_failed: Cell<bool>,
     last_sent: RefCell<(Instant, Report)>,
 }
 
@@ -48,7 +47,7 @@ impl Reporter {
     }
 
     /// The encoded report, if it is to be sent: it is urgent, has changed, or is due to be repeated.
-    fn take_due(&self, now: Instant, report: Report, is_urgent: bool) -> Option<Bytes> {
+    pub(super) fn take_due(&self, now: Instant, report: Report, is_urgent: bool) -> Option<Bytes> {
         let (sent_at, sent) = &mut *self.last_sent.borrow_mut();
         if !is_urgent && *sent == report && now.saturating_duration_since(*sent_at) < REPEAT_INTERVAL {
             return None;
@@ -98,13 +97,13 @@ impl PeerReports {
         self.has_new_hints.set(true);
     }
 
-    fn insert(&self, node: u64, report: Report, at: Instant) {
+    pub(super) fn insert(&self, node: u64, report: Report, at: Instant) {
         self.by_node.borrow_mut().insert(node, (at, report));
         self.note_new_hints();
     }
 
     /// Forgets all nodes but these, which are in ascending order.
-    fn retain(&self, nodes: &[u64]) {
+    pub(super) fn retain(&self, nodes: &[u64]) {
         self.by_node
             .borrow_mut()
             .retain(|node, _| nodes.binary_search(node).is_ok());
@@ -112,7 +111,7 @@ impl PeerReports {
     }
 
     /// The shards' leaders according to the reports, if those may have changed since the last call.
-    fn take_hints(&self) -> Option<Vec<(LeaderHint, PeerId)>> {
+    pub(super) fn take_hints(&self) -> Option<Vec<(LeaderHint, PeerId)>> {
         if !self.has_new_hints.take() {
             return None;
         }
@@ -122,86 +121,6 @@ impl PeerReports {
             shards.map(move |led| (led.hint(), PeerId { node, core: led.core }))
         });
         Some(hints.collect())
-    }
-}
-
-impl<D: Disk> Controller<D> {
-    /// Sets the shards that this node leads.
-    pub(crate) fn set_led(&self, led: Vec<Led>) {
-        self.reporter.led.replace(led);
-    }
-
-    /// Records that the journal of one of this node's cores has failed.
-    pub(crate) fn note_failure(&self) {
-        self.reporter.has_failed.set(true);
-    }
-
-    /// Stores another node's report.
-    pub(crate) fn receive_report(&self, from: u64, payload: Bytes, at: Instant) {
-        if let Some(report) = Report::decode(payload) {
-            self.reports.insert(from, report, at);
-        }
-    }
-
-    /// The shards' leaders on other nodes, from reports and gossip. `None`: nothing has arrived since the last call.
-    pub(crate) fn hints(&self) -> Option<Vec<(LeaderHint, PeerId)>> {
-        let mut hints = self.reports.take_hints()?;
-        self.gossiping.hints(&mut hints);
-        Some(hints)
-    }
-
-    pub(super) fn own_report(&self) -> Report {
-        let mut led = self.reporter.led().clone();
-        if let Some(replica) = self.replica().filter(Replica::leads) {
-            led.push(led_by(&self.shards, CONTROLLER, 0, &replica));
-        }
-        // The planner needs a leader's view of its own voters only.
-        let voters = led.iter().flat_map(|led| &led.voters);
-        Report {
-            records: self.records.persisted_version(),
-            silent: voters.filter(|node| self.silence.is_silent(**node)).copied().collect(),
-            has_failed: self.reporter.has_failed.get(),
-            limit_bytes: self.agreement.memory_limit(self.own.limit_bytes),
-            file_budget_bytes: self.agreement.file_budget(),
-            led,
-        }
-    }
-
-    pub(super) fn send_report(&self, now: Instant) {
-        let report = self.own_report();
-        // Every node is notified of a new policy at once: gossip takes too long for a revocation.
-        let is_urgent = self
-            .policy
-            .take_change(&self.records.get(), self.records.persisted_version())
-            && self.views.with(|view| view.controller.contains(&self.own.info.node));
-        let Some(bytes) = self.reporter.take_due(now, report, is_urgent) else {
-            return;
-        };
-        // With gossip, nodes outside the controller learn what they need from that.
-        let recipients = if self.gossiping.is_on() && !is_urgent {
-            self.roster.others_in_controller()
-        } else {
-            self.roster.others()
-        };
-        for node in recipients {
-            let to = PeerId { node, core: 0 };
-            // A lost report is repeated.
-            let _ = self
-                .peers
-                .send_along(to, CONTROLLER, Kind::Report.code(), bytes.clone());
-        }
-    }
-
-    /// Updates which nodes are unreachable, and drops the reports of those that have left.
-    pub(super) fn track_silence(&self, now: Instant) {
-        if self
-            .silence
-            .is_outdated(self.peers.liveness_version(), self.views.with(|view| view.version))
-        {
-            let others = self.roster.others();
-            self.reports.retain(&others);
-            self.silence.update(now, &others, |node| self.peers.is_alive(node));
-        }
     }
 }
 

@@ -22,8 +22,9 @@ use generation_engine::cluster::records::{RecordKey, key_of};
 use generation_engine::{Cursor, EntryRef, Version};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::recovery::state_of;
-use super::{Controller, TICK_INTERVAL};
+use super::TICK_INTERVAL;
+use super::group::{RecordGroup, state_of};
+use super::pulling::Puller;
 use crate::env::disk::Disk;
 use crate::env::rooted::Rooted;
 use crate::raft::joining::deferral;
@@ -39,87 +40,80 @@ const ID_MARGIN: u64 = 1 << 16;
 type Records = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
 /// The state of the check.
-#[derive(Debug, Default)]
-pub(super) struct Rollback {
+pub(crate) struct Rollback<D: Disk> {
+    group: Rc<RecordGroup<D>>,
+    puller: Rc<Puller>,
     /// The nodes whose records are known to be part of this node's history.
     compared: RefCell<BTreeSet<u64>>,
-    /// After a start: nothing is decided until the other nodes were compared, or a timeout has passed.
-    is_waiting: Cell<bool>,
     /// The records were replaced, and the cores have not been sent them.
     is_replaced: Cell<bool>,
 }
 
-impl<D: Disk> Controller<D> {
+impl<D: Disk> Rollback<D> {
+    pub(super) fn new(group: Rc<RecordGroup<D>>, puller: Rc<Puller>) -> Self {
+        Self {
+            group,
+            puller,
+            compared: RefCell::default(),
+            is_replaced: Cell::new(false),
+        }
+    }
+
     /// Starts the check, if the replica needs one or a repair is unfinished.
-    pub(super) fn watch_for_rollback(self: &Rc<Self>) {
-        if self.unproven().is_none() && !self.shards.has_discarded(CONTROLLER) {
+    pub(super) fn watch(self: &Rc<Self>) {
+        if self.group.unproven().is_none() && !self.group.shards.has_discarded(CONTROLLER) {
             return;
         }
-        self.rollback
-            .is_waiting
-            .set(self.unproven().is_some() && !self.roster.others().is_empty());
+        self.group
+            .is_comparing
+            .set(self.group.unproven().is_some() && !self.group.roster.others().is_empty());
         let this = Rc::clone(self);
-        self.shards.spawn(async move {
-            this.peers.note_strangers(true);
+        self.group.shards.spawn(async move {
+            this.group.peers.note_strangers(true);
             this.check_history().await;
-            this.peers.note_strangers(false);
-            this.rollback.is_waiting.set(false);
-            while !this.shards.journal().is_stopped() && this.is_rebuilding() {
+            this.group.peers.note_strangers(false);
+            this.group.is_comparing.set(false);
+            while !this.group.shards.journal().is_stopped() && this.is_rebuilding() {
                 this.restart_if_sole().await;
                 Runtime::sleep(TICK_INTERVAL).await;
             }
         });
     }
 
-    /// Whether the replica must not change records, although it may lead.
-    pub(super) fn is_in_doubt(&self) -> bool {
-        self.rollback.is_waiting.get() || self.is_superseded()
-    }
-
-    /// Whether the replica's state is known to be of an abandoned history.
-    pub(super) fn is_superseded(&self) -> bool {
-        self.replica()
-            .is_some_and(|replica| replica.sole_voter().witness().is_some())
-    }
-
     /// Whether `node` may be given records and decisions.
     pub(crate) fn may_inform(&self, node: u64) -> bool {
-        self.unproven().is_none() || self.rollback.compared.borrow().contains(&node) && !self.is_superseded()
+        self.group.unproven().is_none() || self.compared.borrow().contains(&node) && !self.group.is_superseded()
     }
 
     /// Whether the records were replaced since the last call. Their version may be lower than before.
     pub(crate) fn take_replaced(&self) -> bool {
-        self.rollback.is_replaced.take()
-    }
-
-    /// The replica, if it is unproven.
-    pub(super) fn unproven(&self) -> Option<PeerReplica<Rooted<D>>> {
-        self.replica().filter(|replica| replica.sole_voter().is_unproven())
+        self.is_replaced.take()
     }
 
     fn is_rebuilding(&self) -> bool {
         let is_member = self
+            .group
             .records
             .get()
             .controller()
-            .is_some_and(|record| record.targets.contains(&self.own.info.node));
-        self.is_superseded() || is_member && self.shards.has_discarded(CONTROLLER)
+            .is_some_and(|record| record.targets.contains(&self.group.own.info.node));
+        self.group.is_superseded() || is_member && self.group.shards.has_discarded(CONTROLLER)
     }
 
     /// Runs until the replica is proven, condemned or stopped.
     async fn check_history(&self) {
         let started = CoreInstant::now();
-        while let Some(replica) = self.unproven().filter(|replica| !replica.has_ended()) {
+        while let Some(replica) = self.group.unproven().filter(|replica| !replica.has_ended()) {
             if let Some((node, records)) = self.find_other_history(&replica).await {
                 replica.note_witness(node);
                 if self.replace_records(records).await {
                     return replica.condemn_superseded(node);
                 }
             }
-            let compared = |node: &u64| self.rollback.compared.borrow().contains(node);
+            let compared = |node: &u64| self.compared.borrow().contains(node);
             let is_late = CoreInstant::now() >= started + deferral::timeout(&replica.config().timing);
-            if is_late || self.roster.others().iter().all(compared) {
-                self.rollback.is_waiting.set(false);
+            if is_late || self.group.roster.others().iter().all(compared) {
+                self.group.is_comparing.set(false);
             }
             Runtime::sleep(TICK_INTERVAL).await;
         }
@@ -134,20 +128,20 @@ impl<D: Disk> Controller<D> {
         }
         // Until then the state may lack entries of its own log.
         replica.alone()?;
-        let is_new = |node: u64| !self.rollback.compared.borrow().contains(&node);
-        for node in self.roster.others() {
+        let is_new = |node: u64| !self.compared.borrow().contains(&node);
+        for node in self.group.roster.others() {
             if is_new(node)
-                && self.peers.is_alive(node)
+                && self.group.peers.is_alive(node)
                 && let Some(records) = self.puller.fetch_records(node).await
                 && self.proves_rollback(replica, node, &records).await
             {
                 return Some((node, records));
             }
         }
-        let stranger = self.peers.take_stranger()?;
+        let stranger = self.group.peers.take_stranger()?;
         let node = stranger.id;
         // A node that was removed has a record.
-        if !is_new(node) || self.records.get().node(node).is_some() {
+        if !is_new(node) || self.group.records.get().node(node).is_some() {
             return None;
         }
         let records = self.puller.fetch_from_stranger(stranger).await?;
@@ -161,7 +155,7 @@ impl<D: Disk> Controller<D> {
         if !replica.sole_voter().is_unproven() {
             return false;
         }
-        let info = &self.own.info;
+        let info = &self.group.own.info;
         let is_same_cluster = theirs.config().is_some_and(|config| config.id == info.cluster_id)
             && theirs
                 .node(info.node)
@@ -170,16 +164,16 @@ impl<D: Disk> Controller<D> {
             return true;
         }
         // The group can gain voters without a change of the records.
-        let is_member = self.views.with(|view| view.members.contains_key(&node));
-        if !is_member || self.shards.is_cleared_by(CONTROLLER, replica, node).await {
-            self.rollback.compared.borrow_mut().insert(node);
+        let is_member = self.group.views.with(|view| view.members.contains_key(&node));
+        if !is_member || self.group.shards.is_cleared_by(CONTROLLER, replica, node).await {
+            self.compared.borrow_mut().insert(node);
         }
         replica.sole_voter().witness() == Some(node)
     }
 
     /// Puts `records` in the place of this node's, durably. Returns `false` if the disk fails.
     async fn replace_records(&self, records: Cluster) -> bool {
-        if !self.records.overwrite(records).await {
+        if !self.group.records.overwrite(records).await {
             return false;
         }
         tracing::error!(
@@ -187,20 +181,21 @@ impl<D: Disk> Controller<D> {
              metadata is replaced by that of its peers, and administrative changes made through it since are lost"
         );
         self.puller.reset();
-        self.rollback.is_replaced.set(true);
-        self.wake();
+        self.is_replaced.set(true);
+        self.group.wake();
         true
     }
 
     /// Restarts the group from the newest records of any node, once all nodes have said that they have no vote in it.
     async fn restart_if_sole(&self) {
-        if !self.shards.has_discarded(CONTROLLER) || self.pending_restart().is_some() {
+        if !self.group.shards.has_discarded(CONTROLLER) || self.group.pending_restart().is_some() {
             return;
         }
-        let others = self.roster.others();
+        let others = self.group.roster.others();
         let answers = self
+            .group
             .shards
-            .standings(CONTROLLER, self.own.info.node, others.iter().copied())
+            .standings(CONTROLLER, self.group.own.info.node, others.iter().copied())
             .await;
         let has_no_vote = answers
             .iter()
@@ -212,25 +207,25 @@ impl<D: Disk> Controller<D> {
             let Some(records) = self.puller.fetch_records(*node).await else {
                 return;
             };
-            if records.version() > self.records.version() {
-                self.records.replace(records);
+            if records.version() > self.group.records.version() {
+                self.group.records.replace(records);
             }
         }
-        self.persist_records().await;
-        let version = self.records.version();
-        if self.records.persisted_version() < version
-            || self.roster.others() != others
-            || !self.shards.has_discarded(CONTROLLER)
+        self.group.persist_records().await;
+        let version = self.group.records.version();
+        if self.group.records.persisted_version() < version
+            || self.group.roster.others() != others
+            || !self.group.shards.has_discarded(CONTROLLER)
         {
             return;
         }
         let config = MachineConfig {
             next_replica_id: Version::from(version).index() + ID_MARGIN,
-            ..self.machine(self.own.epoch)
+            ..self.group.machine(self.group.own.epoch)
         };
-        let state = state_of(&self.records.get(), &config);
+        let state = state_of(&self.group.records.get(), &config);
         tracing::warn!("no other node votes in the controller: restarting it from the cluster metadata of the peers");
-        if let Err(error) = Box::pin(self.shards.restart_from(&config, state)).await {
+        if let Err(error) = Box::pin(self.group.shards.restart_from(&config, state)).await {
             tracing::error!(%error, "cannot restart the controller's group; retrying");
         }
     }

@@ -10,8 +10,7 @@ use bytes::BytesMut;
 use generation_proto::Status;
 use generation_proto::cluster::{Sizing, SizingReply};
 
-use super::admin::Answer;
-use super::refusal::refused;
+use super::refusal::{Answer, refused};
 use crate::types::config::CoreConfig;
 use crate::types::host::{Layout, Restarter};
 

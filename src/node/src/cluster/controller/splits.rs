@@ -19,15 +19,17 @@ use generation_proto::Status;
 use generation_proto::cluster::decode_setting;
 use openraft_rt::{Instant as _, Mutex as _};
 
-use super::Controller;
+use super::group::RecordGroup;
 use super::quotas::{Fit, QuotaCheck};
 use super::refusal::refused;
 use super::stalls::Stalls;
+use super::survey::Survey;
 use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
 use crate::env::disk::Disk;
 use crate::raft::runtime::CoreInstant;
 use crate::types::failpoints;
+use crate::types::view::CONTROLLER;
 
 /// How long a node of the child may be down before the attempt is cancelled.
 const DOWN_MS: u64 = 5_000;
@@ -53,6 +55,8 @@ enum Wait {
 
 /// What the leader remembers of splits.
 pub(super) struct Splitting<D: Disk> {
+    group: Rc<RecordGroup<D>>,
+    survey: Rc<Survey<D>>,
     splitter: Rc<Splitter<D>>,
     is_busy: Cell<bool>,
     /// Each with the version or the attempt that it is about.
@@ -65,8 +69,15 @@ pub(super) struct Splitting<D: Disk> {
 }
 
 impl<D: Disk> Splitting<D> {
-    pub(super) fn new(splitter: Rc<Splitter<D>>, now: Instant) -> Self {
+    pub(super) fn new(
+        group: Rc<RecordGroup<D>>,
+        survey: Rc<Survey<D>>,
+        splitter: Rc<Splitter<D>>,
+        now: Instant,
+    ) -> Self {
         Self {
+            group,
+            survey,
             quotas: QuotaCheck::new(Rc::clone(&splitter)),
             splitter,
             is_busy: Cell::new(false),
@@ -82,39 +93,37 @@ impl<D: Disk> Splitting<D> {
         self.waits.clear();
         self.hindrance.take();
     }
-}
 
-impl<D: Disk> Controller<D> {
     /// Takes the next step in the background, if there is one.
-    pub(super) fn advance_splits(self: &Rc<Self>) {
+    pub(super) fn advance(self: &Rc<Self>) {
         let (splits, pending, count) = {
-            let cluster = self.records.get();
+            let cluster = self.group.records.get();
             let splits = Splits::of(&cluster);
             let pending = splits.pending(&cluster).cloned();
             (splits, pending, cluster.shard_count())
         };
         let is_wanted = splits.goal > count;
         if pending.is_some() || is_wanted || splits.auto_after_ms.is_none() {
-            self.splitting.hindrance.take();
+            self.hindrance.take();
         }
-        if !(pending.is_some() || is_wanted || splits.auto_after_ms.is_some()) || self.splitting.is_busy.replace(true) {
+        if !(pending.is_some() || is_wanted || splits.auto_after_ms.is_some()) || self.is_busy.replace(true) {
             return;
         }
         let this = Rc::clone(self);
-        self.shards.spawn(async move {
+        self.group.shards.spawn(async move {
             match pending {
                 Some(pending) if pending.child < count => this.finish_split(&pending).await,
                 Some(pending) => this.await_split(&pending).await,
                 None if is_wanted => this.begin_split(Wanted::recorded(&splits, count).first(count)).await,
                 None => this.consider_split(&splits).await,
             }
-            this.splitting.is_busy.set(false);
+            this.is_busy.set(false);
         });
     }
 
     /// A line on the split that is under way or wanted, for an administrator.
-    pub(super) fn split_progress(&self, cluster: &Cluster) -> Option<String> {
-        let (splits, progress) = (Splits::of(cluster), self.splitting.progress.borrow());
+    pub(super) fn progress(&self, cluster: &Cluster) -> Option<String> {
+        let (splits, progress) = (Splits::of(cluster), self.progress.borrow());
         let stage = if progress.is_empty() { "starting" } else { &progress };
         match splits.pending(cluster) {
             Some(Pending { parent, child, .. }) => {
@@ -127,19 +136,14 @@ impl<D: Disk> Controller<D> {
     }
 
     /// A line on why the cluster does not split by itself although that is due.
-    pub(super) fn split_hindrance(&self) -> Option<String> {
-        let reason = self.splitting.hindrance.borrow().clone()?;
+    pub(super) fn hindrance(&self) -> Option<String> {
+        let reason = self.hindrance.borrow().clone()?;
         Some(format!("{} waits: {reason}", growth::AUTO_SETTING))
     }
 
     /// The steps and the reply for a change of a setting, if it is about splits.
-    pub(super) fn set_splits(
-        &self,
-        seen: &Observed,
-        name: &str,
-        value: &str,
-    ) -> Option<Result<(Vec<Step>, Bytes), String>> {
-        let cluster = self.records.get();
+    pub(super) fn set(&self, seen: &Observed, name: &str, value: &str) -> Option<Result<(Vec<Step>, Bytes), String>> {
+        let cluster = self.group.records.get();
         if name.replace('-', "_") == growth::AUTO_SETTING {
             return Some(growth::set_auto(&cluster, value).map(|step| (vec![step], Bytes::new())));
         }
@@ -152,13 +156,13 @@ impl<D: Disk> Controller<D> {
 
     /// Refuses a request for a split that the entries' quotas do not allow, or while clients of earlier releases are connected, unless it
     /// is forced.
-    pub(super) async fn check_split_request(&self, body: &[u8]) -> Result<(), (Status, String)> {
+    pub(super) async fn check_request(&self, body: &[u8]) -> Result<(), (Status, String)> {
         let request = decode_setting(body).filter(|(name, _)| *name == growth::REQUEST_SETTING);
         let request = request.and_then(|(_, value)| Request::parse(value));
         let Some(request) = request.filter(|request| request.wanted != Wanted::Cancel) else {
             return Ok(());
         };
-        if !self.agreement.get().supports(Feature::Splits) {
+        if !self.group.agreement.get().supports(Feature::Splits) {
             return Ok(());
         }
         if !request.is_forced
@@ -169,25 +173,27 @@ impl<D: Disk> Controller<D> {
             )));
         }
         // What is refused for another reason is not worth counting. Each split is checked again before it begins.
-        if growth::request(&self.records.get(), &self.observe(CoreInstant::now().get()), request).is_err() {
+        if growth::request(
+            &self.group.records.get(),
+            &self.survey.observe(CoreInstant::now().get()),
+            request,
+        )
+        .is_err()
+        {
             return Ok(());
         }
-        self.splitting.quotas.forget();
-        let shortage = self
-            .splitting
-            .quotas
-            .quick_shortage(&self.records, request.wanted)
-            .await;
+        self.quotas.forget();
+        let shortage = self.quotas.quick_shortage(&self.group.records, request.wanted).await;
         shortage.map_or(Ok(()), |shortage| Err(refused(quotas::refusal(&shortage))))
     }
 
     /// Says which nodes have clients that do not follow splits, if any have.
     async fn old_clients(&self) -> Option<String> {
         let ask = async |node: u64| {
-            let reply = self.splitting.splitter.ask(node, 0, 0, &Ask::OldClients).await;
+            let reply = self.splitter.ask(node, 0, 0, &Ask::OldClients).await;
             matches!(reply, Some(Reply::Number(1..))).then_some(node)
         };
-        let nodes: Vec<u64> = self.views.with(|view| view.members.keys().copied().collect());
+        let nodes: Vec<u64> = self.group.views.with(|view| view.members.keys().copied().collect());
         let replies = join_all(nodes.into_iter().map(ask)).await;
         let nodes: Vec<u64> = replies.into_iter().flatten().collect();
         (!nodes.is_empty()).then(|| {
@@ -201,25 +207,27 @@ impl<D: Disk> Controller<D> {
     /// Writes the step that `decide` makes of the current records, if any. Returns whether one was written.
     async fn change_splits(&self, decide: impl FnOnce(&Cluster, Splits) -> Option<Step>) -> bool {
         // A recovery of the parent must not come between the decision and the write.
-        let _deciding = self.deciding.lock().await;
-        let Some(replica) = self.replica() else { return false };
-        self.quiescer.asked(super::CONTROLLER, CoreInstant::now().get());
+        let _deciding = self.group.deciding.lock().await;
+        let Some(replica) = self.group.replica() else {
+            return false;
+        };
+        self.group.quiescer.asked(CONTROLLER, CoreInstant::now().get());
         if replica.linearize().await.is_err() {
             return false;
         }
-        self.load_applied_records();
-        let step = decide(&self.records.get(), Splits::of(&self.records.get()));
+        self.group.load_applied_records();
+        let step = decide(&self.group.records.get(), Splits::of(&self.group.records.get()));
         let Some(step) = step else { return false };
         tracing::info!(step = step.text, "controller is updating a record");
-        let is_written = self.write_records(vec![step]).await == Ok(1);
-        self.persist_records().await;
-        self.splitting.progress.take();
+        let is_written = self.group.write_records(vec![step]).await == Ok(1);
+        self.group.persist_records().await;
+        self.progress.take();
         is_written
     }
 
     /// Records the `next` split, once its nodes have room for the copy. It ends the splits if a quota does not allow it.
     async fn begin_split(&self, next: Wanted) {
-        let fit = self.splitting.quotas.fit(&self.records, next).await;
+        let fit = self.quotas.fit(&self.group.records, next).await;
         self.change_splits(|cluster, splits| {
             let now = CoreInstant::now().get();
             if splits.goal <= cluster.shard_count() || splits.pending(cluster).is_some() {
@@ -228,19 +236,19 @@ impl<D: Disk> Controller<D> {
             // The records may have changed since the entries were counted.
             let count = cluster.shard_count();
             let next = Wanted::recorded(&splits, count).first(count);
-            let uncounted = match (self.splitting.quotas.get(cluster, next), fit) {
+            let uncounted = match (self.quotas.get(cluster, next), fit) {
                 (Some(Fit::Fits), _) => None,
                 (Some(Fit::Short(shortage)), _) => return Some(splits.give_up(cluster, &quotas::refusal(&shortage))),
                 (_, Fit::Unknown(shard)) => Some(format!("shard {shard} does not answer")),
                 _ => return None,
             };
-            let proposal = growth::propose(cluster, &self.observe(now), splits.named).and_then(|proposal| {
+            let proposal = growth::propose(cluster, &self.survey.observe(now), splits.named).and_then(|proposal| {
                 uncounted.map_or(Ok(()), Err)?;
                 if databases::of(cluster).iter().any(|database| database.is_changing) {
                     return Err("the placement of a database is changing".to_owned());
                 }
                 let Pending { parent, targets, .. } = &proposal.pending;
-                let is_admitted = self.budgets.admits_copy(cluster, *parent, targets, now);
+                let is_admitted = self.survey.budgets.admits_copy(cluster, *parent, targets, now);
                 let lacking = format!("waiting for nodes {targets:?} to set memory aside for a copy of shard {parent}");
                 is_admitted.then_some(proposal).ok_or(lacking)
             });
@@ -249,9 +257,9 @@ impl<D: Disk> Controller<D> {
                 Err(reason) => reason,
             };
             let version = splits.step(cluster, String::new()).expected_version;
-            let is_hopeless = self.splitting.waits.observe(Wait::Plan, version, now) >= BLOCKED_TIMEOUT;
+            let is_hopeless = self.waits.observe(Wait::Plan, version, now) >= BLOCKED_TIMEOUT;
             let step = is_hopeless.then(|| splits.give_up(cluster, &reason));
-            self.splitting.progress.replace(reason);
+            self.progress.replace(reason);
             step
         })
         .await;
@@ -265,11 +273,7 @@ impl<D: Disk> Controller<D> {
                 .unpublished(cluster)
                 .is_some_and(|current| current.attempt == pending.attempt)
         };
-        let reply = self
-            .splitting
-            .splitter
-            .ask_leader(pending.parent, pending.attempt, &ask)
-            .await;
+        let reply = self.splitter.ask_leader(pending.parent, pending.attempt, &ask).await;
         match reply.map(|(_, reply)| reply) {
             Some(Reply::Committed) => {
                 let publish =
@@ -284,15 +288,15 @@ impl<D: Disk> Controller<D> {
                 };
                 self.change_splits(drop).await;
             }
-            Some(Reply::Open(progress)) => drop(self.splitting.progress.replace(progress)),
-            _ => drop(self.splitting.progress.replace("the shard has no leader".to_owned())),
+            Some(Reply::Open(progress)) => drop(self.progress.replace(progress)),
+            _ => drop(self.progress.replace("the shard has no leader".to_owned())),
         }
     }
 
     /// Why an attempt is to be cancelled, if it is.
     fn obstacle(&self, pending: &Pending) -> Option<String> {
         let now = CoreInstant::now().get();
-        let (cluster, seen) = (self.records.get(), self.observe(now));
+        let (cluster, seen) = (self.group.records.get(), self.survey.observe(now));
         let is_lost = |node: &&u64| {
             let is_down = seen
                 .nodes
@@ -304,28 +308,23 @@ impl<D: Disk> Controller<D> {
             .shards
             .get(&pending.parent)
             .map_or(0, |parent| (parent.bytes >> 20) as u32);
-        let lasted = self.splitting.waits.observe(Wait::Attempt, pending.attempt.into(), now);
+        let lasted = self.waits.observe(Wait::Attempt, pending.attempt.into(), now);
         if pending.is_abandoned {
             Some("it was cancelled".to_owned())
         } else if let Some(node) = pending.targets.iter().find(is_lost) {
             Some(format!("node {node} is down or leaving"))
         } else {
             (lasted >= ATTEMPT_TIMEOUT + TIME_PER_MIB * mib)
-                .then(|| format!("it took too long: {}", self.splitting.progress.borrow()))
+                .then(|| format!("it took too long: {}", self.progress.borrow()))
         }
     }
 
     /// Ends a published split once both shards serve and are pruned.
     async fn finish_split(&self, pending: &Pending) {
         for shard in [pending.parent, pending.child] {
-            let reply = self
-                .splitting
-                .splitter
-                .ask_leader(shard, pending.attempt, &Ask::IsSettled)
-                .await;
+            let reply = self.splitter.ask_leader(shard, pending.attempt, &Ask::IsSettled).await;
             if !matches!(reply, Some((_, Reply::Number(1)))) {
-                self.splitting
-                    .progress
+                self.progress
                     .replace(format!("shard {shard} is removing the other half's entries"));
                 return;
             }
@@ -341,14 +340,14 @@ impl<D: Disk> Controller<D> {
 
     /// Asks for the splits that have been worth it for long enough, in a cluster that is whole and has nothing else to do.
     async fn consider_split(&self, splits: &Splits) {
-        let (now, splitting) = (CoreInstant::now().get(), &self.splitting);
-        if now < splitting.considered_at.get() + AUTO_INTERVAL || splits.failures >= MAX_FAILURES {
+        let now = CoreInstant::now().get();
+        if now < self.considered_at.get() + AUTO_INTERVAL || splits.failures >= MAX_FAILURES {
             return;
         }
-        splitting.considered_at.set(now);
-        let seen = self.observe(now);
+        self.considered_at.set(now);
+        let seen = self.survey.observe(now);
         let wanted = {
-            let cluster = self.records.get();
+            let cluster = self.group.records.get();
             let count = cluster.shard_count();
             let advised = Capacity::of(&cluster).and_then(|capacity| capacity.advised);
             let large = || advice::oversized(&cluster, &seen, advice::LARGE_SHARD_BYTES);
@@ -361,22 +360,22 @@ impl<D: Disk> Controller<D> {
                 .filter(|_| is_whole)
         };
         let Some(wanted) = wanted else {
-            splitting.hindrance.take();
-            return splitting.waits.resolve(&Wait::Auto);
+            self.hindrance.take();
+            return self.waits.resolve(&Wait::Auto);
         };
         // A node that joins starts the wait again.
-        let about = self.views.with(|view| view.members.len() as u64) << 16 | u64::from(splits.attempts);
+        let about = self.group.views.with(|view| view.members.len() as u64) << 16 | u64::from(splits.attempts);
         let is_due =
-            Some(splitting.waits.observe(Wait::Auto, about, now)) >= splits.auto_after_ms.map(Duration::from_millis);
-        if !is_due || !plan(&self.records.get(), &seen).progress.moving.is_empty() {
-            splitting.hindrance.take();
+            Some(self.waits.observe(Wait::Auto, about, now)) >= splits.auto_after_ms.map(Duration::from_millis);
+        if !is_due || !plan(&self.group.records.get(), &seen).progress.moving.is_empty() {
+            self.hindrance.take();
             return;
         }
         let asked = self.request_split(&seen, wanted).await;
         if asked.is_ok() {
-            splitting.waits.resolve(&Wait::Auto);
+            self.waits.resolve(&Wait::Auto);
         }
-        splitting.hindrance.replace(asked.err());
+        self.hindrance.replace(asked.err());
     }
 
     /// Asks for splits as an operator would. The error says what prevents them.
@@ -386,11 +385,11 @@ impl<D: Disk> Controller<D> {
             is_dry_run: false,
             is_forced: false,
         };
-        growth::request(&self.records.get(), seen, request)?;
+        growth::request(&self.group.records.get(), seen, request)?;
         if let Some(clients) = self.old_clients().await {
             return Err(format!("{clients}: upgrade them"));
         }
-        match self.splitting.quotas.fit(&self.records, wanted).await {
+        match self.quotas.fit(&self.group.records, wanted).await {
             Fit::Fits => {}
             Fit::Short(shortage) => return Err(quotas::refusal(&shortage)),
             Fit::Unknown(shard) => return Err(format!("shard {shard} does not answer")),
@@ -408,7 +407,7 @@ impl<D: Disk> Controller<D> {
     pub(super) fn publish_for_recovery(&self, cluster: &mut Cluster) {
         let splits = Splits::of(cluster);
         let has_child = |pending: &&Pending| {
-            pending.targets.contains(&self.own.info.node) && self.splitting.splitter.is_committed(pending)
+            pending.targets.contains(&self.group.own.info.node) && self.splitter.is_committed(pending)
         };
         if let Some(step) = splits
             .unpublished(cluster)

@@ -235,7 +235,10 @@ impl Account {
                 || usage.waiting_bytes > 0
                 || old.waiting_bytes > 0
                 || last.members != report.members;
-            (is_awaited || (is_look && has_changed), is_look && *at + REPORT_AGAIN <= now)
+            (
+                is_awaited || (is_look && has_changed),
+                is_look && *at + REPORT_AGAIN <= now,
+            )
         });
         (is_news || is_due).then(|| {
             reporting.last = Some((now, report.clone()));

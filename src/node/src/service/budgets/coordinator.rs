@@ -215,7 +215,7 @@ impl Office {
             None => (vec![own], cx.shards.node_budget()),
             Some(context) => {
                 if let Some(controller) = &context.controller {
-                    return controller.topology();
+                    return controller.group.topology();
                 }
                 // While the files differ, the nodes keep the budget that the shards have among them.
                 let kept = || {
@@ -250,8 +250,9 @@ fn elected<D: Disk>(cx: &mut Context<'_, D>) -> Option<(u32, u64)> {
     }
     match &context.controller {
         Some(controller) => controller
+            .group
             .replica()
-            .filter(|_| controller.leads())
+            .filter(|_| controller.group.leads())
             .map(|replica| (0, replica.term())),
         None => cx.shards.member_mut(0).leading_term(),
     }
@@ -267,9 +268,9 @@ fn confirm<D: Disk>(cx: &mut Context<'_, D>) -> Confirmation {
     };
     let result = Confirmation::default();
     let outcome = Rc::clone(&result);
-    controller.shards.clone().spawn(async move {
-        outcome.set(Some(controller.confirm_leadership().await));
-        controller.wake();
+    controller.group.shards.clone().spawn(async move {
+        outcome.set(Some(controller.group.confirm_leadership().await));
+        controller.group.wake();
     });
     result
 }

@@ -66,7 +66,7 @@ impl Readiness {
         }
         report(None, context.leadership.fitness().disk.and_then(reason_of));
         if let Some(controller) = &context.controller {
-            let (replica, has_failed) = (controller.replica(), controller.shards.failure().is_some());
+            let (replica, has_failed) = (controller.group.replica(), controller.group.shards.failure().is_some());
             let reason = self.check(context, (CONTROLLER, is_wanted(CONTROLLER)), replica, has_failed, now);
             report(None, reason);
         }

@@ -1,0 +1,227 @@
+//! How a node gets its first records: it bootstraps a cluster, adopts those of the one that it joins, or recovers a cluster from itself
+//! alone, when the others are lost for good.
+//!
+//! A recovery writes the new records ([`survivor`]) straight to this node's copy, in one atomic write. Everything else follows from the
+//! copy and is repeated after a crash: the old nodes stop being peers, the controller's group is rebuilt from the records, and each core
+//! restarts its shards from its own replicas (`raft::joining`).
+//!
+//! A node of a static cluster has no records. Started without its node list, it gets those of a new cluster and keeps its replicas. A
+//! standalone node grows into a cluster the same way.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use generation_engine::cluster::records::{Config, Node, REPLICATION_FACTORS, Record, key_of};
+use generation_engine::cluster::{Cluster, Step, placement, survivor};
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::settings::Settings;
+use generation_proto::Status;
+use generation_proto::cluster::{Founding, Survivor, Verb};
+use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
+
+use super::POLL_INTERVAL;
+use super::group::RecordGroup;
+use super::refusal::{Answer, malformed, refused, write_failure};
+use super::splits::Splitting;
+use super::survey::Survey;
+use crate::env::disk::Disk;
+use crate::raft::runtime::{CoreInstant, Runtime};
+
+/// Timeout for the controller's first election.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a cluster that was static starts with: the defaults of `generation cluster init`.
+const FORMERLY_STATIC: Founding = Founding {
+    replication_factor: 3,
+    replace_after_ms: 120_000,
+};
+
+/// See the module.
+pub(super) struct Founder<D: Disk> {
+    pub(super) group: Rc<RecordGroup<D>>,
+    pub(super) survey: Rc<Survey<D>>,
+    pub(super) splitting: Rc<Splitting<D>>,
+}
+
+impl<D: Disk> Founder<D> {
+    /// Bootstraps a cluster on this node.
+    pub(super) async fn bootstrap(&self, body: &[u8]) -> Answer {
+        let founding = Founding::decode(body).ok_or_else(|| malformed(Verb::Found))?;
+        let replication_factor = founding.replication_factor;
+        if !REPLICATION_FACTORS.contains(&replication_factor) {
+            return Err(refused(format!(
+                "invalid replication factor {replication_factor}: must be 1, 3 or 5"
+            )));
+        }
+        if let Some(config) = self.group.records.get().config() {
+            return Err(refused(format!(
+                "this node already belongs to cluster `{}`; add other nodes with `generation cluster join`",
+                config.name
+            )));
+        }
+        // Only a node that was standalone has its directory's identity as its cluster id.
+        if self.group.own.info.cluster_id == self.group.own.info.directory {
+            return self.bootstrap_from_replicas(founding).await;
+        }
+        self.group.become_sole_member();
+        self.group.shards.review();
+        let until = CoreInstant::now() + BOOTSTRAP_TIMEOUT;
+        while !self.group.leads() {
+            if CoreInstant::now() >= until {
+                return Err((
+                    Status::Busy,
+                    "the controller's Raft group is not formed yet; try again".to_owned(),
+                ));
+            }
+            Runtime::sleep(POLL_INTERVAL).await;
+        }
+        // The configuration is written last, so that a bootstrap that crashed can be repeated.
+        let records = self.first_records(founding, self.group.agreement.file())?;
+        let mut changes = Vec::new();
+        for record in records {
+            let step = Step::new(&self.group.records.get(), &record, "cluster bootstrapped");
+            changes.push(step.map_err(|error| refused(error.to_string()))?);
+        }
+        self.group.write_records(changes).await.map_err(write_failure)?;
+        self.group.load_applied_records();
+        self.group.persist_records().await;
+        tracing::info!(cluster = self.group.own.info.cluster, "cluster bootstrapped");
+        Ok(Bytes::new())
+    }
+
+    /// The records of a new cluster of this node alone, the configuration last.
+    fn first_records(&self, founding: Founding, settings: Settings) -> Result<Vec<Record>, (Status, String)> {
+        let info = self.group.describe();
+        let config = Config {
+            replace_after_ms: founding.replace_after_ms,
+            format: self.group.agreement.supported,
+            settings,
+            ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
+        };
+        let node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
+        placement::found(&config, &[node], self.group.own.epoch).map_err(|error| refused(error.to_string()))
+    }
+
+    /// Adopts the records of the cluster that this node is joining.
+    pub(super) async fn adopt(&self, body: &[u8]) -> Answer {
+        let info = self.group.describe();
+        let records = Cluster::decode(body).map_err(|error| refused(error.to_string()))?;
+        let Some(config) = records.config() else {
+            return Err(refused("the metadata does not describe a cluster"));
+        };
+        if config.id != info.cluster_id || config.name != info.cluster {
+            return Err(refused(format!(
+                "the metadata is for cluster `{}` ({:032x}), but this node is configured for `{}` ({:032x}); \
+                 correct `cluster.id`, or join the other cluster",
+                config.name, config.id, info.cluster, info.cluster_id
+            )));
+        }
+        if config.shards != info.shards {
+            return Err(refused(format!(
+                "the cluster has {} shards, but this node is configured for {}; set `shards = {}`",
+                config.shards, info.shards, config.shards
+            )));
+        }
+        match records.node(info.node) {
+            None => return Err(refused(format!("node {} is not a member of the cluster", info.node))),
+            Some(node) if node.directory != info.directory => {
+                return Err(refused(format!(
+                    "the cluster already has a node {} with a different data directory: two nodes have the same \
+                     id, or this one has lost its disk",
+                    info.node
+                )));
+            }
+            Some(_) => {}
+        }
+        let of_another_history = |(key, value, version): (&[u8], &[u8], u64)| {
+            let own = self.group.records.get();
+            let mut own = own.delta(version - 1).take_while(|(.., other)| *other == version);
+            own.any(|(own_key, own_value, _)| (own_key, own_value) != (key, value))
+        };
+        if records.delta(0).any(of_another_history) {
+            return Err(refused(
+                "this node belongs to a separately bootstrapped cluster with the same name and id; give it an \
+                 empty data directory",
+            ));
+        }
+        let taken = self.group.records.apply_delta(body);
+        taken.map_err(|error| refused(error.to_string()))?;
+        self.group.persist_records().await;
+        if self.group.records.persisted_version() < records.version() && !active(Mutant::JoinUnpersisted) {
+            // After a restart it would have forgotten the cluster, which would still count on it.
+            let message = "the node cannot persist the cluster metadata; check its log, then join it again";
+            return Err((Status::DiskFailed, message.to_owned()));
+        }
+        Ok(Bytes::new())
+    }
+
+    /// Makes this node the only member of its cluster. Repeating the request changes nothing.
+    pub(super) async fn recover(&self, request: Survivor) -> Answer {
+        let node = self.group.own.info.node;
+        if request.node != node {
+            return Err(refused(format!("this is node {node}, not node {}", request.node)));
+        }
+        let deciding = self.group.deciding.lock().await;
+        self.group.load_applied_records();
+        // Shards keep the settings that they have: this node's file may be the odd one.
+        if let Some(recovered) = self.recovered_records(FORMERLY_STATIC, Settings::default())? {
+            tracing::warn!(
+                epoch = recovered.epoch(),
+                "recovering the cluster from this node alone: all other nodes are removed, and the latest writes may be missing"
+            );
+            self.group.records.replace(recovered);
+        }
+        drop(deciding);
+        self.persist_recovered().await
+    }
+
+    /// Bootstraps a cluster from the replicas of a node that was standalone. They are the only ones, so nothing is lost.
+    async fn bootstrap_from_replicas(&self, founding: Founding) -> Answer {
+        if let Some(records) = self.recovered_records(founding, self.group.agreement.file())? {
+            tracing::info!(
+                cluster = self.group.own.info.cluster,
+                "cluster bootstrapped with this node's data"
+            );
+            self.group.records.replace(records);
+        }
+        self.persist_recovered().await
+    }
+
+    async fn persist_recovered(&self) -> Answer {
+        let version = self.group.records.version();
+        self.group.persist_records().await;
+        if self.group.records.persisted_version() < version {
+            let message = "the node cannot persist the cluster metadata; the recovery continues once it can: check its \
+                 log, and free space on its disk";
+            return Err((Status::DiskFailed, message.to_owned()));
+        }
+        Ok(Bytes::new())
+    }
+
+    /// The records after a recovery; `founding` and `settings` apply if the node has none. `None`: this node is the only member already.
+    fn recovered_records(&self, founding: Founding, settings: Settings) -> Result<Option<Cluster>, (Status, String)> {
+        let node = self.group.own.info.node;
+        let refuse = |error: &dyn std::fmt::Display| refused(error.to_string());
+        let mut cluster = self.group.records.get().clone();
+        let mut known_index = self.group.replica().map_or(0, |replica| replica.last_index());
+        if cluster.config().is_none() {
+            cluster = Cluster::new();
+            let records = self.first_records(founding, settings)?;
+            for (record, version) in records.iter().zip(1..) {
+                let value = record.encode().map_err(|error| refuse(&error))?;
+                let applied = cluster.apply(&key_of(record.key()), &value, version);
+                applied.map_err(|error| refuse(&error))?;
+            }
+            // The map of a static cluster has the configured epoch.
+            known_index = known_index.max(self.group.own.epoch.into());
+        } else if survivor::others(&cluster, node).next().is_none() {
+            return Ok(None);
+        }
+        let seen = self.survey.observe(CoreInstant::now().get());
+        survivor::check(&cluster, &seen, node).map_err(|error| refuse(&error))?;
+        self.splitting.publish_for_recovery(&mut cluster);
+        let recovered = survivor::recover(&cluster, node, known_index);
+        recovered.map(Some).map_err(|error| refuse(&error))
+    }
+}

@@ -1,0 +1,376 @@
+//! The controller's Raft group as this node sees it: its replica if it has one, and its copy of the records. Records change through the
+//! group's log, by compare-and-swap.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use generation_engine::batch::{BatchWriter, Operation};
+use generation_engine::budget::Topology;
+use generation_engine::cluster::{Cluster, Step, survivor};
+use generation_engine::machine::{Machine, Reply};
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Command, Condition, Outcome as Applied, Policy, ShardConfig, Version};
+use generation_proto::cluster::NodeInfo;
+use generation_proto::reply::Stat;
+use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
+
+use super::PEER_TIMEOUT;
+use super::records::RecordStore;
+use super::roster::Roster;
+use crate::cluster::agreement::Agreement;
+use crate::cluster::quiescer::Quiescer;
+use crate::env::CoreId;
+use crate::env::disk::Disk;
+use crate::env::rooted::Rooted;
+use crate::peers::Peers;
+use crate::raft::journal::{Identity, JournalConfig};
+use crate::raft::machine::{MachineConfig, SessionLimits};
+use crate::raft::replica::{Outcome, Replica};
+use crate::raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime};
+use crate::raft::shards::{Durability, Shards, ShardsConfig};
+use crate::raft::transport::{PeerReplica, PeerTransport};
+use crate::raft::types::{Place, ReplicaId};
+use crate::types::config::{CoreConfig, Replication};
+use crate::types::view::{CONTROLLER, View, Views};
+
+/// The directory of the controller's replica, below that of core 0.
+pub const CONTROLLER_DIRECTORY: &str = "controller";
+
+/// Size and maximum number of its journal's segments.
+const SEGMENT_BYTES: u64 = Replication::MIN_SEGMENT_BYTES;
+const SEGMENTS: usize = 8;
+
+/// The budget for records: far more than any cluster needs.
+const BUDGET_BYTES: u64 = 256 << 20;
+
+/// The maximum size of a record.
+pub(super) const MAX_RECORD_BYTES: usize = 256 << 10;
+
+/// Timeout after which the write of a record is in doubt.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a record was not changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum WriteError {
+    #[error("this node is not the controller leader")]
+    NotLeader,
+    #[error("the controller has no quorum; try again")]
+    InDoubt,
+    #[error("the record is too long")]
+    TooLong,
+}
+
+/// This node's configuration at its start.
+#[derive(Debug, Clone)]
+pub(super) struct LocalNode {
+    pub(super) info: NodeInfo,
+    seed: [u64; 2],
+    pub(super) epoch: u32,
+    /// The memory limit of its replicas' entries.
+    pub(super) limit_bytes: u64,
+}
+
+impl LocalNode {
+    pub(super) fn new(config: &CoreConfig, replication: &Replication, zone: &str, cores: CoreId) -> Self {
+        Self {
+            info: NodeInfo {
+                node: config.node,
+                directory: config.peers.directory,
+                cluster_id: replication.cluster,
+                cluster: config.cluster.clone(),
+                records: 0,
+                addr: config.addr,
+                zone: zone.to_owned(),
+                cores,
+                shards: config.shards,
+                is_managed: true,
+            },
+            seed: [replication.cluster as u64, (replication.cluster >> 64) as u64],
+            epoch: config.epoch,
+            // The budget is split over all shards, wherever they are: a node that has them all is full when each of them is.
+            limit_bytes: config.shard.most_bytes().saturating_mul(config.shards.into()),
+        }
+    }
+}
+
+/// The configuration of the group's journal. `journal` is its id, if it has to be created.
+pub(super) fn shards_config(config: &CoreConfig, replication: &Replication, journal: u128) -> ShardsConfig {
+    ShardsConfig {
+        journal: JournalConfig {
+            identity: Identity {
+                cluster: replication.cluster,
+                journal,
+                node: config.node,
+                core: 0,
+                cores: 1,
+                shards: 1,
+            },
+            segment_bytes: SEGMENT_BYTES,
+            segments: SEGMENTS,
+            kept_bytes: SEGMENT_BYTES as usize,
+            awaited_bytes: SEGMENT_BYTES as usize,
+        },
+        durability: Durability::Sync,
+        snapshot_bytes: SEGMENT_BYTES * 2,
+    }
+}
+
+/// See the module.
+pub(crate) struct RecordGroup<D: Disk> {
+    pub(super) own: LocalNode,
+    pub(super) agreement: Rc<Agreement>,
+    pub(super) peers: Peers,
+    pub(super) views: Views,
+    pub(super) roster: Roster,
+    pub(crate) shards: Shards<Rooted<D>, PeerTransport>,
+    pub(crate) quiescer: Rc<Quiescer<Rooted<D>>>,
+    pub(super) wake: Box<dyn Fn()>,
+    pub(super) records: RecordStore<D>,
+    /// Held from reading the records that a decision depends on until its change is written.
+    pub(super) deciding: LocalMutex<()>,
+    /// After the start of a sole voter: nothing is decided until the other nodes' records were compared, or a timeout has passed.
+    pub(super) is_comparing: Cell<bool>,
+}
+
+impl<D: Disk> RecordGroup<D> {
+    /// The local replica, if this node is a member.
+    pub(crate) fn replica(&self) -> Option<Replica<Rooted<D>, PeerTransport>> {
+        self.shards.replica(CONTROLLER)
+    }
+
+    /// Wakes core 0.
+    pub(crate) fn wake(&self) {
+        (self.wake)();
+    }
+
+    /// Whether this node leads the controller.
+    pub(crate) fn leads(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.leads())
+            && self.pending_restart().is_none()
+            && !self.is_comparing.get()
+            && !self.is_superseded()
+    }
+
+    /// The address that this node advertises, which its record may not have yet.
+    pub(crate) const fn addr(&self) -> SocketAddr {
+        self.own.info.addr
+    }
+
+    /// The records, if they are persisted and newer than version `known`.
+    pub(crate) fn newer(&self, known: u64) -> Option<Arc<Cluster>> {
+        self.records.persisted_after(known).map(Arc::new)
+    }
+
+    /// Appends the local replica's counters, named like those of a shard. All are 0 on a node that has none.
+    pub(crate) fn encode_stats(&self, out: &mut BytesMut) {
+        const NAMES: [&str; 7] = ["replica", "term", "leads", "votes", "voters", "index", "ended"];
+        let values = self.replica().map_or([0; NAMES.len()], |replica| {
+            [
+                replica.config().id,
+                replica.term(),
+                replica.leads().into(),
+                replica.votes_for_good().into(),
+                replica.voters() as u64,
+                replica.machine().applied().map_or(0, |applied| applied.index),
+                replica.ended().map_or(0, |ended| ended.code()),
+            ]
+        });
+        for (name, value) in NAMES.into_iter().zip(values) {
+            let name = &format!("controller.{name}");
+            Stat { name, value }.encode(out);
+        }
+    }
+
+    pub(super) fn machine(&self, epoch: u32) -> MachineConfig {
+        MachineConfig {
+            cluster: self.own.info.cluster_id,
+            shard: CONTROLLER.into(),
+            epoch,
+            shard_config: ShardConfig {
+                budget_bytes: BUDGET_BYTES,
+                max_records: None,
+                policy: Policy::NoEvict,
+                seed: self.own.seed,
+                max_value_bytes: MAX_RECORD_BYTES,
+            },
+            sessions: SessionLimits::default(),
+            next_replica_id: 2,
+        }
+    }
+
+    /// Makes this node the controller's only member in the view, until records replace that view.
+    pub(super) fn become_sole_member(&self) {
+        let node = self.own.info.node;
+        let mut view = View::clone(&self.views.get());
+        view.managed = true;
+        view.controller = vec![node];
+        view.moved.remove(&CONTROLLER);
+        self.views.replace(view);
+    }
+
+    /// Answers another node's pull with the records above its version.
+    pub(crate) fn records_above(&self, payload: &[u8]) -> Bytes {
+        let since = payload.try_into().map_or(0, u64::from_le_bytes);
+        self.records.get().encode_delta(since).into()
+    }
+
+    /// The nodes' budgets and the placement, by the newest records.
+    pub(crate) fn topology(&self) -> Option<Topology> {
+        generation_engine::cluster::memory::topology(&self.records.get())
+    }
+
+    /// Whether a majority confirms that this node leads. If so, its records are current.
+    pub(crate) async fn confirm_leadership(&self) -> bool {
+        let Some(replica) = self.replica() else { return false };
+        self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
+        let is_confirmed = replica.linearize().await.is_ok();
+        self.load_applied_records();
+        is_confirmed && self.leads()
+    }
+
+    /// Transfers leadership if this node should no longer be a member. Only the next leader can remove its vote.
+    pub(super) async fn transfer_if_not_member(&self) {
+        let Some(replica) = self.replica().filter(Replica::leads) else {
+            return;
+        };
+        let members = self.views.with(|view| view.controller.clone());
+        if members.contains(&self.own.info.node) {
+            return;
+        }
+        let stays = |place: Place| members.contains(&place.node) && self.peers.is_alive(place.node);
+        if replica.heir(stays).is_none() {
+            return;
+        }
+        self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
+        let after = replica.last_index();
+        replica.probe().await;
+        if let Some(target) = replica.heir(|place| stays(place) && replica.has_appended(place.node, after)) {
+            tracing::info!(heir = target, "transferring controller leadership");
+            // It is retried for as long as this node leads.
+            let _ = Runtime::timeout(PEER_TIMEOUT, replica.hand_over(target)).await;
+        }
+    }
+
+    /// Copies the records that the local replica has applied.
+    pub(super) fn load_applied_records(&self) {
+        if let Some(replica) = self.replica().filter(|_| !self.is_superseded()) {
+            self.records.load_applied(replica.machine());
+        }
+    }
+
+    /// Persists newer records, and then wakes core 0, which passes them to the other cores.
+    pub(super) async fn persist_records(&self) {
+        if self.records.persist().await {
+            self.wake();
+        }
+    }
+
+    pub(super) fn describe(&self) -> NodeInfo {
+        NodeInfo {
+            records: self.records.version(),
+            ..self.own.info.clone()
+        }
+    }
+
+    /// The replica that the controller's group is to be restarted with, until that is done.
+    pub(super) fn pending_restart(&self) -> Option<ReplicaId> {
+        let id = survivor::controller_replica(&self.records.get(), self.own.info.node)?;
+        self.replica()
+            .is_none_or(|replica| replica.config().id != id)
+            .then_some(id)
+    }
+
+    /// Rebuilds the controller's group from the records of a recovery, once they are on the disk.
+    pub(super) async fn restart_group(&self) {
+        let Some(id) = self.pending_restart() else { return };
+        if self.records.persisted_version() < self.records.version() {
+            return;
+        }
+        let config = MachineConfig {
+            next_replica_id: id + 1,
+            ..self.machine(self.own.epoch)
+        };
+        let state = state_of(&self.records.get(), &config);
+        if let Err(error) = Box::pin(self.shards.restart_from(&config, state)).await {
+            tracing::error!(%error, "cannot restart the controller's group; retrying");
+        }
+    }
+
+    /// Whether the replica's state is known to be of an abandoned history.
+    pub(super) fn is_superseded(&self) -> bool {
+        self.replica()
+            .is_some_and(|replica| replica.sole_voter().witness().is_some())
+    }
+
+    /// The replica, if it is unproven.
+    pub(super) fn unproven(&self) -> Option<PeerReplica<Rooted<D>>> {
+        self.replica().filter(|replica| replica.sole_voter().is_unproven())
+    }
+
+    /// Writes records in order, and stops at the first whose version is not the expected one. Returns how many were written.
+    pub(super) async fn write_records(&self, changes: Vec<Step>) -> Result<usize, WriteError> {
+        let Some(replica) = self.replica().filter(Replica::leads) else {
+            return Err(WriteError::NotLeader);
+        };
+        self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
+        let mut done = 0;
+        for step in changes {
+            let mut batch = BatchWriter::new();
+            let condition = match step.expected_version {
+                _ if active(Mutant::RecordUncompared) => Condition::None,
+                0 => Condition::IfAbsent,
+                version => Condition::IfVersion(Version::from(version)),
+            };
+            let put = Command::Put {
+                key: &step.key,
+                value: &step.value,
+                expires_at_ms: 0,
+                condition,
+            };
+            batch.push(&Operation::from(put)).map_err(|_| WriteError::TooLong)?;
+            let time_ms = replica.machine().with(|machine| machine.shard().shard_time_ms());
+            let (sender, receiver) = LocalOneshot::channel();
+            replica.propose(batch.finish(time_ms).into(), move |outcome| {
+                // The caller may have timed out.
+                let _ = sender.send(outcome);
+            });
+            match Runtime::timeout(WRITE_TIMEOUT, receiver).await {
+                Ok(Ok(Outcome::Applied { replies, .. })) => match replies.replies.first() {
+                    Some(Reply::Outcome(Applied::Applied { .. })) => done += 1,
+                    _ => break,
+                },
+                Ok(Ok(Outcome::NotProposed(_))) if done == 0 => return Err(WriteError::NotLeader),
+                Ok(Ok(Outcome::NotProposed(_) | Outcome::InDoubt) | Err(_)) | Err(_) => {
+                    return Err(WriteError::InDoubt);
+                }
+            }
+        }
+        self.load_applied_records();
+        Ok(done)
+    }
+}
+
+/// The state in which every record has the version that it has in `cluster`.
+pub(super) fn state_of(cluster: &Cluster, config: &MachineConfig) -> Box<Machine> {
+    let mut state = Box::new(Machine::new(
+        config.shard_config,
+        config.sessions,
+        config.next_replica_id,
+    ));
+    for (key, value, version) in cluster.delta(0) {
+        // Each record is written by a log entry of its own.
+        state.skip(Version::from(version).index());
+        let command = Command::Put {
+            key,
+            value,
+            expires_at_ms: 0,
+            condition: Condition::None,
+        };
+        state.apply_operation(&Operation::from(command));
+    }
+    state
+}

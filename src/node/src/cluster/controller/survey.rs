@@ -1,0 +1,288 @@
+//! What this node knows of the cluster's state, from reports, gossip and the failure detector, and what it tells the others.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use generation_engine::cluster::{Cluster, GroupSeen, NodeSeen, Observed};
+
+use super::access::PolicyState;
+use super::gossiping::Gossiping;
+use super::group::RecordGroup;
+use super::memory::BudgetGate;
+use super::pulling::Puller;
+use super::report::{Led, Report};
+use super::reporting::{PeerReports, Reporter, led_by};
+use super::silence::Silence;
+use super::stalls::Stalls;
+use crate::env::disk::Disk;
+use crate::peers::{Kind, PeerId};
+use crate::raft::replica::Replica;
+use crate::types::clocks::Clocks;
+use crate::types::gossip::{Gossip, LeaderHint};
+use crate::types::view::CONTROLLER;
+
+/// How long a live node may report the same outdated records before that is shown as a problem.
+const STALLED: Duration = Duration::from_secs(5);
+
+/// See the module.
+pub(crate) struct Survey<D: Disk> {
+    group: Rc<RecordGroup<D>>,
+    puller: Rc<Puller>,
+    reporter: Reporter,
+    pub(super) reports: PeerReports,
+    gossiping: Gossiping,
+    silence: Silence,
+    policy: PolicyState,
+    pub(super) budgets: BudgetGate,
+    clocks: RefCell<Clocks>,
+    /// Shards without a live leader, with their epochs.
+    leaderless: Stalls<u16, u32>,
+    /// Live nodes that report outdated records, with the version.
+    outdated: Stalls<u64, u64>,
+}
+
+impl<D: Disk> Survey<D> {
+    pub(super) fn new(
+        group: Rc<RecordGroup<D>>,
+        puller: Rc<Puller>,
+        gossip: Option<Arc<dyn Gossip>>,
+        now: Instant,
+    ) -> Self {
+        Self {
+            budgets: BudgetGate::new(Rc::clone(&group.agreement.budgets)),
+            group,
+            puller,
+            reporter: Reporter::new(now),
+            reports: PeerReports::default(),
+            gossiping: Gossiping::new(gossip),
+            silence: Silence::default(),
+            policy: PolicyState::new(now),
+            clocks: RefCell::default(),
+            leaderless: Stalls::default(),
+            outdated: Stalls::default(),
+        }
+    }
+
+    /// Forgets the stalls. Call it while this node does not lead, because it does not observe them then.
+    pub(super) fn reset(&self) {
+        self.leaderless.clear();
+        self.outdated.clear();
+    }
+
+    /// Sets the shards that this node leads.
+    pub(crate) fn set_led(&self, led: Vec<Led>) {
+        self.reporter.led.replace(led);
+    }
+
+    /// Records that the journal of one of this node's cores has failed.
+    pub(crate) fn note_failure(&self) {
+        self.reporter.has_failed.set(true);
+    }
+
+    /// Stores another node's report.
+    pub(crate) fn receive_report(&self, from: u64, payload: Bytes, at: Instant) {
+        if let Some(report) = Report::decode(payload) {
+            self.reports.insert(from, report, at);
+        }
+    }
+
+    /// The shards' leaders on other nodes, from reports and gossip. `None`: nothing has arrived since the last call.
+    pub(crate) fn hints(&self) -> Option<Vec<(LeaderHint, PeerId)>> {
+        let mut hints = self.reports.take_hints()?;
+        self.gossiping.hints(&mut hints);
+        Some(hints)
+    }
+
+    pub(super) fn own_report(&self) -> Report {
+        let mut led = self.reporter.led().clone();
+        if let Some(replica) = self.group.replica().filter(Replica::leads) {
+            led.push(led_by(&self.group.shards, CONTROLLER, 0, &replica));
+        }
+        // The planner needs a leader's view of its own voters only.
+        let voters = led.iter().flat_map(|led| &led.voters);
+        Report {
+            records: self.group.records.persisted_version(),
+            silent: voters.filter(|node| self.silence.is_silent(**node)).copied().collect(),
+            has_failed: self.reporter.has_failed.get(),
+            limit_bytes: self.group.agreement.memory_limit(self.group.own.limit_bytes),
+            file_budget_bytes: self.group.agreement.file_budget(),
+            led,
+        }
+    }
+
+    pub(super) fn send_report(&self, now: Instant) {
+        let report = self.own_report();
+        // Every node is notified of a new policy at once: gossip takes too long for a revocation.
+        let is_urgent = self
+            .policy
+            .take_change(&self.group.records.get(), self.group.records.persisted_version())
+            && self
+                .group
+                .views
+                .with(|view| view.controller.contains(&self.group.own.info.node));
+        let Some(bytes) = self.reporter.take_due(now, report, is_urgent) else {
+            return;
+        };
+        // With gossip, nodes outside the controller learn what they need from that.
+        let recipients = if self.gossiping.is_on() && !is_urgent {
+            self.group.roster.others_in_controller()
+        } else {
+            self.group.roster.others()
+        };
+        for node in recipients {
+            let to = PeerId { node, core: 0 };
+            // A lost report is repeated.
+            let _ = self
+                .group
+                .peers
+                .send_along(to, CONTROLLER, Kind::Report.code(), bytes.clone());
+        }
+    }
+
+    /// Updates which nodes are unreachable, and drops the reports of those that have left.
+    pub(super) fn track_silence(&self, now: Instant) {
+        if self.silence.is_outdated(
+            self.group.peers.liveness_version(),
+            self.group.views.with(|view| view.version),
+        ) {
+            let others = self.group.roster.others();
+            self.reports.retain(&others);
+            self.silence
+                .update(now, &others, |node| self.group.peers.is_alive(node));
+        }
+    }
+
+    /// The newest version of the records that any node has announced.
+    pub(super) fn newest_announced(&self) -> u64 {
+        self.gossiping.newest_records().max(self.reports.newest_records())
+    }
+
+    pub(super) fn gossip(&self) {
+        self.gossiping.publish(
+            &self.reporter.led(),
+            self.group.own.info.cores,
+            self.group.records.persisted_version(),
+        );
+        if self
+            .gossiping
+            .receive(self.group.views.with(|view| view.version), &self.group.peers)
+        {
+            self.reports.note_new_hints();
+        }
+    }
+
+    /// For how long this node has been behind, or out of contact with a majority of the controller.
+    pub(crate) fn policy_age(&self, now: Instant) -> Duration {
+        let own = self.group.own.info.node;
+        let in_contact = self.group.views.with(|view| {
+            let members = view.controller.iter();
+            let alive = members.filter(|node| **node == own || self.group.peers.is_alive(**node));
+            view.controller.is_empty() || alive.count() > view.controller.len() / 2
+        });
+        let is_behind = || {
+            self.puller
+                .is_behind(self.group.records.persisted_version(), self.newest_announced())
+        };
+        self.policy.age(now, in_contact && !is_behind())
+    }
+
+    /// Sets the latest comparison of the nodes' clocks.
+    pub(crate) fn set_clocks(&self, clocks: Clocks) {
+        self.clocks.replace(clocks);
+    }
+
+    /// The state of the cluster according to the failure detector and the nodes' reports.
+    pub(super) fn observe(&self, now: Instant) -> Observed {
+        let cluster = self.group.records.get();
+        let own = self.group.own.info.node;
+        let own_report = self.own_report();
+        let wrong = self.clocks.borrow().wrong.clone();
+        let mut seen = Observed::default();
+        for node in cluster.nodes() {
+            let node_seen = NodeSeen {
+                alive: node.id == own || self.group.peers.is_alive(node.id),
+                dead_for_ms: self.silence.duration(node.id, now).as_millis() as u64,
+                clock_ok: !wrong.contains(&node.id),
+                ..NodeSeen::default()
+            };
+            seen.nodes.insert(node.id, node_seen);
+        }
+        let mut terms = BTreeMap::new();
+        let mut add_report = |node, report: &Report| {
+            let silent: BTreeSet<u64> = report.silent.iter().copied().collect();
+            if let Some(seen) = seen.nodes.get_mut(&node) {
+                seen.has_failed = report.has_failed;
+                seen.limit_bytes = report.limit_bytes;
+                seen.file_budget_bytes = report.file_budget_bytes;
+                seen.records = report.records;
+            }
+            for led in &report.led {
+                let recovered = cluster.shard(led.shard).filter(|shard| shard.recovery.is_some());
+                let newest = terms.entry(led.shard).or_insert((0, 0));
+                // The leader of an abandoned epoch or an older term may still report.
+                if recovered.is_some_and(|shard| led.epoch < shard.epoch) || (led.epoch, led.term) < *newest {
+                    continue;
+                }
+                *newest = (led.epoch, led.term);
+                let group = group_seen(node, led, &silent);
+                if led.shard == CONTROLLER {
+                    seen.controller = group;
+                } else {
+                    seen.shards.insert(led.shard, group);
+                }
+            }
+        };
+        self.reports.for_each_recent(now, &mut add_report);
+        add_report(own, &own_report);
+        self.budgets.observe(&cluster, &mut seen);
+        // Counted per group and not per report, because a former leader's report may list the shard too.
+        for group in seen.shards.values() {
+            for voter in &group.voters {
+                if let Some(holder) = seen.nodes.get_mut(voter) {
+                    holder.used_bytes += group.bytes;
+                }
+            }
+        }
+        self.observe_stalls(&cluster, &mut seen, now);
+        seen
+    }
+
+    /// Adds to `seen` which nodes are stuck at outdated records, and for how long shards have had no leader.
+    fn observe_stalls(&self, cluster: &Cluster, seen: &mut Observed, now: Instant) {
+        for (id, node) in &mut seen.nodes {
+            if !node.alive || node.records >= cluster.version() {
+                self.outdated.resolve(id);
+            } else {
+                node.records_stalled = self.outdated.observe(*id, node.records, now) >= STALLED;
+            }
+        }
+        for shard in cluster.shards() {
+            let leader = seen.shards.get(&shard.number).and_then(|group| group.leader);
+            if leader.is_some_and(|leader| seen.is_alive(leader)) {
+                self.leaderless.resolve(&shard.number);
+            } else {
+                let duration = self.leaderless.observe(shard.number, shard.epoch, now);
+                seen.leaderless_ms.insert(shard.number, duration.as_millis() as u64);
+            }
+        }
+    }
+}
+
+/// A group as the leader on `node` reports it, which cannot reach the `silent` nodes.
+fn group_seen(node: u64, led: &Led, silent: &BTreeSet<u64>) -> GroupSeen {
+    GroupSeen {
+        leader: Some(node),
+        record: led.record,
+        learners: led.learners.clone(),
+        changing: led.changing,
+        silent: led.voters.intersection(silent).copied().collect(),
+        bytes: led.bytes,
+        pinned_bytes: 0,
+        load: led.load,
+        voters: led.voters.clone(),
+    }
+}
