@@ -22,7 +22,7 @@ const RETRY_MS: u64 = 500;
 /// How long room is kept for a replica after it was last asked for.
 const RESERVED_MS: u64 = 2_000;
 
-/// How long a shard that has never reported holds up new replicas on its nodes. It has no leader, and the others must still be repaired.
+/// How long a shard that has never reported holds up new replicas. It has no leader, and the others must still be repaired.
 const UNKNOWN_MS: u64 = 10_000;
 
 /// Smaller fractions of a budget, as a divisor, are not worth a log entry or a wait.
@@ -186,7 +186,6 @@ impl Ledger {
     /// Whether `node` has room for a replica of `shard`. If not, the next rounds make room, for as long as this is asked again.
     pub fn admit(&mut self, topology: &Topology, shard: u16, node: u64, now_ms: u64) -> bool {
         let mut load = 0_u64;
-        let mut is_known = true;
         for (other, targets) in (0..).zip(&topology.shards) {
             let account = self.accounts.get(&other);
             let reservation = self.reservations.get(&(other, node));
@@ -195,7 +194,6 @@ impl Ledger {
                 || account.is_some_and(|account| account.report.members.contains(&node))
                 || reservation.is_some_and(|reservation| reservation.is_granted);
             if is_there {
-                is_known &= account.is_some();
                 load = load.saturating_add(account.map_or(0, Account::ceiling));
             }
         }
@@ -205,7 +203,7 @@ impl Ledger {
         let fits = topology.nodes.get(&node).is_some_and(|capacity| load <= *capacity);
         let reservation = Reservation {
             until_ms: now_ms + RESERVED_MS,
-            is_granted: fits && (is_known || now_ms >= UNKNOWN_MS),
+            is_granted: fits && !self.is_early(topology, now_ms),
         };
         let is_granted = reservation.is_granted;
         self.reservations.insert((shard, node), reservation);
@@ -218,7 +216,7 @@ impl Ledger {
         let graph = self.graph(topology);
         let ceiling = |shard: usize| self.accounts.get(&(shard as u16)).map_or(u64::MAX, Account::ceiling);
         let mut places = topology.nodes.keys().enumerate().filter(|(_, id)| nodes.contains(id));
-        places.all(|(node, _)| graph.load(node, ceiling) <= graph.capacities[node])
+        !self.is_early(topology, now_ms) && places.all(|(node, _)| graph.load(node, ceiling) <= graph.capacities[node])
     }
 
     /// Plans the next orders, and counts them as given.
@@ -240,8 +238,7 @@ impl Ledger {
         let demands: Vec<Demand> = accounts.iter().copied().enumerate().map(demand).collect();
         let tier = |(shard, demand): (usize, &Demand)| Tiers::new(*demand, graph.even_share(shard));
         let tiers: Vec<Tiers> = demands.iter().enumerate().map(tier).collect();
-        // A shard that has not reported may still be on nodes that it is leaving, and only its report names those.
-        let is_early = now_ms < UNKNOWN_MS && accounts.iter().any(Option::is_none);
+        let is_early = self.is_early(topology, now_ms);
         let is_unsure = |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none());
         let plan = Plan {
             goals: allocate(&graph, &tiers),
@@ -266,6 +263,13 @@ impl Ledger {
             }
         }
         round
+    }
+
+    /// Whether a shard is still waited for that has not reported. Any node may hold its budget: one that it is leaving, which only its
+    /// report names, or one with the copy for its split.
+    fn is_early(&self, topology: &Topology, now_ms: u64) -> bool {
+        let mut shards = (0..).take(topology.shards.len());
+        now_ms < UNKNOWN_MS && shards.any(|shard| !self.accounts.contains_key(&shard))
     }
 
     /// The placement, with the replicas that are leaving and those that room is kept for.

@@ -219,6 +219,35 @@ fn a_replica_is_admitted_only_after_room_was_made() {
     assert!(cluster.shards.iter().all(|usage| usage.used_bytes == MIB));
 }
 
+/// Shard 1 is on node 2 all the same: it is leaving that node, or has the copy for its split there.
+#[test]
+fn nothing_is_admitted_to_any_node_before_every_shard_has_reported() {
+    for copy in [None, Some((1, vec![2]))] {
+        let members = if copy.is_some() { vec![3] } else { vec![2, 3] };
+        let topology = Topology {
+            copy,
+            nodes: [1, 2, 3].map(|node| (node, 4 * MIB)).into(),
+            shards: vec![vec![1], vec![3]],
+        };
+        let report = |shard, members| Report {
+            shard,
+            members,
+            usage: idle(3 * MIB, MIB),
+            ..Report::default()
+        };
+        let mut ledger = Ledger::default();
+        ledger.hear(1, report(0, vec![1]), 0);
+        assert!(!ledger.admit(&topology, 0, 2, 0));
+        assert!(!ledger.admit_copy(&topology, 0, &[2], 0));
+        assert!(
+            ledger.admit(&topology, 0, 2, 10_000),
+            "a shard without a leader stops no repair"
+        );
+        ledger.hear(3, report(1, members), 10_000);
+        assert!(!ledger.admit(&topology, 0, 2, 10_000));
+    }
+}
+
 #[test]
 fn nothing_is_lent_beside_a_shard_that_has_never_reported() {
     let waiting = Usage {
