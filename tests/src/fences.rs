@@ -131,9 +131,19 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ),
     (
         "generation-bench",
-        &["generation-client", "generation-proto", "generation-quic"],
+        &[
+            "generation-client",
+            "generation-launch",
+            "generation-proto",
+            "generation-quic",
+        ],
     ),
-    ("generation-cluster-load", &["generation-bench", "generation-client"]),
+    (
+        "generation-cluster-load",
+        &["generation-bench", "generation-client", "generation-launch"],
+    ),
+    ("generation-launch", &[]),
+    ("generation-testkit", &["generation-launch"]),
     (
         "generation-benches",
         &["generation-engine", "generation-proto", "generation-quic"],
@@ -146,6 +156,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-client",
             "generation-cluster-load",
             "generation-engine",
+            "generation-launch",
             "generation-lua",
             "generation-proto",
             "generation-rdb",

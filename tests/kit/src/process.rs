@@ -1,15 +1,18 @@
 //! A child process that ends with its test.
 
-use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
 
+use generation_launch::Output;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempPath};
 
-use crate::waiting::comes_true;
+use crate::waiting::{PATIENCE, comes_true};
+
+/// How long a cluster may take to start on a busy machine.
+const START_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How many lines of a log a failing test prints.
 const LINES_SHOWN: usize = 200;
@@ -18,8 +21,7 @@ const LINES_SHOWN: usize = 200;
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    output: BufReader<ChildStdout>,
-    log: PathBuf,
+    output: Output,
     /// Deletes a log that the test has not named.
     temporary_log: Option<TempPath>,
 }
@@ -35,34 +37,27 @@ impl Process {
 
     /// Starts a command that appends to `log`.
     pub fn start_with_log(command: &mut Command, log: &Path) -> Self {
-        let file = File::options().create(true).append(true).open(log).unwrap();
-        let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(file);
-        let mut child = command.spawn().unwrap();
+        let (child, output) = generation_launch::spawn(command, log).unwrap();
         Self {
-            output: BufReader::new(child.stdout.take().unwrap()),
             child,
-            log: log.to_owned(),
+            output,
             temporary_log: None,
         }
     }
 
     /// Waits for the line that `generation dev --json` and `generation serve --json` print once they serve.
     pub fn ready(&mut self) -> Value {
-        let mut line = String::new();
-        self.output.read_line(&mut line).unwrap();
-        let ready: Value = serde_json::from_str(&line).unwrap_or_default();
-        assert_eq!(ready["ready"], true, "it did not start, and printed `{line}`");
-        ready
+        self.output.ready(START_TIMEOUT).unwrap()
     }
 
-    /// Its standard output.
-    pub const fn output(&mut self) -> &mut BufReader<ChildStdout> {
-        &mut self.output
+    /// The next line of its standard output; `None` at the end.
+    pub fn line(&self) -> Option<String> {
+        self.output.line(PATIENCE)
     }
 
     /// Its log so far.
     pub fn errors(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+        self.output.errors()
     }
 
     /// Its process id.
@@ -106,7 +101,7 @@ impl Drop for Process {
             let errors = self.errors();
             let lines: Vec<&str> = errors.lines().collect();
             let last = &lines[lines.len().saturating_sub(LINES_SHOWN)..];
-            eprintln!("the end of {}:\n{}", self.log.display(), last.join("\n"));
+            eprintln!("the end of {}:\n{}", self.output.log().display(), last.join("\n"));
         }
     }
 }

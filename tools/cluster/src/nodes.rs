@@ -15,6 +15,7 @@ use generation_cluster_load::LoadError;
 use generation_cluster_load::files::NodePlan;
 use generation_cluster_load::limits::{Limits, Resource};
 use generation_cluster_load::program::serve;
+use generation_launch::Output;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How long a node may take to serve.
@@ -31,7 +32,7 @@ type Running = Arc<Mutex<BTreeMap<u64, Child>>>;
 type AllLimits = BTreeMap<u64, Limits>;
 
 /// A node to start, and whom to tell.
-type Order = (NodePlan, mpsc::Sender<Result<mpsc::Receiver<String>, String>>);
+type Order = (NodePlan, mpsc::Sender<Result<Output, String>>);
 
 /// The nodes of a run.
 pub(crate) struct Nodes {
@@ -99,14 +100,8 @@ impl Nodes {
             starting.push((plan, ready));
         }
         for (plan, ready) in starting {
-            if ready.recv_timeout(START).is_err() {
-                let log = std::fs::read_to_string(&plan.log).unwrap_or_default();
-                let last = log.lines().last().unwrap_or("no output");
-                return Err(LoadError::Program(format!(
-                    "node {} did not start serving: {last}",
-                    plan.id
-                )));
-            }
+            let failed = |error| LoadError::Program(format!("node {} did not start serving: {error}", plan.id));
+            ready.ready(START).map_err(failed)?;
         }
         Ok(())
     }
@@ -210,12 +205,7 @@ impl Drop for Nodes {
 }
 
 /// Starts a node; its first line comes when it serves.
-fn spawn(
-    program: &Path,
-    plan: &NodePlan,
-    running: &Running,
-    limits: Option<&Limits>,
-) -> std::io::Result<mpsc::Receiver<String>> {
+fn spawn(program: &Path, plan: &NodePlan, running: &Running, limits: Option<&Limits>) -> std::io::Result<Output> {
     let (child, ready) = serve(program, plan, &[])?;
     let held = limits.map_or(Ok(()), |limits| limits.hold(child.id()));
     running

@@ -1,13 +1,12 @@
 //! The program that is tested, as an administrator uses it: through its command line.
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader};
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc;
-use std::thread;
+use std::process::{Child, Command};
+
+use generation_launch::Output;
 
 use crate::LoadError;
 
@@ -67,36 +66,13 @@ impl Program {
     }
 }
 
-/// Starts a node with these variables in its environment. It dies with the thread that starts it; its first line comes when it serves, and
-/// the receiver fails when it ends before.
-pub fn serve(
-    program: &Path,
-    plan: &NodePlan,
-    environment: &[(&str, &OsStr)],
-) -> io::Result<(Child, mpsc::Receiver<String>)> {
-    let log = File::options().create(true).append(true).open(&plan.log)?;
+/// Starts a node with these variables in its environment. It dies with the thread that starts it.
+pub fn serve(program: &Path, plan: &NodePlan, environment: &[(&str, &OsStr)]) -> io::Result<(Child, Output)> {
     let own = std::process::id().to_string();
-    let mut child = Command::new(program)
+    let mut command = Command::new(program);
+    command
         .args(["serve", "--json", "--exit-with-parent", &own, "--config"])
         .arg(&plan.config)
-        .envs(environment.iter().copied())
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(log)
-        .spawn()?;
-    let output = child.stdout.take();
-    let (tell, ready) = mpsc::channel();
-    thread::Builder::new()
-        .name(format!("node-{}", plan.id))
-        .spawn(move || {
-            // It goes on reading so that the node never writes into a full pipe; only the first line has a reader.
-            for line in output
-                .into_iter()
-                .flat_map(|output| BufReader::new(output).lines())
-                .map_while(Result::ok)
-            {
-                let _ = tell.send(line);
-            }
-        })?;
-    Ok((child, ready))
+        .envs(environment.iter().copied());
+    generation_launch::spawn(&mut command, &plan.log)
 }

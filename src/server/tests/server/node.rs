@@ -3,7 +3,7 @@
 
 use std::cell::OnceCell;
 use std::fs::{File, Permissions};
-use std::io::{BufRead as _, Read as _, Write as _};
+use std::io::Write as _;
 use std::net::UdpSocket;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -249,12 +249,10 @@ fn a_node_in_memory_keeps_nothing_and_never_goes_back_to_an_old_epoch() {
 fn dev_prints_what_to_try_next() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Process::start(generation(directory.path()).args(["dev", "--port", "0"]));
-    let mut first = String::new();
-    server.output().read_line(&mut first).unwrap();
+    let first = server.line().unwrap();
     assert!(first.contains("127.0.0.1:"), "{first}");
     server.signal(Signal::TERM);
-    let mut rest = String::new();
-    server.output().read_to_string(&mut rest).unwrap();
+    let rest: String = std::iter::from_fn(|| server.line()).collect();
     assert!(rest.contains("generation kv put"), "{rest}");
     let (code, errors) = server.end();
     assert_eq!(code, 0);

@@ -5,14 +5,15 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use generation_cluster_load::files::NodePlan;
 use generation_cluster_load::limits::Limits;
 use generation_cluster_load::program::serve;
+use generation_launch::Output;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::disk::Disk;
@@ -46,9 +47,6 @@ impl Clock {
         fs::rename(new, &self.file)
     }
 }
-
-/// Says something when a node serves.
-type Ready = mpsc::Receiver<String>;
 
 /// A node.
 #[derive(Debug)]
@@ -86,7 +84,7 @@ impl Node {
     }
 
     /// Starts it.
-    pub(crate) fn launch(&mut self) -> Result<Ready, String> {
+    pub(crate) fn launch(&mut self) -> Result<Output, String> {
         let (program, plan, clock) = (self.program.clone(), self.plan.clone(), self.clock.clone());
         let started = self.machine.run(move || {
             let environment: Vec<(&str, &OsStr)> = clock.as_ref().map_or_else(Vec::new, |clock| {
@@ -112,9 +110,9 @@ impl Node {
     }
 
     /// Waits until it serves.
-    pub(crate) fn wait(&self, ready: &Ready) -> Result<(), String> {
-        let said = ready.recv_timeout(PATIENCE).map(drop);
-        said.map_err(|_| format!("node {} does not serve: {}", self.plan.id, self.last_words()))
+    pub(crate) fn wait(&self, output: &Output) -> Result<(), String> {
+        let ready = output.ready(PATIENCE).map(drop);
+        ready.map_err(|error| format!("node {} does not serve: {error}", self.plan.id))
     }
 
     /// Sends it a signal.

@@ -1,11 +1,9 @@
 //! `generation dev` as a server of a comparison.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::channel;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -320,36 +318,17 @@ impl Launch {
         if self.reads == Reads::Lease {
             command.env("GENERATION_CLUSTER_LEASE_READS", "true");
         }
-        let log = directory.join("log");
-        let errors = std::fs::File::create(&log).map_err(PeerError::system("cannot create a log file"))?;
-        let mut child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(errors)
-            .spawn()
-            .map_err(PeerError::system(
-                "cannot start generation (setpriv and taskset come with util-linux)",
-            ))?;
-        let (line_out, line) = channel();
-        if let Some(stdout) = child.stdout.take() {
-            // The thread ends with the child: it goes on reading so that the child never writes into a full pipe.
-            std::thread::spawn(move || {
-                for text in BufReader::new(stdout).lines().map_while(Result::ok) {
-                    // Only the first line has a reader.
-                    let _ = line_out.send(text);
-                }
-            });
-        }
-        let ready = line
-            .recv_timeout(START_TIMEOUT)
-            .ok()
-            .and_then(|text| serde_json::from_str::<Ready>(&text).ok());
+        let (mut child, output) = generation_launch::spawn(&mut command, &directory.join("log")).map_err(
+            PeerError::system("cannot start generation (setpriv and taskset come with util-linux)"),
+        )?;
+        let line = output.ready(START_TIMEOUT).ok();
+        let ready = line.and_then(|line| serde_json::from_value::<Ready>(line).ok());
         if let Some(ready) = ready {
             return Ok((child, ready));
         }
         let _ = child.kill();
         let status = child.wait().map(|status| status.to_string()).unwrap_or_default();
-        let words = std::fs::read_to_string(&log).unwrap_or_default();
+        let words = output.errors();
         let hint = if settings.nodes > 1 {
             "; if this binary does not support --nodes, pass --without-generation to measure the peers alone"
         } else {

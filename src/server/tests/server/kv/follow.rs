@@ -1,6 +1,5 @@
 //! `kv import redis:// --follow` as a replica of real servers.
 
-use std::io::BufRead as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use generation_testkit::Process;
@@ -45,11 +44,8 @@ impl Follower {
 
     #[track_caller]
     fn await_state(&mut self, states: &[&str]) {
-        let mut lines = self
-            .0
-            .output()
-            .lines()
-            .map(|line| serde_json::from_str::<serde_json::Value>(&line.unwrap()).unwrap());
+        let lines = std::iter::from_fn(|| self.0.line());
+        let mut lines = lines.map(|line| serde_json::from_str::<serde_json::Value>(&line).unwrap());
         assert!(
             lines.any(|line| states.iter().any(|state| line["state"] == *state)),
             "it has ended before {states:?}"
