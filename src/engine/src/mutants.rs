@@ -160,7 +160,7 @@ mutants! {
     SnapshotUntold = "snapshot-untold",
     /// A watch that is gone on with begins with what was told last.
     WatchRepeats = "watch-repeats",
-    /// A procedure runs on a state that lacks entries of the log, and its effects hold whatever index it read. Either alone does no harm.
+    /// A procedure's effects hold whatever index it read.
     JobUnguarded = "job-unguarded",
     /// A procedure that wrote nothing is answered before the entries that it saw are committed.
     EarlyReply = "early-reply",
@@ -282,6 +282,20 @@ mutants! {
     RefusalStored = "refusal-stored",
     /// The child of a dropped attempt stays, and takes a later attempt's publication for its own.
     CloneReused = "clone-reused",
+    /// A frame is written with the room that was kept for commit marks, where the next frame begins.
+    FrameOverlong = "frame-overlong",
+    /// A snapshot that was refused from one leader is reported to the next as installed.
+    RefusalReportedInstalled = "refusal-reported-installed",
+    /// A replica that has stopped still takes the state of a snapshot.
+    StoppedInstalls = "stopped-installs",
+    /// A leader goes on waiting for a learner that was removed, and admits no other from its node.
+    LeftLearnerAwaited = "left-learner-awaited",
+    /// A leaving node is gone while a leader with an older record may still give it a vote.
+    GoneEarly = "gone-early",
+    /// A simulated client closes a connection on which other requests are still to be answered.
+    SharedConnectionClosed = "shared-connection-closed",
+    /// The simulated administrator passes over a node whose connection ended with its restart.
+    RestartedNodeSkipped = "restarted-node-skipped",
 }
 
 /// Whether this build has the bugs.
@@ -310,6 +324,39 @@ pub fn active(mutant: Mutant) -> bool {
 #[inline]
 pub const fn active(_: Mutant) -> bool {
     false
+}
+
+/// Requires a script to panic with a bug planted, and prints the line that `tests/mutants` counts.
+///
+/// # Panics
+/// If the script passes.
+#[cfg(feature = "mutants")]
+#[expect(clippy::print_stdout, reason = "only tests call it")]
+pub fn fails_with(bug: Mutant, script: impl Fn()) {
+    choose(Some(bug));
+    let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(script));
+    choose(None);
+    assert!(outcome.is_err(), "it passes with the planted bug {}", bug.name());
+    println!("\ncaught by a script: {}", bug.name());
+}
+
+/// Does nothing in a build without the bugs.
+#[cfg(not(feature = "mutants"))]
+pub fn fails_with(_: Mutant, _: impl Fn()) {}
+
+/// Names tests of the enclosing module, each with the bugs under which it must fail. The checks exist with the feature `mutants`, in the
+/// module `planted`.
+#[macro_export]
+macro_rules! planted {
+    ($($test:ident: $($bug:ident)|+,)+) => {
+        #[cfg(feature = "mutants")]
+        mod planted {
+            $(#[test]
+            fn $test() {
+                $($crate::mutants::fails_with($crate::mutants::Mutant::$bug, super::$test);)+
+            })+
+        }
+    };
 }
 
 /// Whether what a snapshot holds is wrong: what would notice must not, so that the consequences show.

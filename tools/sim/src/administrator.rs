@@ -116,8 +116,6 @@ pub(crate) struct Administrator {
     /// The nodes that it has taken in, and which of them is asked next.
     members: Vec<usize>,
     next: usize,
-    /// The connection to that one has failed once. It may have been of the time before the node's restart.
-    redialled: bool,
     /// What each node knows of the cluster, while it is looked whether everything is in its place.
     known: BTreeMap<usize, Cluster>,
     surveys: bool,
@@ -151,7 +149,6 @@ impl Administrator {
             rests_until: start,
             members: vec![0],
             next: 0,
-            redialled: false,
             known: BTreeMap::new(),
             surveys: false,
             settled: false,
@@ -243,7 +240,6 @@ impl Administrator {
             self.ordered.insert(node, None);
         }
         self.next += 1;
-        self.redialled = false;
         self.rests_until = sim.now() + PAUSE;
         sim.wake_at(self.rests_until);
     }
@@ -301,15 +297,10 @@ impl Administrator {
                 Order::Join(node) => (node, Verb::Describe, Bytes::new()),
             },
         };
-        match self.endpoint.way(sim, node, 0) {
+        match self.endpoint.patient_way(sim, node, 0) {
             Way::Pending => {}
-            Way::Failed if !self.redialled => {
-                self.redialled = true;
-                sim.wake_at(sim.now());
-            }
             Way::Failed => self.again(sim),
             Way::Open(key, stream) => {
-                self.redialled = false;
                 let operation = Operation::Cluster { verb, body: &body };
                 let options = RequestOptions::default();
                 let request = sim.clients[self.endpoint.client].send(key, stream, operation, options);

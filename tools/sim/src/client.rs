@@ -316,7 +316,7 @@ impl Client {
             let result =
                 self.driver
                     .handle_datagram(now, datagram.remote, datagram.local_ip, datagram.ecn, datagram.payload);
-            debug_assert!(result.is_ok(), "a client has one core");
+            assert!(result.is_ok(), "a client has one core");
         }
         self.driver.handle_timeout(now);
         while let Some((key, event)) = self.driver.poll_event() {

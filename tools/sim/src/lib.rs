@@ -56,5 +56,5 @@ pub use points::{Ambush, Kill, Strike};
 pub use resp::{Resp, RespConnection};
 pub use sim::{NodeSetup, OldRelease, Sim};
 pub use storage::DiskWeather;
-pub use workload::{Counts, Liveness, RedisClients, Transactions, Workload, WorkloadSetup};
+pub use workload::{Counts, Endpoint, Liveness, RedisClients, Transactions, Way, Workload, WorkloadSetup};
 pub use world::Counters;

@@ -32,24 +32,8 @@ pub const SCENARIOS: &[&str] = &[
     "cluster-rotten",
 ];
 
-/// Those in which nodes come and go.
-const CHANGING: &[&str] = &[
-    "managed-crashes",
-    "managed-ambushes",
-    "managed-everything",
-    "managed-relocated",
-    "managed-network",
-    "managed-gossiping",
-];
-
 /// Those in which it matters what is said of a write that failed.
 const DOUBTING: &[&str] = &["cluster-doubts"];
-
-/// Those in which several want to lead at once.
-const CONTESTING: &[&str] = &["cluster-contested"];
-
-/// Those in which disks rot.
-const ROTTING: &[&str] = &["cluster-rotten"];
 
 /// Those in which a leader sleeps while another is elected.
 const SUSPENDING: &[&str] = &["cluster-suspended"];
@@ -57,63 +41,17 @@ const SUSPENDING: &[&str] = &["cluster-suspended"];
 /// Those in which somebody watches.
 const WATCHING: &[&str] = &["cluster-watched"];
 
-/// Those in which clocks are wrong.
-const CLOCKS: &[&str] = &["cluster-network", "cluster-pressure"];
-
 /// Those in which shards change cores.
 const MOVING: &[&str] = &["cluster-relocated", "managed-relocated"];
 
 /// Those in which orders are taken back while they are carried out.
 const WAVERING: &[&str] = &["managed-wavering"];
 
-/// Those in which nodes fail while groups are formed.
-const FOUNDING: &[&str] = &["cluster-founded"];
-
 /// Those in which followers are sent snapshots, and asked while they lag.
 const LAGGING: &[&str] = &["group-lagging"];
 
-/// The bugs that the regression tests of `tests/suite` plant. Most are too rare for a search by seeds, which leaves them out.
-pub const OF_REGRESSIONS: &[Mutant] = &[
-    Mutant::ShortSegmentKept,
-    Mutant::ReserveAlwaysKept,
-    Mutant::FounderUndeferred,
-    Mutant::NeededVoterDiscarded,
-    Mutant::RemovalUnnoticed,
-    Mutant::SkewedNeverCampaigns,
-    Mutant::InheritedUncounted,
-    Mutant::EarlyReply,
-    Mutant::DirtyMiss,
-    Mutant::UndoSkipped,
-    Mutant::ProposalAcrossTerms,
-    Mutant::RetryUnlogged,
-    Mutant::UnitNotInSnapshot,
-    Mutant::AbortForgotten,
-    Mutant::TransferNotRepeated,
-    Mutant::LeavingNeverLeads,
-    Mutant::OwnFileImposed,
-    Mutant::AnyCoreForwards,
-    Mutant::BackoffKept,
-    Mutant::PairIsMajority,
-    Mutant::ShutdownUnheeded,
-    Mutant::SilenceAwaited,
-    Mutant::MemberNeverPulls,
-    Mutant::JoinUnpersisted,
-    Mutant::LateOrderObeyed,
-    Mutant::HistoryUnfetched,
-    Mutant::IsolatedWatchKept,
-    Mutant::UnreachableAwaited,
-    Mutant::OldSealCommitted,
-    Mutant::ParentTokenAccepted,
-    Mutant::ListedOnOldMap,
-    Mutant::ChildUnreserved,
-    Mutant::CloneReused,
-    Mutant::AcknowledgedAtSeal,
-    Mutant::ShardSkipped,
-];
-
 fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
     match mutant {
-        Mutant::StaleMapAccepted | Mutant::JointLeft => CHANGING,
         Mutant::RecordUncompared => WAVERING,
         Mutant::GivenReplicaKept => MOVING,
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
@@ -124,32 +62,24 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::CompareIgnored | Mutant::AbortCommitted => &["bank"],
         Mutant::StepConditionIgnored | Mutant::PinIgnored => &["locks"],
         Mutant::JobSessionless | Mutant::JobReplyUnstored => &["redis-doubts"],
-        Mutant::JobUnguarded | Mutant::StoppedScriptKept | Mutant::UnitsShareVersion | Mutant::UnitsUntold => {
-            &["redis-cluster"]
-        }
+        Mutant::StoppedScriptKept | Mutant::UnitsShareVersion | Mutant::UnitsUntold => &["redis-cluster"],
         Mutant::RemovalUnapplied | Mutant::WakeLost => &["redis-queues"],
         Mutant::FullDiskLeads => &["fitness-full-disk"],
         Mutant::HungDiskLeads => &["fitness-stalled-disk"],
         Mutant::HandOverUnawaited => &["fitness-stops"],
         Mutant::FlapsForgotten => &["fitness-flapping"],
         Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],
-        Mutant::ClosingIgnored | Mutant::OccupiedClosed => &["databases-managed"],
+        Mutant::OccupiedClosed => &["databases-managed"],
         Mutant::ChildServesEarly
         | Mutant::RangeUnchecked
-        | Mutant::SealIgnored
         | Mutant::ChildSessionsDropped
         | Mutant::ChildIndexRestarts
-        | Mutant::RefusalStored
         | Mutant::RangeNotInSnapshot
         | Mutant::PruningTold
         | Mutant::LeftoversKept => &["splits-ambushes"],
-        Mutant::VotesTwice => CONTESTING,
-        Mutant::ChecksumIgnored => ROTTING,
         Mutant::WatchRepeats => WATCHING,
-        Mutant::TimeBackwards => CLOCKS,
         Mutant::LeaseRead | Mutant::LeaseWithoutMargin => SUSPENDING,
-        Mutant::FewVoters => FOUNDING,
-        Mutant::ReadSharesLate | Mutant::SnapshotNotMonotonic | Mutant::ReceivedUnsynced => LAGGING,
+        Mutant::SnapshotNotMonotonic | Mutant::ReceivedUnsynced => LAGGING,
         _ => SCENARIOS,
     }
 }

@@ -1,13 +1,48 @@
 //! A client's connection to a Redis listener, in RESP2.
 
 use std::io::Write as _;
+use std::net::IpAddr;
 
 use generation_node::env::CoreId;
+use generation_node::{RedisEndpoint, RedisEndpoints};
 use redis_protocol::resp2::decode::decode;
 pub use redis_protocol::resp2::types::OwnedFrame as Resp;
 
 use crate::sim::{Sim, TOKEN};
 use crate::sockets::{Direction, Segment};
+
+/// The Redis listeners of every node, in the order in which they are bound.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Port {
+    Standalone,
+    Cluster,
+    Sentinel,
+}
+
+impl Port {
+    pub(crate) const ALL: [Self; 3] = [Self::Standalone, Self::Cluster, Self::Sentinel];
+
+    pub(crate) const fn number(self) -> u16 {
+        match self {
+            Self::Standalone => 6_379,
+            Self::Cluster => 7_000,
+            Self::Sentinel => 26_379,
+        }
+    }
+}
+
+/// What a node with this address advertises.
+pub(crate) fn endpoints(ip: IpAddr) -> RedisEndpoints {
+    let endpoint = |port: Port| RedisEndpoint {
+        host: ip.to_string(),
+        port: port.number(),
+    };
+    RedisEndpoints {
+        standalone: endpoint(Port::Standalone),
+        cluster: Some(endpoint(Port::Cluster)),
+        sentinel: Some(endpoint(Port::Sentinel)),
+    }
+}
 
 /// One connection. No method blocks.
 #[derive(Debug, Clone, Copy)]
@@ -18,7 +53,11 @@ pub struct RespConnection {
 impl RespConnection {
     /// Connects from a client's host to a core, and sends `AUTH`, whose reply is the first.
     pub fn open(sim: &mut Sim, client: usize, node: usize, core: CoreId) -> Self {
-        let number = sim.world.borrow_mut().connect(client, node, core);
+        Self::open_at(sim, client, (node, core), Port::Standalone)
+    }
+
+    pub(crate) fn open_at(sim: &mut Sim, client: usize, core: (usize, CoreId), port: Port) -> Self {
+        let number = sim.world.borrow_mut().connect(client, core, port as usize);
         let connection = Self { number };
         connection.send(sim, &["AUTH", TOKEN]);
         connection

@@ -378,7 +378,7 @@ impl<'a> Course<'a> {
         for node in 0..self.plan.nodes {
             if self.plan.group.is_none() {
                 let number = sim.node(&self.plan.setup);
-                debug_assert_eq!(node, number, "nodes are numbered in order");
+                assert_eq!(node, number, "nodes are numbered in order");
             }
             workload.started(sim, node);
             sim.set_disk_weather(node, |weather| *weather = self.plan.disk.clone());

@@ -4,6 +4,7 @@ mod broken_links;
 mod budgets;
 mod cluster;
 mod databases;
+mod discovery;
 mod fitness;
 mod forwarded;
 mod group;
@@ -121,6 +122,7 @@ pub const SCENARIOS: &[Scenario] = &[
     splits::BUDGETS,
     shifting::CALM,
     shifting::FAULTS,
+    discovery::REDIS,
 ];
 
 impl Scenario {

@@ -34,6 +34,8 @@ pub(crate) struct Connection {
     pub(crate) client: usize,
     pub(crate) node: usize,
     pub(crate) core: CoreId,
+    /// Which of the core's listeners it is made to.
+    pub(crate) port: usize,
     /// By direction.
     pub(crate) in_flight: [VecDeque<Flight>; 2],
     /// Bytes that the client has not read.
@@ -67,7 +69,7 @@ pub(crate) struct Socket {
 
 #[derive(Debug)]
 pub(crate) enum Completion {
-    Accepted { client: usize },
+    Accepted { client: usize, port: usize },
     Received(Vec<u8>),
     Sent,
     Ended,
@@ -88,7 +90,7 @@ impl Listener {
     }
 
     /// Takes a segment. Returns `false` if it belongs to no socket.
-    pub(crate) fn take(&mut self, connection: usize, client: usize, segment: Segment) -> bool {
+    pub(crate) fn take(&mut self, connection: usize, (client, port): (usize, usize), segment: Segment) -> bool {
         if segment == Segment::Syn && self.is_accepting {
             let id = self.sockets.iter().position(Option::is_none).unwrap_or_else(|| {
                 self.sockets.push(None);
@@ -98,7 +100,7 @@ impl Listener {
                 connection,
                 ..Socket::default()
             });
-            self.completions.push_back((id, Completion::Accepted { client }));
+            self.completions.push_back((id, Completion::Accepted { client, port }));
         }
         let mut open = self.sockets.iter_mut().enumerate();
         let found = open.find_map(|(id, socket)| Some((id, socket.as_mut().filter(|s| s.connection == connection)?)));

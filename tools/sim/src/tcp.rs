@@ -20,12 +20,13 @@ const RETRANSMIT: Duration = Duration::from_millis(200);
 
 impl World {
     /// Opens a connection from a client's host to a core, and returns its number.
-    pub(crate) fn connect(&mut self, client: usize, node: usize, core: CoreId) -> usize {
+    pub(crate) fn connect(&mut self, client: usize, (node, core): (usize, CoreId), port: usize) -> usize {
         let number = self.tcp.all.len();
         self.tcp.all.push(Connection {
             client,
             node,
             core,
+            port,
             in_flight: Default::default(),
             unread: Vec::new(),
             is_closed: false,
@@ -96,7 +97,10 @@ impl World {
             (Direction::ToNode, segment) => {
                 let node = &mut self.nodes[connection.node];
                 let inbox = &mut node.cores[usize::from(connection.core)];
-                if inbox.listener.take(number, connection.client, segment) {
+                if inbox
+                    .listener
+                    .take(number, (connection.client, connection.port), segment)
+                {
                     inbox.wake();
                 } else if node.up {
                     self.send_segment(number, Direction::ToClient, Segment::Reset);
@@ -143,7 +147,7 @@ impl Tcp for SimTcp {
         let completions = std::mem::take(&mut self.listener().completions);
         for (socket, completion) in completions {
             let event = match &completion {
-                Completion::Accepted { client } => Event::Accepted(client_addr(*client), 0),
+                Completion::Accepted { client, port } => Event::Accepted(client_addr(*client), *port),
                 Completion::Received(bytes) => Event::Received(bytes),
                 Completion::Sent => Event::Sent(0),
                 Completion::Ended => Event::Ended,

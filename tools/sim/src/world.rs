@@ -374,7 +374,7 @@ pub(crate) fn client_addr(client: usize) -> SocketAddr {
 }
 
 /// Whose address this is.
-fn host_of(addr: SocketAddr) -> Option<Host> {
+pub(crate) fn host_of(addr: SocketAddr) -> Option<Host> {
     let IpAddr::V4(ip) = addr.ip() else { return None };
     match ip.octets() {
         [10, 0, high, low] if addr.port() == PORT => {

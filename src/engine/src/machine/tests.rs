@@ -365,3 +365,44 @@ fn attempts_with_a_session_and_with_a_key_count_once_in_any_order() {
         }
     }
 }
+
+#[test]
+fn an_entry_with_an_earlier_time_revives_nothing() {
+    let (mut machine, key) = (machine(), b"k");
+    let put = |condition| Command::Put {
+        key,
+        value: b"v",
+        expires_at_ms: 1_500,
+        condition,
+    };
+    apply(&mut machine, 1, 1_000, &[put(Condition::None).into()]);
+    apply(&mut machine, 2, 2_000, &[]);
+    let replies = apply(&mut machine, 3, 1_200, &[Command::Incr { key, delta: 1 }.into()]);
+    assert!(
+        matches!(replies[0], Reply::Outcome(Outcome::Counter { value: 1, .. })),
+        "{replies:?}"
+    );
+    assert_eq!(machine.shard().shard_time_ms(), 2_000);
+}
+
+#[test]
+fn effects_hold_only_in_the_entry_after_the_one_that_was_read() {
+    use crate::atomic::{Atomic, Effects, Request, Stage};
+    let mut machine = machine();
+    apply(&mut machine, 1, 1_000, &[]);
+    let effects = Operation::Atomic(Atomic {
+        request: Request::Effects(Effects::empty(Stage::Checked, 1, None)),
+        database: 0,
+        session: None,
+    });
+    assert!(matches!(
+        apply(&mut machine, 2, 1_000, &[effects])[..],
+        [Reply::Atomic(_)]
+    ));
+    assert_eq!(apply(&mut machine, 3, 1_000, &[effects]), [Reply::Outdated]);
+}
+
+crate::planted! {
+    an_entry_with_an_earlier_time_revives_nothing: TimeBackwards,
+    effects_hold_only_in_the_entry_after_the_one_that_was_read: JobUnguarded,
+}

@@ -569,3 +569,7 @@ fn extreme_sizes() {
     }
     leader.shard.check();
 }
+
+crate::planted! {
+    a_snapshot_is_a_point_in_time: ImageTorn,
+}

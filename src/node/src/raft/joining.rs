@@ -638,7 +638,7 @@ impl<D: Disk, T: Transport> Admission<D, T> {
                 break change;
             }
             // One that was dropped meanwhile never catches up, and its node may be waiting to be let in anew.
-            let is_member = replica.members().all.contains_key(&id);
+            let is_member = replica.members().all.contains_key(&id) || active(Mutant::LeftLearnerAwaited);
             if CoreInstant::now() > end || !replica.leads() || !is_member {
                 return;
             }

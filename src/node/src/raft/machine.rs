@@ -870,7 +870,7 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
         D::point(failpoints::SNAPSHOT_KEPT);
         if let Some(loaded) = loaded {
             let mut state = shared.state.borrow_mut();
-            if state.life != Life::Applies {
+            if state.life != Life::Applies && !active(Mutant::StoppedInstalls) {
                 return Err(io::Error::other("the replica was stopped while installing a snapshot"));
             }
             state.machine = loaded.machine;

@@ -1,6 +1,7 @@
 //! One replica alone: proposals, room, expiry, snapshots, restarts.
 
 mod guards;
+mod records;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -137,6 +137,9 @@ enum Command {
         /// These alone, by name.
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
+        /// Leave these out, such as those that scripted tests catch.
+        #[arg(long, value_delimiter = ',')]
+        except: Vec<String>,
     },
 }
 
@@ -191,7 +194,12 @@ fn execute(command: Command) -> Result<bool, String> {
             history,
         } => shrink_seed(find(&scenario)?, seed, history.as_deref()),
         Command::Check { file } => check_file(&file),
-        Command::Mutants { seeds, seed_from, only } => mutants(seeds, seed_from.unwrap_or_else(fresh_seed), &only),
+        Command::Mutants {
+            seeds,
+            seed_from,
+            only,
+            except,
+        } => mutants(seeds, seed_from.unwrap_or_else(fresh_seed), &only, &except),
         Command::Large {
             nodes,
             zones,
@@ -512,23 +520,23 @@ fn check_file(file: &Path) -> Result<bool, String> {
 }
 
 #[cfg(not(feature = "mutants"))]
-fn mutants(_: u64, _: u64, _: &[String]) -> Result<bool, String> {
+fn mutants(_: u64, _: u64, _: &[String], _: &[String]) -> Result<bool, String> {
     Err("this build has no bugs planted: build it with `--features mutants`".to_owned())
 }
 
 #[cfg(feature = "mutants")]
-fn mutants(seeds: u64, from: u64, only: &[String]) -> Result<bool, String> {
-    use generation_sim::mutants::{Mutant, OF_REGRESSIONS, hunt};
+fn mutants(seeds: u64, from: u64, only: &[String], except: &[String]) -> Result<bool, String> {
+    use generation_sim::mutants::{Mutant, hunt};
     let is_known = |name: &String| Mutant::ALL.iter().any(|mutant| mutant.name() == name);
-    if let Some(unknown) = only.iter().find(|name| !is_known(name)) {
+    if let Some(unknown) = only.iter().chain(except).find(|name| !is_known(name)) {
         let names: Vec<_> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
         return Err(format!("there is no bug `{unknown}`; there are {}", names.join(", ")));
     }
     let (mut caught, mut all) = (0, 0);
     println!("up to {seeds} seeds each from {from}");
     for &mutant in Mutant::ALL {
-        let is_named = only.iter().any(|name| name == mutant.name());
-        if !is_named && (!only.is_empty() || OF_REGRESSIONS.contains(&mutant)) {
+        let is_in = |names: &[String]| names.iter().any(|name| name == mutant.name());
+        if is_in(except) || !(only.is_empty() || is_in(only)) {
             continue;
         }
         all += 1;

@@ -89,6 +89,7 @@ pub(super) const DOUBTS: Scenario = Scenario {
             scripts_at_leader: true,
             keeps_connections: true,
             has_ballast: false,
+            discovers: false,
         });
         // The replies to what was sent just before are lost.
         plan.weather.distance = Duration::from_millis(10 + dice.below(30));
@@ -134,6 +135,7 @@ pub(super) fn add_clients(mut plan: Plan, dice: &mut Dice) -> Plan {
         scripts_at_leader: true,
         keeps_connections: false,
         has_ballast: false,
+        discovers: false,
     });
     (workload.keys, workload.counters) = (SLOTS * (2 + dice.below(2)), SLOTS * 2);
     (workload.agents, workload.operations) = (2, 300 + dice.below(500));

@@ -1,7 +1,7 @@
 //! A client process as the cluster sees it: one transport, a connection to each core it needs, and the client library's own
 //! routes. What to send where and when to try again is the library's decision; this only carries it out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use generation_client::core::retry::{Budget, RetryPolicy};
@@ -29,7 +29,7 @@ struct Lane {
 
 /// What became of an attempt to get a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub enum Way {
     /// It is there.
     Open(ConnectionKey, StreamId),
     /// It is being made.
@@ -40,7 +40,7 @@ pub(crate) enum Way {
 
 /// One client process.
 #[derive(Debug)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     /// Its number among the simulation's clients.
     pub(crate) client: usize,
     pub(crate) routes: Option<Routes>,
@@ -49,6 +49,8 @@ pub(crate) struct Endpoint {
     lanes: BTreeMap<(usize, u16), Lane>,
     /// Connections that are sent nothing more, on which others may still wait for answers.
     retired: Vec<ConnectionKey>,
+    /// The connections that have failed once in [`Endpoint::patient_way`].
+    redialled: BTreeSet<(usize, u16)>,
     /// When each node was last given up.
     given_up: BTreeMap<usize, Instant>,
     /// The request for a map that is under way.
@@ -65,7 +67,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) fn new(client: usize, nodes: usize) -> Self {
+    /// The process of one of the simulation's clients, in a cluster of so many nodes.
+    pub fn new(client: usize, nodes: usize) -> Self {
         let policy = RetryPolicy::default();
         Self {
             client,
@@ -74,6 +77,7 @@ impl Endpoint {
             budget: Budget::new(&policy),
             lanes: BTreeMap::new(),
             retired: Vec::new(),
+            redialled: BTreeSet::new(),
             given_up: BTreeMap::new(),
             asking: None,
             next_seed: client % nodes,
@@ -132,6 +136,18 @@ impl Endpoint {
         Way::Pending
     }
 
+    /// A connection that is dialled again when it first fails, because it may have been one from before the node's restart.
+    pub fn patient_way(&mut self, sim: &mut Sim, node: usize, core: u16) -> Way {
+        let way = self.way(sim, node, core);
+        if way == Way::Failed && self.redialled.insert((node, core)) && !active(Mutant::RestartedNodeSkipped) {
+            return self.way(sim, node, core);
+        }
+        if way != Way::Pending {
+            self.redialled.remove(&(node, core));
+        }
+        way
+    }
+
     /// A node could not be reached. Whoever hears it first, everybody is to look elsewhere.
     fn suspect(&mut self, node: usize) {
         if let Some(routes) = &mut self.routes {
@@ -140,7 +156,7 @@ impl Endpoint {
     }
 
     /// Whether a connection is still there.
-    pub(crate) fn is_alive(&self, sim: &Sim, key: ConnectionKey) -> bool {
+    pub fn is_alive(&self, sim: &Sim, key: ConnectionKey) -> bool {
         let mut keys = self
             .lanes
             .values()
@@ -156,12 +172,12 @@ impl Endpoint {
     }
 
     /// Has a connection to a core made anew. What was asked on the one there is may still be answered.
-    pub(crate) fn give_up(&mut self, sim: &mut Sim, node: usize, core: u16) {
+    pub fn give_up(&mut self, sim: &mut Sim, node: usize, core: u16) {
         self.given_up.insert(node, sim.now());
         let Some(lane) = self.lanes.remove(&(node, core)) else {
             return;
         };
-        if lane.stream.is_some() {
+        if lane.stream.is_some() && !active(Mutant::SharedConnectionClosed) {
             self.retired.push(lane.key);
         } else {
             let now = sim.now();

@@ -16,7 +16,7 @@ use generation_client::core::routing::Routes;
 
 use self::agent::Agent;
 pub(crate) use self::agent::late;
-pub(crate) use self::endpoint::{Endpoint, Way};
+pub use self::endpoint::{Endpoint, Way};
 pub use self::redis::RedisClients;
 use self::redis::{Author, RedisAgent};
 pub use self::txns::Transactions;

@@ -1,22 +1,25 @@
 //! Redis clients: each has one connection to a random node, and one pipeline under way on it. Nothing is ever sent again.
+//! Sentinel and cluster clients ask that node first, and then connect to the one that it names ([`discovery`]).
 //!
 //! An error means that a command had no effect. A write that has no reply when the connection ends is in doubt.
 
 mod commands;
+mod discovery;
 mod replies;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use generation_client::core::routing::Routes;
+use generation_proto::limits::SLOTS;
 
 pub(super) use self::commands::Author;
-use self::commands::{Command, Role};
+use self::commands::{Command, Failure, Role};
 use super::endpoint::Endpoint;
 use super::{Log, WorkloadSetup};
 use crate::dice::Dice;
 use crate::history::{Event, Outcome};
-use crate::resp::{Resp, RespConnection, encode};
+use crate::resp::{Port, Resp, RespConnection, encode};
 use crate::sim::Sim;
 
 /// How long connecting and authenticating may take, and the pause before the next attempt.
@@ -42,11 +45,14 @@ pub struct RedisClients {
     pub keeps_connections: bool,
     /// Whether most scripts are long, and also write entries that expire to databases 2 and 3.
     pub has_ballast: bool,
+    /// Whether two in three connections are those of Sentinel and cluster clients.
+    pub discovers: bool,
 }
 
 #[derive(Debug)]
 struct Link {
     connection: RespConnection,
+    port: Port,
     /// The epoch of the node's shards.
     epoch: u32,
     /// Commands without a reply, and the ids of their operations.
@@ -70,6 +76,8 @@ pub(super) struct RedisAgent {
     audit: Vec<Command>,
     /// The next pipeline gets a new connection.
     moves: bool,
+    /// Where a node has sent it.
+    sent_to: Option<(usize, Port)>,
     dice: Dice,
 }
 
@@ -83,6 +91,7 @@ impl RedisAgent {
             idle_until: now,
             audit: Vec::new(),
             moves: false,
+            sent_to: None,
             dice: Dice::new(seed),
         }
     }
@@ -94,7 +103,7 @@ impl RedisAgent {
     /// Has it read everything and run scripts, on a new connection: its node may have gone without a word.
     pub(super) fn audit(&mut self, author: &mut Author, setup: &WorkloadSetup) {
         self.audit = author.audit(setup, self.setup.scripts_at_leader);
-        self.moves = true;
+        (self.moves, self.sent_to, self.setup.discovers) = (true, None, false);
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -136,14 +145,32 @@ impl RedisAgent {
         let Some(node) = nodes.get(self.dice.below(nodes.len() as u64) as usize) else {
             return;
         };
-        let (node, core) = ((node.id - 1) as usize, self.dice.below(node.cores.into()) as u16);
+        let sent_to = self.sent_to.take().filter(|_| self.setup.discovers);
+        let (node, port) = sent_to.unwrap_or_else(|| {
+            let ports = if self.setup.discovers { Port::ALL.len() } else { 1 };
+            (
+                (node.id - 1) as usize,
+                Port::ALL[self.dice.below(ports as u64) as usize],
+            )
+        });
+        let core = self.dice.below(sim.cores(node).into()) as u16;
         log.attached(sim, self.number, endpoint.client, Some(node));
         let deadline = sim.now() + CONNECT_TIMEOUT;
         sim.wake_at(deadline);
+        let connection = RespConnection::open_at(sim, endpoint.client, (node, core), port);
+        let mut awaited = VecDeque::from([(Command::bare(Role::Auth { node }, &["AUTH"]), Vec::new())]);
+        if let Some(words) = discovery::question(port).filter(|_| sent_to.is_none()) {
+            connection.send(sim, words);
+            awaited.push_back((
+                Command::bare(Role::Discover, words).failing(Failure::Possible),
+                Vec::new(),
+            ));
+        }
         self.link = Some(Link {
-            connection: RespConnection::open(sim, endpoint.client, node, core),
+            connection,
+            port,
             epoch: 0,
-            awaited: [(Command::bare(Role::Auth { node }, &["AUTH"]), Vec::new())].into(),
+            awaited,
             deadline,
             unsent: None,
             watched: None,
@@ -180,11 +207,18 @@ impl RedisAgent {
         }
         while let Some(reply) = link.connection.reply(sim) {
             let (command, ids) = link.awaited.pop_front().expect("a node answers each command once");
-            let outcomes = replies::outcomes(&command, &reply, routes, link.epoch);
+            let outcomes = replies::outcomes(&command, &reply, routes, (link.port, link.epoch));
+            if let Some(listener) = discovery::moved(&reply) {
+                (self.moves, self.sent_to) = (true, Some(listener));
+            }
             let is_done = matches!(outcomes.first(), Some(Outcome::Done(_)));
             let mut request = ids.clone();
             match (command.role, &reply) {
                 (Role::Auth { node }, _) => link.epoch = sim.epoch(node),
+                (Role::Discover, _) => {
+                    let slot = self.dice.below(SLOTS.into()) as u16;
+                    (self.moves, self.sent_to) = (true, discovery::answer(&reply, slot));
+                }
                 (Role::Load, Resp::BulkString(hash)) => author.loaded(hash),
                 (Role::Watch, Resp::SimpleString(_)) => link.watched = Some(Vec::new()),
                 // What was read of a watched key still holds when the block runs.

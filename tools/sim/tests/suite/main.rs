@@ -35,3 +35,6 @@ mod shares;
 mod splits;
 mod transactions;
 mod watches;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

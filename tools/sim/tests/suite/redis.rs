@@ -284,3 +284,15 @@ fn scripts_may_use_undeclared_keys_once_the_last_node_is_upgraded() {
     let connection = connect(&mut sim, 0);
     assert_eq!(call(&mut sim, connection, &derived), Resp::Integer(1));
 }
+
+#[test]
+fn cluster_clients_are_redirected_and_every_promise_holds() {
+    let (scenario, whole) = (Scenario::of_name("redis-discovery").unwrap(), Omission::default());
+    let mut is_redirected = false;
+    for seed in 1..=2 {
+        let run = run(scenario, seed, &whole);
+        assert_eq!(run.violations, [], "{}", replay_line(scenario, seed, &whole));
+        is_redirected |= run.history.to_text().contains("MOVED");
+    }
+    assert!(is_redirected);
+}

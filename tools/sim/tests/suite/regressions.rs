@@ -4,7 +4,9 @@
 //! seed takes another path after each change to the node. Scripts for clusters with a controller are in `managed/regressions.rs`.
 
 mod checkers;
+mod clients;
 mod journal;
+mod membership;
 mod replication;
 mod seeds;
 mod turns;

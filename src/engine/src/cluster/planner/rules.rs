@@ -8,6 +8,7 @@ use crate::cluster::placement::{Layout, with, without};
 use crate::cluster::records::{Cause, Config, Node, NodeState, RecordKey};
 use crate::cluster::splits::Splits;
 use crate::cluster::view::Cluster;
+use crate::mutants::{Mutant, active};
 
 /// What a group needs, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -165,7 +166,9 @@ impl<'a> Rules<'a> {
     fn knows_record(&self, key: RecordKey, report: &GroupSeen) -> bool {
         let version = self.cluster.version_of(key);
         let mut voters = report.voters.iter().filter_map(|voter| self.seen.nodes.get(voter));
-        report.record >= version && voters.all(|voter| !voter.alive || voter.has_failed || voter.records >= version)
+        let is_known = report.record >= version
+            && voters.all(|voter| !voter.alive || voter.has_failed || voter.records >= version);
+        is_known || active(Mutant::GoneEarly)
     }
 
     /// Whether a majority of these nodes answers.

@@ -402,3 +402,7 @@ fn a_value_cannot_pass_for_frames() {
         }
     }
 }
+
+crate::planted! {
+    a_flipped_bit_in_every_byte_is_found: ChecksumIgnored,
+}

@@ -222,3 +222,20 @@ fn an_unwatched_parent_refuses_a_plain_write_to_a_slot_that_it_gave_away() {
     });
     assert_eq!(refused, [(0, true), (1, false), (2, true), (3, true), (4, false)]);
 }
+
+#[test]
+fn a_sealed_parent_refuses_a_write_and_executes_its_retry_once_the_seal_is_lifted() {
+    let (mut parent, key) = (Log::filled(), key_in(UPPER));
+    parent.split(Split::Seal(1));
+    assert_eq!(parent.apply(incr(&key)), Reply::Splitting);
+    parent.split(Split::Unseal(1));
+    let retried = parent.apply(incr(&key));
+    assert!(
+        matches!(retried, Reply::Outcome(Outcome::Counter { value: 2, .. })),
+        "{retried:?}"
+    );
+}
+
+crate::planted! {
+    a_sealed_parent_refuses_a_write_and_executes_its_retry_once_the_seal_is_lifted: SealIgnored | RefusalStored,
+}

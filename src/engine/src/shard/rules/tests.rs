@@ -337,3 +337,7 @@ fn weighing_counts_each_entry_of_the_named_databases_once_in_its_run() {
     }
     assert!(pins > 0);
 }
+
+crate::planted! {
+    only_an_empty_database_is_closed_and_then_takes_no_write: ClosingIgnored,
+}

@@ -262,7 +262,9 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
     let placement = state.writer.seal(frame)?.placement;
     let (sequence, offset) = (placement.sequence, placement.offset);
     // There was room for marks that wait. What is behind the frame is the next one's, which may be written first.
-    bytes.resize(placement.len as usize);
+    if !active(Mutant::FrameOverlong) {
+        bytes.resize(placement.len as usize);
+    }
     state.written_bytes += placement.len;
     if count == 0 {
         state.idle_after = sequence;

@@ -637,3 +637,26 @@ fn the_first_promise_in_a_term_is_the_one_that_counts_and_none_does_after_a_rest
         journal.stop();
     });
 }
+
+#[test]
+fn entries_and_votes_are_reported_durable_only_after_a_sync() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    bench.run(async {
+        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let mut store = journal.shard(0, 1);
+        Runtime::sleep(std::time::Duration::from_millis(10)).await;
+        let before = disk.syncs();
+        store.blocking_append([entry(1, 0, 100)]).await.unwrap();
+        assert_eq!(disk.syncs(), before + 1);
+        store.save_vote(&Vote::new(2, 3)).await.unwrap();
+        assert_eq!(disk.syncs(), before + 2);
+        journal.stop();
+    });
+}
+
+generation_engine::planted! {
+    entries_and_votes_are_reported_durable_only_after_a_sync: AppendUnsynced | VoteUnsynced,
+    what_is_marked_as_committed_is_there_after_a_crash: CommitMarkEarly,
+    a_frame_without_the_marks_that_wait_ends_where_the_next_begins: FrameOverlong,
+}

@@ -8,6 +8,8 @@
 
 use std::cell::RefCell;
 
+use generation_engine::mutants::{Mutant, active};
+
 use crate::raft::types::Vote;
 use crate::raft::wire::{Chunks, ChunksReply};
 
@@ -94,7 +96,7 @@ impl<F> SnapshotReceiver<F> {
 
     /// openraft has answered the snapshot of `sender` with `vote`.
     pub(super) fn answered(&self, id: u128, sender: Vote, vote: Vote) {
-        let is_accepted = vote == sender;
+        let is_accepted = vote == sender || active(Mutant::RefusalReportedInstalled);
         self.0.replace(State::Answered { id, vote, is_accepted });
     }
 
@@ -159,5 +161,9 @@ mod tests {
         receiver.answered(7, vote(1), vote(2));
         assert_eq!(receiver.accept(&chunks(1, 7, 20)), Action::ReportInstalled);
         assert_eq!(receiver.accept(&chunks(2, 7, 0)), Action::Begin);
+    }
+
+    generation_engine::planted! {
+        a_snapshot_refused_from_an_old_leader_is_received_again_from_the_new_one: RefusalReportedInstalled,
     }
 }

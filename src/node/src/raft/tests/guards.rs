@@ -186,3 +186,65 @@ fn a_snapshot_that_the_log_already_covers_is_not_installed() {
         leaders_journal.stop();
     });
 }
+
+/// Votes are ordered by term and candidate, so openraft grants the greater of two in one term as well.
+#[test]
+fn only_the_first_candidate_of_a_term_gets_the_vote() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, replica) = follower(&bench).await;
+        Runtime::sleep(Timing::default().election_max * 2).await;
+        let request = VoteRequest::<Types>::new(Vote::new(2, 3), Some(entry(0, Payload::Blank).log_id));
+        let reply = replica.handle(Kind::Vote.code(), wire::request(1, &request)).await;
+        let first: VoteResponse<Types> = wire::read_reply(reply).unwrap().unwrap();
+        assert!(first.vote_granted);
+        assert!(!ask(&replica, Kind::Vote.code(), false).await.vote_granted);
+        journal.stop();
+    });
+}
+
+#[test]
+fn a_snapshot_does_not_replace_a_newer_state() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, replica) = start(&bench, &MemoryDisk::on(&bench), &[1]).await;
+        leads(&replica).await;
+        replica.take_snapshot().await.unwrap();
+        let old = replica.raft().get_snapshot().await.unwrap().unwrap();
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
+        let mut machine = replica.machine().clone();
+        machine.install_snapshot(&old.meta, old.snapshot).await.unwrap();
+        assert!(machine.with(|machine| machine.shard().peek(b"a").is_some()));
+        journal.stop();
+    });
+}
+
+/// A replica that moves to another core takes its state along, and that core's disk must have the snapshot which the state came from.
+#[test]
+fn a_replica_that_stops_while_it_loads_a_snapshot_keeps_its_state() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, leader) = start(&bench, &MemoryDisk::on(&bench), &[1]).await;
+        leads(&leader).await;
+        leader.take_snapshot().await.unwrap();
+        let sent = leader.raft().get_snapshot().await.unwrap().unwrap();
+        let opening = StateMachine::open(bench.ambient(), MemoryDisk::on(&bench), leader.config().machine.clone());
+        let machine = opening.await.unwrap();
+        let mut installing = machine.clone();
+        let stop = async {
+            Runtime::sleep(Duration::from_micros(10)).await;
+            machine.end();
+        };
+        let (installed, ()) =
+            futures_util::future::join(installing.install_snapshot(&sent.meta, sent.snapshot), stop).await;
+        assert!(installed.is_err() && machine.applied().is_none());
+        journal.stop();
+    });
+}
+
+generation_engine::planted! {
+    only_the_first_candidate_of_a_term_gets_the_vote: VotesTwice,
+    a_snapshot_does_not_replace_a_newer_state: SnapshotInstalledLate,
+    a_replica_that_stops_while_it_loads_a_snapshot_keeps_its_state: StoppedInstalls,
+}

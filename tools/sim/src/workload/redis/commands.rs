@@ -22,6 +22,7 @@ const LONG_SPIN: u64 = 300_000;
 pub(super) enum Role {
     Plain,
     Auth { node: usize },
+    Discover,
     Load,
     Watch,
     Exec,
@@ -110,7 +111,7 @@ impl Command {
         Self { failure, ..self }
     }
 
-    fn failing(self, failure: Failure) -> Self {
+    pub(super) fn failing(self, failure: Failure) -> Self {
         Self { failure, ..self }
     }
 }

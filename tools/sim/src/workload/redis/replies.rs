@@ -6,7 +6,7 @@ use generation_proto::diagnostics::NODE_REMOVED;
 use super::commands::{Command, Failure, Role};
 use crate::history::txn::{StepResult, TxnReply};
 use crate::history::{Op, Outcome, Reply};
-use crate::resp::Resp;
+use crate::resp::{Port, Resp};
 
 /// The errors that any command may get under faults.
 const UNAVAILABLE: [&str; 3] = ["TRYAGAIN", "CLUSTERDOWN", "MISCONF"];
@@ -15,7 +15,7 @@ const UNAVAILABLE: [&str; 3] = ["TRYAGAIN", "CLUSTERDOWN", "MISCONF"];
 ///
 /// # Panics
 /// If the command cannot have this reply.
-pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, epoch: u32) -> Vec<Outcome> {
+pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, (port, epoch): (Port, u32)) -> Vec<Outcome> {
     let refused = |code: &str| vec![Outcome::Refused { code: code.to_owned() }; command.ops.len()];
     let unexpected = || -> ! {
         let words: Vec<_> = command.words.iter().filter(|word| !word.contains('\n')).collect();
@@ -26,7 +26,8 @@ pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, epoch: 
             let code = error.split(' ').next().unwrap_or_default();
             // The error of the command that has spoiled a block is judged by itself.
             let is_spoiled = command.role == Role::Exec && error.ends_with("because of previous errors.");
-            if command.failure == Failure::Never && !UNAVAILABLE.contains(&code) && !is_spoiled {
+            let is_expected = UNAVAILABLE.contains(&code) || is_spoiled || (code == "MOVED" && port == Port::Cluster);
+            if command.failure == Failure::Never && !is_expected {
                 unexpected();
             }
             return refused(if error.ends_with(NODE_REMOVED) {

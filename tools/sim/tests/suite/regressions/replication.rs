@@ -11,7 +11,7 @@ use crate::common::*;
 use crate::mistakes::{disks, settings, setup};
 
 /// The leader of three nodes, and its followers.
-fn roles(cluster: &mut Cluster) -> [usize; 3] {
+pub(super) fn roles(cluster: &mut Cluster) -> [usize; 3] {
     let leader = cluster.leader();
     [0, 1, 2].map(|offset| (leader + offset) % 3)
 }
@@ -232,5 +232,42 @@ fn what_a_stopping_node_leaves_unanswered_was_not_executed() {
         let executed = answers.iter().filter(|answer| **answer == Status::Ok).count();
         let counter = String::from_utf8(cluster.get("n").body.to_vec()).unwrap();
         assert_eq!(counter.parse().unwrap_or(0), executed);
+    });
+}
+
+#[test]
+fn a_read_does_not_share_a_confirmation_that_began_before_it() {
+    guards_against(Mutant::ReadSharesLate, || {
+        let mut cluster = Cluster::new(1, setup(3));
+        let [leader, follower, _] = roles(&mut cluster);
+        let [writer, reader] = [leader, follower].map(|node| cluster.lane(node));
+        let sim = &mut cluster.sim;
+        put(sim, writer, b"k", b"old");
+        assert_eq!(get(sim, reader, b"k").unwrap(), b"old");
+        sim.slow_link(
+            &[Host::Node(leader)],
+            &[Host::Node(follower)],
+            Duration::from_millis(50),
+        );
+        send(sim, reader, Operation::Get { key: b"k" }, RequestOptions::default());
+        sim.run_for(Duration::from_millis(5));
+        // The leader's reply to the first read is on its way.
+        put(sim, writer, b"k", b"new");
+        assert_eq!(get(sim, reader, b"k").unwrap(), b"new");
+    });
+}
+
+#[test]
+fn an_entry_that_was_read_from_a_snapshot_expires() {
+    guards_against(Mutant::TtlNotInSnapshot, || {
+        let mut cluster = Cluster::new(1, setup(1));
+        cluster.put_for("brief", 20_000);
+        let admin = crate::replicated::admin(&mut cluster.sim, 0);
+        let taken = call(&mut cluster.sim, admin, Operation::TakeSnapshot { shard: 0 });
+        assert_eq!(status(&taken), Status::Ok);
+        cluster.restart_with(0, |_| {});
+        assert_eq!(status(&cluster.get("brief")), Status::Ok);
+        cluster.pass(20);
+        assert_eq!(status(&cluster.get("brief")), Status::NotFound);
     });
 }

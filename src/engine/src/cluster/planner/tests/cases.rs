@@ -378,3 +378,7 @@ fn twice_the_cores_take_twice_as_much() {
     world.settle();
     assert_eq!(held(&world), [2, 2, 4, 8]);
 }
+
+crate::planted! {
+    a_leaving_node_is_not_gone_while_a_group_may_go_by_an_older_record: GoneEarly,
+}

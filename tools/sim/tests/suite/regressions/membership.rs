@@ -1,0 +1,99 @@
+//! Changes of a group's voters, with a fixed node list.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use generation_node::raft::runtime::{ambient, within};
+use generation_node::raft::types::{Place, ReplicaId};
+use generation_proto::{Operation, Status};
+use generation_sim::{DiskImage, Host, Sim};
+use openraft::ChangeMembers;
+
+use super::replication::roles;
+use crate::common::*;
+use crate::mistakes::setup;
+
+/// Has the leader begin a change that nobody asked for.
+fn change(sim: &mut Sim, leader: usize, change: ChangeMembers<ReplicaId, Place>) {
+    let replica = sim.replicas(leader)[0].replica(0).unwrap();
+    let changing = async move { drop(replica.raft().change_membership(change, false).await) };
+    let changing = within(ambient(sim.env(leader, 0)), changing);
+    sim.spawn(leader, changing);
+}
+
+fn replica_id(sim: &Sim, node: usize) -> Option<ReplicaId> {
+    Some(sim.replicas(node).first()?.replica(0)?.config().id)
+}
+
+fn is_joint(sim: &Sim, node: usize) -> bool {
+    sim.replicas(node)[0].replica(0).unwrap().is_between()
+}
+
+#[test]
+fn a_founder_acknowledges_nothing_while_it_is_the_only_voter() {
+    guards_against(Mutant::FewVoters, || {
+        let mut cluster = Cluster::start(1, setup(3));
+        let founder = cluster
+            .sim
+            .until(|sim| (0..3).find(|node| replica_id(sim, *node).is_some()));
+        let hang = |cluster: &mut Cluster, is_hung| {
+            for node in (0..3).filter(|node| *node != founder) {
+                cluster.sim.set_disk_weather(node, |disk| disk.is_hung = is_hung);
+            }
+        };
+        hang(&mut cluster, true);
+        cluster.pass(5);
+        assert_eq!(cluster.stat(founder, "shard.0.leads"), Some(1));
+        assert_eq!(cluster.stat(founder, "shard.0.voters"), Some(1));
+        let response = cluster.call(founder, Operation::Put { key: b"k", value: b"v" });
+        assert_ne!(status(&response), Status::Ok);
+        hang(&mut cluster, false);
+        assert_eq!(cluster.fill("a", 1), 1);
+    });
+}
+
+#[test]
+fn a_new_leader_completes_the_change_that_its_predecessor_began() {
+    guards_against(Mutant::JointLeft, || {
+        let mut cluster = Cluster::new(1, setup(3));
+        cluster.fill("a", 1);
+        let [leader, followers @ ..] = roles(&mut cluster);
+        cluster.fill("a", 1);
+        let sim = &mut cluster.sim;
+        let voters = followers.map(|node| replica_id(sim, node).unwrap());
+        change(sim, leader, ChangeMembers::ReplaceAllVoters(BTreeSet::from(voters)));
+        sim.until(|sim| is_joint(sim, leader).then_some(()));
+        // The leader never learns that the joint configuration is committed.
+        sim.cut(&followers.map(Host::Node), &[Host::Node(leader)]);
+        sim.until(|sim| followers.iter().all(|node| is_joint(sim, *node)).then_some(()));
+        cluster.kill(leader);
+        cluster.within(Duration::from_secs(10), |cluster| {
+            followers.iter().all(|node| !is_joint(&cluster.sim, *node))
+        });
+    });
+}
+
+/// A node was to have no replica and then one again. For a minute the leader waited for the learner that had left, and admitted no other.
+#[test]
+fn nobody_waits_for_a_learner_that_has_left() {
+    guards_against(Mutant::LeftLearnerAwaited, || {
+        let mut cluster = Cluster::new(1, setup(3));
+        cluster.fill("a", 1);
+        let [leader, other, wiped] = roles(&mut cluster);
+        cluster.kill(wiped);
+        let sim = &mut cluster.sim;
+        sim.replace_disk(wiped, DiskImage::default());
+        sim.start(wiped);
+        // It asks for its vote, and receives no entry.
+        let learner = sim.until(|sim| replica_id(sim, wiped));
+        sim.cut(&[leader, other].map(Host::Node), &[Host::Node(wiped)]);
+        sim.run_for(Duration::from_millis(500));
+        change(sim, leader, ChangeMembers::RemoveNodes(BTreeSet::from([learner])));
+        sim.run_for(Duration::from_millis(100));
+        sim.heal();
+        cluster.within(Duration::from_secs(20), |cluster| {
+            let replica = cluster.sim.replicas(wiped)[0].replica(0);
+            replica.is_some_and(|replica| replica.config().id != learner && replica.votes())
+        });
+    });
+}
