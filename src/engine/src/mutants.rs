@@ -326,34 +326,31 @@ pub const fn active(_: Mutant) -> bool {
     false
 }
 
-/// Requires a script to panic with a bug planted, and prints the line that `tests/mutants` counts.
+/// Requires a script to panic with a bug planted.
 ///
 /// # Panics
 /// If the script passes.
 #[cfg(feature = "mutants")]
-#[expect(clippy::print_stdout, reason = "only tests call it")]
 pub fn fails_with(bug: Mutant, script: impl Fn()) {
     choose(Some(bug));
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(script));
     choose(None);
     assert!(outcome.is_err(), "it passes with the planted bug {}", bug.name());
-    println!("\ncaught by a script: {}", bug.name());
 }
 
-/// Does nothing in a build without the bugs.
-#[cfg(not(feature = "mutants"))]
-pub fn fails_with(_: Mutant, _: impl Fn()) {}
-
-/// Names tests of the enclosing module, each with the bugs under which it must fail. The checks exist with the feature `mutants`, in the
-/// module `planted`.
+/// Names tests of the enclosing module, each with the bugs under which it must fail. With the feature `mutants` that gives a test
+/// `planted::TEST::BUG` for each, which `tests/mutants` counts.
 #[macro_export]
 macro_rules! planted {
     ($($test:ident: $($bug:ident)|+,)+) => {
         #[cfg(feature = "mutants")]
+        #[allow(non_snake_case, reason = "a test is named after its bug")]
         mod planted {
-            $(#[test]
-            fn $test() {
-                $($crate::mutants::fails_with($crate::mutants::Mutant::$bug, super::$test);)+
+            $(mod $test {
+                $(#[test]
+                fn $bug() {
+                    $crate::mutants::fails_with($crate::mutants::Mutant::$bug, super::super::$test);
+                })+
             })+
         }
     };

@@ -6,7 +6,7 @@ mod read_only;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use generation_backup::destination::Destination;
 use generation_host::config::{self, Config, ConfigError, JournalShare};
@@ -307,6 +307,18 @@ impl Node {
         bridge: Option<Arc<dyn Bridge>>,
         ended: impl Fn(CoreId) + Clone + Send + 'static,
     ) -> Result<Self, NodeError> {
+        let ended = Mutex::new(ended);
+        let ended = move |core| ended.lock().unwrap_or_else(PoisonError::into_inner)(core);
+        Self::open(config, directory, bridge, Arc::new(ended))
+    }
+
+    /// It has no type parameter, so that the cores' generic code is compiled here once, and not in each caller's crate.
+    fn open(
+        config: &Config,
+        directory: Option<DataDirectory>,
+        bridge: Option<Arc<dyn Bridge>>,
+        ended: Arc<dyn Fn(CoreId) + Send + Sync>,
+    ) -> Result<Self, NodeError> {
         let Prepared {
             certificates,
             warning,
@@ -379,7 +391,7 @@ impl Node {
                     Ok::<_, NodeError>(opened.run())
                 }
             },
-            ended,
+            move |core| ended(core),
         );
         let executors = executors.map_err(|failure| match failure {
             StartFailure::Executor(error) => error.into(),

@@ -16,7 +16,7 @@ fn program(directory: &Path, help: &str, level: &str) -> PathBuf {
 case "$*" in
 "dev --help") echo "Usage: generation dev [OPTIONS] {help}" ;;
 dev*) echo "$*" > "{directory}/arguments"
-      echo '{{"client_config":"client.toml","nodes":[{{"addr":"127.0.0.1:1","pid":'$$'}}]}}'
+      echo '{{"ready":true,"client_config":"client.toml","nodes":[{{"addr":"127.0.0.1:1","pid":'$$'}}]}}'
       exec sleep 60 ;;
 status*) echo '{{"durability":"{level}"}}' ;;
 --version) echo "generation 9" ;;

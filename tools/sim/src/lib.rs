@@ -27,6 +27,7 @@ mod network;
 mod observer;
 mod pki;
 mod points;
+mod ports;
 mod queues;
 mod removals;
 mod replica_state;

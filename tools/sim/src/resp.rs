@@ -1,48 +1,14 @@
 //! A client's connection to a Redis listener, in RESP2.
 
 use std::io::Write as _;
-use std::net::IpAddr;
 
 use generation_node::env::CoreId;
-use generation_node::{RedisEndpoint, RedisEndpoints};
 use redis_protocol::resp2::decode::decode;
 pub use redis_protocol::resp2::types::OwnedFrame as Resp;
 
+use crate::ports::Port;
 use crate::sim::{Sim, TOKEN};
 use crate::sockets::{Direction, Segment};
-
-/// The Redis listeners of every node, in the order in which they are bound.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Port {
-    Standalone,
-    Cluster,
-    Sentinel,
-}
-
-impl Port {
-    pub(crate) const ALL: [Self; 3] = [Self::Standalone, Self::Cluster, Self::Sentinel];
-
-    pub(crate) const fn number(self) -> u16 {
-        match self {
-            Self::Standalone => 6_379,
-            Self::Cluster => 7_000,
-            Self::Sentinel => 26_379,
-        }
-    }
-}
-
-/// What a node with this address advertises.
-pub(crate) fn endpoints(ip: IpAddr) -> RedisEndpoints {
-    let endpoint = |port: Port| RedisEndpoint {
-        host: ip.to_string(),
-        port: port.number(),
-    };
-    RedisEndpoints {
-        standalone: endpoint(Port::Standalone),
-        cluster: Some(endpoint(Port::Cluster)),
-        sentinel: Some(endpoint(Port::Sentinel)),
-    }
-}
 
 /// One connection. No method blocks.
 #[derive(Debug, Clone, Copy)]

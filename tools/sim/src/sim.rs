@@ -303,7 +303,7 @@ impl Sim {
         self.begin_gossip(node, &mut config);
         let redis = setup.redis_timeout.map(|request_timeout| RedisConfig {
             request_timeout,
-            endpoints: crate::resp::endpoints(self.addr(node).ip()),
+            endpoints: crate::ports::endpoints(self.addr(node).ip()),
             ..RedisConfig::default()
         });
         for core in 0..cores {

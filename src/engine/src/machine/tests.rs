@@ -397,7 +397,7 @@ fn effects_hold_only_in_the_entry_after_the_one_that_was_read() {
     });
     assert!(matches!(
         apply(&mut machine, 2, 1_000, &[effects])[..],
-        [Reply::Atomic(_)]
+        [Reply::Effects(_)]
     ));
     assert_eq!(apply(&mut machine, 3, 1_000, &[effects]), [Reply::Outdated]);
 }

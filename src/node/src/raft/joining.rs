@@ -630,7 +630,7 @@ impl<D: Disk, T: Transport> Admission<D, T> {
 
     /// Gives a learner its vote once it has caught up, and takes it from whatever else of the group lived on its node.
     async fn promote(&self, replica: &Replica<D, T>, id: ReplicaId) {
-        let end = CoreInstant::now() + CATCH_UP;
+        let end = CoreInstant::now() + CATCH_UP * if active(Mutant::LeftLearnerAwaited) { 60 } else { 1 };
         let _change = loop {
             if has_caught_up(replica, id)
                 && let Some(change) = self.shards.begin_change(self.shard, replica)

@@ -35,23 +35,38 @@ use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, Types, Vote
 use super::wire::{self, Chunks, ChunksReply};
 use crate::peers::Kind;
 
-/// Nobody else is there.
-#[derive(Clone)]
-struct Nobody;
+/// A script's answer to a call, by node, kind and payload, and the time that it takes. `None`: the node cannot be reached.
+type Script = dyn Fn(u64, u8, Bytes) -> Option<(Duration, Bytes)>;
 
-impl Transport for Nobody {
-    async fn call(&self, node: u64, _: u16, _: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
-        Err(CallError::Unreachable(node))
+/// The other nodes. It is one type for all tests, because each type compiles openraft again.
+#[derive(Clone)]
+struct Others(Option<Rc<Script>>);
+
+/// Nobody else is there.
+const NOBODY: Others = Others(None);
+
+impl Others {
+    fn answering(script: impl Fn(u64, u8, Bytes) -> Option<(Duration, Bytes)> + 'static) -> Self {
+        Self(Some(Rc::new(script)))
+    }
+}
+
+impl Transport for Others {
+    async fn call(&self, node: u64, _: u16, kind: u8, payload: Bytes, _: Instant) -> Result<Bytes, CallError> {
+        let answer = self.0.as_ref().and_then(|script| script(node, kind, payload));
+        let (takes, reply) = answer.ok_or(CallError::Unreachable(node))?;
+        Runtime::sleep(takes).await;
+        Ok(reply)
     }
 
     fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
 
     fn is_alive(&self, _: u64) -> bool {
-        false
+        self.0.is_some()
     }
 }
 
-type Alone = Replica<MemoryDisk, Nobody>;
+type Alone = Replica<MemoryDisk, Others>;
 
 const JOURNAL: JournalConfig = JournalConfig {
     identity: Identity {
@@ -103,7 +118,7 @@ async fn start_roomy(bench: &Bench, disk: &MemoryDisk) -> (Journal<MemoryDisk>, 
 
 async fn start_with(bench: &Bench, disk: &MemoryDisk, config: ReplicaConfig) -> (Journal<MemoryDisk>, Alone) {
     let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
-    let replica = Replica::start(bench.ambient(), &journal, disk.clone(), Nobody, config)
+    let replica = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config)
         .await
         .unwrap();
     (journal, replica)
@@ -278,7 +293,7 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
         let journal = Journal::open(bench.ambient(), disk.clone(), config).await.unwrap();
         let mut config = replica_config(&[1]);
         config.machine.shard_config.max_records = Some(4);
-        let starting = Replica::start(bench.ambient(), &journal, disk.clone(), Nobody, config);
+        let starting = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config);
         let replica: Alone = starting.await.unwrap();
         leads(&replica).await;
         let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
@@ -526,7 +541,7 @@ fn a_flipped_bit_in_a_snapshot_is_refused() {
     bench.run(async {
         let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
         let config = replica_config(&[1]);
-        let started = Replica::start(bench.ambient(), &journal, disk.clone(), Nobody, config).await;
+        let started = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config).await;
         let error = started.unwrap_err().to_string();
         assert!(error.contains("checksum"), "{error}");
         journal.stop();
@@ -713,7 +728,7 @@ fn a_replica_that_lost_its_journal_does_not_start() {
             beginning: Beginning::Resume,
             ..replica_config(&[1])
         };
-        let started = Replica::start(bench.ambient(), &journal, disk.clone(), Nobody, config).await;
+        let started = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config).await;
         assert!(
             matches!(started, Err(ReplicaError::Lost { shard: 0, id: 1 })),
             "{started:?}"
@@ -871,7 +886,7 @@ fn a_deferred_snapshot_waits_unless_the_journal_is_short_of_room() {
                 durability: Durability::Sync,
                 snapshot_bytes: 1,
             };
-            let shards = Shards::open(bench.ambient(), MemoryDisk::on(&bench), Nobody, config)
+            let shards = Shards::open(bench.ambient(), MemoryDisk::on(&bench), NOBODY, config)
                 .await
                 .unwrap();
             shards.defer_snapshots(true);

@@ -19,7 +19,8 @@ use super::endpoint::Endpoint;
 use super::{Log, WorkloadSetup};
 use crate::dice::Dice;
 use crate::history::{Event, Outcome};
-use crate::resp::{Port, Resp, RespConnection, encode};
+use crate::ports::Port;
+use crate::resp::{Resp, RespConnection, encode};
 use crate::sim::Sim;
 
 /// How long connecting and authenticating may take, and the pause before the next attempt.

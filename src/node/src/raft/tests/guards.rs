@@ -98,49 +98,31 @@ fn a_delayed_transfer_does_not_depose_a_newer_leader() {
 }
 
 /// Replica 2 refuses, and still follows the leader whose election the candidate took part in. Replica 3 grants a little later.
-#[derive(Clone, Default)]
-struct Split(Rc<Cell<bool>>);
-
-impl Transport for Split {
-    async fn call(&self, node: u64, _: u16, kind: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
-        if kind == Kind::Vote.code() {
-            self.0.set(true);
-            return Err(CallError::Unreachable(node));
-        }
-        Runtime::sleep(Duration::from_millis(node)).await;
-        let response = VoteResponse::<Types>::new(Vote::new_committed(2, 2), None, node == 3);
-        Ok(wire::reply(Some(&response)))
-    }
-
-    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
-
-    fn is_alive(&self, _: u64) -> bool {
-        true
-    }
-}
-
 #[test]
 fn one_refusal_does_not_cancel_a_pre_vote() {
     let bench = Bench::new();
     bench.run(async {
-        let (disk, peers) = (MemoryDisk::on(&bench), Split::default());
+        let (disk, has_campaigned) = (MemoryDisk::on(&bench), Rc::new(Cell::new(false)));
+        let noted = Rc::clone(&has_campaigned);
+        let peers = Others::answering(move |node, kind, _| {
+            if kind == Kind::Vote.code() {
+                noted.set(true);
+                return None;
+            }
+            let response = VoteResponse::<Types>::new(Vote::new_committed(2, 2), None, node == 3);
+            Some((Duration::from_millis(node), wire::reply(Some(&response))))
+        });
         let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
-        let starting = Replica::start(
-            bench.ambient(),
-            &journal,
-            disk,
-            peers.clone(),
-            replica_config(&[1, 2, 3]),
-        );
+        let starting = Replica::start(bench.ambient(), &journal, disk, peers, replica_config(&[1, 2, 3]));
         let replica = starting.await.unwrap();
         replica.allow_elections(false);
         let request = VoteRequest::new(Vote::new(2, 2), Some(entry(9, Payload::Blank).log_id));
         assert!(replica.raft().vote(request).await.unwrap().vote_granted);
         Runtime::sleep(Duration::from_millis(10)).await;
-        peers.0.set(false);
+        has_campaigned.set(false);
         replica.raft().trigger().elect(true).await.unwrap();
         Runtime::sleep(Duration::from_millis(100)).await;
-        assert!(peers.0.get(), "no election followed");
+        assert!(has_campaigned.get(), "no election followed");
         journal.stop();
     });
 }

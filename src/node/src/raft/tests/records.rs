@@ -9,24 +9,12 @@ use super::*;
 use crate::raft::joining::Placement;
 use crate::types::view::{View, Views};
 
-/// The other members of the controller, with their records. Without any they do not answer.
-#[derive(Clone, Default)]
-struct Members(Rc<RefCell<Option<Cluster>>>);
-
-impl Transport for Members {
-    async fn call(&self, node: u64, _: u16, kind: u8, payload: Bytes, _: Instant) -> Result<Bytes, CallError> {
-        let records = self.0.borrow();
-        let records = records.as_ref().filter(|_| kind == Kind::Records.code());
-        let since = || u64::from_le_bytes(payload[..].try_into().unwrap());
-        let delta = records.map(|records| records.encode_delta(since()).into());
-        delta.ok_or(CallError::Unreachable(node))
-    }
-
-    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
-
-    fn is_alive(&self, _: u64) -> bool {
-        true
-    }
+/// The other members of the controller, which have these records. Without any they do not answer.
+fn members(records: Rc<RefCell<Option<Cluster>>>) -> Others {
+    Others::answering(move |_, kind, payload| {
+        let since = u64::from_le_bytes(payload[..].try_into().ok().filter(|_| kind == Kind::Records.code())?);
+        Some((Duration::ZERO, records.borrow().as_ref()?.encode_delta(since).into()))
+    })
 }
 
 /// The records of three nodes with one shard.
@@ -46,13 +34,18 @@ fn founded() -> Cluster {
 fn a_leader_goes_by_its_record_only_if_a_member_confirms_that_it_is_the_newest() {
     let bench = Bench::new();
     bench.run(async {
-        let (members, mut records) = (Members::default(), founded());
+        let (theirs, mut records) = (Rc::default(), founded());
         let config = ShardsConfig {
             journal: JOURNAL,
             durability: Durability::Sync,
             snapshot_bytes: 1 << 20,
         };
-        let opening = Shards::open(bench.ambient(), MemoryDisk::on(&bench), members.clone(), config);
+        let opening = Shards::open(
+            bench.ambient(),
+            MemoryDisk::on(&bench),
+            members(Rc::clone(&theirs)),
+            config,
+        );
         let shards = opening.await.unwrap();
         let placement = Rc::new(Placement {
             node: 1,
@@ -63,13 +56,13 @@ fn a_leader_goes_by_its_record_only_if_a_member_confirms_that_it_is_the_newest()
         shards.settle(placement, replica_config(&[1]).machine).await.unwrap();
         assert!(!shards.is_up_to_date(0).await, "nobody answers");
 
-        members.0.replace(Some(records.clone()));
+        theirs.replace(Some(records.clone()));
         assert!(shards.is_up_to_date(0).await);
 
         let key = key_of(RecordKey::Shard(0));
         let value = records.delta(0).find(|(own, ..)| *own == key).unwrap().1.to_vec();
         records.apply(&key, &value, records.version() + 1).unwrap();
-        members.0.replace(Some(records));
+        theirs.replace(Some(records));
         assert!(!shards.is_up_to_date(0).await, "the record was written again");
         shards.stop().await;
     });

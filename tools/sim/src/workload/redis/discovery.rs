@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use generation_proto::limits::SLOTS;
 
 use crate::network::Host;
-use crate::resp::{Port, Resp};
+use crate::ports::Port;
+use crate::resp::Resp;
 use crate::world::{host_of, node_addr};
 
 /// The question that a new connection to `port` asks first, if it is one for discovery.

@@ -6,7 +6,8 @@ use generation_proto::diagnostics::NODE_REMOVED;
 use super::commands::{Command, Failure, Role};
 use crate::history::txn::{StepResult, TxnReply};
 use crate::history::{Op, Outcome, Reply};
-use crate::resp::{Port, Resp};
+use crate::ports::Port;
+use crate::resp::Resp;
 
 /// The errors that any command may get under faults.
 const UNAVAILABLE: [&str; 3] = ["TRYAGAIN", "CLUSTERDOWN", "MISCONF"];

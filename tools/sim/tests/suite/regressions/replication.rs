@@ -1,11 +1,13 @@
 //! Elections, reads and evictions in a group with a fixed node list.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use generation_node::points;
 use generation_node::raft::runtime::{ambient, within};
 use generation_proto::{Consistency, Operation, RequestOptions, Status};
-use generation_sim::{Ambush, Host, Kill, Strike};
+use generation_sim::{Ambush, Host, Kill, Sim, Strike};
 
 use crate::common::*;
 use crate::mistakes::{disks, settings, setup};
@@ -240,20 +242,32 @@ fn a_read_does_not_share_a_confirmation_that_began_before_it() {
     guards_against(Mutant::ReadSharesLate, || {
         let mut cluster = Cluster::new(1, setup(3));
         let [leader, follower, _] = roles(&mut cluster);
-        let [writer, reader] = [leader, follower].map(|node| cluster.lane(node));
-        let sim = &mut cluster.sim;
+        let (writer, sim) = (cluster.lane(leader), &mut cluster.sim);
         put(sim, writer, b"k", b"old");
-        assert_eq!(get(sim, reader, b"k").unwrap(), b"old");
         sim.slow_link(
             &[Host::Node(leader)],
             &[Host::Node(follower)],
             Duration::from_millis(50),
         );
-        send(sim, reader, Operation::Get { key: b"k" }, RequestOptions::default());
+        let read = |sim: &mut Sim| {
+            let (replica, seen) = (sim.replicas(follower)[0].replica(0).unwrap(), Rc::new(Cell::new(None)));
+            let result = Rc::clone(&seen);
+            let read = async move {
+                replica.linearize().await.unwrap();
+                let value = replica
+                    .machine()
+                    .with(|machine| Some(machine.shard().peek(b"k")?.value.to_vec()));
+                result.set(value);
+            };
+            sim.spawn(follower, within(ambient(sim.env(follower, 0)), read));
+            seen
+        };
+        read(sim);
         sim.run_for(Duration::from_millis(5));
         // The leader's reply to the first read is on its way.
         put(sim, writer, b"k", b"new");
-        assert_eq!(get(sim, reader, b"k").unwrap(), b"new");
+        let second = read(sim);
+        assert_eq!(sim.until(|_| second.take()), b"new");
     });
 }
 
