@@ -76,3 +76,19 @@ fn appends_and_confirmations_that_are_lost_are_repeated() {
     }
     assert_eq!(cluster.stat(leader, "shard.0.term"), terms[0]);
 }
+
+/// Periodic work skips idle shards in nine ticks of ten, but not those with entries to expire.
+#[test]
+fn an_idle_shard_removes_an_expired_entry_at_the_next_tick() {
+    let mut cluster = Cluster::new(1, setup(3));
+    for ttl_ms in [8_000, 8_300, 8_600] {
+        cluster.put_for("brief", ttl_ms);
+        let leader = cluster.leader();
+        let replica = cluster.sim.replicas(leader)[0].replica(0).unwrap();
+        let begun = cluster.sim.now();
+        let is_empty = || replica.machine().with(|machine| machine.shard().stats().records == 0);
+        cluster.sim.until(|_| is_empty().then_some(()));
+        let late = (cluster.sim.now() - begun).saturating_sub(Duration::from_millis(ttl_ms));
+        assert!(late < Duration::from_millis(150), "{late:?}");
+    }
+}
