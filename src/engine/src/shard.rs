@@ -383,14 +383,17 @@ impl Shard {
 
     /// Counts entries as used that another replica has served, by the hashes of their keys. What is not here is passed over.
     pub fn note_uses(&mut self, hashes: &[u64]) {
-        // Most reads are of few keys, which are looked up once.
-        let mut recent = [None; 256];
-        for &hash in hashes {
-            let known = &mut recent[usize::from(hash as u8)];
-            if known.is_none_or(|(own, _)| own != hash) {
-                *known = self.store.find_hash(hash).map(|entry| (hash, entry));
-            }
-            if let Some((_, entry)) = *known {
+        // Most reads are of few keys, and only the last uses of each count: S3-FIFO counts three, and LRU one.
+        let mut later = [(0, 0_u8); 256];
+        let counts = |hash: &&u64| {
+            let (known, uses) = &mut later[usize::from(**hash as u8)];
+            *uses = if *known == **hash { uses.saturating_add(1) } else { 1 };
+            *known = **hash;
+            *uses <= 3
+        };
+        let counted: Vec<&u64> = hashes.iter().rev().filter(counts).collect();
+        for &hash in counted.into_iter().rev() {
+            if let Some(entry) = self.store.find_hash(hash) {
                 self.store.touch(entry);
             }
         }
