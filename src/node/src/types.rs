@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod bridge;
+pub(crate) mod by_shard;
 pub(crate) mod clocks;
 pub(crate) mod config;
 pub(crate) mod databases;

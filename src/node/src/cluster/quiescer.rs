@@ -17,7 +17,6 @@
 //! Not here: liveness, and the protocol itself.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -34,6 +33,7 @@ use crate::raft::runtime::Runtime;
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::transport::PeerTransport;
+use crate::types::by_shard::ByShard;
 
 /// Idle time after which a leader proposes to quiesce.
 const IDLE: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ pub(crate) struct Quiescer<D: Disk> {
     ran: Cell<Option<Instant>>,
     recovers_until: Cell<Option<Instant>>,
     /// By shard.
-    stills: RefCell<BTreeMap<u16, Still>>,
+    stills: RefCell<ByShard<u16, Still>>,
 }
 
 impl<D: Disk> Quiescer<D> {
@@ -259,19 +259,23 @@ impl<D: Disk> Quiescer<D> {
     /// Whether a shard's replica is quiesced.
     pub(crate) fn is_still(&self, shard: u16) -> bool {
         let stills = self.stills.borrow();
-        let still = stills.get(&shard);
+        let still = stills.get(shard);
         still.is_some_and(|still| still.quiescence.is_still())
     }
 
     fn with(&self, shard: u16, now: Instant, work: impl FnOnce(&mut Still)) {
         let mut stills = self.stills.borrow_mut();
-        work(stills.entry(shard).or_insert_with(|| Still {
+        if let Some(still) = stills.get_mut(shard) {
+            return work(still);
+        }
+        let still = Still {
             quiescence: Quiescence::new(shard, self.node, PATIENCE),
             last_words: 0,
             last_asked: now,
             stood: now,
             starts: Rc::default(),
-        }));
+        };
+        work(stills.insert(shard, still));
     }
 
     fn local(&self, shard: u16, now: Instant) -> Option<Local> {
@@ -336,7 +340,7 @@ impl<D: Disk> Quiescer<D> {
     fn start_clock(&self, shard: u16, replica: &Replica<D>) {
         replica.rest().set_quiesced(false);
         let mut stills = self.stills.borrow_mut();
-        let Some(still) = stills.get_mut(&shard) else { return };
+        let Some(still) = stills.get_mut(shard) else { return };
         let starts = Rc::clone(&still.starts);
         starts.set(starts.get() + 1);
         let this = starts.get();

@@ -160,11 +160,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let mut shards = Vec::new();
         self.with_wanted(|wanted| {
             let replicas = self.0.replicas.borrow();
-            let mut here = replicas.keys().peekable();
-            shards.extend(wanted.iter().filter(|shard| {
-                while here.next_if(|other| other < shard).is_some() {}
-                here.next_if_eq(shard).is_none()
-            }));
+            shards.extend(wanted.iter().filter(|shard| replicas.get(**shard).is_none()));
         });
         shards.extend(self.attended(|shard, _| shard));
         shards.sort_unstable();

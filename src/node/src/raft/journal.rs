@@ -54,6 +54,7 @@ use self::write_times::WriteTimes;
 use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
 use super::types::{LogId, Types, to_journal};
 use crate::env::disk::Disk;
+use crate::types::by_shard::ByShard;
 use crate::types::histogram::Histogram;
 
 pub(crate) use copy::LogCopy;
@@ -198,7 +199,7 @@ impl Owned {
     reason = "each is a fact of its own, and most of their combinations occur"
 )]
 struct State<D: Disk> {
-    logs: BTreeMap<u32, ShardLog>,
+    logs: ByShard<u32, ShardLog>,
     queue: VecDeque<Queued>,
     /// Commit marks that go with the next frame, if there is one.
     committed: Vec<(u32, Option<DiskLogId>)>,
@@ -307,13 +308,13 @@ impl<D: Disk> Journal<D> {
     /// The shards with a replica here, with its id.
     pub fn replicas(&self) -> Vec<(u32, u64)> {
         let state = self.0.state.borrow();
-        state.logs.iter().map(|(shard, log)| (*shard, log.replica)).collect()
+        state.logs.iter().map(|(shard, log)| (shard, log.replica)).collect()
     }
 
     /// The log of a shard's replica. One of another replica that was here is forgotten.
     pub fn shard(&self, shard: u32, replica: u64) -> LogStore<D> {
         let mut state = self.0.state.borrow_mut();
-        if state.logs.get(&shard).is_none_or(|log| log.replica != replica) {
+        if state.logs.get(shard).is_none_or(|log| log.replica != replica) {
             state.logs.insert(shard, ShardLog::new(replica));
             self.push(&mut state, Owned::Other(Record::Create { shard, replica }), None);
         }
@@ -325,7 +326,7 @@ impl<D: Disk> Journal<D> {
     pub(super) fn started(&self, shard: u32) {
         let mut state = self.0.state.borrow_mut();
         let durable = state.writer.durable_up_to();
-        if let Some(log) = state.logs.get_mut(&shard) {
+        if let Some(log) = state.logs.get_mut(shard) {
             log.started();
             log.shrink(self.0.config.kept_bytes, durable);
         }
@@ -338,7 +339,7 @@ impl<D: Disk> Journal<D> {
         let up_to = to_journal(snapshot);
         let reaches = {
             let state = self.0.state.borrow();
-            let Some(log) = state.logs.get(&shard) else {
+            let Some(log) = state.logs.get(shard) else {
                 return Ok(());
             };
             if log.purged.is_some_and(|purged| purged.index >= up_to.index) {
@@ -353,7 +354,7 @@ impl<D: Disk> Journal<D> {
             entries.first().map(|entry| to_journal(&entry.log_id)) != Some(up_to)
         };
         let mut state = self.0.state.borrow_mut();
-        let Some(log) = state.logs.get_mut(&shard) else {
+        let Some(log) = state.logs.get_mut(shard) else {
             return Ok(());
         };
         let after = log.purged;
@@ -374,7 +375,7 @@ impl<D: Disk> Journal<D> {
         {
             let mut state = self.0.state.borrow_mut();
             state.check()?;
-            if state.logs.remove(&shard).is_none() {
+            if state.logs.remove(shard).is_none() {
                 return Ok(());
             }
             state.committed.retain(|(marked, _)| *marked != shard);
@@ -435,7 +436,7 @@ impl<D: Disk> Journal<D> {
         if state.queue.iter().any(is_in_the_way) {
             return Ok(false);
         }
-        let Some(log) = state.logs.get_mut(&shard) else {
+        let Some(log) = state.logs.get_mut(shard) else {
             return Ok(false);
         };
         let ends = entries.first().map(|entry| entry.log_id.index).zip(entries.last());
@@ -504,7 +505,7 @@ impl<D: Disk> Journal<D> {
     /// Bytes by which a shard's log has grown since it was last purged, roughly; without what was there at the start.
     pub fn grown_bytes(&self, shard: u32) -> u64 {
         let state = self.0.state.borrow();
-        state.logs.get(&shard).map_or(0, ShardLog::grown_bytes)
+        state.logs.get(shard).map_or(0, ShardLog::grown_bytes)
     }
 
     /// When the disk last had room for a new segment file.
@@ -611,7 +612,7 @@ impl<D: Disk> Journal<D> {
 
     fn mark_committed(&self, shard: u32, committed: Option<DiskLogId>) {
         let mut state = self.0.state.borrow_mut();
-        if let Some(log) = state.logs.get_mut(&shard) {
+        if let Some(log) = state.logs.get_mut(shard) {
             log.committed = committed;
             match state.committed.iter_mut().find(|(marked, _)| *marked == shard) {
                 Some((_, mark)) => *mark = committed,
@@ -657,7 +658,7 @@ impl<D: Disk> State<D> {
             sync_times: Histogram::default(),
             write_times: WriteTimes::default(),
             grown_at: None,
-            logs: BTreeMap::new(),
+            logs: ByShard::default(),
             queue: VecDeque::new(),
             committed: Vec::new(),
             waiting: VecDeque::new(),

@@ -49,6 +49,7 @@ use super::types::{Place, ReplicaId};
 use super::wire;
 use crate::env::disk::Disk;
 use crate::peers::Kind;
+use crate::types::by_shard::ByShard;
 pub use crate::types::config::Durability;
 use crate::types::ids::CoreId;
 use crate::types::memory::Gauge;
@@ -157,7 +158,7 @@ pub(super) struct Inner<D: Disk, T> {
     pub(super) disk: D,
     pub(super) transport: T,
     pub(super) journal: Journal<D>,
-    pub(super) replicas: RefCell<BTreeMap<u16, Replica<D, T>>>,
+    pub(super) replicas: RefCell<ByShard<u16, Replica<D, T>>>,
     /// The shards of this core, whether they have a replica here or not.
     pub(super) placed: RefCell<BTreeMap<u16, Rc<Placed>>>,
     /// Those of them that are to have a replica here, and the view that says so.
@@ -321,7 +322,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     /// Takes a replica out of the core's set.
     pub(super) fn take(&self, shard: u16) -> Option<Replica<D, T>> {
         self.0.dormancy.disturb();
-        self.0.replicas.borrow_mut().remove(&shard)
+        self.0.replicas.borrow_mut().remove(shard)
     }
 
     /// Stops a shard's replica for good: it does not belong to the group any more. The disk says so too when this returns.
@@ -334,7 +335,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     /// The replica of a shard.
     pub fn replica(&self, shard: u16) -> Option<Replica<D, T>> {
-        self.0.replicas.borrow().get(&shard).cloned()
+        self.0.replicas.borrow().get(shard).cloned()
     }
 
     /// The number of replicas.
@@ -344,7 +345,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     /// The shards that there is a replica of, ascending.
     pub(crate) fn here(&self) -> Vec<u16> {
-        self.0.replicas.borrow().keys().copied().collect()
+        self.0.replicas.borrow().iter().map(|(shard, _)| shard).collect()
     }
 
     /// All of them, by shard.
@@ -352,7 +353,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let replicas = self.0.replicas.borrow();
         replicas
             .iter()
-            .map(|(shard, replica)| (*shard, replica.clone()))
+            .map(|(shard, replica)| (shard, replica.clone()))
             .collect()
     }
 
@@ -383,8 +384,8 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let replicas = self.0.replicas.borrow();
         let grown_at = self.0.journal.grown_at();
         replicas
-            .values()
-            .any(|replica| replica.machine().failed_at() > grown_at)
+            .iter()
+            .any(|(_, replica)| replica.machine().failed_at() > grown_at)
     }
 
     /// The present state of the disk.

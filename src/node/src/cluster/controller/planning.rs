@@ -216,38 +216,40 @@ impl<D: Disk> Planner<D> {
                 preflight::set_config(&cluster, name, value)
             }
             Verb::Progress => {
-                // Planned afresh, so that the answer reflects the latest change.
-                let planned = plan(&cluster, &seen);
-                let under_way = planned.progress.moving.iter().map(describe_move);
-                let next = planned.steps.iter().map(|step| step.text.clone());
-                let (passing, stuck): (Vec<_>, Vec<_>) = planned
-                    .stuck
-                    .iter()
-                    .partition(|stuck| is_passing(&cluster, &seen, stuck));
-                let awaited = passing
-                    .iter()
-                    .map(|stuck| format!("{}: waiting for a node's report", stuck.about));
-                let steps = under_way
-                    .chain(next)
-                    .chain(awaited)
-                    .chain(self.splitting.progress(&cluster));
-                let progress = Progress {
-                    leader: self.group.own.info.node,
-                    steps: steps.chain(memory::unrecorded(&cluster, &seen)).collect(),
-                    stuck: stuck
-                        .iter()
-                        .map(ToString::to_string)
-                        .chain(self.splitting.hindrance())
-                        .collect(),
-                };
                 let mut out = BytesMut::new();
-                progress.encode(&mut out);
+                self.progress(&cluster, &seen).encode(&mut out);
                 return Ok((Vec::new(), out.freeze()));
             }
             Verb::Describe | Verb::Records | Verb::Found | Verb::Adopt => return Err(malformed(verb)),
         };
         let steps = steps.map_err(|refusal| refused(refusal.to_string()))?;
         Ok((steps, Bytes::new()))
+    }
+
+    /// What is under way, next and stuck.
+    fn progress(&self, cluster: &Cluster, seen: &Observed) -> Progress {
+        // Planned afresh, so that the answer reflects the latest change.
+        let planned = plan(cluster, seen);
+        let under_way = planned.progress.moving.iter().map(describe_move);
+        let next = planned.steps.iter().map(|step| step.text.clone());
+        let (passing, stuck): (Vec<_>, Vec<_>) =
+            planned.stuck.iter().partition(|stuck| is_passing(cluster, seen, stuck));
+        let awaited = passing
+            .iter()
+            .map(|stuck| format!("{}: waiting for a node's report", stuck.about));
+        let steps = under_way
+            .chain(next)
+            .chain(awaited)
+            .chain(self.splitting.progress(cluster));
+        Progress {
+            leader: self.group.own.info.node,
+            steps: steps.chain(memory::unrecorded(cluster, seen)).collect(),
+            stuck: stuck
+                .iter()
+                .map(ToString::to_string)
+                .chain(self.splitting.hindrance())
+                .collect(),
+        }
     }
 }
 

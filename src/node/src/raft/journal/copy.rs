@@ -52,7 +52,7 @@ impl<D: Disk> Journal<D> {
     pub(crate) async fn copy(&self, shard: u32) -> io::Result<LogCopy> {
         let entries = read::entries(self, shard, 0, u64::MAX, usize::MAX).await?;
         let state = self.0.state.borrow();
-        let log = state.logs.get(&shard).ok_or_else(|| {
+        let log = state.logs.get(shard).ok_or_else(|| {
             let message = format!("the journal has no data for shard {shard}");
             io::Error::new(io::ErrorKind::NotFound, message)
         })?;
@@ -121,7 +121,7 @@ impl<D: Disk> Journal<D> {
     pub(crate) async fn copy_from(&self, source: &Self, shard: u32) -> io::Result<()> {
         let (head, committed, last) = {
             let state = source.0.state.borrow();
-            let log = state.logs.get(&shard).ok_or(io::ErrorKind::NotFound)?;
+            let log = state.logs.get(shard).ok_or(io::ErrorKind::NotFound)?;
             let head = LogCopy {
                 replica: log.replica,
                 vote: log.vote,
@@ -146,7 +146,7 @@ impl<D: Disk> Journal<D> {
             };
             copied = Some(to_journal(&end.log_id));
             let records = entries.iter().map(|entry| record_of(shard, entry)).collect();
-            if let Some(log) = self.0.state.borrow_mut().logs.get_mut(&shard) {
+            if let Some(log) = self.0.state.borrow_mut().logs.get_mut(shard) {
                 for entry in entries {
                     log.append(entry);
                 }

@@ -274,7 +274,7 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
             break;
         };
         if let Owned::Entry { shard, log_id, .. } = &record
-            && let Some(log) = state.logs.get_mut(shard)
+            && let Some(log) = state.logs.get_mut(*shard)
         {
             log.sealed(*log_id, sequence);
             state.unsynced.push_back((sequence, *shard));
@@ -350,7 +350,7 @@ fn bring_forward<D: Disk>(state: &mut State<D>) -> usize {
 /// Rewrites what is queued about a shard's log so that a purge stands in front: entries that it covers need not be written. Does
 /// nothing where the purge can pass them, or where a replica begins or ends in the queue.
 fn condense<D: Disk>(state: &mut State<D>, shard: u32) {
-    let Some(log) = state.logs.get(&shard) else { return };
+    let Some(log) = state.logs.get(shard) else { return };
     let Some(purged) = log.purged.filter(|purged| log.first_unsealed() <= purged.index + 1) else {
         return;
     };

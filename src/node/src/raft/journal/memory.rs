@@ -36,7 +36,7 @@ impl<D: Disk> Journal<D> {
     /// The index of a shard's first entry in memory, and the bytes from there on.
     pub(crate) fn in_memory(&self, shard: u32) -> (u64, usize) {
         let state = self.0.state.borrow();
-        let log = state.logs.get(&shard);
+        let log = state.logs.get(shard);
         log.map_or((0, 0), |log| (log.first_kept(), log.kept_bytes()))
     }
 
@@ -44,7 +44,7 @@ impl<D: Disk> Journal<D> {
     pub(crate) fn release(&self, shard: u32, index: u64) {
         let mut state = self.0.state.borrow_mut();
         let durable = state.writer.durable_up_to();
-        if let Some(log) = state.logs.get_mut(&shard) {
+        if let Some(log) = state.logs.get_mut(shard) {
             log.release(index, durable);
         }
     }
@@ -69,7 +69,7 @@ impl<D: Disk> State<D> {
             && sequence <= durable
         {
             self.unsynced.pop_front();
-            if let Some(log) = self.logs.get_mut(&shard) {
+            if let Some(log) = self.logs.get_mut(shard) {
                 log.note_durable(durable, at);
                 let before = log.kept_bytes();
                 log.shrink(each, durable);

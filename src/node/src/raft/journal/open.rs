@@ -56,7 +56,7 @@ pub(super) async fn open<D: Disk>(
         recovered.next_generation,
     );
     let mut state = State::new(writer, config.segments);
-    state.logs = logs;
+    state.logs = logs.into_iter().collect();
     state.found_files = segments.len();
     state.idle_after = recovered.next_sequence - 1;
     state.next_file = segments

@@ -34,7 +34,7 @@ pub(super) async fn entries<D: Disk>(
     loop {
         let source = {
             let state = journal.0.state.borrow();
-            let Some(log) = state.logs.get(&shard) else {
+            let Some(log) = state.logs.get(shard) else {
                 return Ok(entries);
             };
             let last = log.last.map_or(0, |last| last.index + 1);
@@ -74,7 +74,7 @@ pub(super) async fn entries<D: Disk>(
 }
 
 fn source<D: Disk>(state: &State<D>, shard: u32, start: u64, end: u64, limit: usize) -> io::Result<Source<D>> {
-    let log = &state.logs[&shard];
+    let log = state.logs.get(shard).expect("invariant: the caller has found the log");
     if start >= log.first_kept() {
         let mut bytes = 0;
         let mut newest = Vec::with_capacity((end - start).min(64) as usize);
@@ -103,7 +103,7 @@ fn source<D: Disk>(state: &State<D>, shard: u32, start: u64, end: u64, limit: us
 fn is_current<D: Disk>(state: &State<D>, shard: u32, start: u64, frame: &Placement, last: u64) -> bool {
     let end = state
         .logs
-        .get(&shard)
+        .get(shard)
         .and_then(|log| log.last)
         .map_or(0, |last| last.index + 1);
     let run = state.writer.index().runs(shard, start).next();

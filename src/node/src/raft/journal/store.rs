@@ -75,7 +75,7 @@ impl<D: Disk> LogStore<D> {
     /// The last vote, which may not be on the disk yet; nobody is told of it before.
     pub(crate) fn vote(&self) -> Option<Vote> {
         let state = self.journal.0.state.borrow();
-        let vote = state.logs.get(&self.shard)?.vote?;
+        let vote = state.logs.get(self.shard)?.vote?;
         let leader_id = LeaderId {
             term: vote.term,
             node_id: vote.leader,
@@ -91,32 +91,32 @@ impl<D: Disk> LogStore<D> {
         if !self.journal.is_durable() {
             return Some(self.journal.0.ambient.origin());
         }
-        self.journal.0.state.borrow().logs.get(&self.shard)?.durable_at(index)
+        self.journal.0.state.borrow().logs.get(self.shard)?.durable_at(index)
     }
 
     /// Index of the last entry that is marked as committed.
     pub(crate) fn committed_index(&self) -> Option<u64> {
         let state = self.journal.0.state.borrow();
-        Some(state.logs.get(&self.shard)?.committed?.index)
+        Some(state.logs.get(self.shard)?.committed?.index)
     }
 
     /// The last entry that is marked as committed.
     pub(crate) fn committed(&self) -> Option<LogId> {
         let state = self.journal.0.state.borrow();
-        state.logs.get(&self.shard)?.committed.map(from_journal)
+        state.logs.get(self.shard)?.committed.map(from_journal)
     }
 
     /// Index of the last entry, durable or not.
     pub(crate) fn last_index(&self) -> u64 {
         let state = self.journal.0.state.borrow();
-        let last = state.logs.get(&self.shard).and_then(|log| log.last.or(log.purged));
+        let last = state.logs.get(self.shard).and_then(|log| log.last.or(log.purged));
         last.map_or(0, |last| last.index)
     }
 
     /// Whether the first this replica promised in the vote's term was to follow the vote's candidate.
     pub(crate) fn promised_first(&self, vote: Vote) -> bool {
         let state = self.journal.0.state.borrow();
-        let log = state.logs.get(&self.shard);
+        let log = state.logs.get(self.shard);
         log.is_some_and(|log| log.promised_first(vote.leader_id.term, vote.leader_id.node_id))
     }
 
@@ -124,7 +124,7 @@ impl<D: Disk> LogStore<D> {
     #[inline]
     pub(crate) fn ends_with(&self, commands: Option<&[u8]>) -> (u64, bool) {
         let state = self.journal.0.state.borrow();
-        let log = state.logs.get(&self.shard);
+        let log = state.logs.get(self.shard);
         let last = log.and_then(|log| log.last).map_or(0, |last| last.index);
         let has = |commands: &[u8]| {
             let entry = log.and_then(|log| log.kept(last, u64::MAX).next());
@@ -246,7 +246,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
         let state = self.journal.0.state.borrow();
-        let log = state.logs.get(&self.shard);
+        let log = state.logs.get(self.shard);
         Ok(LogState {
             last_purged_log_id: log.and_then(|log| log.purged).map(from_journal),
             last_log_id: log.and_then(|log| log.last).map(from_journal),
@@ -263,7 +263,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
             let mut state = self.journal.0.state.borrow_mut();
             state.check()?;
             let (shard, vote) = (self.shard, disk_vote(vote));
-            let Some(log) = state.logs.get_mut(&shard) else {
+            let Some(log) = state.logs.get_mut(shard) else {
                 return Err(retired(shard));
             };
             log.promise(vote);
@@ -287,7 +287,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let state = self.journal.0.state.borrow();
-        let log = state.logs.get(&self.shard);
+        let log = state.logs.get(self.shard);
         Ok(log.and_then(|log| log.committed).map(from_journal))
     }
 
@@ -309,7 +309,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
                 *bytes = bytes::Bytes::copy_from_slice(bytes);
             }
             state.memory_bytes += log::bytes_of(&entry);
-            let Some(log) = state.logs.get_mut(&shard) else {
+            let Some(log) = state.logs.get_mut(shard) else {
                 return Err(retired(shard));
             };
             if let Some(end) = log.last.filter(|end| entry.log_id.index > end.index + 1) {
@@ -358,7 +358,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         let mut state = self.journal.0.state.borrow_mut();
         state.check()?;
         let (shard, after) = (self.shard, last_log_id.as_ref().map(to_journal));
-        let Some(log) = state.logs.get_mut(&shard) else {
+        let Some(log) = state.logs.get_mut(shard) else {
             return Err(retired(shard));
         };
         let end = after.map_or(0, |after| after.index + 1);
@@ -379,7 +379,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         let mut state = self.journal.0.state.borrow_mut();
         state.check()?;
         let (shard, up_to) = (self.shard, to_journal(&log_id));
-        let Some(log) = state.logs.get_mut(&shard) else {
+        let Some(log) = state.logs.get_mut(shard) else {
             return Err(retired(shard));
         };
         log.purge(up_to);

@@ -71,7 +71,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let attended = replicas
             .iter()
             .filter(|(_, replica)| is_full_pass || !replica.rest().is_dormant());
-        attended.map(|(shard, replica)| each(*shard, replica)).collect()
+        attended.map(|(shard, replica)| each(shard, replica)).collect()
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
         let dormancy = Dormancy::default();
         for _ in 0..2 {
             assert!(dormancy.is_full_pass());
-            assert_eq!(passes(&dormancy, 29), Vec::from_iter(1..30));
+            assert_eq!(passes(&dormancy, 29), (1..30).collect::<Vec<_>>());
             assert_eq!(passes(&dormancy, 35), [10, 20, 30]);
             dormancy.disturb();
         }

@@ -196,7 +196,9 @@ fn a_snapshot_does_not_replace_a_newer_state() {
         let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         let mut machine = replica.machine().clone();
-        machine.install_snapshot(&old.meta, old.snapshot).await.unwrap();
+        Box::pin(machine.install_snapshot(&old.meta, old.snapshot))
+            .await
+            .unwrap();
         assert!(machine.with(|machine| machine.shard().peek(b"a").is_some()));
         journal.stop();
     });
@@ -219,7 +221,7 @@ fn a_replica_that_stops_while_it_loads_a_snapshot_keeps_its_state() {
             machine.end();
         };
         let (installed, ()) =
-            futures_util::future::join(installing.install_snapshot(&sent.meta, sent.snapshot), stop).await;
+            futures_util::future::join(Box::pin(installing.install_snapshot(&sent.meta, sent.snapshot)), stop).await;
         assert!(installed.is_err() && machine.applied().is_none());
         journal.stop();
     });
