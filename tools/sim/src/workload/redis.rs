@@ -35,6 +35,7 @@ const STAGGER: Duration = Duration::from_millis(4);
 
 /// What Redis clients do.
 #[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options of a scenario")]
 pub struct RedisClients {
     /// How many there are.
     pub count: usize,
