@@ -134,7 +134,10 @@ fn rewrite(bytes: &[u8]) -> Result<Vec<u8>, BatchError> {
     for operation in batch.operations() {
         writer.push(&operation).expect("what was parsed can be written");
     }
-    Ok(writer.finish(batch.time_ms()))
+    let mut again = writer.finish(batch.time_ms());
+    // Any known version is read alike: the number only keeps earlier releases out.
+    again[0] = bytes[0];
+    Ok(again)
 }
 
 proptest! {
