@@ -42,8 +42,8 @@ mutants! {
     VoteForgotten = "vote-forgotten",
     /// A replica gives its vote to two candidates of one term.
     VotesTwice = "votes-twice",
-    /// A restarted leader goes on in its old term.
-    LeaderRestored = "leader-restored",
+    /// A follower takes long appends however far its state machine is behind.
+    BacklogUnbounded = "backlog-unbounded",
     /// An entry counts as durable when it is queued.
     AppendUnsynced = "append-unsynced",
     /// The journal's stage of a turn acknowledges a frame before it writes it.

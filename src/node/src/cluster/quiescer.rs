@@ -330,6 +330,7 @@ impl<D: Disk> Quiescer<D> {
                 Action::StopClock => {
                     replica.raft().runtime_config().tick(false);
                     replica.rest().set_quiesced(true);
+                    replica.allow_elections(false);
                 }
                 Action::StartClock => self.start_clock(shard, &replica),
                 Action::Campaign => self.campaign(&replica, Duration::ZERO),

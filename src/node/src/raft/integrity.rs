@@ -13,9 +13,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use openraft::AnyError;
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 
 use super::types::{LeaderId, LogId, ReplicaId, Types, Vote};
+use super::wire::AppendReply;
 
 /// How many recent states a replica remembers. Replicas that are further apart are compared when they have caught up.
 const SAMPLES: usize = 512;
@@ -146,17 +147,16 @@ impl Integrity {
         follower: ReplicaId,
         request: &AppendEntriesRequest<Types>,
         known: Known,
-        response: &AppendEntriesResponse<Types>,
+        response: &AppendReply,
     ) -> Result<(), RPCError<Types>> {
         let (vote, before) = (request.vote, request.prev_log_id.map(|log_id| log_id.index));
         let rolled_back = || RPCError::Unreachable(Unreachable::new(&AnyError::error("the replica was rolled back")));
         let acknowledged = known.acknowledged;
         let matched = match response {
-            AppendEntriesResponse::HigherVote(_) => return Ok(()),
+            AppendReply::HigherVote(_) => return Ok(()),
             _ if known.is_rolled_back => return Err(rolled_back()),
-            AppendEntriesResponse::Success => request.entries.last().map(|entry| entry.log_id.index).or(before),
-            AppendEntriesResponse::PartialSuccess(matched) => matched.map(|log_id| log_id.index),
-            AppendEntriesResponse::Conflict if acknowledged.is_some() && before <= acknowledged => {
+            AppendReply::Accepted => request.entries.last().map(|entry| entry.log_id.index).or(before),
+            AppendReply::Conflict if acknowledged.is_some() && before <= acknowledged => {
                 if self.under(vote, |followers| followers.rolled_back.insert(follower)) == Some(true) {
                     tracing::error!(
                         shard,
@@ -169,8 +169,8 @@ impl Integrity {
                 return Err(rolled_back());
             }
             // openraft accepts one step back, and several appends may have been in flight when it was allowed.
-            AppendEntriesResponse::Conflict if self.has_regained(vote, follower, before) => return Err(rolled_back()),
-            AppendEntriesResponse::Conflict => None,
+            AppendReply::Conflict if self.has_regained(vote, follower, before) => return Err(rolled_back()),
+            AppendReply::Conflict => None,
         };
         if let Some(index) = matched {
             self.note_acknowledged(vote, follower, index);

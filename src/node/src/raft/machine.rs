@@ -36,7 +36,7 @@ use super::integrity::{Sample, Samples};
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, defer_wakes, yield_now};
 use super::snapshot::{self, Pacing, SnapshotFile};
 pub use super::types::MachineConfig;
-use super::types::{Entry, LeaderId, LogId, Payload, Place, ReplicaId, Replies, SnapshotMeta, StoredMembership, Types};
+use super::types::{Entry, LeaderId, LogId, Membership, Payload, Replies, SnapshotMeta, StoredMembership, Types};
 use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::types::failpoints;
@@ -52,7 +52,7 @@ const APPLIED_BYTES: usize = 128 << 10;
 /// How often to look whether another snapshot has been finished.
 const BUSY: Duration = Duration::from_millis(20);
 
-type Snapshot<D> = openraft::storage::Snapshot<LeaderId, ReplicaId, Place, SnapshotFile<D>>;
+type Snapshot<D> = openraft::storage::Snapshot<LeaderId, Membership, SnapshotFile<D>>;
 
 /// A shard's state. Clones are the same.
 pub struct StateMachine<D: Disk>(Rc<Shared<D>>);

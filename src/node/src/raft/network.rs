@@ -24,8 +24,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{AnyError, Config, OptionalSend};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Select2};
@@ -35,10 +35,10 @@ use self::heartbeats::Heartbeats;
 use super::followers::{Follower, Followers};
 use super::integrity::Integrity;
 use super::machine::Hurry;
-use super::runtime::{CoreInstant, Runtime, uncancelled};
+use super::runtime::{CoreInstant, Runtime};
 use super::snapshot::{Outgoing, Pace, SnapshotFile};
-use super::types::{LeaderId, Place, ReplicaId, Types, Vote};
-use super::wire::{self, Chunks, ChunksReply, Wire};
+use super::types::{LeaderId, Membership, Place, ReplicaId, Types, Vote};
+use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply, Wire};
 use crate::env::disk::Disk;
 use crate::peers::{Kind, LinkState, Payload};
 use crate::types::failpoints;
@@ -292,7 +292,7 @@ impl<T: Transport> Route<T> {
         rpc: &AppendEntriesRequest<Types>,
         delivery: Delivery,
         timeout: Duration,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendReply, RPCError<Types>> {
         self.note(rpc);
         let (sent, known) = (CoreInstant::now(), self.integrity.known(rpc.vote, self.to));
         let request = wire::append(self.to, rpc, &mut self.buffer.borrow_mut());
@@ -311,13 +311,13 @@ impl<T: Transport> Route<T> {
         };
         let response = self.read_answer(RPCTypes::AppendEntries, answer, timeout)?;
         self.integrity.check(self.shard, self.to, rpc, known, &response)?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, AppendReply::HigherVote(_)) {
             self.follower.acknowledge(rpc.vote, sent);
         }
         Ok(response)
     }
 
-    /// Sends a vote request or a leader transfer. openraft would cancel it after the shortest election timeout, which a round trip may exceed.
+    /// Sends a vote request or a leader transfer. A round trip may exceed the shortest election timeout.
     async fn ask_in_election<Q: Wire, A: Wire>(
         &self,
         action: RPCTypes,
@@ -326,7 +326,8 @@ impl<T: Transport> Route<T> {
         option: &RPCOption,
     ) -> Result<A, RPCError<Types>> {
         let request = wire::request(self.to, message).into();
-        uncancelled(self.ask(action, kind, request, option.hard_ttl() * ELECTION_CALL_TIMEOUTS)).await
+        self.ask(action, kind, request, option.hard_ttl() * ELECTION_CALL_TIMEOUTS)
+            .await
     }
 
     async fn ask<A: Wire>(
@@ -458,7 +459,7 @@ impl<T: Transport, D: Disk> Target<T, D> {
 }
 
 /// What came of the appends of a stream, in order.
-type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
+type AppendResults<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
 fn unreachable(what: &str) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error(what)))
@@ -471,8 +472,8 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        appending::append_reliably(&self.route, &rpc, &option).await
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        appending::outcome(&rpc, appending::append_reliably(&self.route, &rpc, &option).await?)
     }
 
     fn stream_append<'s, S>(
@@ -507,7 +508,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let answer = self
             .route
-            .ask_in_election(RPCTypes::Vote, Kind::Vote.code(), &rpc, &option)
+            .ask_in_election(RPCTypes::Vote, Kind::Vote.code(), &Campaign::from(rpc), &option)
             .await;
         D::point(failpoints::VOTE_ANSWERED);
         answer
@@ -518,20 +519,15 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let asking = self
-            .route
-            .ask_in_election(RPCTypes::Vote, Kind::PreVote.code(), &rpc, &option);
-        let mut response: VoteResponse<Types> = asking.await?;
-        // openraft adopts a greater vote without this flag. With it, a vote for the same candidate seems greater, and adopting that
-        // cancels the round and restarts the election timer.
-        response.vote.committed = false;
-        Ok(response)
+        self.route
+            .ask_in_election(RPCTypes::PreVote, Kind::PreVote.code(), &Campaign::from(rpc), &option)
+            .await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::storage::Snapshot<LeaderId, ReplicaId, Place, SnapshotFile<D>>,
+        snapshot: openraft::storage::Snapshot<LeaderId, Membership, SnapshotFile<D>>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -571,7 +567,7 @@ mod tests {
     impl Transport for Noting {
         async fn call(&self, _: u64, _: u16, kind: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
             self.calls.borrow_mut().push(kind);
-            Ok(wire::reply(Some(&AppendEntriesResponse::<Types>::Success)))
+            Ok(wire::reply(Some(&AppendReply::Accepted)))
         }
 
         fn tell(&self, _: u64, _: u16, kind: u8, _: Bytes) {

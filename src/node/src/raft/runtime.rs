@@ -38,7 +38,6 @@ pub use oneshot::{LocalOneshot, OneshotReceiver, OneshotSender, SenderLost};
 pub use scheduler::Scheduler;
 pub(crate) use scheduler::{DEFERRAL, Stage, defer_relayed_wakes, defer_wakes};
 pub(crate) use tasks::Tasks;
-pub(crate) use timeout::uncancelled;
 pub use timeout::{Elapsed, Sleep, Timeout};
 pub use watch::{LocalWatch, WatchReceiver, WatchSender};
 

@@ -15,7 +15,7 @@ use generation_engine::machine::Reply;
 use generation_engine::session::{SessionLimits, SessionWrite};
 use generation_engine::{Command, Condition, Outcome as EngineOutcome, Policy, ShardConfig, Version};
 use openraft::network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftStateMachine as _;
 use openraft_rt::AsyncRuntime as _;
 
@@ -32,7 +32,7 @@ use super::shards::{Durability, Shards, ShardsConfig};
 use super::snapshot::{Outgoing, load};
 use super::testing::{Bench, MemoryDisk};
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, Types, Vote};
-use super::wire::{self, Chunks, ChunksReply};
+use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply};
 use crate::peers::Kind;
 
 /// A script's answer to a call, by node, kind and payload, and the time that it takes. `None`: the node cannot be reached.
@@ -800,8 +800,8 @@ fn a_replica_that_catches_up_leaves_most_of_its_core_to_others() {
                 };
                 let began = super::runtime::Ambient::now(&bench);
                 let reply = replica.handle(Kind::Append.code(), wire::request(1, &request)).await;
-                let reply: Option<AppendEntriesResponse<Types>> = wire::read_reply(reply).unwrap();
-                assert!(matches!(reply, Some(AppendEntriesResponse::Success)), "{reply:?}");
+                let reply: Option<AppendReply> = wire::read_reply(reply).unwrap();
+                assert!(matches!(reply, Some(AppendReply::Accepted)), "{reply:?}");
                 super::runtime::Ambient::now(&bench) - began
             };
             append(0, membership).await;

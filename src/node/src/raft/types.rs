@@ -48,16 +48,16 @@ pub type Vote = openraft::impls::Vote<LeaderId>;
 pub type Membership = openraft::Membership<ReplicaId, Place>;
 
 /// The same with the entry that said so.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, ReplicaId, Place>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 
 /// What an entry holds.
-pub type Payload = openraft::EntryPayload<Commands, ReplicaId, Place>;
+pub type Payload = openraft::EntryPayload<Commands, Membership>;
 
 /// An entry of a shard's log.
 pub type Entry = openraft::Entry<LeaderId, Payload>;
 
 /// What a snapshot is of.
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, ReplicaId, Place>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 
 /// openraft's view of this project.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +71,8 @@ impl RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::impls::ChangeMembers<ReplicaId, Place>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = Runtime;

@@ -26,7 +26,7 @@
 //!
 //! reply     0  u8   0 refused: no such replica here, or it has stopped. Else 1 and by kind:
 //!  1, 2            vote, u8 1 if granted, else 0, optional last log id
-//!  3               u8 0 success; 1 partial, optional log id; 2 conflict; 3 higher vote, vote
+//!  3               u8 0 accepted; 2 conflict; 3 higher vote, vote
 //!  4               u8 0 go on, u64 offset; 1 installed, vote
 //!  5               u8 0 accepted; 1 other vote: vote expected, vote found; 2 not flushed: optional log ids expected and found
 //!  6               u8 0 read at, log id; 1 no leader here: u8 1 if one is known, u64 replica, u64 node; 2 no quorum
@@ -37,8 +37,8 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 use super::membership;
@@ -49,6 +49,44 @@ use crate::peers::Payload as Pieces;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message between replicas")]
 pub(crate) struct Malformed;
+
+/// A request for a vote or a pre-vote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Campaign {
+    pub(crate) vote: Vote,
+    pub(crate) last_log_id: Option<LogId>,
+    /// The leader of the term before has asked the candidate to take over.
+    pub(crate) is_transfer: bool,
+}
+
+impl From<VoteRequest<Types>> for Campaign {
+    fn from(request: VoteRequest<Types>) -> Self {
+        Self {
+            vote: request.vote,
+            last_log_id: request.last_log_id,
+            is_transfer: request.leadership_transfer_from.is_some(),
+        }
+    }
+}
+
+/// What is said to an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AppendReply {
+    Accepted,
+    /// The follower lacks the entry before it.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<Types>> for AppendReply {
+    fn from(result: AppendResult<Types>) -> Self {
+        match result {
+            Ok(_) => Self::Accepted,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 /// Chunks of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,9 +203,9 @@ pub(crate) fn append(to: ReplicaId, request: &AppendEntriesRequest<Types>, out: 
 const KEPT_BYTES: usize = 16 << 10;
 
 /// Encodes the reply to an append.
-pub(crate) fn append_reply(response: Option<&AppendEntriesResponse<Types>>) -> Bytes {
+pub(crate) fn append_reply(response: Option<&AppendReply>) -> Bytes {
     match response {
-        Some(AppendEntriesResponse::Success) => Bytes::from_static(&[1, 0]),
+        Some(AppendReply::Accepted) => Bytes::from_static(&[1, 0]),
         other => reply(other),
     }
 }
@@ -394,17 +432,19 @@ impl Wire for JoinReply {
     }
 }
 
-impl Wire for VoteRequest<Types> {
+impl Wire for Campaign {
     fn encode(&self, out: &mut BytesMut) {
         self.vote.encode(out);
         self.last_log_id.encode(out);
-        self.leadership_transfer.encode(out);
+        self.is_transfer.encode(out);
     }
 
     fn decode(input: &mut Bytes) -> Option<Self> {
-        let mut request = Self::new(Vote::decode(input)?, Option::decode(input)?);
-        request.leadership_transfer = bool::decode(input)?;
-        Some(request)
+        Some(Self {
+            vote: Vote::decode(input)?,
+            last_log_id: Option::decode(input)?,
+            is_transfer: bool::decode(input)?,
+        })
     }
 }
 
@@ -457,14 +497,10 @@ impl Wire for AppendEntriesRequest<Types> {
     }
 }
 
-impl Wire for AppendEntriesResponse<Types> {
+impl Wire for AppendReply {
     fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Success => out.put_u8(0),
-            Self::PartialSuccess(matching) => {
-                out.put_u8(1);
-                matching.encode(out);
-            }
+            Self::Accepted => out.put_u8(0),
             Self::Conflict => out.put_u8(2),
             Self::HigherVote(vote) => {
                 out.put_u8(3);
@@ -475,8 +511,7 @@ impl Wire for AppendEntriesResponse<Types> {
 
     fn decode(input: &mut Bytes) -> Option<Self> {
         Some(match take_u8(input)? {
-            0 => Self::Success,
-            1 => Self::PartialSuccess(Option::decode(input)?),
+            0 => Self::Accepted,
             2 => Self::Conflict,
             3 => Self::HigherVote(Vote::decode(input)?),
             _ => return None,
@@ -669,8 +704,12 @@ mod tests {
     fn messages_are_read_as_they_were_written() {
         let vote = Vote::new(4, 2);
         let committed = Vote::new_committed(5, 1);
-        survives(&VoteRequest::new(vote, None));
-        survives(&VoteRequest::new(vote, Some(log_id(8))));
+        survives(&Campaign::from(VoteRequest::new(vote, None)));
+        survives(&Campaign {
+            vote,
+            last_log_id: Some(log_id(8)),
+            is_transfer: true,
+        });
         survives(&VoteResponse {
             vote: committed,
             vote_granted: true,
@@ -696,10 +735,9 @@ mod tests {
             ],
             leader_commit: None,
         });
-        survives(&AppendEntriesResponse::<Types>::Success);
-        survives(&AppendEntriesResponse::PartialSuccess(Some(log_id(3))));
-        survives(&AppendEntriesResponse::<Types>::Conflict);
-        survives(&AppendEntriesResponse::HigherVote(vote));
+        survives(&AppendReply::Accepted);
+        survives(&AppendReply::Conflict);
+        survives(&AppendReply::HigherVote(vote));
         survives(&Chunks {
             vote,
             snapshot: 1 << 99,

@@ -20,7 +20,7 @@ use futures_util::{Stream, StreamExt as _};
 use generation_engine::mutants::{Mutant, active};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::network::{RPCOption, RPCTypes};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::{AnyError, LogIdOptionExt as _};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
@@ -30,6 +30,7 @@ use crate::peers::MAX_DATAGRAM_PAYLOAD_BYTES;
 use crate::raft::followers::Awaited;
 use crate::raft::runtime::{CoreInstant, DEFERRAL, Runtime};
 use crate::raft::types::{LogId, Payload, Types};
+use crate::raft::wire::{AppendReply, Malformed};
 
 /// Bytes of an entry on the wire beside its commands.
 const ENTRY_OVERHEAD: usize = 29;
@@ -45,7 +46,7 @@ const DATAGRAM_TIMEOUT: Duration = MAX_PAUSE.saturating_mul(2);
 const COMMIT_HOLD: Duration = DEFERRAL;
 
 type Request = AppendEntriesRequest<Types>;
-type Response = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
+type Response = Result<AppendReply, RPCError<Types>>;
 
 /// A stream of appends to one replica.
 pub(super) struct Appending<'s, T, D, S> {
@@ -56,7 +57,7 @@ pub(super) struct Appending<'s, T, D, S> {
     matched: Option<LogId>,
     /// The last append, if it had entries and was accepted.
     sent: Option<Sent>,
-    /// A part at most of the last append was accepted.
+    /// The last append was not accepted.
     has_ended: bool,
 }
 
@@ -77,7 +78,7 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
     }
 
     /// Sends what needs an answer next, and waits for that.
-    pub(super) async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RPCError<Types>>> {
+    pub(super) async fn next(&mut self) -> Option<Result<AppendResult<Types>, RPCError<Types>>> {
         if std::mem::replace(&mut self.has_ended, true) {
             return None;
         }
@@ -99,14 +100,14 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
             let is_held = held_until.take() == Some(CoreInstant::now());
             rpc = Box::pin(self.after_commit(&rpc, is_held)).await?;
         }
-        let (before, last) = (rpc.prev_log_id, last_of(&rpc));
+        let last = last_of(&rpc);
         let response = if let Some(heartbeats) = &mut self.target.heartbeats {
-            Box::pin(heartbeats.beat(&self.target.route, rpc, &self.option)).await
+            Box::pin(heartbeats.beat(&self.target.route, rpc.clone(), &self.option)).await
         } else {
             self.send(&rpc).await
         };
-        let result = response.map(|response| response.into_stream_result(before, last));
-        self.has_ended = !matches!(result, Ok(Ok(matched)) if matched == last);
+        let result = response.and_then(|reply| outcome(&rpc, reply));
+        self.has_ended = !matches!(result, Ok(Ok(_)));
         self.matched = last;
         Some(result)
     }
@@ -159,7 +160,7 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
             poll
         })
         .await;
-        let is_accepted = matches!(response, Ok(AppendEntriesResponse::Success));
+        let is_accepted = matches!(response, Ok(AppendReply::Accepted));
         route
             .follower
             .append_ended(response.is_ok(), last_of(rpc).filter(|_| is_accepted));
@@ -173,6 +174,16 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
         });
         response
     }
+}
+
+/// The reply to an append, in openraft's terms.
+pub(super) fn outcome(rpc: &Request, reply: AppendReply) -> Result<AppendResult<Types>, RPCError<Types>> {
+    Ok(match (reply, rpc.prev_log_id) {
+        (AppendReply::Accepted, _) => Ok(last_of(rpc)),
+        (AppendReply::HigherVote(vote), _) => Err(AppendError::HigherVote(vote)),
+        (AppendReply::Conflict, Some(log_id)) => Err(AppendError::Conflict { log_id, hint: None }),
+        (AppendReply::Conflict, None) => return Err(NetworkError::new(&Malformed).into()),
+    })
 }
 
 /// Fails if an append holds up an urgent purge.

@@ -1,7 +1,7 @@
 //! Heartbeats whose replies take longer than the heartbeat interval.
 //!
-//! openraft sends one heartbeat at a time and cancels it after one interval. On a long path, or to a busy follower, it would never see a
-//! reply, and would refuse writes for want of a lease. Here a cancelled heartbeat stays in flight, and its reply answers a later one.
+//! openraft sends one heartbeat at a time. After one that is lost or slow, the follower would hear nothing for too long. Here a heartbeat
+//! fails after one interval but stays in flight, and its reply answers a later one.
 //!
 //! So openraft's record of acknowledgements only says that a follower is in contact, and **nothing may rest on it for safety**: reads are
 //! confirmed by a round of their own, and leases are counted from the true send times in [`Followers`](crate::raft::followers::Followers).
@@ -13,18 +13,19 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use openraft::errors::RPCError;
-use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::network::{RPCOption, RPCTypes};
+use openraft::raft::AppendEntriesRequest;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{Delivery, Route, Transport};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::types::Types;
+use crate::raft::wire::AppendReply;
 
 /// Intervals for which a heartbeat stays in flight and its reply counts: two of the longest election timeouts.
 const LIFETIME_INTERVALS: u32 = 12;
 
-type Reply = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
+type Reply = Result<AppendReply, RPCError<Types>>;
 
 struct InFlight {
     expires: CoreInstant,
@@ -48,10 +49,10 @@ impl Heartbeats {
         self.0.retain(|heartbeat| now < heartbeat.expires);
         let late = poll_fn(|context| Poll::Ready(self.poll_replies(context))).await;
         let lifetime: Duration = option.hard_ttl() * LIFETIME_INTERVALS;
-        let route = Rc::clone(route);
+        let own = Rc::clone(route);
         self.0.push(InFlight {
             expires: now + lifetime,
-            reply: Box::pin(async move { route.append(&rpc, Delivery::Reliable, lifetime).await }),
+            reply: Box::pin(async move { own.append(&rpc, Delivery::Reliable, lifetime).await }),
         });
         let next = poll_fn(|context| self.poll_replies(context).map_or(Poll::Pending, Poll::Ready));
         match late {
@@ -59,7 +60,10 @@ impl Heartbeats {
                 Ok(Ok(reply)) => Ok(reply),
                 Ok(Err(_)) | Err(_) => Ok(late),
             },
-            Some(Err(_)) | None => next.await,
+            Some(Err(_)) | None => {
+                let reply = Runtime::timeout(option.hard_ttl(), next).await;
+                reply.unwrap_or_else(|_| Err(route.timed_out(RPCTypes::AppendEntries, option.hard_ttl())))
+            }
         }
     }
 

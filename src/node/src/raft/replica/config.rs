@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use generation_engine::mutants::{Mutant, active};
 use openraft::{Config, SnapshotPolicy};
 
 use crate::raft::machine::MachineConfig;
@@ -59,8 +58,8 @@ pub(super) fn raft_config(config: &ReplicaConfig) -> Config {
         max_in_snapshot_log_to_keep: 0,
         enable_elect: config.beginning != Beginning::Defer,
         enable_pre_vote: Some(true),
-        // A restored leader would keep its term, and reuse the log ids of a lost tail for other entries.
-        enable_leader_restore: Some(active(Mutant::LeaderRestored)),
+        // A former leader would campaign at once, even if it is deferred.
+        enable_leader_restore: Some(false),
         ..Config::default()
     }
 }

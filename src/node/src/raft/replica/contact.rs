@@ -3,8 +3,8 @@
 //! # Invariants
 //! - A follower that has ended its leader's lease and then hears from that leader refuses candidates again. openraft would keep the lease
 //!   off until the vote changes.
-//! - A candidate of a leadership transfer overrides only the lease of the term in which the transfer began. openraft would let a delayed
-//!   request override that of a newer leader.
+//! - A candidate of a leadership transfer overrides only the lease of the term in which the transfer began. Its request does not name the
+//!   leader who began it, and a delayed one must not depose a newer leader.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{Fatal, InitializeError, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use openraft::{Raft, RaftState};
 use openraft_rt::Instant as _;
 
@@ -28,7 +29,7 @@ use crate::env::disk::Disk;
 use crate::raft::journal::Journal;
 use crate::raft::machine::{Carried, Hurry, StateMachine};
 use crate::raft::network::{Network, Transport};
-use crate::raft::runtime::{Ambient, CoreInstant};
+use crate::raft::runtime::{Ambient, CoreInstant, WatchReceiver};
 use crate::raft::types::{ReplicaId, Types};
 use crate::types::failpoints;
 
@@ -154,6 +155,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         machine.started();
         followers.purge_urgently_when(urgent_purge(&raft, journal.clone()));
         let metrics = raft.server_metrics();
+        ignore_leader_contact(&metrics);
         followers.count_quorum_by(move |counts| {
             let metrics = metrics.borrow_watched();
             let [voters] = &metrics.membership_config.get_joint_config()[..] else {
@@ -237,9 +239,14 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         }
     }
 
-    /// Sets whether it campaigns when it hears no leader. A deferred replica does not.
+    /// Sets whether it campaigns when it hears no leader. A deferred or quiesced replica does not.
     pub(crate) fn allow_elections(&self, allowed: bool) {
-        self.0.raft.runtime_config().elect(allowed && !self.is_deferred());
+        let allowed = allowed && !self.is_deferred() && !self.0.rest.is_quiesced();
+        let switches = self.0.raft.runtime_config();
+        // Setting it wakes openraft.
+        if switches.is_elect_enabled() != allowed {
+            switches.elect(allowed);
+        }
     }
 
     /// Stops the replica. It answers no further requests.
@@ -276,6 +283,19 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             Err(Fatal::Panicked) | Ok(()) => Ended::Lost,
         })
     }
+}
+
+/// Keeps the time of the last append, which these metrics include, from waking all who wait for a change.
+fn ignore_leader_contact(metrics: &WatchReceiver<RaftServerMetrics<Types>>) {
+    let mut shown = metrics.borrow_watched().clone();
+    metrics.notify_only_if(move |metrics| {
+        shown.last_leader_contact = metrics.last_leader_contact;
+        let has_changed = shown != *metrics;
+        if has_changed {
+            shown = metrics.clone();
+        }
+        has_changed
+    });
 }
 
 /// A function that returns the last index of the newest snapshot while the log up to there must be purged even if a follower needs it.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Replica;
@@ -12,10 +12,10 @@ use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Pace;
 use crate::raft::types::{LogId, Types};
-use crate::raft::wire;
+use crate::raft::wire::{self, AppendReply, Campaign};
 
-/// A learner that gets a longer append is catching up, and yields most of its core to other work.
-const CATCHING_UP_BYTES: usize = 64 << 10;
+/// A longer append may take several turns to apply. A learner that gets one is catching up, and yields most of its core to other work.
+const LONG_APPEND_BYTES: usize = 64 << 10;
 
 /// Appends and heartbeats that may wait for the disk. More would use up the requests that a peer may have under way for all shards.
 const MAX_PENDING_APPENDS: u32 = 128;
@@ -46,7 +46,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                     let _ = raft.append_entries(request).await;
                 }
             }));
-            return wire::reply(Some(&AppendEntriesResponse::<Types>::Success));
+            return wire::reply(Some(&AppendReply::Accepted));
         }
         // The rare arms are boxed, so that an append's task does not carry their state.
         match kind {
@@ -64,10 +64,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             },
             Kind::Append | Kind::Commit => {
                 let hurries = || self.0.machine.hurries();
+                let is_long = payload.len() > LONG_APPEND_BYTES;
                 // No write waits for a learner, so it must not delay the shards that this core leads.
-                let pace = (payload.len() > CATCHING_UP_BYTES && !self.votes()).then(|| Pace::new(&hurries));
+                let pace = (is_long && !self.votes()).then(|| Pace::new(&hurries));
                 let reply = match wire::read(payload) {
-                    Ok(request) => wire::append_reply(self.append(request).await.as_ref()),
+                    Ok(request) => wire::append_reply(self.append(request, is_long).await.as_ref()),
                     Err(_) => wire::reply(None::<&()>),
                 };
                 if let Some(mut pace) = pace {
@@ -100,7 +101,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     /// Appends a leader's entries, unless they have a gap or contradict what this replica has committed.
-    async fn append(&self, request: AppendEntriesRequest<Types>) -> Option<AppendEntriesResponse<Types>> {
+    async fn append(&self, request: AppendEntriesRequest<Types>, is_long: bool) -> Option<AppendReply> {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         // openraft checks this in debug builds only.
         let first = request.prev_log_id.map_or(0, |previous| previous.index.wrapping_add(1));
@@ -120,12 +121,21 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             return None;
         }
         pending.update(|count| count + 1);
+        // openraft holds up to 1,024 committed entries in memory until they are applied, whatever their size.
+        if is_long
+            && !active(Mutant::BacklogUnbounded)
+            && let Some(committed) = self.0.log.committed_index()
+        {
+            // If the replica ends meanwhile, the append fails.
+            let _ = self.0.machine.reached(committed).await;
+        }
         let response = self.0.raft.append_entries(request).await;
         pending.update(|count| count - 1);
-        response.ok()
+        response.ok().map(AppendReply::from)
     }
 
-    async fn pre_vote(&self, request: VoteRequest<Types>) -> Option<VoteResponse<Types>> {
+    async fn pre_vote(&self, campaign: Campaign) -> Option<VoteResponse<Types>> {
+        let request = VoteRequest::new(campaign.vote, campaign.last_log_id);
         match self.refusal_under_lease() {
             Some(refusal) => Some(refusal),
             None => self.0.raft.pre_vote(request).await.ok(),
@@ -141,13 +151,17 @@ impl<D: Disk, T: Transport> Replica<D, T> {
 
     /// Answers a candidate. openraft orders votes by term and candidate, so it may grant two in one term. Clients and hints identify a
     /// leader by its term, so only the first vote of a term is reported as granted.
-    async fn vote(&self, mut request: VoteRequest<Types>) -> Option<VoteResponse<Types>> {
-        let vote = request.vote;
-        let allows_transfer = |own| self.0.contact.allows_transfer(own, vote.leader_id.term);
-        request.leadership_transfer &= self.0.log.vote().is_some_and(allows_transfer);
-        if let Some(refusal) = self.refusal_under_lease().filter(|_| !request.leadership_transfer) {
+    async fn vote(&self, campaign: Campaign) -> Option<VoteResponse<Types>> {
+        let vote = campaign.vote;
+        let is_overridden = |own: &_| campaign.is_transfer && self.0.contact.allows_transfer(*own, vote.leader_id.term);
+        let overridden = self.0.log.vote().filter(is_overridden);
+        if let Some(refusal) = self.refusal_under_lease().filter(|_| overridden.is_none()) {
             return Some(refusal);
         }
+        let request = VoteRequest {
+            leadership_transfer_from: overridden,
+            ..VoteRequest::new(vote, campaign.last_log_id)
+        };
         let mut response = self.0.raft.vote(request).await.ok()?;
         response.vote_granted &= self.0.log.promised_first(vote) || active(Mutant::VotesTwice);
         Some(response)

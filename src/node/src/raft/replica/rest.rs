@@ -1,4 +1,4 @@
-//! Whether periodic work may skip a replica (`shards::dormancy`).
+//! Whether a replica is quiesced, and whether periodic work may skip it (`shards::dormancy`).
 
 use std::cell::Cell;
 
@@ -17,6 +17,10 @@ impl Rest {
     /// Says whether time alone brings work for it: entries to expire, or memory to free.
     pub(crate) fn set_chores(&self, has_chores: bool) {
         self.has_chores.set(has_chores);
+    }
+
+    pub(super) fn is_quiesced(&self) -> bool {
+        self.is_quiesced.get()
     }
 
     pub(crate) fn is_dormant(&self) -> bool {

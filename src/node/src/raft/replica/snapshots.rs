@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft_rt::AsyncRuntime as _;
 
 use super::Replica;
@@ -133,8 +133,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         Some(installed.vote)
     }
 
-    /// Whether this replica's log has the entry that a snapshot ends with. It is then committed, and the snapshot is not needed. openraft
-    /// would go on applying that log while the installation is queued behind a write, and so could install it over a newer state.
+    /// Whether this replica's log has the entry that a snapshot ends with. It is then committed, and the snapshot need not be loaded.
     async fn commits_own_log(&self, vote: Vote, last: Option<LogId>) -> Option<bool> {
         let request = AppendEntriesRequest {
             vote,
@@ -143,7 +142,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             leader_commit: last,
         };
         let response = self.0.raft.append_entries(request).await.ok()?;
-        Some(matches!(response, AppendEntriesResponse::Success))
+        Some(response.is_ok())
     }
 
     fn log_unusable(&self, error: &io::Error) {

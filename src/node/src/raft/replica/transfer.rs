@@ -84,8 +84,8 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let _ = self.0.raft.handle_transfer_leader(transfer).await;
     }
 
-    /// Repeats the transfer until leadership has moved. After a transfer openraft's leader stays silent for the rest of `term` even if
-    /// the target was down, and quiesced followers would not notice.
+    /// Repeats the transfer until leadership has moved. If the target was down, a leader whose elections are off stays silent for
+    /// the rest of `term`, and quiesced followers would not notice.
     async fn retry_transfer(&self, term: u64) {
         loop {
             Runtime::sleep(self.0.config.timing.election_max).await;

@@ -10,6 +10,8 @@ use std::task::{Context, Poll, Waker};
 
 use openraft_rt::{SendError, TryRecvError};
 
+use super::scheduler;
+
 /// [`openraft_rt::Mpsc`] of one thread.
 #[derive(Debug)]
 pub struct LocalMpsc;
@@ -24,6 +26,8 @@ struct Channel<T> {
     /// Senders that wait for room, in the order in which they came.
     sending: VecDeque<(u64, Waker)>,
     next_ticket: u64,
+    /// The receiver's own task has sent the first message, [without a wake-up](scheduler::sent_to_own).
+    has_own: bool,
 }
 
 impl<T> Channel<T> {
@@ -58,6 +62,9 @@ impl<T> Channel<T> {
         if let Some((_, waker)) = self.sending.pop_front() {
             waker.wake();
         }
+        if std::mem::take(&mut self.has_own) {
+            scheduler::took_own();
+        }
         self.queue.pop_front()
     }
 }
@@ -85,6 +92,7 @@ impl openraft_rt::Mpsc for LocalMpsc {
             receiving: Waker::noop().clone(),
             sending: VecDeque::new(),
             next_ticket: 0,
+            has_own: false,
         }));
         (MpscSender(Rc::clone(&channel)), MpscReceiver(channel))
     }
@@ -133,7 +141,11 @@ impl<T> Future for Sending<'_, T> {
                 return Poll::Ready(Err(SendError(message)));
             }
             channel.queue.push_back(message);
-            channel.wake_receiver();
+            if channel.queue.len() == 1 && scheduler::sent_to_own(&channel.receiving) {
+                channel.has_own = true;
+            } else {
+                channel.wake_receiver();
+            }
             return Poll::Ready(Ok(()));
         }
         channel.wait_for_room(ticket, context.waker());

@@ -110,6 +110,8 @@ thread_local! {
     static SCHEDULERS: RefCell<BTreeMap<u64, Rc<Scheduler>>> = RefCell::default();
     static NEXT_ID: Cell<u64> = const { Cell::new(0) };
     static POLLED: Cell<Polled> = const { Cell::new(Polled { waker: 0, wake_at: None, wakes: Wakes::Prompt }) };
+    /// Messages that the task that is being polled has sent to itself, and not received.
+    static UNREAD: Cell<u32> = const { Cell::new(0) };
 }
 
 /// A slot's waker.
@@ -143,6 +145,20 @@ pub(super) fn wake_at(waker: &Waker, deadline: Instant) -> bool {
         POLLED.set(polled);
     }
     is_own
+}
+
+/// Counts a message for the task of `waker`, if that is being polled, and returns whether it is. The task is woken unless it
+/// [takes](took_own) the message in the same poll, as the stages of openraft's apply do. A wake-up would cost every entry a turn.
+#[inline]
+pub(super) fn sent_to_own(waker: &Waker) -> bool {
+    let is_own = POLLED.get().waker == waker.data().addr() && !waker.data().is_null();
+    UNREAD.set(UNREAD.get() + u32::from(is_own));
+    is_own
+}
+
+#[inline]
+pub(super) fn took_own() {
+    UNREAD.set(UNREAD.get().saturating_sub(1));
 }
 
 /// Sets whether the tasks that the running one wakes in the rest of its poll may wait for their next other input, for up to [`DEFERRAL`].
@@ -347,6 +363,7 @@ impl Scheduler {
         let polling = Polling;
         let is_pending = task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending();
         let wake_at = POLLED.get().wake_at.filter(|_| is_pending);
+        let has_unread = UNREAD.take() > 0;
         drop(polling);
         // What a task drops may wake others.
         let task = is_pending.then_some(task);
@@ -355,6 +372,9 @@ impl Scheduler {
         table.set_timer(index, wake_at);
         let slot = &mut table.slots[index as usize];
         slot.parts = Some((task, waker));
+        if has_unread {
+            slot.status = Status::Yielding;
+        }
         match (slot.status, slot.stage) {
             _ if !is_pending => {
                 slot.status = Status::Free;

@@ -153,6 +153,8 @@ mod tests {
     use futures_util::stream::FuturesUnordered;
     use openraft_rt::{AsyncRuntime as _, Mpsc as _, MpscReceiver as _, MpscSender as _};
 
+    use std::pin::Pin;
+
     use super::super::scheduler::{DEFERRAL, defer_wakes};
     use super::super::testing::Bench;
     use super::super::{LocalMpsc, Runtime, spawn, spawn_in, yield_now};
@@ -254,6 +256,44 @@ mod tests {
             tasks.step();
             assert_eq!(*log.borrow(), [1, 2, 3]);
         });
+    }
+
+    #[test]
+    fn a_message_to_its_own_task_costs_a_turn_only_if_it_is_not_taken_at_once() {
+        for is_received_first in [false, true] {
+            in_loop(|tasks, _, log| {
+                let (outer, mut input) = LocalMpsc::channel(8);
+                let (inner, mut relayed) = LocalMpsc::channel(8);
+                let seen = Rc::clone(&log);
+                let mut stages: [Pin<Box<dyn Future<Output = ()>>>; 2] = [
+                    Box::pin(async move {
+                        while let Some(number) = input.recv().await {
+                            inner.send(number).await.unwrap();
+                        }
+                    }),
+                    Box::pin(async move {
+                        while let Some(number) = relayed.recv().await {
+                            seen.borrow_mut().push(number);
+                        }
+                    }),
+                ];
+                stages.rotate_left(usize::from(is_received_first));
+                let [first, second] = stages;
+                spawn(tasks.ambient(), async {
+                    futures_util::future::join(first, second).await.0
+                });
+                tasks.step();
+                let sender = outer.clone();
+                spawn(tasks.ambient(), async move { sender.send(1).await.unwrap() });
+                tasks.step();
+                assert_eq!(
+                    (log.borrow().is_empty(), tasks.has_work()),
+                    (is_received_first, is_received_first)
+                );
+                tasks.step();
+                assert_eq!(*log.borrow(), [1]);
+            });
+        }
     }
 
     #[test]

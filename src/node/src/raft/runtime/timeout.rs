@@ -1,9 +1,8 @@
 //! Sleeping, and giving up.
 
-use std::cell::Cell;
 use std::fmt;
-use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::future::Future;
+use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,7 @@ use super::{ambient, instant, turn};
 /// Sleeps at least this long end on the grid.
 const LONG: Duration = Duration::from_millis(15);
 
-/// Long sleeps of a core end together, so that it wakes once for the ticks of all its replicas: a tick costs far less than a wake-up.
+/// Long sleeps of a core end together, so that it wakes once for the timers of all its replicas: a timer costs far less than a wake-up.
 const GRID: Duration = Duration::from_millis(10);
 const _: () = assert!(1_000_000_000 % GRID.subsec_nanos() == 0);
 
@@ -85,23 +84,6 @@ impl fmt::Debug for Sleep {
 #[error("the deadline has passed")]
 pub struct Elapsed;
 
-thread_local! {
-    /// An [`uncancelled`] future is pending inside the [`Timeout`] that is being polled.
-    static IS_UNCANCELLED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs `future` to its end although the innermost [`Timeout`] around it elapses. For calls on which openraft puts a fixed timeout that is
-/// shorter than a long round trip; they must have a deadline of their own.
-pub(crate) async fn uncancelled<F: Future>(future: F) -> F::Output {
-    let mut future = pin!(future);
-    poll_fn(|context| {
-        let poll = future.as_mut().poll(context);
-        IS_UNCANCELLED.set(poll.is_pending());
-        poll
-    })
-    .await
-}
-
 pin_project! {
     /// A future with a deadline. Where both are ready, the future wins.
     #[derive(Debug)]
@@ -123,11 +105,9 @@ impl<F: Future> Future for Timeout<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
-        IS_UNCANCELLED.set(false);
-        match (this.future.poll(context), IS_UNCANCELLED.take()) {
-            (Poll::Ready(output), _) => Poll::Ready(Ok(output)),
-            (Poll::Pending, true) => Poll::Pending,
-            (Poll::Pending, false) => Pin::new(this.sleep).poll(context).map(|()| Err(Elapsed)),
+        match this.future.poll(context) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => Pin::new(this.sleep).poll(context).map(|()| Err(Elapsed)),
         }
     }
 }

@@ -22,6 +22,16 @@ struct Channel<T> {
     receivers: RefCell<Slab<Waiter>>,
     /// How many of them wait.
     waiting: Cell<usize>,
+    filter: RefCell<Option<Filter<T>>>,
+}
+
+/// Says whether a new value counts as a change.
+struct Filter<T>(Box<dyn FnMut(&T) -> bool>);
+
+impl<T> std::fmt::Debug for Filter<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Filter").finish_non_exhaustive()
+    }
 }
 
 /// A receiver, as the senders see it.
@@ -35,6 +45,11 @@ struct Waiter {
 impl<T> Channel<T> {
     #[inline]
     fn changed(&self) {
+        if let Some(Filter(counts)) = &mut *self.filter.borrow_mut()
+            && !counts(&self.value.borrow())
+        {
+            return;
+        }
         self.version.set(self.version.get() + 1);
         if self.waiting.get() > 0 {
             self.wake();
@@ -87,6 +102,7 @@ impl openraft_rt::Watch for LocalWatch {
             senders: Cell::new(1),
             receivers: RefCell::default(),
             waiting: Cell::new(0),
+            filter: RefCell::new(None),
         });
         let receiver = channel.receiver(0);
         (WatchSender(channel), receiver)
@@ -202,6 +218,11 @@ impl<T> Drop for WatchSender<T> {
 }
 
 impl<T> WatchReceiver<T> {
+    /// From here on, no receiver is told of a new value unless `counts` holds for it.
+    pub(crate) fn notify_only_if(&self, counts: impl FnMut(&T) -> bool + 'static) {
+        self.channel.filter.replace(Some(Filter(Box::new(counts))));
+    }
+
     /// Whether nobody can send any more.
     pub(crate) fn is_closed(&self) -> bool {
         self.channel.senders.get() == 0

@@ -1,5 +1,7 @@
 //! The guards against openraft's defects, at a follower whose peers are scripted.
 
+use futures_util::FutureExt as _;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{VoteRequest, VoteResponse};
 
 use super::*;
@@ -25,14 +27,17 @@ async fn append(replica: &Alone, vote: Vote, prev_log_id: Option<LogId>, entries
         leader_commit: None,
     };
     let reply = replica.handle(Kind::Append.code(), wire::request(1, &request)).await;
-    let reply: Option<AppendEntriesResponse<Types>> = wire::read_reply(reply).unwrap();
-    assert!(matches!(reply, Some(AppendEntriesResponse::Success)), "{reply:?}");
+    let reply: Option<AppendReply> = wire::read_reply(reply).unwrap();
+    assert!(matches!(reply, Some(AppendReply::Accepted)), "{reply:?}");
 }
 
 /// The answer to replica 4 as a candidate in term 2.
 async fn ask(replica: &Alone, kind: u8, is_transfer: bool) -> VoteResponse<Types> {
-    let mut request = VoteRequest::<Types>::new(Vote::new(2, 4), Some(entry(0, Payload::Blank).log_id));
-    request.leadership_transfer = is_transfer;
+    let request = Campaign {
+        vote: Vote::new(2, 4),
+        last_log_id: Some(entry(0, Payload::Blank).log_id),
+        is_transfer,
+    };
     let reply = replica.handle(kind, wire::request(1, &request)).await;
     wire::read_reply(reply).unwrap().unwrap()
 }
@@ -73,7 +78,7 @@ fn an_append_with_a_gap_is_refused_and_the_replica_goes_on() {
                 leader_commit: None,
             };
             let reply = replica.handle(Kind::Append.code(), wire::request(1, &request)).await;
-            let reply: Option<AppendEntriesResponse<Types>> = wire::read_reply(reply).unwrap();
+            let reply: Option<AppendReply> = wire::read_reply(reply).unwrap();
             assert!(reply.is_none(), "{indexes:?}: {reply:?}");
         }
         append(&replica, vote, prev_log_id, blanks([1, 2])).await;
@@ -152,7 +157,7 @@ fn a_snapshot_that_the_log_already_covers_is_not_installed() {
                 entries: entries.collect(),
                 leader_commit: None,
             };
-            replica.raft().append_entries(request).await.unwrap();
+            replica.raft().append_entries(request).await.unwrap().unwrap();
             let chunks = Chunks {
                 vote,
                 snapshot: file.id,
@@ -176,7 +181,7 @@ fn only_the_first_candidate_of_a_term_gets_the_vote() {
     bench.run(async {
         let (journal, replica) = follower(&bench).await;
         Runtime::sleep(Timing::default().election_max * 2).await;
-        let request = VoteRequest::<Types>::new(Vote::new(2, 3), Some(entry(0, Payload::Blank).log_id));
+        let request = Campaign::from(VoteRequest::new(Vote::new(2, 3), Some(entry(0, Payload::Blank).log_id)));
         let reply = replica.handle(Kind::Vote.code(), wire::request(1, &request)).await;
         let first: VoteResponse<Types> = wire::read_reply(reply).unwrap().unwrap();
         assert!(first.vote_granted);
@@ -227,7 +232,53 @@ fn a_replica_that_stops_while_it_loads_a_snapshot_keeps_its_state() {
     });
 }
 
+#[test]
+fn appends_wake_nobody_who_waits_for_a_change_of_leader() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, replica) = follower(&bench).await;
+        Runtime::sleep(Duration::from_millis(10)).await;
+        let mut changes = replica.changes();
+        drop(changes.borrow_and_update());
+        for (vote, is_change) in [(Vote::new_committed(1, 2), false), (Vote::new_committed(2, 3), true)] {
+            append(&replica, vote, None, Vec::new()).await;
+            Runtime::sleep(Duration::from_millis(10)).await;
+            assert_eq!(changes.changed().now_or_never().is_some(), is_change);
+        }
+        journal.stop();
+    });
+}
+
+/// The state machine is held up, as by appends that take longer to apply than to receive.
+#[test]
+fn long_appends_wait_for_a_state_machine_that_is_behind() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, replica) = follower(&bench).await;
+        let hold_up = Duration::from_secs(2);
+        let raft = replica.raft();
+        let holding = raft
+            .external_state_machine_request(move |_: &mut StateMachine<MemoryDisk>| Box::pin(Runtime::sleep(hold_up)));
+        holding.await.unwrap();
+        for index in 1..=4 {
+            let before = Some(entry(index - 1, Payload::Blank).log_id);
+            let request = AppendEntriesRequest {
+                vote: Vote::new_committed(1, 2),
+                prev_log_id: before,
+                entries: vec![entry(index, long_commands(index))],
+                leader_commit: before,
+            };
+            let reply = replica.handle(Kind::Append.code(), wire::request(1, &request)).await;
+            assert_eq!(wire::read_reply(reply), Ok(Some(AppendReply::Accepted)));
+            let applied = replica.machine().applied().map_or(0, |applied| applied.index);
+            assert!(index <= applied + 2, "entry {index} was taken with {applied} applied");
+        }
+        journal.stop();
+    });
+}
+
 generation_engine::planted! {
+    long_appends_wait_for_a_state_machine_that_is_behind: BacklogUnbounded,
     only_the_first_candidate_of_a_term_gets_the_vote: VotesTwice,
     a_snapshot_does_not_replace_a_newer_state: SnapshotInstalledLate,
     a_replica_that_stops_while_it_loads_a_snapshot_keeps_its_state: StoppedInstalls,
