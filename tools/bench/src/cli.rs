@@ -92,11 +92,14 @@ pub enum Command {
         /// Write an HTML page [default: tables on standard output].
         html: Option<PathBuf>,
     },
-    /// Print the CPU times, ratios and counts of several comparisons as Markdown. A file's name labels its rows.
+    /// Print the CPU times, latencies, ratios and counts of several comparisons as Markdown. A file's name labels its rows.
     Summary {
         /// JSON reports of `compare`.
         #[arg(required = true)]
         reports: Vec<PathBuf>,
+        /// Draw the ratios of the CPU times into this SVG file
+        #[arg(long, value_name = "FILE")]
+        chart: Option<PathBuf>,
     },
 }
 
@@ -447,7 +450,7 @@ pub struct CompareArgs {
     /// Warm-up seconds of each run
     #[arg(long, value_name = "S", default_value_t = 0.3)]
     pub warmup: f64,
-    /// Operations per second in the open loop [default: snapshot 10,000, failover 2,000]
+    /// Operations per second in an open loop [default: snapshot 10,000, failover 2,000; single and replicated: a closed loop]
     #[arg(long, value_name = "N")]
     pub rate: Option<f64>,
     /// Operation mix for the snapshot scenario

@@ -13,6 +13,7 @@ use crate::BenchError;
 use crate::engine::{Mode, Progress, RunContext, RunSettings, run};
 use crate::peers::Server;
 use crate::result::{Finding, RunResult};
+use crate::schedule::Arrival;
 use crate::system::{Environment, Probe};
 use crate::target::Connector;
 use crate::workload::{Class, KeyDistribution, Mix, WorkloadSpec};
@@ -150,6 +151,9 @@ pub struct CompareSettings {
     /// Whether to look for every key after loading.
     #[serde(default)]
     pub read_back: bool,
+    /// Operations a second of an open loop, in which a row's depth has no meaning. `None`: a closed loop.
+    #[serde(default)]
+    pub rate_per_s: Option<f64>,
 }
 
 impl CompareSettings {
@@ -649,11 +653,15 @@ fn carry_out_round(
         mix: Mix::only(row.class),
         ..settings.workload.clone()
     };
+    let closed = Mode::Closed {
+        depth: row.depth,
+        window: false,
+    };
     let run_settings = RunSettings {
-        mode: Mode::Closed {
-            depth: row.depth,
-            window: false,
-        },
+        mode: settings.rate_per_s.map_or(closed, |rate_per_s| Mode::Open {
+            rate_per_s,
+            arrival: Arrival::Poisson,
+        }),
         connections: row.connections,
         threads: 1,
         client_cpus: settings.client_cpus.clone(),
@@ -766,7 +774,7 @@ mod tests {
             run(5.0, 0),
             run(250.0, 0),
             run(1.0, 7),
-            run(20.0, 0),
+            run(30.0, 0),
         ]];
         let comparison = Comparison {
             environment: Environment::capture(),
@@ -779,6 +787,7 @@ mod tests {
                 client_cpus: Vec::new(),
                 server_cpus: Vec::new(),
                 read_back: false,
+                rate_per_s: None,
             },
             servers: ["ours", "cheap", "dear", "lossy"].map(str::to_owned).to_vec(),
             footprints: Vec::new(),
@@ -790,11 +799,17 @@ mod tests {
             error: None,
             interrupted: true,
         };
-        let text = crate::report::summary::markdown(&[("here".to_owned(), comparison)]);
+        let mut at_rate = comparison.clone();
+        at_rate.settings.rate_per_s = Some(500.0);
+        let comparisons = [("here".to_owned(), comparison), ("there".to_owned(), at_rate)];
+        let chart = crate::report::summary::chart(&comparisons).unwrap();
+        assert_eq!(chart.matches(" against ").count(), 2, "{chart}");
+        let text = crate::report::summary::markdown(&comparisons);
         for expected in [
-            "| here | GET 50x64 | 20.0 | cheap | 5.00 | **0.25** (0.25–0.25) | 0 % |",
-            "| dear | 250 | 12.5 (12.5–12.5) |",
-            "| lossy | 1.00 | none: operations failed |",
+            "| here | GET 50x64 | cheap | 20.0 | 5.00 | **0.25** | 0.20–0.20 | 50 % |",
+            "| dear | 20.0 | 250 | 12.5 |",
+            "| lossy | 20.0 | 1.00 | none: operations failed |",
+            "| there | 500 GET a second | cheap |",
             "here: the comparison ended early",
         ] {
             assert!(text.contains(expected), "{text}");

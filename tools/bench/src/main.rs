@@ -53,7 +53,7 @@ fn main() -> ExitCode {
         Some(Command::Sweep(args)) => sweep_rates(&args, &stop),
         Some(Command::Diff { before, after }) => diff(&before, &after),
         Some(Command::Report { json, html }) => show(&json, html.as_deref()),
-        Some(Command::Summary { reports }) => summarise(&reports),
+        Some(Command::Summary { reports, chart }) => summarise(&reports, chart.as_deref()),
     };
     match outcome {
         Ok(code) => code,
@@ -302,7 +302,7 @@ fn show(json: &Path, html: Option<&Path>) -> Result<ExitCode, BenchError> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn summarise(reports: &[PathBuf]) -> Result<ExitCode, BenchError> {
+fn summarise(reports: &[PathBuf], chart: Option<&Path>) -> Result<ExitCode, BenchError> {
     let read = |path: &PathBuf| match Report::read(path)? {
         Report::Comparison { comparison, .. } => {
             let label = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -314,6 +314,14 @@ fn summarise(reports: &[PathBuf]) -> Result<ExitCode, BenchError> {
         ))),
     };
     let comparisons = reports.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    if let Some(path) = chart {
+        let svg = summary::chart(&comparisons);
+        let written = svg.and_then(|svg| std::fs::write(path, svg).map_err(|error| error.to_string()));
+        written.map_err(|message| BenchError::Report {
+            path: path.display().to_string(),
+            message,
+        })?;
+    }
     print!("{}", summary::markdown(&comparisons));
     Ok(ExitCode::SUCCESS)
 }
@@ -573,6 +581,7 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         client_cpus,
         server_cpus: server_cpus.clone(),
         read_back: args.scenario == Scenario::Footprint,
+        rate_per_s: args.rate,
     };
     let mut screen = Screen::new(args.output.quiet);
     let mut servers = Vec::new();

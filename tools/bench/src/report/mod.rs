@@ -1,5 +1,6 @@
 //! What people and programs read after a run: tables, JSON, HDR logs, a page, differences.
 
+mod chart;
 pub mod diff;
 pub mod hdr_log;
 pub mod html;

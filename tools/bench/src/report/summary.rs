@@ -1,10 +1,13 @@
-//! Several comparisons as Markdown, for a page of documentation: CPU times and ratios, the losses, and counts.
+//! Several comparisons for a page of documentation: CPU times, latencies and counts as Markdown, and the CPU times' ratios as a chart.
+//!
+//! A figure is the median of the rounds, and a ratio is the quotient of the two figures that are printed beside it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use super::chart::{self, Bar};
 use super::table::warnings;
-use crate::compare::{Comparison, Metric, RowResult, Spread};
+use crate::compare::{Comparison, Metric, RowResult};
 
 /// A number with two decimals below 10, and one below 100.
 fn figure(value: f64) -> String {
@@ -12,64 +15,164 @@ fn figure(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-fn cpu(row: &RowResult, index: usize) -> String {
-    let spread = row.spread(index, Metric::ServerCpu);
-    spread.map_or_else(|| "none".to_owned(), |spread| figure(spread.median))
+/// The baseline and one peer in one row.
+struct Pair<'c> {
+    label: &'c str,
+    comparison: &'c Comparison,
+    row: &'c RowResult,
+    peer: usize,
 }
 
-/// Whether the baseline costs more than server `index`, by more than the noise.
-fn loses(row: &RowResult, index: usize) -> bool {
-    let ratio = row.ratio(index, Metric::ServerCpu);
-    ratio.is_some_and(|ratio| ratio.median < 1.0) && !row.within_noise(index, Metric::ServerCpu)
+impl Pair<'_> {
+    fn figure(&self, server: usize, metric: Metric) -> String {
+        let spread = self.row.spread(server, metric);
+        spread.map_or_else(|| "none".to_owned(), |spread| figure(spread.median))
+    }
+
+    fn peer_name(&self) -> &str {
+        &self.comparison.servers[self.peer]
+    }
+
+    /// The peer's figure over the baseline's. `None` if either did less work than was asked.
+    fn ratio(&self, metric: Metric) -> Option<f64> {
+        self.row.ratio(self.peer, metric)?;
+        let printed = |server| self.figure(server, metric).parse::<f64>().ok();
+        Some(printed(self.peer)? / printed(0)?)
+    }
+
+    /// The cells of both figures and their ratio.
+    fn cells(&self, metric: Metric) -> String {
+        let ratio = match self.ratio(metric) {
+            Some(ratio) if ratio < 1.0 => format!("**{}**", figure(ratio)),
+            Some(ratio) => figure(ratio),
+            None => "none: operations failed".to_owned(),
+        };
+        format!(
+            "{} | {} | {ratio}",
+            self.figure(0, metric),
+            self.figure(self.peer, metric)
+        )
+    }
 }
 
-fn ratio(row: &RowResult, index: usize) -> String {
-    let Some(Spread { min, median, max }) = row.ratio(index, Metric::ServerCpu) else {
-        return "none: operations failed".to_owned();
-    };
-    let mark = if loses(row, index) { "**" } else { "" };
-    format!("{mark}{}{mark} ({}–{})", figure(median), figure(min), figure(max))
+/// The pairs of the comparisons that ran at a fixed rate, or of those that did not.
+fn pairs(comparisons: &[(String, Comparison)], at_rate: bool) -> Vec<Pair<'_>> {
+    let mut pairs = Vec::new();
+    for (label, comparison) in comparisons {
+        if comparison.settings.rate_per_s.is_some() == at_rate {
+            for row in &comparison.rows {
+                pairs.extend((1..comparison.servers.len()).map(|peer| Pair {
+                    label,
+                    comparison,
+                    row,
+                    peer,
+                }));
+            }
+        }
+    }
+    pairs
 }
 
 /// The tables of comparisons, each with the label of its rows.
 pub fn markdown(comparisons: &[(String, Comparison)]) -> String {
-    let rows = || {
-        let all = comparisons.iter();
-        all.flat_map(|(label, all)| all.rows.iter().map(move |row| (label, &all.servers, row)))
-    };
+    let (closed, open) = (pairs(comparisons, false), pairs(comparisons, true));
     let mut text = machine(comparisons);
-    text += "\n| setup | row | Generation, µs | peer | peer, µs | ratio, losses in bold | noise |\n|---|---|---|---|---|---|---|\n";
-    for (label, servers, row) in rows() {
-        let noise = row.noise(Metric::ServerCpu);
+    if !closed.is_empty() {
+        text += &cpu_times(&closed);
+    }
+    if !open.is_empty() {
+        text += &latencies(&open);
+    }
+    text + &counts(&closed)
+}
+
+/// The ratios of the CPU times as an SVG image.
+///
+/// # Errors
+/// What the plotting crate says of a chart it cannot draw.
+pub fn chart(comparisons: &[(String, Comparison)]) -> Result<String, String> {
+    let bar = |pair: &Pair<'_>| {
+        let ratio = pair.ratio(Metric::ServerCpu)?;
+        Some(Bar {
+            label: format!("{}: {} against {}", pair.label, pair.row.row, pair.peer_name()),
+            ratio,
+            figure: figure(ratio),
+        })
+    };
+    let bars: Vec<Bar> = pairs(comparisons, false).iter().filter_map(bar).collect();
+    chart::draw(
+        "The peer's CPU time per operation over Generation's: above 1, Generation is cheaper",
+        &bars,
+    )
+}
+
+fn cpu_times(pairs: &[Pair<'_>]) -> String {
+    let mut text =
+        "\n| setup | row | peer | Generation, µs | peer, µs | ratio, losses in bold | ratios of the rounds | noise |\n"
+            .to_owned();
+    text += "|---|---|---|---|---|---|---|---|\n";
+    for pair in pairs {
+        let (label, row, peer, cells) = (
+            pair.label,
+            pair.row.row,
+            pair.peer_name(),
+            pair.cells(Metric::ServerCpu),
+        );
+        let rounds = pair.row.ratio(pair.peer, Metric::ServerCpu);
+        let rounds = rounds.map_or_else(String::new, |all| format!("{}–{}", figure(all.min), figure(all.max)));
+        let noise = pair.row.noise(Metric::ServerCpu);
         let noise = noise.map_or_else(String::new, |noise| format!("{:.0} %", noise * 100.0));
-        for (index, peer) in servers.iter().enumerate().skip(1) {
-            let (ours, theirs, ratio) = (cpu(row, 0), cpu(row, index), ratio(row, index));
-            let _ = writeln!(
-                text,
-                "| {label} | {} | {ours} | {peer} | {theirs} | {ratio} | {noise} |",
-                row.row
-            );
+        let _ = writeln!(text, "| {label} | {row} | {peer} | {cells} | {rounds} | {noise} |");
+    }
+    text
+}
+
+fn latencies(pairs: &[Pair<'_>]) -> String {
+    let mut text = "\nLatency at a fixed rate, counted from the time at which a request was due:\n\n".to_owned();
+    text +=
+        "| setup | load | peer | p50: Generation, µs | peer, µs | ratio | p99: Generation, µs | peer, µs | ratio |\n";
+    text += "|---|---|---|---|---|---|---|---|---|\n";
+    let mut late = Vec::new();
+    for pair in pairs {
+        let (label, rate) = (pair.label, pair.comparison.settings.rate_per_s.unwrap_or_default());
+        let load = format!("{rate} {} a second", pair.row.row.class.name().to_uppercase());
+        let (p50, p99) = (pair.cells(Metric::P50), pair.cells(Metric::P99));
+        let _ = writeln!(text, "| {label} | {load} | {} | {p50} | {p99} |", pair.peer_name());
+        if pair.row.rounds.iter().flatten().any(|run| !run.valid) {
+            late.push(format!("{label}, {load}"));
         }
     }
-    let mut counted = rows().map(|(label, _, row)| (label, row.row, row.counts(0))).peekable();
-    let Some((.., first)) = counted.peek() else {
-        return text;
+    late.dedup();
+    if !late.is_empty() {
+        let late = late.join("; ");
+        let _ = writeln!(text, "\n**Warning:** the generator fell behind in a run of: {late}.");
+    }
+    text
+}
+
+/// What the baseline has counted.
+fn counts(pairs: &[Pair<'_>]) -> String {
+    let rows = pairs.iter().filter(|pair| pair.peer == 1);
+    let mut counted = rows.map(|pair| (pair, pair.row.counts(0))).peekable();
+    let Some((_, first)) = counted.peek() else {
+        return String::new();
     };
     let names: Vec<String> = first.iter().map(|count| count.name.clone()).collect();
-    text += "\nCounts vary less than times. These are for one operation, summed over Generation's nodes:\n\n";
+    let mut text =
+        "\nCounts vary less than times. These are for one operation, summed over Generation's nodes:\n\n".to_owned();
     let _ = writeln!(
         text,
         "| setup | row | {} |\n|---|---|{}",
         names.join(" | "),
         "---|".repeat(names.len())
     );
-    for (label, row, counts) in counted {
+    for (pair, counts) in counted {
         let cell = |name: &String| {
             let count = counts.iter().find(|count| count.name == *name);
             count.map_or_else(String::new, |count| figure(count.value))
         };
         let cells: Vec<String> = names.iter().map(cell).collect();
-        let _ = writeln!(text, "| {label} | {row} | {} |", cells.join(" | "));
+        let _ = writeln!(text, "| {} | {} | {} |", pair.label, pair.row.row, cells.join(" | "));
     }
     text
 }

@@ -272,11 +272,14 @@ pub fn against(row: &RowResult, index: usize, metric: Metric) -> String {
 
 /// One row of a comparison: a line a server.
 pub fn row(comparison: &Comparison, row: &RowResult) -> String {
+    let load = match comparison.settings.rate_per_s {
+        Some(rate) => format!("open loop, {rate}/s"),
+        None => format!("closed loop, batches of {} written at once", row.row.depth),
+    };
     let mut text = format!(
-        "{}: {} connection(s), closed loop, batches of {} written at once, {} round(s)\n",
+        "{}: {} connection(s), {load}, {} round(s)\n",
         row.row,
         row.row.connections,
-        row.row.depth,
         row.rounds.len()
     );
     let mut lines = table(&[
