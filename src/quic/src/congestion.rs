@@ -9,7 +9,8 @@
 //!
 //! Nor does it grow while short packets leave most of it unused.
 //!
-//! The reaction to loss is CUBIC's own, but the window always holds enough packets for the receiver to acknowledge them at once.
+//! The reaction to loss is CUBIC's own, but the window always holds enough packets for the receiver to acknowledge them at once. Packets
+//! that were sent before the first answer do not count: the peer may have been down, and their loss would end slow start for good.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -49,6 +50,7 @@ impl ControllerFactory for LimitedCubicFactory {
         Box::new(LimitedCubic {
             cubic: Cubic::new(Arc::clone(&self.0), now, current_mtu),
             mtu: current_mtu,
+            answered_at: None,
             was_short: false,
             in_flight_bytes: 0,
             minimums: [Duration::MAX; 2],
@@ -61,6 +63,8 @@ impl ControllerFactory for LimitedCubicFactory {
 struct LimitedCubic {
     cubic: Cubic,
     mtu: u16,
+    /// When the first acknowledgement came.
+    answered_at: Option<Instant>,
     /// The last send was short. quinn-proto finds that out only by a poll in vain, which the driver may skip.
     was_short: bool,
     in_flight_bytes: u64,
@@ -87,7 +91,8 @@ impl Controller for LimitedCubic {
         self.in_flight_bytes += bytes;
     }
 
-    fn on_end_acks(&mut self, _now: Instant, in_flight: u64, _app_limited: bool, _largest_acked: Option<u64>) {
+    fn on_end_acks(&mut self, now: Instant, in_flight: u64, _app_limited: bool, _largest_acked: Option<u64>) {
+        self.answered_at.get_or_insert(now);
         self.in_flight_bytes = in_flight;
     }
 
@@ -107,8 +112,10 @@ impl Controller for LimitedCubic {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent_congestion: bool, lost_bytes: u64) {
-        self.cubic
-            .on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
+        if self.answered_at.is_some_and(|answered| answered <= sent) {
+            self.cubic
+                .on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
+        }
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
@@ -130,5 +137,24 @@ impl Controller for LimitedCubic {
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "a test's clock has to begin somewhere")]
+    fn only_a_loss_after_the_first_answer_shrinks_the_window() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut controller = Arc::new(LimitedCubicFactory(Arc::default())).build(start, 1_200);
+        let initial = controller.window();
+        controller.on_end_acks(at(2), 0, false, Some(1));
+        controller.on_congestion_event(at(2), at(1), false, 1_200);
+        assert_eq!(controller.window(), initial);
+        controller.on_congestion_event(at(4), at(3), false, 1_200);
+        assert!(controller.window() < initial);
     }
 }
