@@ -161,13 +161,22 @@ impl Survey {
         applied.collect()
     }
 
+    /// Whether a replica lacks what its leader had. A learner without which its leader has no majority has yet to hear of its promotion.
+    fn is_lagging(&self, node: u64, group: Group) -> bool {
+        match self.member(node, group) {
+            Member::Behind => true,
+            Member::Learner => !self.health(group, [], 0).has_majority(),
+            _ => false,
+        }
+    }
+
     /// Gives followers a moment to apply what their leaders had, so that those of a busy shard do not count as behind.
     pub async fn let_catch_up(&mut self, client: &Client) {
         let until = tokio::time::Instant::now() + CATCH_UP;
         loop {
             let is_behind = |node: &u64| {
                 let mut groups = self.applied.keys();
-                groups.any(|group| self.member(*node, *group) == Member::Behind)
+                groups.any(|group| self.is_lagging(*node, *group))
             };
             let behind: Vec<u64> = self.nodes().filter(is_behind).collect();
             if behind.is_empty() || tokio::time::Instant::now() >= until {
@@ -466,6 +475,16 @@ mod tests {
             pending(&[wiped.health(SHARD, 1..=3, 1)]),
             ["shard 0: node 2 has no replica yet"]
         );
+    }
+
+    #[test]
+    fn a_learner_is_asked_again_if_its_leader_counts_on_it() {
+        let mut survey = healthy();
+        set(&mut survey, 2, "shard.0.votes", 0);
+        assert!(!survey.is_lagging(2, SHARD));
+        survey.counters.remove(&3);
+        set(&mut survey, 1, "shard.0.voters", 2);
+        assert!(survey.is_lagging(2, SHARD));
     }
 
     #[test]
