@@ -296,6 +296,11 @@ impl Followers {
         self.urgent_purge.get_or_init(|| Box::new(urgent));
     }
 
+    /// Whether the entry at `index` must be purged soon.
+    pub(super) fn is_purge_urgent(&self, index: u64) -> bool {
+        self.urgent_purge.get().and_then(|urgent| urgent()) >= Some(index)
+    }
+
     /// Whether the stream to a follower that needs the log from `next_index` on must end, because it holds up an urgent purge.
     ///
     /// It says so once for each snapshot. If openraft streams from below it again, no purge was waiting, and the follower may be needed.

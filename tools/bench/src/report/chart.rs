@@ -26,7 +26,7 @@ pub(super) struct Bar {
 
 /// Draws the bars in their order, or gives the plotting crate's error.
 pub(super) fn draw(title: &str, bars: &[Bar]) -> Result<String, String> {
-    let height = HEAD + LINE * (bars.len() as i32 + 1);
+    let height = HEAD + LINE * i32::try_from(bars.len() + 1).map_err(|error| error.to_string())?;
     let exponents = || bars.iter().map(|bar| bar.ratio.log10());
     let (low, high) = (exponents().fold(-0.5, f64::min), exponents().fold(0.5, f64::max));
     let scale = (f64::from(WIDTH - LABEL_WIDTH) - 2.0 * MARGIN) / (high - low);

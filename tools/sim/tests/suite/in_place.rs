@@ -131,8 +131,10 @@ fn a_new_leader_executes_nothing_before_it_has_applied_its_predecessors_entries(
         let increment = Operation::Incr { key: b"n", delta: 1 };
         let lanes = [leader, one, other].map(|node| cluster.lane(node));
         let sim = &mut cluster.sim;
-        // The followers get the first increment, and never learn that it is committed.
-        sim.cut(&[Host::Node(one), Host::Node(other)], &[Host::Node(leader)]);
+        // One follower gets the first increment, and as the next leader must send it to the other before it can commit.
+        sim.run_for(Duration::from_millis(20));
+        sim.cut(&[Host::Node(one)], &[Host::Node(leader)]);
+        sim.partition(&[Host::Node(other)], &[Host::Node(leader)]);
         send(sim, lanes[0], increment, RequestOptions::default());
         sim.run_for(Duration::from_millis(20));
         sim.partition(&[Host::Node(leader)], &[Host::Node(one), Host::Node(other)]);

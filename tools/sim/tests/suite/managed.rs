@@ -240,7 +240,8 @@ fn replicas_and_leaders_spread_over_nodes_that_join() {
     });
     assert!(map.shards.iter().all(|shard| shard.replicas.len() == 3));
     assert_all(&mut sim, &lanes, 3);
-    // What has left has left the disks too.
+    // What has left leaves the disks too.
+    sim.run_for(Duration::from_secs(2));
     for (node, lane) in (1..).zip(&lanes) {
         let held = (0..SHARDS).filter(|shard| count(&mut sim, *lane, &format!("shard.{shard}.replica")) > 0);
         let held = held.count();

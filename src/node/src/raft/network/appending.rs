@@ -211,6 +211,12 @@ pub(super) async fn append_reliably<T: Transport>(route: &Route<T>, rpc: &Reques
         if has_moved {
             route.follower.progress(CoreInstant::now());
         }
+        // openraft sends a commit notification between two streams, and does not purge before it has ended.
+        if rpc.entries.is_empty() && route.followers.is_purge_urgent(rpc.prev_log_id.next_index()) {
+            return Err(NetworkError::new(&AnyError::error(
+                "a commit notification holds up a purge",
+            )));
+        }
         release(route, rpc)
     };
     let call = pin!(route.append(rpc, Delivery::Reliable, MAX_DURATION));

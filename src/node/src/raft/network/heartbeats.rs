@@ -55,16 +55,14 @@ impl Heartbeats {
             reply: Box::pin(async move { own.append(&rpc, Delivery::Reliable, lifetime).await }),
         });
         let next = poll_fn(|context| self.poll_replies(context).map_or(Poll::Pending, Poll::Ready));
-        match late {
-            Some(Ok(late)) => match Runtime::timeout(option.soft_ttl(), next).await {
+        if let Some(Ok(late)) = late {
+            return match Runtime::timeout(option.soft_ttl(), next).await {
                 Ok(Ok(reply)) => Ok(reply),
                 Ok(Err(_)) | Err(_) => Ok(late),
-            },
-            Some(Err(_)) | None => {
-                let reply = Runtime::timeout(option.hard_ttl(), next).await;
-                reply.unwrap_or_else(|_| Err(route.timed_out(RPCTypes::AppendEntries, option.hard_ttl())))
-            }
+            };
         }
+        let reply = Runtime::timeout(option.hard_ttl(), next).await;
+        reply.unwrap_or_else(|_| Err(route.timed_out(RPCTypes::AppendEntries, option.hard_ttl())))
     }
 
     /// Removes the heartbeats that have ended. Gives the newest reply among them, or else an error.

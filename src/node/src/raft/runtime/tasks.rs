@@ -280,7 +280,7 @@ mod tests {
                 stages.rotate_left(usize::from(is_received_first));
                 let [first, second] = stages;
                 spawn(tasks.ambient(), async {
-                    futures_util::future::join(first, second).await.0
+                    futures_util::future::join(first, second).await;
                 });
                 tasks.step();
                 let sender = outer.clone();

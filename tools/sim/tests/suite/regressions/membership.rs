@@ -60,16 +60,17 @@ fn a_new_leader_completes_the_change_that_its_predecessor_began() {
         let [leader, followers @ ..] = roles(&mut cluster);
         cluster.fill("a", 1);
         let sim = &mut cluster.sim;
-        let voters = followers.map(|node| replica_id(sim, node).unwrap());
-        change(sim, leader, ChangeMembers::ReplaceAllVoters(BTreeSet::from(voters)));
+        // No append is in flight when the replies are cut off.
+        sim.run_for(Duration::from_millis(20));
+        // One voter more or less would need no joint configuration.
+        let voter = replica_id(sim, followers[0]).unwrap();
+        change(sim, leader, ChangeMembers::ReplaceAllVoters(BTreeSet::from([voter])));
         sim.until(|sim| is_joint(sim, leader).then_some(()));
         // The leader never learns that the joint configuration is committed.
         sim.cut(&followers.map(Host::Node), &[Host::Node(leader)]);
         sim.until(|sim| followers.iter().all(|node| is_joint(sim, *node)).then_some(()));
         cluster.kill(leader);
-        cluster.within(Duration::from_secs(10), |cluster| {
-            followers.iter().all(|node| !is_joint(&cluster.sim, *node))
-        });
+        cluster.within(Duration::from_secs(10), |cluster| !is_joint(&cluster.sim, followers[0]));
     });
 }
 

@@ -107,9 +107,11 @@ fn a_new_leader_does_not_refuse_what_a_cache_has_room_for() {
         let lanes = [leader, one, other].map(|node| cluster.lane(node));
         let put = |key| Operation::Put { key, value: b"v" };
 
-        // The followers append two more keys, and never learn that they are committed.
+        // One follower appends two more keys, and never learns that they are committed.
         cluster.fill("a", 1);
-        cluster.sim.cut(&[one, other].map(Host::Node), &[Host::Node(leader)]);
+        cluster.sim.run_for(Duration::from_millis(20));
+        cluster.sim.cut(&[Host::Node(one)], &[Host::Node(leader)]);
+        cluster.sim.partition(&[Host::Node(other)], &[Host::Node(leader)]);
         for key in [b"b0", b"b1"] {
             send(&mut cluster.sim, lanes[0], put(key), RequestOptions::default());
         }
