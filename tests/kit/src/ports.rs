@@ -11,8 +11,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// With their gossip ports, these avoid the ports of `generation-cluster-load` (10,000 to 11,999) and of `tests/docs` (20,000 to 21,999
-/// and 30,000 to 31,999).
+/// With their gossip ports, these avoid the ports of `generation-cluster-load` and `tests/docs` (10,000 to 11,999) and their gossip ports.
 const PORTS: Range<u16> = 12_000..20_000;
 
 /// A node gossips this far above its own port.
