@@ -1,11 +1,12 @@
 //! Clients that are too many, too large or too slow, on a standalone node with two cores.
 
-use std::fs;
+use std::time::Duration;
+use std::{fs, io};
 
 use serde_json::json;
 
 use super::api::batch;
-use super::wire::Api;
+use super::wire::{Api, Connection};
 use crate::processes::{Cluster, wait_until};
 
 const MAX_CONNECTIONS: usize = 16;
@@ -66,6 +67,26 @@ fn sizes(api: &Api) {
     assert!(results[0]["found"] == true && results[2]["error"]["code"] == "response_too_large");
 }
 
+/// A connection that has stalled, and holds so much of the buffer that a large read is refused. That read comes last, because it would
+/// compete for the buffer, and could have the connection's requests refused instead.
+fn fill_buffer(api: &Api, stall: impl Fn(&mut Connection) -> io::Result<()>) -> Connection {
+    let buffered_mib = || api.metric("generation_http_buffered_bytes") / f64::from(1 << 20);
+    let mut stalled = None;
+    wait_until("the buffer to be full", || {
+        stalled = None;
+        wait_until("the buffer to be empty", || buffered_mib() < 1.0);
+        // The gauge is up to a second old. On a busy machine the stall can time out before it shows, and is repeated.
+        let shows = |_| {
+            std::thread::sleep(Duration::from_millis(100));
+            buffered_mib() > 3.0
+        };
+        stall(stalled.insert(api.connect().unwrap())).is_ok()
+            && (0..20).any(shows)
+            && api.once("GET /v1/kv/big", &[], b"").unwrap().status == 503
+    });
+    stalled.unwrap()
+}
+
 fn slow_clients(api: &Api) {
     let mut idle = api.connect().unwrap();
     idle.call("HEAD /v1/kv/x", &[], b"").unwrap();
@@ -73,24 +94,17 @@ fn slow_clients(api: &Api) {
     headless.write(b"GET /v1/kv/x HTTP/1.1\r\nHo").unwrap();
 
     // A stalled upload holds the memory of what has arrived, which large requests then lack and small ones do not need.
-    let mut writer = api.connect().unwrap();
-    wait_until("the buffer to be full", || {
-        writer = api.connect().unwrap();
-        writer.begin("PUT /v1/kv/y", &[], 5 << 20).unwrap();
-        writer.write(&vec![0; 4 << 20]).unwrap();
-        (0..10).any(|_| api.once("GET /v1/kv/big", &[], b"").unwrap().status == 503)
+    let mut writer = fill_buffer(api, |writer| {
+        writer.begin("PUT /v1/kv/y", &[], 5 << 20)?;
+        writer.write(&vec![0; 4 << 20])
     });
     api.once("PUT /v1/kv/small", &[], b"1").unwrap().ok();
     writer.response().unwrap().assert_error(408, "body_timeout");
     assert_eq!(api.ask("GET /v1/kv/y").status, 404);
 
     // A reader that stalls is disconnected, which frees its memory.
-    let mut reader = api.connect().unwrap();
-    for _ in 0..8 {
-        reader.begin("GET /v1/kv/big", &[], 0).unwrap();
-    }
-    wait_until("the reader to stall", || {
-        api.once("GET /v1/kv/big", &[], b"").unwrap().status == 503
+    let mut reader = fill_buffer(api, |reader| {
+        (0..8).try_for_each(|_| reader.begin("GET /v1/kv/big", &[], 0))
     });
     wait_until("the reader to be disconnected", || reader.write(b"\r\n").is_err());
     assert_eq!(api.ask("GET /v1/kv/big").ok().len(), 5 << 20);

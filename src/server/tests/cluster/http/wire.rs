@@ -90,6 +90,13 @@ impl Api {
         self.send(request, &[], b"")
     }
 
+    /// The value of the first series whose line begins so.
+    pub(crate) fn metric(&self, name: &str) -> f64 {
+        let metrics = String::from_utf8(self.ask("GET /metrics").body).unwrap();
+        let line = metrics.lines().find(|line| line.starts_with(name)).unwrap();
+        line.rsplit(' ').next().unwrap().parse().unwrap()
+    }
+
     /// Opens a streamed response.
     pub(crate) fn stream(&self, request: &str, headers: &[&str]) -> Connection {
         let mut opened = None;

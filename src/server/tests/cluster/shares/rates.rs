@@ -5,15 +5,8 @@ use std::time::{Duration, Instant};
 use super::{command, redis, start, tenant, with_role};
 use crate::access::client;
 use crate::backups::{assert_fails, json};
-use crate::http::wire::Api;
 use crate::load::block_on;
 use crate::processes::wait_until;
-
-fn metric(api: &Api, name: &str) -> f64 {
-    let metrics = String::from_utf8(api.ask("GET /metrics").body).unwrap();
-    let line = metrics.lines().find(|line| line.starts_with(name)).unwrap();
-    line.rsplit(' ').next().unwrap().parse().unwrap()
-}
 
 /// Thirty requests more than the burst take a second and a half at twenty a second. One core's reports may lag a little.
 #[track_caller]
@@ -76,8 +69,8 @@ fn a_role_is_slowed_and_then_refused_on_every_front_end() {
             "{refusal}"
         );
     });
-    assert!(metric(&other, "generation_rate_limit_delays_total") > 0.0);
-    assert!(metric(&other, "generation_rate_limit_refusals_total") >= 3.0);
+    assert!(other.metric("generation_rate_limit_delays_total") > 0.0);
+    assert!(other.metric("generation_rate_limit_refusals_total") >= 3.0);
 
     // A change applies to open connections, and forgives their debt.
     json(&cluster, "access role limit slow --bytes none");
