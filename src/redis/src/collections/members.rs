@@ -6,6 +6,7 @@ use std::ops::Range;
 use generation_proto::collection::{POSITION_LEN, score_of};
 use generation_proto::glob::Glob;
 use siphasher::sip::SipHasher13;
+use smallvec::SmallVec;
 
 use super::{Call, Element, Outcome, negatable, reply};
 use crate::rows::check_room;
@@ -26,15 +27,25 @@ const FEW: u64 = 16 << 10;
 /// The least that a member takes in a reply.
 const EMPTY_MEMBER_BYTES: usize = 6;
 
+/// The longest name that needs no allocation.
+const SHORT_NAME: usize = 64;
+
 /// The stored name of a member, after `head`.
 ///
 /// The hash has a fixed key, so stored elements and cursors mean the same in every cluster. Members that collide cost a search nothing.
-pub(super) fn name_of(head: &[u8], member: &[u8]) -> Vec<u8> {
+#[inline]
+pub(super) fn name_of(head: &[u8], member: &[u8]) -> SmallVec<[u8; SHORT_NAME]> {
     let position = SipHasher13::new().hash(member) as u32;
-    let mut name = Vec::with_capacity(head.len() + POSITION_LEN + member.len());
-    name.extend_from_slice(head);
-    name.extend_from_slice(&position.to_be_bytes());
-    name.extend_from_slice(member);
+    let len = head.len() + POSITION_LEN + member.len();
+    let mut name = if len <= SHORT_NAME {
+        SmallVec::from_buf_and_len([0; SHORT_NAME], len)
+    } else {
+        SmallVec::from_vec(vec![0; len])
+    };
+    let (start, rest) = name.split_at_mut(head.len());
+    start.copy_from_slice(head);
+    rest[..POSITION_LEN].copy_from_slice(&position.to_be_bytes());
+    rest[POSITION_LEN..].copy_from_slice(member);
     name
 }
 
