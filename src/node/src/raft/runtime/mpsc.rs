@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 
 use openraft_rt::{SendError, TryRecvError};
 
-use super::scheduler;
+use super::scheduler::{self, Tally};
 
 /// [`openraft_rt::Mpsc`] of one thread.
 #[derive(Debug)]
@@ -26,8 +26,8 @@ struct Channel<T> {
     /// Senders that wait for room, in the order in which they came.
     sending: VecDeque<(u64, Waker)>,
     next_ticket: u64,
-    /// The receiver's own task has sent the first message, [without a wake-up](scheduler::sent_to_own).
-    has_own: bool,
+    /// Where the first message is counted, if the receiver's own task has sent it [without a wake-up](scheduler::sent_to_own).
+    own: Option<Tally>,
 }
 
 impl<T> Channel<T> {
@@ -62,8 +62,8 @@ impl<T> Channel<T> {
         if let Some((_, waker)) = self.sending.pop_front() {
             waker.wake();
         }
-        if std::mem::take(&mut self.has_own) {
-            scheduler::took_own();
+        if let Some(tally) = self.own.take() {
+            scheduler::took_own(tally);
         }
         self.queue.pop_front()
     }
@@ -92,7 +92,7 @@ impl openraft_rt::Mpsc for LocalMpsc {
             receiving: Waker::noop().clone(),
             sending: VecDeque::new(),
             next_ticket: 0,
-            has_own: false,
+            own: None,
         }));
         (MpscSender(Rc::clone(&channel)), MpscReceiver(channel))
     }
@@ -141,8 +141,10 @@ impl<T> Future for Sending<'_, T> {
                 return Poll::Ready(Err(SendError(message)));
             }
             channel.queue.push_back(message);
-            if channel.queue.len() == 1 && scheduler::sent_to_own(&channel.receiving) {
-                channel.has_own = true;
+            if channel.queue.len() == 1
+                && let Some(tally) = scheduler::sent_to_own(&channel.receiving)
+            {
+                channel.own = Some(tally);
             } else {
                 channel.wake_receiver();
             }

@@ -17,6 +17,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::Future;
+use std::num::NonZeroU64;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -112,7 +113,12 @@ thread_local! {
     static POLLED: Cell<Polled> = const { Cell::new(Polled { waker: 0, wake_at: None, wakes: Wakes::Prompt }) };
     /// Messages that the task that is being polled has sent to itself, and not received.
     static UNREAD: Cell<u32> = const { Cell::new(0) };
+    static TALLY: Cell<Tally> = const { Cell::new(Tally(NonZeroU64::MIN)) };
 }
+
+/// Names the count of unread messages. A poll that leaves one behind ends the count, so taking that message later changes no other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Tally(NonZeroU64);
 
 /// A slot's waker.
 struct SlotWaker {
@@ -147,18 +153,18 @@ pub(super) fn wake_at(waker: &Waker, deadline: Instant) -> bool {
     is_own
 }
 
-/// Counts a message for the task of `waker`, if that is being polled, and returns whether it is. The task is woken unless it
-/// [takes](took_own) the message in the same poll, as the stages of openraft's apply do. A wake-up would cost every entry a turn.
+/// Counts a message for the task of `waker`, if that is being polled. The task is woken unless it [takes](took_own) the message in the
+/// same poll, as the stages of openraft's apply do. A wake-up would cost every entry a turn.
 #[inline]
-pub(super) fn sent_to_own(waker: &Waker) -> bool {
+pub(super) fn sent_to_own(waker: &Waker) -> Option<Tally> {
     let is_own = POLLED.get().waker == waker.data().addr() && !waker.data().is_null();
     UNREAD.set(UNREAD.get() + u32::from(is_own));
-    is_own
+    is_own.then(|| TALLY.get())
 }
 
 #[inline]
-pub(super) fn took_own() {
-    UNREAD.set(UNREAD.get().saturating_sub(1));
+pub(super) fn took_own(tally: Tally) {
+    UNREAD.set(UNREAD.get().saturating_sub(u32::from(tally == TALLY.get())));
 }
 
 /// Sets whether the tasks that the running one wakes in the rest of its poll may wait for their next other input, for up to [`DEFERRAL`].
@@ -374,6 +380,7 @@ impl Scheduler {
         slot.parts = Some((task, waker));
         if has_unread {
             slot.status = Status::Yielding;
+            TALLY.set(Tally(TALLY.get().0.saturating_add(1)));
         }
         match (slot.status, slot.stage) {
             _ if !is_pending => {

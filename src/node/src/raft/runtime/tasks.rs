@@ -149,12 +149,14 @@ mod tests {
     use std::cell::RefCell;
     use std::time::Duration;
 
-    use futures_util::StreamExt as _;
     use futures_util::stream::FuturesUnordered;
+    use futures_util::{FutureExt as _, StreamExt as _};
     use openraft_rt::{AsyncRuntime as _, Mpsc as _, MpscReceiver as _, MpscSender as _};
 
-    use std::pin::Pin;
+    use std::pin::{Pin, pin};
+    use std::task::Poll;
 
+    use super::super::mpsc::MpscReceiver;
     use super::super::scheduler::{DEFERRAL, defer_wakes};
     use super::super::testing::Bench;
     use super::super::{LocalMpsc, Runtime, spawn, spawn_in, yield_now};
@@ -294,6 +296,39 @@ mod tests {
                 assert_eq!(*log.borrow(), [1]);
             });
         }
+    }
+
+    #[test]
+    fn a_task_that_takes_an_older_message_of_its_own_is_woken_for_a_new_one() {
+        in_loop(|tasks, _, log| {
+            let seen = Rc::clone(&log);
+            spawn(tasks.ambient(), async move {
+                let (older, mut first) = LocalMpsc::channel(8);
+                let (newer, mut second) = LocalMpsc::channel(8);
+                let mut polls = 0;
+                std::future::poll_fn(|context| {
+                    let mut receive = |receiver: &mut MpscReceiver<_>| {
+                        if let Poll::Ready(number) = pin!(receiver.recv()).poll(context) {
+                            seen.borrow_mut().extend(number);
+                        }
+                    };
+                    polls += 1;
+                    receive(&mut second);
+                    if polls == 2 {
+                        newer.send(2).now_or_never().unwrap().unwrap();
+                    }
+                    receive(&mut first);
+                    if polls == 1 {
+                        older.send(1).now_or_never().unwrap().unwrap();
+                    }
+                    Poll::<()>::Pending
+                })
+                .await;
+            });
+            (0..3).for_each(|_| tasks.step());
+            assert_eq!(*log.borrow(), [1, 2]);
+            assert!(!tasks.has_work());
+        });
     }
 
     #[test]
