@@ -6,10 +6,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use generation_cluster_load::LoadError;
 use generation_cluster_load::client::{block_on, connect};
-use generation_cluster_load::observe;
 use generation_cluster_load::program::Program;
+use generation_cluster_load::{LoadError, files, observe};
 use rustix::process::Signal;
 use serde::Serialize;
 
@@ -129,6 +128,10 @@ impl Subject<'_> {
             Action::Resume(ids) => self.each("resume", ids),
             Action::Decommission(ids) => {
                 for id in ids {
+                    // New clients must find the cluster when its first nodes are gone.
+                    if let seeds @ [_, ..] = &nodes.addresses_without(*id)[..] {
+                        files::write_client(self.client, seeds)?;
+                    }
                     self.each("decommission", &[*id])?;
                     nodes.strike(*id);
                     nodes.stop(&[*id]);

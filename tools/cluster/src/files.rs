@@ -53,7 +53,7 @@ pub struct Layout {
 pub struct Plan {
     /// The nodes, by id, those that join later included.
     pub nodes: Vec<NodePlan>,
-    /// The clients' configuration: it names the nodes of the beginning.
+    /// The clients' configuration: it names the nodes of the beginning, until one is decommissioned.
     pub client: PathBuf,
     /// A configuration that names the first node alone, which founds the cluster.
     pub founder: PathBuf,
@@ -103,25 +103,25 @@ pub fn write(program: &Program, layout: &Layout) -> Result<Plan, LoadError> {
         put(&plan.config, &text)?;
         nodes.push(plan);
     }
-    let seeds: Vec<String> = first.iter().map(|place| place.listen.to_string()).collect();
-    Ok(Plan {
-        nodes,
-        client: client(directory, "client.toml", &seeds)?,
-        founder: client(directory, "founder.toml", &seeds[..1])?,
-    })
+    let seeds: Vec<SocketAddr> = first.iter().map(|place| place.listen).collect();
+    let (client, founder) = (directory.join("client.toml"), directory.join("founder.toml"));
+    write_client(&client, &seeds)?;
+    write_client(&founder, &seeds[..1])?;
+    Ok(Plan { nodes, client, founder })
 }
 
-/// Writes a client's configuration.
-fn client(directory: &Path, name: &str, seeds: &[String]) -> Result<PathBuf, LoadError> {
-    let path = directory.join(name);
+/// Writes a client's configuration, or replaces one that clients may be reading.
+pub fn write_client(path: &Path, seeds: &[SocketAddr]) -> Result<(), LoadError> {
+    let seeds: Vec<String> = seeds.iter().map(SocketAddr::to_string).collect();
+    let new = path.with_extension("new");
     put(
-        &path,
+        &new,
         &format!(
             "cluster = \"{CLUSTER}\"\nseeds = {seeds:?}\nca = \"certs/ca.pem\"\ncertificate = \"certs/admin-load.pem\"\n\
              key = \"certs/admin-load.key\"\n"
         ),
     )?;
-    Ok(path)
+    fs::rename(new, path).map_err(LoadError::system(&format!("cannot write {}", path.display())))
 }
 
 fn put(path: &Path, text: &str) -> Result<(), LoadError> {

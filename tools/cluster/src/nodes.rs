@@ -4,6 +4,7 @@
 //! ends. Nothing is started again by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -117,6 +118,13 @@ impl Nodes {
     /// Those that belong to the cluster.
     pub(crate) fn ids(&self) -> Vec<u64> {
         self.members().iter().copied().collect()
+    }
+
+    /// Where the cluster's other nodes serve.
+    pub(crate) fn addresses_without(&self, id: u64) -> Vec<SocketAddr> {
+        let members = self.members();
+        let is_other = |plan: &&NodePlan| plan.id != id && members.contains(&plan.id);
+        self.plans.iter().filter(is_other).map(|plan| plan.addr).collect()
     }
 
     /// Those of the cluster that do not run.

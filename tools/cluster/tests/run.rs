@@ -201,6 +201,18 @@ fn nothing_acknowledged_is_lost_while_nodes_die_and_restart() {
 }
 
 #[test]
+fn nothing_acknowledged_is_lost_when_all_of_the_first_nodes_leave() {
+    let script = r#"
+        duration = "8s"
+        cluster = { nodes = 3, shards = 3 }
+        load = { rate = 100, connections = 1, keys = 500 }
+        probe = { interval = "100ms", timeout = "3s" }
+        event = [{ at = "1s", add = 3 }, { at = "2s", decommission = [1, 2, 3] }]
+    "#;
+    play(script, 3, &["[4, 5, 6] joined", "decommissioned [1, 2, 3]"]);
+}
+
+#[test]
 fn nothing_acknowledged_is_lost_while_zones_fail_and_nodes_are_serviced() {
     let wanted = [
         "killed [2], zone 2",
