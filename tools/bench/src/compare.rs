@@ -278,6 +278,16 @@ pub enum Metric {
 }
 
 impl Metric {
+    /// That of server `index` in a round. The baseline's is the mean of its two runs, the first and the last.
+    fn in_round(self, round: &[RunResult], index: usize) -> Option<f64> {
+        let own = self.of(round.get(index)?)?;
+        Some(if index == 0 {
+            f64::midpoint(own, self.of(round.last()?)?)
+        } else {
+            own
+        })
+    }
+
     /// Every metric, in report order.
     pub const ALL: [Self; 5] = [Self::ServerCpu, Self::Rate, Self::P50, Self::P99, Self::P999];
 
@@ -314,7 +324,7 @@ impl Metric {
 impl RowResult {
     /// A metric of server `index` (0 = baseline) over the rounds.
     pub fn spread(&self, index: usize, metric: Metric) -> Option<Spread> {
-        Spread::of(self.rounds.iter().filter_map(|round| metric.of(round.get(index)?)))
+        Spread::of(self.rounds.iter().filter_map(|round| metric.in_round(round, index)))
     }
 
     /// The median over the rounds of what server `index` counted per operation.
@@ -335,7 +345,7 @@ impl RowResult {
     }
 
     /// How many times better the baseline is than server `index` (above 1: the baseline wins), within each round; `None` where either did
-    /// less than was asked. The baseline's value is the mean of its two runs.
+    /// less than was asked.
     pub fn ratio(&self, index: usize, metric: Metric) -> Option<Spread> {
         // The baseline runs first and last.
         let last = self.rounds.first()?.len().checked_sub(1)?;
@@ -343,9 +353,7 @@ impl RowResult {
             return None;
         }
         Spread::of(self.rounds.iter().filter_map(|round| {
-            let first = metric.of(round.first()?)?;
-            let last = metric.of(round.last()?)?;
-            let (ours, theirs) = (f64::midpoint(first, last), metric.of(round.get(index)?)?);
+            let (ours, theirs) = (metric.in_round(round, 0)?, metric.in_round(round, index)?);
             Some(if metric.higher_is_better() {
                 ours / theirs
             } else {
@@ -806,9 +814,9 @@ mod tests {
         assert_eq!(chart.matches(" against ").count(), 2, "{chart}");
         let text = crate::report::summary::markdown(&comparisons);
         for expected in [
-            "| here | GET 50x64 | cheap | 20.0 | 5.00 | **0.25** | 0.20–0.20 | 50 % |",
-            "| dear | 20.0 | 250 | 12.5 |",
-            "| lossy | 20.0 | 1.00 | none: operations failed |",
+            "| here | GET 50x64 | cheap | 25.0 | 5.00 | **0.20** | 0.20–0.20 | 50 % |",
+            "| dear | 25.0 | 250 | 10.0 |",
+            "| lossy | 25.0 | 1.00 | none: operations failed |",
             "| there | 500 GET a second | cheap |",
             "here: the comparison ended early",
         ] {
