@@ -28,9 +28,6 @@ fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
         return Err(call.arity());
     }
     call.count(0, Hash)?;
-    if args.len() == 4 {
-        return put(call, args.at(2), args.at(3)).map(usize::from);
-    }
     let pairs = || (2..args.len()).step_by(2).map(|at| (args.at(at), args.at(at + 1)));
     pairs().try_for_each(|(field, value)| call.check_len(field.len() + value.len()))?;
     for (field, value) in pairs() {
