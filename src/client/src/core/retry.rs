@@ -115,6 +115,8 @@ impl Budget {
 #[derive(Debug, Clone, Copy)]
 pub struct Attempts {
     deadline: Duration,
+    /// The time before the deadline in which no retry that has waited begins.
+    margin: Duration,
     /// Whether a retry of what is in doubt is deduplicated by the cluster.
     in_session: bool,
     /// Whether it is a read whose attempts may have less time than the request.
@@ -136,11 +138,18 @@ pub const MAX_MISMATCHES: u32 = 4;
 /// Redirects that are followed at once. A chain longer than this means that leadership is moving about: wait.
 const FREE_REDIRECTS: u32 = 4;
 
+/// The time that a retry of a write needs at least, unless that is more than a fifth of its timeout.
+const WRITE_MARGIN: Duration = Duration::from_millis(100);
+
+/// An attempt that times out sooner has not shown that its node is silent.
+const FAIR_ATTEMPT: Duration = Duration::from_secs(1);
+
 impl Attempts {
     /// The state of a request that must finish by `deadline`.
     pub const fn new(deadline: Duration, in_session: bool) -> Self {
         Self {
             deadline,
+            margin: Duration::ZERO,
             in_session,
             is_read: false,
             made: 0,
@@ -154,6 +163,13 @@ impl Attempts {
     #[must_use]
     pub const fn of_read(self) -> Self {
         Self { is_read: true, ..self }
+    }
+
+    /// Marks the request as a write with this timeout. It is not retried just before its deadline, which would turn a refusal into a doubt.
+    #[must_use]
+    pub fn of_write(self, timeout: Duration) -> Self {
+        let margin = WRITE_MARGIN.min(timeout / 5);
+        Self { margin, ..self }
     }
 
     /// Allows `count` retries after a misconfigured node: one that rejects this client's certificate, has an invalid certificate, or
@@ -200,7 +216,7 @@ impl Attempts {
         let backoff = jittered(backoff(policy, self.paced), random);
         // The node's advice is a floor, and the jitter on top of it keeps the refused from coming back all at once.
         let delay = error.retry_after().map_or(backoff, |floor| floor + backoff);
-        if now + delay >= self.deadline {
+        if now + delay + self.margin >= self.deadline {
             return None;
         }
         if let Error::NotSent(NotSent::Connect(cause)) = error {
@@ -276,6 +292,45 @@ impl Doubt {
     /// The error to report: that of the first attempt in doubt if there was one, and otherwise `last`.
     pub fn outweighs(self, last: Error) -> Error {
         self.0.unwrap_or(last)
+    }
+}
+
+/// Whether a retry that waits for `delay`, of the time that is `left`, may time out on a healthy node.
+pub fn is_hurried(delay: Duration, left: Duration) -> bool {
+    !delay.is_zero() && left < delay + FAIR_ATTEMPT
+}
+
+/// The errors of a request's earlier attempts that can say more than that of its last.
+#[derive(Debug, Clone, Default)]
+pub struct Causes {
+    /// The connection error of the node that others name as the leader.
+    unreachable: Option<Box<Error>>,
+    /// What the last [hurried](is_hurried) retry was made for.
+    before_hurry: Option<Box<Error>>,
+}
+
+impl Causes {
+    /// Records an attempt that is retried after `delay`, of the time that is `left`.
+    pub fn note(&mut self, error: &Error, delay: Duration, left: Duration) {
+        if matches!(error, Error::NotSent(NotSent::Connect(_))) {
+            self.unreachable = Some(Box::new(error.clone()));
+        }
+        if is_hurried(delay, left) && error.state() == State::NotSent {
+            self.before_hurry = Some(Box::new(error.clone()));
+        }
+    }
+
+    /// The error to report for a request whose last attempt failed with `last`. A hurried retry that times out does not hide the reason
+    /// for it. A client that cannot reach the leader sees "no leader", so the connection error is reported instead.
+    pub fn explain(self, last: Error) -> Error {
+        let last = match (last, self.before_hurry) {
+            (Error::NotSent(NotSent::Timeout { .. }), Some(cause)) => *cause,
+            (last, _) => last,
+        };
+        match (last, self.unreachable) {
+            (Error::NotSent(NotSent::NoLeader { .. }), Some(unreachable)) => *unreachable,
+            (last, _) => last,
+        }
     }
 }
 
@@ -367,6 +422,39 @@ mod tests {
         doubt.note(&busy(1));
         assert!(!doubt.is_none());
         assert_eq!(doubt.outweighs(Rejected::SessionExpired.into()), lost());
+    }
+
+    #[test]
+    fn a_timeout_hides_a_refusal_only_if_its_attempt_had_time() {
+        let timeout = Error::from(NotSent::Timeout { after: NOW });
+        let explained = |delay_ms, left_ms, last: &Error| {
+            let mut causes = Causes::default();
+            causes.note(
+                &busy(1),
+                Duration::from_millis(delay_ms),
+                Duration::from_millis(left_ms),
+            );
+            causes.explain(last.clone())
+        };
+        assert_eq!(explained(80, 81, &timeout), busy(1));
+        assert_eq!(explained(80, 4_000, &timeout), timeout);
+        assert_eq!(explained(0, 81, &timeout), timeout, "a redirect is no reason");
+        assert_eq!(explained(80, 81, &lost()), lost());
+    }
+
+    #[test]
+    fn a_write_is_not_retried_just_before_its_deadline() {
+        let policy = RetryPolicy::default();
+        let budget = Budget::new(&policy);
+        let retries = |mut attempts: Attempts, left_ms| {
+            let now = DEADLINE.saturating_sub(Duration::from_millis(left_ms));
+            attempts.after(&busy(1), false, now, &policy, &budget, 1).is_some()
+        };
+        let attempts = Attempts::new(DEADLINE, false);
+        let write = |timeout_ms| attempts.of_write(Duration::from_millis(timeout_ms));
+        assert!(retries(attempts.of_read(), 10));
+        assert!(!retries(write(5_000), 100) && retries(write(5_000), 110));
+        assert!(!retries(write(100), 20) && retries(write(100), 30));
     }
 
     #[test]

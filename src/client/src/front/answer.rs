@@ -125,15 +125,6 @@ pub(super) const fn is_silence(error: &Error) -> bool {
     )
 }
 
-/// The error to report for a request whose last attempt failed with `last`. A client that cannot reach the leader sees "no leader", so the
-/// connection error is reported instead.
-pub(super) fn explained(last: Error, unreachable: Option<Error>) -> Error {
-    match (last, unreachable) {
-        (Error::NotSent(NotSent::NoLeader { .. }), Some(unreachable)) => unreachable,
-        (last, _) => last,
-    }
-}
-
 /// The error for a malformed reply, which leaves a write in doubt.
 pub(crate) fn protocol_error(peer: &str, is_write: bool, reason: &str) -> Error {
     let (peer, reason) = (peer.to_owned(), reason.to_owned());

@@ -8,14 +8,14 @@ use generation_proto::{Operation, RequestOptions};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::answer::{Answer, Failure, explained, is_silence};
+use super::answer::{Answer, Failure, is_silence};
 use super::attempt::{To, is_administrative_change, request_len};
 use super::hedging::Read;
 use super::state::Inner;
 use crate::core::choice::{Turn, falls_back};
 use crate::core::consistency::Consistency;
-use crate::core::error::{Error, NotSent, Rejected};
-use crate::core::retry::{Attempts, Doubt, MAX_MISMATCHES};
+use crate::core::error::{Error, Rejected};
+use crate::core::retry::{Attempts, Causes, Doubt, MAX_MISMATCHES};
 use crate::core::routing::Target;
 
 /// Timeout of one attempt at a read that another replica can serve. A healthy node never takes this long.
@@ -70,9 +70,10 @@ impl Inner {
         );
         if is_read {
             attempts = attempts.of_read();
+        } else if operation.opcode().is_write() {
+            attempts = attempts.of_write(allowed);
         }
-        // The connection error of the node that others name as the leader.
-        let mut unreachable = None;
+        let mut causes = Causes::default();
         let is_any_replicas = consistency.is_some_and(Consistency::is_any_replicas);
         let hedged = self
             .settings
@@ -134,17 +135,15 @@ impl Inner {
                 self.random(),
             );
             let Some(delay) = delay else {
-                return Err(doubt.outweighs(explained(failure.error, unreachable)));
+                return Err(doubt.outweighs(causes.explain(failure.error)));
             };
             tracing::debug!(error = %failure.error, ?delay, "trying again");
             self.counters.note_attempt(delay);
+            causes.note(&failure.error, delay, allowed.saturating_sub(start.elapsed()));
             // A known new leader takes precedence over a follower.
             is_silent = is_silence(&failure.error) && !failure.redirected;
             if !delay.is_zero() {
                 Box::pin(self.pause(to.shard(), &failure.error, delay)).await;
-            }
-            if matches!(failure.error, Error::NotSent(NotSent::Connect(_))) {
-                unreachable = Some(failure.error);
             }
         }
     }

@@ -16,11 +16,11 @@ use generation_proto::{Operation, RequestOptions, Session, ShardSession, Status}
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::answer::{Answer, Failure, explained};
+use super::answer::{Answer, Failure};
 use super::attempt::{To, request_len};
 use super::state::Inner;
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
-use crate::core::retry::{Attempts, Doubt};
+use crate::core::retry::{Attempts, Causes, Doubt};
 use crate::core::session::WriteSession;
 
 /// How long an attempt waits for its reply before the write is sent again: longer than a node that is well ever takes.
@@ -172,9 +172,11 @@ impl Inner {
         let start = Instant::now();
         let deadline = start + allowed;
         let in_time = || NotSent::Timeout { after: allowed };
-        let mut attempts = Attempts::new(allowed, true).tolerating_mismatches(self.mismatches(to));
+        let mut attempts = Attempts::new(allowed, true)
+            .of_write(allowed)
+            .tolerating_mismatches(self.mismatches(to));
         let (mut doubt, mut partial, mut reopened) = (Doubt::default(), None, false);
-        let mut unreachable = None;
+        let mut causes = Causes::default();
         let mut number: Option<Number> = None;
         let mut opening: Option<(OwnedMutexGuard<()>, u128)> = None;
         self.budget.deposit();
@@ -255,12 +257,10 @@ impl Inner {
                 self.random(),
             );
             let Some(delay) = delay else {
-                let error = doubt.outweighs(explained(failure.error, unreachable));
+                let error = doubt.outweighs(causes.explain(failure.error));
                 return Err(Unanswered { error, partial });
             };
-            if matches!(failure.error, Error::NotSent(NotSent::Connect(_))) {
-                unreachable = Some(failure.error.clone());
-            }
+            causes.note(&failure.error, delay, allowed.saturating_sub(start.elapsed()));
             tracing::debug!(error = %failure.error, ?delay, "retrying with the same sequence number");
             self.counters.note_attempt(delay);
             if !delay.is_zero() {

@@ -28,7 +28,7 @@ use crate::core::choice::{Turn, falls_back};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Refusal, Rejected};
 use crate::core::reply::{Entry, GetReply, Meta, WriteReply};
-use crate::core::retry::Attempts;
+use crate::core::retry::{Attempts, is_hurried};
 use crate::core::routing::Target;
 
 /// Maximum keys per batch. Larger batches gain nothing and delay other requests.
@@ -326,7 +326,11 @@ impl<'s> Scatter<'s> {
         let mut attempts = Attempts::new(self.allowed, false);
         if self.is_read() {
             attempts = attempts.of_read();
+        } else {
+            attempts = attempts.of_write(self.allowed);
         }
+        // A timeout in a hurried round does not hide why a key was retried.
+        let mut is_in_hurry = false;
         // The node that did not answer in the last round.
         let mut silent = None;
         // Counted by rounds: all batches of one round may go to the same misconfigured node.
@@ -361,13 +365,16 @@ impl<'s> Scatter<'s> {
                         has_mismatch |= matches!(error, Error::NotSent(NotSent::Connect(cause)) if cause.is_mismatch());
                         left.push(n);
                     }
-                    results[n] = Some(result);
+                    if !(is_in_hurry && matches!(result, Err(Error::NotSent(NotSent::Timeout { .. })))) {
+                        results[n] = Some(result);
+                    }
                 }
             }
             mismatches -= u32::from(has_mismatch);
             match delay {
                 Some(delay) if !left.is_empty() => {
                     self.inner.counters.note_attempt(delay);
+                    is_in_hurry |= is_hurried(delay, self.allowed.saturating_sub(self.start.elapsed()));
                     if let Some(failure) = failure.filter(|_| !delay.is_zero()) {
                         self.inner.pause(None, &failure, delay).await;
                     }

@@ -51,6 +51,29 @@ async fn what_is_not_proposed_is_tried_again_when_the_node_says() {
 }
 
 #[tokio::test]
+async fn a_retry_that_runs_out_of_time_does_not_hide_the_refusal() {
+    let (_authority, node, client) = start().await;
+    client.put("k", "v").await.unwrap();
+    let refuse_once = || {
+        let nth = AtomicUsize::new(0);
+        node.script(move |_| match nth.fetch_add(1, Ordering::SeqCst) {
+            0 => Act::Refuse(Status::NoQuorum, retry_after(1)),
+            _ => Act::Never,
+        });
+    };
+    let timeout = Duration::from_millis(900);
+    refuse_once();
+    let error = client.get("k").timeout(timeout).await.unwrap_err();
+    assert_eq!(error.code(), "no_quorum");
+    refuse_once();
+    let results = client.multi_get(["k"]).timeout(timeout).await;
+    assert_eq!(results[0].as_ref().unwrap_err().code(), "no_quorum");
+    refuse_once();
+    let error = client.put("k", "w").timeout(timeout).await.unwrap_err();
+    assert_eq!(error.state(), State::InDoubt, "it was sent again: {error}");
+}
+
+#[tokio::test]
 async fn a_write_in_doubt_is_not_sent_again() {
     let (_authority, node, client) = start().await;
     for (act, n) in [
