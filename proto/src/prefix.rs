@@ -3,6 +3,8 @@
 //! A client starts each shard at cursor 0 and continues with the cursor of each reply until one is the last. Cursors hold on every
 //! replica, so a deletion goes on after a failover, and a step can be repeated.
 
+use std::time::Duration;
+
 use bytes::{BufMut as _, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 
@@ -90,6 +92,57 @@ impl Deleted {
             }),
             [1] => Ok(Self { count, next: None }),
             _ => Err(ERROR),
+        }
+    }
+}
+
+/// Chooses how many entries the next step examines.
+///
+/// Other requests wait behind the steps in flight, so steps are short. Where the round trip dwarfs their work, they grow with it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Stride {
+    /// The least time that a step has taken.
+    quickest: Option<Duration>,
+}
+
+impl Stride {
+    /// Less than a millisecond of a replica's work.
+    const LEAST_ENTRIES: u32 = 256;
+    /// About a tenth of that time.
+    const ENTRIES_PER_MS: u32 = 32;
+
+    /// The [limit](DeletePrefix::limit) of the next step.
+    pub fn limit(self) -> u32 {
+        let round_trip_ms = self.quickest.unwrap_or_default().as_millis();
+        let entries = u32::try_from(round_trip_ms * u128::from(Self::ENTRIES_PER_MS));
+        entries.map_or(MAX_PREFIX_STEP, |entries| {
+            entries.clamp(Self::LEAST_ENTRIES, MAX_PREFIX_STEP)
+        })
+    }
+
+    /// Notes how long a step took.
+    pub fn took(&mut self, time: Duration) {
+        self.quickest = Some(self.quickest.map_or(time, |quickest| quickest.min(time)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_grow_with_the_round_trip_and_not_with_a_queue() {
+        let mut stride = Stride::default();
+        assert_eq!(stride.limit(), 256);
+        for (took_ms, limit) in [
+            (u64::MAX, MAX_PREFIX_STEP),
+            (50, 1_600),
+            (900, 1_600),
+            (1, 256),
+            (50, 256),
+        ] {
+            stride.took(Duration::from_millis(took_ms));
+            assert_eq!(stride.limit(), limit, "after {took_ms} ms");
         }
     }
 }

@@ -22,6 +22,7 @@ mod delivery;
 mod discovery;
 mod dispatch;
 mod events;
+mod flush;
 mod frames;
 mod gather;
 mod info;

@@ -11,6 +11,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_proto::limits::MAX_KEY_LEN;
 use generation_proto::placement::UNSHARDED;
 use generation_proto::{Operation, RequestOptions, prefix};
+use tokio::time::Instant;
 
 use super::handle::Client;
 use super::options::Sending;
@@ -18,8 +19,6 @@ use super::placement::Route;
 use super::transaction::write;
 use crate::core::error::{Error, Rejected};
 
-/// Entries that one step examines. Other requests to the core wait for at most this much work.
-const STEP_ENTRIES: u32 = 1024;
 /// Shards with a step in flight.
 const CONCURRENCY: usize = 4;
 
@@ -107,12 +106,12 @@ impl<'c> DeletePrefix<'c> {
     }
 
     async fn one_shard(&self, client: &Client, shard: u16, prefix: &[u8], count: &AtomicU64) -> Result<(), Error> {
-        let mut next = Some(0);
+        let (mut next, mut stride) = (Some(0), prefix::Stride::default());
         while let Some(cursor) = next {
             let step = Operation::DeletePrefix(prefix::DeletePrefix {
                 shard,
                 dry_run: self.dry_run,
-                limit: STEP_ENTRIES,
+                limit: stride.limit(),
                 cursor,
                 prefix,
             });
@@ -120,7 +119,9 @@ impl<'c> DeletePrefix<'c> {
                 shard,
                 database: client.database.min(!UNSHARDED),
             };
+            let sent = Instant::now();
             let answer = write(client, route, step, RequestOptions::default(), self.timeout).await?;
+            stride.took(sent.elapsed());
             let deleted = prefix::Deleted::decode(&answer.body()).map_err(|error| answer.malformed(&error))?;
             count.fetch_add(deleted.count.into(), Ordering::Relaxed);
             next = deleted.next;

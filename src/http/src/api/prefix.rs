@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use axum::Json;
 use axum::extract::{Request, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use generation_proto::prefix::{DeletePrefix, Deleted};
+use generation_proto::prefix::{DeletePrefix, Deleted, Stride};
 use generation_proto::{Operation, RequestOptions};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -22,8 +23,8 @@ use crate::error::{ApiError, Outcome};
 use crate::pipe::lock;
 use crate::state::AppState;
 
-/// Entries that one step examines.
-const STEP_ENTRIES: u32 = 1024;
+/// Entries that one step examines under an idempotency key, whose repetition must make the same steps.
+const KEYED_STEP_ENTRIES: u32 = 1024;
 /// Shards with a step in flight.
 const CONCURRENCY: usize = 4;
 /// How often a step that is in doubt is repeated.
@@ -89,7 +90,7 @@ pub(super) async fn delete_prefix(
     let first = DeletePrefix {
         shard: 0,
         dry_run,
-        limit: STEP_ENTRIES,
+        limit: KEYED_STEP_ENTRIES,
         cursor: 0,
         prefix: &prefix,
     };
@@ -146,7 +147,7 @@ impl Run<'_> {
     }
 
     async fn shard(&self, shard: u16, is_split_off: bool) -> Result<(), ApiError> {
-        let mut next = Some(0);
+        let (mut next, mut stride) = (Some(0), Stride::default());
         while let Some(cursor) = next {
             let (mut options, keyed) = (self.options, self.keyed.as_ref());
             if let Some(session) = keyed.and_then(|keyed| lock(keyed).number(shard, &mut options)) {
@@ -155,9 +156,12 @@ impl Run<'_> {
             let step = Operation::DeletePrefix(DeletePrefix {
                 shard,
                 cursor,
+                limit: keyed.map_or_else(|| stride.limit(), |_| KEYED_STEP_ENTRIES),
                 ..self.first
             });
+            let sent = Instant::now();
             let (deleted, meta) = self.step(step, options).await?;
+            stride.took(sent.elapsed());
             self.epoch.fetch_max(meta.map_epoch, Ordering::Relaxed);
             let is_repeated =
                 keyed.is_some() && !lock(&self.receipts).insert((meta.index, meta.version, cursor)) && is_split_off;

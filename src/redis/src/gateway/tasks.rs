@@ -10,11 +10,10 @@ use bytes::BytesMut;
 use generation_proto::cluster::{Verb, encode_setting};
 use generation_proto::diagnostics::Topic;
 use generation_proto::keyspace::KeyCounts;
-use generation_proto::limits::MAX_PREFIX_STEP;
-use generation_proto::prefix::{DeletePrefix, Deleted};
 use generation_proto::{Frame, Opcode, Operation, Reply};
 
 use super::calls::{ConnectionId, Ending};
+use super::flush::Flush;
 use super::info::{self, Figures};
 use super::listing::{Listing, UNREADABLE};
 use super::settings;
@@ -41,8 +40,7 @@ pub(super) enum Advance {
 enum Goal {
     List(Listing),
     Size,
-    /// By shard: the databases that are left, a bit for each.
-    Flush(Vec<u16>),
+    Flush(Flush),
     Info(Vec<&'static str>),
     Config(settings::Request),
     Flags {
@@ -57,8 +55,6 @@ enum Goal {
 pub(super) struct Task {
     goal: Goal,
     database: u8,
-    /// The databases that a flush begins with in each shard.
-    flushed: u16,
     /// How many shards the cluster had when it began.
     known_shards: u16,
     /// Its calls in flight.
@@ -78,23 +74,18 @@ impl Task {
         policy: String,
         shared: &Shared,
     ) -> Result<Self, Error> {
-        let all = shared.node.shards;
         let goal = match command {
             Command::Scan => Goal::List(Listing::scan(ScanArgs::new(args)?, (database, is_cluster), shared)?),
             Command::Keys => Goal::List(Listing::keys(args.at(1), (database, is_cluster), shared)?),
             Command::RandomKey => Goal::List(Listing::random(database, shared)?),
             Command::DbSize => Goal::Size,
-            Command::FlushDb => check_flush(args).map(|()| Goal::Flush(vec![1 << database; all.into()]))?,
-            // The counts will tell.
-            Command::FlushAll => check_flush(args).map(|()| Goal::Flush(vec![0; all.into()]))?,
+            Command::FlushDb => check_flush(args).map(|()| Goal::Flush(Flush::new(Some(database))))?,
+            Command::FlushAll => check_flush(args).map(|()| Goal::Flush(Flush::new(None)))?,
             Command::Info => Goal::Info(info::sections(args)),
             Command::Slowlog => Goal::Slowlog(Slowlog::new(args)?, None),
             _ => Goal::Config(settings::Request::new(args)?),
         };
-        Ok(Self {
-            flushed: u16::from(matches!(command, Command::FlushDb)) << database,
-            ..Self::of(goal, database, Figures::new(policy, is_cluster), shared)
-        })
+        Ok(Self::of(goal, database, Figures::new(policy, is_cluster), shared))
     }
 
     /// Lists so many keys of a slot, or counts them.
@@ -117,7 +108,6 @@ impl Task {
         Self {
             goal,
             database,
-            flushed: 0,
             known_shards: shared.node.shards,
             calls: 0,
             error: None,
@@ -134,8 +124,8 @@ impl Task {
 
     /// Has the node decide and log a flush.
     pub(super) fn admit(&self, id: ConnectionId, host: &mut dyn Host) -> Result<(), Error> {
-        let verdict = match self.goal {
-            Goal::Flush(_) if self.flushed == 0 => host.admit_flush(id, "FLUSHALL", None),
+        let verdict = match &self.goal {
+            Goal::Flush(flush) if flush.is_of_all() => host.admit_flush(id, "FLUSHALL", None),
             Goal::Flush(_) => host.admit_flush(id, "FLUSHDB", Some(self.database)),
             _ => Ok(()),
         };
@@ -166,11 +156,10 @@ impl Task {
                 let shards = shared.listed_shards(self.database, is_cluster).into_iter();
                 shards.map(|shard| count(shard, 1 << self.database)).collect()
             }
-            Goal::Flush(left) if left[0] == 0 => shards.map(|shard| count(shard, u16::MAX)).collect(),
-            Goal::Flush(_) => shared
-                .shards_of(self.database)
-                .map(|shard| (shard, self.database, deletion(shard, 0)))
-                .collect(),
+            Goal::Flush(flush) => {
+                let steps = flush.begin(shared);
+                return self.proceed(steps, shared);
+            }
             Goal::Info(sections) if sections.contains(&"Keyspace") => {
                 let shards = shards.filter(|shard| !is_cluster || shared.discovery.is_master(*shard));
                 shards.map(|shard| count(shard, u16::MAX)).chain([stats]).collect()
@@ -217,7 +206,7 @@ impl Task {
             return false;
         }
         match &mut self.goal {
-            Goal::Flush(left) => *left = vec![self.flushed; all.into()],
+            Goal::Flush(_) => {}
             Goal::Size | Goal::Info(_) => self.counts = KeyCounts::default(),
             _ => return false,
         }
@@ -254,25 +243,9 @@ impl Task {
         match (&mut self.goal, Opcode::from_code(reply.opcode)) {
             (Goal::List(listing), _) => listing.add(reply.body, shared),
             (Goal::Flags { .. }, _) => Ok(Vec::new()),
-            (Goal::Flush(left), opcode) => {
+            (Goal::Flush(flush), opcode) => {
                 self.has_written |= opcode == Some(Opcode::DeletePrefix) && reply.meta.version != 0;
-                let (left, mut cursor) = (&mut left[usize::from(shard)], 0);
-                if opcode == Some(Opcode::Count) {
-                    let counts = KeyCounts::decode(reply.body).ok_or(UNREADABLE)?;
-                    *left = counts
-                        .0
-                        .iter()
-                        .rev()
-                        .fold(0, |mask, count| (mask << 1) | u16::from(count.keys > 0));
-                } else if let Some(next) = Deleted::decode(reply.body).map_err(|_| UNREADABLE)?.next {
-                    cursor = next;
-                } else {
-                    *left &= *left - 1;
-                }
-                let database = left.trailing_zeros() as u8;
-                Ok(Vec::from_iter((*left != 0).then(|| {
-                    (shard, shared.frames.in_database(database, deletion(shard, cursor)))
-                })))
+                flush.executed(shard, reply, shared).map(Vec::from_iter)
             }
             (Goal::Slowlog(command, value), _) => {
                 *value = command.reply(reply.body, shared);
@@ -292,14 +265,4 @@ impl Task {
             }
         }
     }
-}
-
-const fn deletion(shard: u16, cursor: u64) -> Operation<'static> {
-    Operation::DeletePrefix(DeletePrefix {
-        shard,
-        dry_run: false,
-        limit: MAX_PREFIX_STEP,
-        cursor,
-        prefix: &[],
-    })
 }
