@@ -11,8 +11,9 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// With their gossip ports, these avoid the ports of `generation-cluster-load` and `tests/docs` (10,000 to 11,999) and their gossip ports.
-const PORTS: Range<u16> = 12_000..20_000;
+/// With their gossip ports, these avoid the ports of `generation-cluster-load` and `tests/docs` (10,000 to 11,999), those of
+/// `generation dev --port 0` (22,000 to 22,767), and the gossip ports of all three.
+const PORTS: Range<u16> = 12_800..20_000;
 
 /// A node gossips this far above its own port.
 const GOSSIP_DISTANCE: u16 = 10_000;

@@ -11,17 +11,17 @@ mod founding;
 mod growing;
 mod interrupt;
 mod nodes;
+mod ports;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use generation_host::config::{Durability, EXPECTED_NODES, Log, fitting_shards, gossip_port};
+use generation_host::config::{Durability, EXPECTED_NODES, Log, fitting_shards};
 use generation_host::directory::DataDirectory;
 use generation_host::logging;
 use generation_host::preflight;
@@ -179,7 +179,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     logging::start(&log).map_err(Failure::usage)?;
     // Held before anything is written: nodes that run from here must keep their certificates.
     let _directory = DataDirectory::open(&args.data)?;
-    let founding = Founding::of(&args.data, args, || ports(args))?;
+    let founding = Founding::of(&args.data, args, || ports::choose(args.port, args.nodes))?;
     let plans = files::write(&args.data, args, &founding, &preflight::cpus())?;
     let (tell, happened) = mpsc::channel();
     let interrupt = Interrupt::default();
@@ -242,53 +242,6 @@ fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failu
             format!("node {id} is listening on {addr} with pid {pid}\n")
         }),
         Answer::Refused(why) => Err(Failure::new(Exit::Rejected, why)),
-    }
-}
-
-/// The ports the nodes are to listen on.
-fn ports(args: &Args) -> Result<Vec<u16>, Failure> {
-    if args.port > 0 {
-        let last = args.port.checked_add(args.nodes - 1);
-        let last =
-            last.ok_or_else(|| Failure::usage("--port: the last node's port is out of range; choose a lower port"))?;
-        return Ok((args.port..=last).collect());
-    }
-    // Each node is told the others' ports, so they are chosen here. All are held until all are chosen, so that they differ.
-    let held: io::Result<Vec<Held>> = (0..args.nodes).map(|_| Held::any()).collect();
-    let held = held.map_err(|error| Failure::usage(format!("no free port: {error}")))?;
-    Ok(held.iter().map(|held| held.port).collect())
-}
-
-/// A port that a node can have, and the one of its gossip with it; nobody else gets them meanwhile.
-struct Held {
-    port: u16,
-    _sockets: [UdpSocket; 2],
-}
-
-impl Held {
-    /// Takes these, if they are free. Port 0 is any.
-    fn at(port: u16) -> io::Result<Self> {
-        let own = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
-        let port = own.local_addr()?.port();
-        let gossip = UdpSocket::bind((Ipv4Addr::LOCALHOST, gossip_port(port)))?;
-        Ok(Self {
-            port,
-            _sockets: [own, gossip],
-        })
-    }
-
-    /// Takes any that are free.
-    fn any() -> io::Result<Self> {
-        /// Of two ports the second may be taken; that all of so many are is no accident.
-        const ATTEMPTS: usize = 32;
-        let mut held = Self::at(0);
-        for _ in 1..ATTEMPTS {
-            if held.is_ok() {
-                break;
-            }
-            held = Self::at(0);
-        }
-        held
     }
 }
 
@@ -475,11 +428,8 @@ impl Supervisor<'_> {
         let id = self.nodes.iter().map(|(plan, _)| plan.id).max().unwrap_or(0) + 1;
         let taken: Vec<u16> = self.nodes.iter().map(|(plan, _)| plan.listen.port()).collect();
         let next = taken.iter().max().and_then(|port| port.checked_add(1));
-        let next = next.filter(|_| self.args.port > 0).and_then(|port| Held::at(port).ok());
-        let held = next.map_or_else(Held::any, Ok);
-        // They are free again for the node when this ends.
-        let port = held.map(|held| held.port);
-        let port = port.map_err(|error| Failure::usage(format!("no free port: {error}")))?;
+        let next = next.filter(|&port| self.args.port > 0 && ports::probe(port).is_ok());
+        let port = next.map_or_else(ports::any, Ok)?;
         let added = Added {
             id,
             port,
