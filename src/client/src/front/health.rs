@@ -132,6 +132,11 @@ impl NodeHealth {
         self.now() <= Duration::from_nanos(self.answered_ns.load(Ordering::Relaxed)) + age
     }
 
+    /// Whether it has failed since its last answer.
+    pub(crate) fn is_in_trouble(&self) -> bool {
+        self.in_trouble.load(Ordering::Relaxed)
+    }
+
     fn is_well(&self) {
         let mut circuit = self.circuit();
         circuit.last = None;

@@ -4,7 +4,7 @@
 //! - A request that a replaced leader may have executed ends as if its connection were lost, as soon as that leader is known to be silent:
 //!   a write is in doubt, and a read is retried at the new leader.
 //! - While a leader is silent and has no successor, unsent requests wait here.
-//! - No request waits for a handshake with a leader that has been replaced.
+//! - No request waits for a handshake with a leader that has been replaced by a responsive one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +42,12 @@ impl Inner {
         leader.is_some_and(|leader| leader.node != target.node)
     }
 
+    /// Whether another node than `target` leads the shard, and has not just failed this client: the target may stand in for that one.
+    fn has_successor(&self, shard: u16, target: Target) -> bool {
+        let leader = self.read_routes().leader(shard);
+        leader.is_some_and(|leader| leader.node != target.node && !self.health.of(leader.node).is_in_trouble())
+    }
+
     /// Connects to the target of a request. `None`: it led `shard`, and another node does by now.
     pub(super) async fn connect_unless_replaced(
         &self,
@@ -57,7 +63,7 @@ impl Inner {
             loop {
                 let mut moved = std::pin::pin!(self.moved.notified());
                 moved.as_mut().enable();
-                if self.is_replaced(shard, target) {
+                if self.has_successor(shard, target) {
                     return;
                 }
                 moved.await;

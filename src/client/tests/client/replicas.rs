@@ -295,6 +295,11 @@ async fn a_linearizable_read_that_its_leader_does_not_answer_is_asked_of_a_follo
     let client = authority.builder(&[&nodes[0]]).connect().await.unwrap();
     client.put("k", "v").await.unwrap();
     nodes[0].script(|_| Act::Never);
+    // A new map names the silent leader again before a follower is connected.
+    nodes[0].delay(Opcode::Map, Duration::from_millis(50));
+    for follower in &nodes[1..] {
+        follower.delay(Opcode::Hello, Duration::from_millis(200));
+    }
     let (one, several) = (client.get("k").send(), client.multi_get(["k", "l"]).send());
     let (one, several) = tokio::join!(one, several);
     assert_ne!(one.unwrap().meta.node, 1);

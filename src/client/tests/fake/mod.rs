@@ -213,6 +213,8 @@ struct World {
     script: Mutex<Script>,
     map: Mutex<Map>,
     hello: Mutex<Option<Status>>,
+    /// By opcode, for requests that no script sees.
+    delays: Mutex<BTreeMap<u8, Duration>>,
     entries: Arc<Entries>,
     counts: Mutex<BTreeMap<u8, usize>>,
     connections: AtomicUsize,
@@ -330,6 +332,7 @@ impl FakeNode {
             script: Mutex::new(Arc::new(|_| Act::Serve)),
             map: Mutex::new(map_of(1, &[(id, addr, cores)], id, 1)),
             hello: Mutex::new(None),
+            delays: Mutex::default(),
             entries,
             counts: Mutex::default(),
             connections: AtomicUsize::new(0),
@@ -413,6 +416,11 @@ impl FakeNode {
     /// From now on `Hello` is refused.
     pub(crate) fn refuse_hello(&self, status: Status) {
         *self.world.hello.lock().unwrap() = Some(status);
+    }
+
+    /// Delays the replies to `Hello`, `Map` or `Leaders`.
+    pub(crate) fn delay(&self, opcode: Opcode, delay: Duration) {
+        self.world.delays.lock().unwrap().insert(opcode.code(), delay);
     }
 
     /// Requests of an operation that arrived so far.
@@ -768,7 +776,8 @@ impl World {
             request.operation,
             Operation::Hello(_) | Operation::Map | Operation::Leaders
         ) {
-            return Act::Serve;
+            let delay = self.delays.lock().unwrap().get(&frame.opcode).copied();
+            return delay.map_or(Act::Serve, Act::Delay);
         }
         let key = first_key(&request.operation);
         let seen = Seen {
