@@ -331,7 +331,7 @@ async fn requests_can_be_spawned_and_the_client_shared() {
     for task in tasks {
         task.await.unwrap().unwrap();
     }
-    assert_eq!(client.in_flight(), 0);
+    crate::until("nothing is in flight", || client.in_flight() == 0).await;
 }
 
 #[tokio::test]

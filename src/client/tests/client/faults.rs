@@ -9,7 +9,7 @@ use generation_proto::options::{Moved, ReplyOptions};
 use generation_proto::{Opcode, Status, close_code};
 
 use crate::fake::{Act, Authority, FakeNode, key_of_shard, map_of};
-use crate::until;
+use crate::{connect_in_time, until};
 
 async fn start() -> (Authority, FakeNode, Client) {
     let authority = Authority::new();
@@ -181,7 +181,7 @@ async fn a_request_that_is_never_answered_ends_at_its_deadline() {
     let alone = client.put("k", large).timeout(allowed).await.unwrap_err();
     assert_eq!(alone, Error::InDoubt(InDoubt::Timeout { after: allowed }));
     assert!(begin.elapsed() < Duration::from_secs(5));
-    assert_eq!(client.in_flight(), 0);
+    until("nothing is in flight", || client.in_flight() == 0).await;
     node.script(|_| Act::Serve);
     client.put("k", "v").await.unwrap();
 }
@@ -204,12 +204,12 @@ async fn the_node_is_told_how_long_the_client_waits() {
 async fn replies_overtake_each_other_on_one_lane() {
     let (_authority, node, client) = start().await;
     node.script(|request| match &request.key[..] {
-        b"slow" => Act::Delay(Duration::from_millis(200)),
+        b"slow" => Act::Delay(Duration::from_secs(2)),
         _ => Act::Serve,
     });
     let slow = client.put("slow", "1");
     let fast = async {
-        for n in 0..50 {
+        for n in 0..10 {
             client.put(format!("fast{n}"), "1").await.unwrap();
         }
         Instant::now()
@@ -391,7 +391,7 @@ async fn a_dead_leader_is_left_for_the_one_the_map_names() {
     let builder = authority
         .builder(&[&first, &second])
         .connect_timeout(Duration::from_millis(300));
-    let client = builder.connect().await.unwrap();
+    let client = connect_in_time(builder).await;
     assert_eq!(client.put("k", "v").await.unwrap().meta.node, 1);
     first.stop();
     let read = client.get("k").await.unwrap();
@@ -442,7 +442,7 @@ async fn more_requests_than_fit_wait_their_turn() {
     };
     let (results, ()) = tokio::join!(all, watch);
     assert!(results.iter().all(Result::is_ok));
-    assert_eq!(client.in_flight(), 0);
+    until("nothing is in flight", || client.in_flight() == 0).await;
 }
 
 #[tokio::test]

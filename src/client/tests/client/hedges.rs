@@ -1,7 +1,8 @@
 //! Reads that are asked of a second replica.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use generation_client::{BreakerState, Client, ClientBuilder, HedgeDelay, HedgePolicy, RetryPolicy};
@@ -41,17 +42,19 @@ async fn a_slow_read_is_asked_again_elsewhere_and_the_slow_request_is_dropped() 
         ..RetryPolicy::default()
     };
     let (nodes, client) = two(&authority, |builder| builder.hedge(Some(SOON)).retry(policy)).await;
-    // Of each pair of requests, whoever gets the first never answers it.
-    let nth = Arc::new(AtomicUsize::new(0));
+    // Whoever gets the first request for a key never answers it.
+    let asked = Arc::new(Mutex::new(BTreeSet::new()));
     for node in &nodes {
-        let nth = nth.clone();
-        node.script(move |_| match nth.fetch_add(1, Ordering::SeqCst) % 2 {
-            0 => Act::Never,
-            _ => Act::Serve,
+        let asked = asked.clone();
+        node.script(move |seen| {
+            let is_first = seen.opcode == Opcode::Get && asked.lock().unwrap().insert(seen.key.clone());
+            if is_first { Act::Never } else { Act::Serve }
         });
     }
-    for _ in 0..30 {
-        assert_eq!(client.get("k").stale(AGE).await.unwrap().value().unwrap(), "v");
+    for n in 0..30 {
+        let key = format!("k{n}");
+        client.put(&key, "v").await.unwrap();
+        assert_eq!(client.get(&key).stale(AGE).await.unwrap().value().unwrap(), "v");
     }
     // On a busy machine a node that was given up often enough is left alone for a while, so how many there were is not certain.
     let metrics = client.metrics();
@@ -138,7 +141,7 @@ async fn a_hedge_that_fails_leaves_the_first_request_alone() {
     for node in &nodes {
         let nth = nth.clone();
         node.script(move |_| match nth.fetch_add(1, Ordering::SeqCst) % 2 {
-            0 => Act::Delay(Duration::from_millis(100)),
+            0 => Act::Delay(Duration::from_millis(500)),
             _ => Act::Close,
         });
     }

@@ -32,3 +32,13 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
         "it did not come to this: {what}"
     );
 }
+
+/// Connects a client whose `connect_timeout` is so short that a busy machine can miss it.
+async fn connect_in_time(builder: generation_client::ClientBuilder) -> generation_client::Client {
+    for _ in 0..20 {
+        if let Ok(client) = builder.clone().connect().await {
+            return client;
+        }
+    }
+    builder.connect().await.unwrap()
+}

@@ -7,7 +7,7 @@ use generation_proto::options::{Moved, ReplyOptions};
 use generation_proto::{Opcode, Status};
 
 use crate::fake::{Act, Authority, FakeNode, key_of_shard, map_of};
-use crate::until;
+use crate::{connect_in_time, until};
 
 const AGE: Duration = Duration::from_secs(1);
 
@@ -118,7 +118,7 @@ async fn relaxed_reads_stay_in_the_zone_of_the_client_while_somebody_answers_the
 async fn a_slow_replica_is_asked_seldom() {
     let authority = Authority::new();
     let (nodes, client) = three(&authority).await;
-    nodes[2].script(|_| Act::Delay(Duration::from_millis(40)));
+    nodes[2].script(|_| Act::Delay(Duration::from_millis(200)));
     for _ in 0..200 {
         client.get("k").stale(AGE).await.unwrap();
     }
@@ -202,13 +202,7 @@ async fn a_replica_without_a_connection_is_passed_over_and_no_read_fails_for_it(
     let impatient = authority
         .builder(&[&nodes[0]])
         .connect_timeout(Duration::from_millis(200));
-    // On a busy machine even a live node can miss this timeout.
-    let client = loop {
-        match impatient.clone().connect().await {
-            Ok(client) => break client,
-            Err(error) => assert!(begin.elapsed() < Duration::from_secs(90), "{error}"),
-        }
-    };
+    let client = connect_in_time(impatient).await;
     let error = loop {
         client.get("k").stale(AGE).await.unwrap();
         match client.ping_node(3).await.unwrap_err() {

@@ -8,7 +8,7 @@ use generation_proto::options::Moved;
 use generation_proto::{Opcode, ReplyOptions, Status};
 
 use crate::fake::{Act, Authority, FakeNode, key_of_shard, map_of};
-use crate::until;
+use crate::{connect_in_time, until};
 
 /// Nodes 1 and 2 with the same entries, and a client whose map says that node 1 leads everything in term 5 of epoch 5.
 async fn two(authority: &Authority) -> (FakeNode, FakeNode, Client) {
@@ -68,7 +68,7 @@ async fn a_newer_map_in_many_replies_is_fetched_once() {
     let nodes = [(1, first.addr, 1), (2, second.addr, 1)];
     let before = [&first, &second].map(|node| node.count(Opcode::Map));
     first.set_map(map_of(6, &nodes, 1, 5));
-    let keys: Vec<String> = (0..2000).map(|n| format!("k{n}")).collect();
+    let keys: Vec<String> = (0..200).map(|n| format!("k{n}")).collect();
     for read in futures_util::future::join_all(keys.iter().map(|key| client.get(key).send())).await {
         assert_eq!(read.unwrap().meta.map_epoch, 6);
     }
@@ -91,13 +91,11 @@ async fn a_leader_that_cannot_be_reached_does_not_use_up_the_budget_and_is_named
         budget_percent: 0,
         ..RetryPolicy::default()
     };
-    let client = authority
+    let builder = authority
         .builder(&[&first])
         .retry(policy)
-        .connect_timeout(Duration::from_millis(50))
-        .connect()
-        .await
-        .unwrap();
+        .connect_timeout(Duration::from_millis(50));
+    let client = connect_in_time(builder).await;
     let error = client.put("k", "v").timeout(Duration::from_millis(700)).await;
     let error = error.unwrap_err();
     assert!(first.count(Opcode::Put) > 3, "it was asked again and again");

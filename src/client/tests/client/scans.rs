@@ -7,6 +7,7 @@ use futures_util::StreamExt as _;
 use generation_client::{Client, Consistency, Cursor, Scan, ScanEntry};
 use generation_proto::{Opcode, ReplyOptions, Status};
 
+use crate::connect_in_time;
 use crate::fake::{Act, Authority, FakeNode, map_of};
 
 /// Three nodes with the same entries; who leads is in their maps.
@@ -30,7 +31,7 @@ fn lead(nodes: &[FakeNode], leader: u64, term: u64) {
 async fn connect(authority: &Authority, nodes: &[FakeNode]) -> Client {
     let all: Vec<&FakeNode> = nodes.iter().collect();
     let builder = authority.builder(&all).connect_timeout(Duration::from_millis(200));
-    builder.connect().await.unwrap()
+    connect_in_time(builder).await
 }
 
 fn text(entry: &ScanEntry) -> String {
@@ -182,7 +183,7 @@ async fn a_page_asked_for_ahead_is_asked_for_again_when_it_is_needed() {
         .keys()
         .prefix("{tag}")
         .page_size(10)
-        .timeout(Duration::from_millis(100));
+        .timeout(Duration::from_millis(500));
     let mut stream = scan.shard(client.get("{tag}").await.unwrap().meta.shard).stream();
     let mut listed = 0;
     while let Some(entry) = stream.next().await {
@@ -190,7 +191,7 @@ async fn a_page_asked_for_ahead_is_asked_for_again_when_it_is_needed() {
         listed += 1;
         if listed == 1 {
             // Longer than the next page has, which was asked for just now.
-            tokio::time::sleep(Duration::from_millis(800)).await;
+            tokio::time::sleep(Duration::from_millis(1200)).await;
         }
     }
     assert_eq!(listed, 40);

@@ -10,7 +10,7 @@ use generation_client::{ConnectError, Resolve, Resolving};
 use generation_proto::Opcode;
 
 use crate::fake::{Authority, FakeNode, map_of};
-use crate::until;
+use crate::{connect_in_time, until};
 
 /// A resolver that says what the test wants.
 #[derive(Clone, Default)]
@@ -93,14 +93,12 @@ async fn a_cluster_that_has_moved_is_found_by_its_name() {
     let authority = Authority::new();
     let old = FakeNode::start(&authority, 1, 1);
     let names = Names::of(&[old.addr]);
-    let client = authority
+    let builder = authority
         .builder(&[])
         .seed("nodes:7400")
         .resolver(names.clone())
-        .connect_timeout(Duration::from_millis(100))
-        .connect()
-        .await
-        .unwrap();
+        .connect_timeout(Duration::from_millis(100));
+    let client = connect_in_time(builder).await;
     client.put("k", "v").await.unwrap();
     let new = FakeNode::start_beside(&authority, 1, 1, &old);
     new.set_map(map_of(2, &[(1, new.addr, 1)], 1, 2));
@@ -118,14 +116,12 @@ async fn a_resolver_that_fails_does_not_take_away_what_it_said() {
     // The seed is a node that is in no map.
     second.set_map(map_of(1, &[(1, first.addr, 1)], 1, 1));
     let names = Names::of(&[second.addr]);
-    let client = authority
+    let builder = authority
         .builder(&[])
         .seed("nodes:7400")
         .resolver(names.clone())
-        .connect_timeout(Duration::from_millis(100))
-        .connect()
-        .await
-        .unwrap();
+        .connect_timeout(Duration::from_millis(100));
+    let client = connect_in_time(builder).await;
     client.put("k", "v").await.unwrap();
     // From here on the client has no connection to the seed, which is no member.
     client.map().await.unwrap();

@@ -133,6 +133,9 @@ impl Authority {
     }
 }
 
+/// The id of the ping that a client sends after a pause, which a busy machine can cause at any time. No script sees it.
+const PROBE: u64 = u64::MAX - 1;
+
 /// What a node does with a request.
 #[derive(Clone)]
 pub(crate) enum Act {
@@ -775,7 +778,8 @@ impl World {
         if matches!(
             request.operation,
             Operation::Hello(_) | Operation::Map | Operation::Leaders
-        ) {
+        ) || request.id == PROBE
+        {
             let delay = self.delays.lock().unwrap().get(&frame.opcode).copied();
             return delay.map_or(Act::Serve, Act::Delay);
         }
