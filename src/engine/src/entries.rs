@@ -106,24 +106,18 @@ impl Entries {
     pub(crate) fn view(&self, entry: Ref) -> View<'_> {
         let slot = self.arena.slot(entry);
         let header = entry::header(slot);
+        let value = if header.in_extent() {
+            self.extent(slot).1
+        } else {
+            &slot[header.body_start() + header.key_len()..][..header.value_len()]
+        };
         View {
-            value: self.value(entry),
+            value,
             is_collection: !entry::has_form(slot, Form::String),
             version: Version::from(header.version.get()),
             expires_at_ms: entry::expires_at_ms(slot),
             flags: header.flags(),
         }
-    }
-
-    #[inline(always)]
-    #[expect(clippy::inline_always, reason = "it is most of a view")]
-    pub(crate) fn value(&self, entry: Ref) -> &[u8] {
-        let slot = self.arena.slot(entry);
-        let header = entry::header(slot);
-        if header.in_extent() {
-            return self.extent(slot).1;
-        }
-        &slot[header.body_start() + header.key_len()..][..header.value_len()]
     }
 
     #[inline]

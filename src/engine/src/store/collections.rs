@@ -14,8 +14,9 @@ impl Store {
     /// The elements of an entry that is a collection.
     #[inline]
     pub(crate) fn elements(&self, entry: Ref) -> Option<Elements<'_>> {
-        self.is_collection(entry)
-            .then(|| Elements::of_stored(self.entries.value(entry), self.entries.tree(entry)))
+        let view = self.entries.view(entry);
+        view.is_collection
+            .then(|| Elements::of_stored(view.value, self.entries.tree(entry)))
     }
 
     /// The tree of an entry that has one.
@@ -34,9 +35,9 @@ impl Store {
         self.preserve(entry);
         let Some(tree) = self.entries.take_tree(entry) else {
             let buffer = std::mem::take(&mut self.entries.scrap.buffer);
-            return Collection::packed_in(self.entries.value(entry), buffer);
+            return Collection::packed_in(self.entries.view(entry).value, buffer);
         };
-        Collection::of_stored(self.entries.value(entry), Some(tree))
+        Collection::of_stored(self.entries.view(entry).value, Some(tree))
     }
 
     /// Gives an entry the tree that its value describes.

@@ -32,7 +32,7 @@ fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
     pairs().try_for_each(|(field, value)| call.check_len(field.len() + value.len()))?;
     for (field, value) in pairs() {
         call.pace()?;
-        added += usize::from(call.put(0, Hash, (&name_of(&[], field), value))?);
+        added += usize::from(put(call, field, value)?);
     }
     Ok(added)
 }
