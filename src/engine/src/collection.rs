@@ -25,7 +25,7 @@ mod tree;
 
 use std::ops::Range;
 
-use self::element::{Element, put_varint, take_varint};
+use self::element::{Bookmark, Element, put_varint, take_varint};
 use self::tree::{Cut, Order};
 pub(crate) use self::tree::{Scrap, Tree};
 use crate::codec::u64_at;
@@ -209,11 +209,28 @@ impl Collection {
 
     /// Replaces the elements of these ranks by a run, and appends them to `removed`.
     pub(crate) fn splice(&mut self, ranks: Range<u64>, added: &[u8], scrap: &mut Scrap, removed: Option<&mut Vec<u8>>) {
+        self.splice_after(Bookmark::default(), ranks, added, scrap, removed);
+    }
+
+    /// [`Collection::splice`] after a search that has left this bookmark.
+    pub(crate) fn splice_after(
+        &mut self,
+        bookmark: Bookmark,
+        ranks: Range<u64>,
+        added: &[u8],
+        scrap: &mut Scrap,
+        removed: Option<&mut Vec<u8>>,
+    ) {
         let (count, order) = (self.elements().size().count, order_of(self.kind));
         let ranks = ranks.start.min(count)..ranks.end.min(count);
+        let bookmark = if bookmark.rank == ranks.start {
+            bookmark
+        } else {
+            Bookmark::default()
+        };
         match &mut self.body {
             Body::Packed(value) => {
-                let span = element::span(&value[HEAD_LEN..], count, &ranks);
+                let span = element::span(&value[HEAD_LEN..], count, &ranks, bookmark);
                 let size = Size {
                     count: count - (ranks.end - ranks.start) + element::each(added).count() as u64,
                     bytes: (value.len() - HEAD_LEN - span.len() + added.len()) as u64,
@@ -232,7 +249,16 @@ impl Collection {
                 }
             }
             Body::Tree(tree) => {
-                tree.splice(ranks, added, &mut Cut { order, scrap, removed });
+                tree.splice(
+                    ranks,
+                    added,
+                    &mut Cut {
+                        order,
+                        scrap,
+                        removed,
+                        bookmark,
+                    },
+                );
                 let size = self.elements().size();
                 if size.is_packed() {
                     let mut value = vec![self.kind, size.count as u8];
@@ -285,6 +311,12 @@ impl<'a> Elements<'a> {
 
     /// In any kind but a list: how many elements are before `name`, and its value.
     pub fn search(self, name: &[u8]) -> (u64, Option<&'a [u8]>) {
+        let (bookmark, value) = self.find(name);
+        (bookmark.rank, value)
+    }
+
+    /// [`Elements::search`] with a bookmark.
+    pub(crate) fn find(self, name: &[u8]) -> (Bookmark, Option<&'a [u8]>) {
         match self.body {
             Lent::Packed(_, run) => element::search(run, name),
             Lent::Tree(tree) => tree.search(name),

@@ -75,15 +75,32 @@ pub(super) fn encoded(mut run: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Where the elements of these ranks are in a run of `count`.
-pub(super) fn span(run: &[u8], count: u64, ranks: &Range<u64>) -> Range<usize> {
+/// Where a search has ended, so that an edit there need not read the run again. It holds until its collection is edited.
+///
+/// The default is the beginning of every collection.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Bookmark {
+    /// The elements before it in its collection.
+    pub(crate) rank: u64,
+    /// Those of them in its run, and their bytes.
+    within: u32,
+    offset: u32,
+}
+
+/// Where the elements of these ranks are in a run of `count`. A bookmark with as many elements before it in its run must be of this run.
+pub(super) fn span(run: &[u8], count: u64, ranks: &Range<u64>, bookmark: Bookmark) -> Range<usize> {
     let offset = |from: usize, rank: u64, elements: u64| {
         if rank >= count {
             return run.len();
         }
         run.len() - skip(&run[from..], elements).len()
     };
-    let start = offset(0, ranks.start, ranks.start);
+    let start = if u64::from(bookmark.within) == ranks.start {
+        bookmark.offset as usize
+    } else {
+        offset(0, ranks.start, ranks.start)
+    };
+    debug_assert_eq!(start, offset(0, ranks.start, ranks.start), "a stale bookmark");
     start..offset(start, ranks.end, ranks.end - ranks.start)
 }
 
@@ -112,11 +129,11 @@ fn after_long(run: &[u8], at: usize) -> usize {
     take(&mut rest).map_or(run.len(), |_| run.len() - rest.len())
 }
 
-/// In a run that is ordered by name: how many elements are before `name`, and its value.
+/// In a run that is ordered by name: where `name` is or would be, and its value.
 #[inline]
-pub(super) fn search<'a>(run: &'a [u8], name: &[u8]) -> (u64, Option<&'a [u8]>) {
-    let (wanted, mut rank, mut at) = (prefix::<8>(name) as u64, 0, 0);
-    loop {
+pub(super) fn search<'a>(run: &'a [u8], name: &[u8]) -> (Bookmark, Option<&'a [u8]>) {
+    let (wanted, mut rank, mut at) = (prefix::<8>(name) as u64, 0_u32, 0);
+    let value = loop {
         // Most names differ within their first bytes. What follows a short one only makes it seem later than it is.
         while let Some(&[name_len, value_len, ref first @ ..]) =
             run.get(at..at + 10).and_then(<[u8]>::first_chunk::<10>)
@@ -128,10 +145,16 @@ pub(super) fn search<'a>(run: &'a [u8], name: &[u8]) -> (u64, Option<&'a [u8]>) 
         let mut rest = run.get(at..).unwrap_or_default();
         match take(&mut rest).map(|(own, value)| (own.cmp(name), value)) {
             Some((Ordering::Less, _)) => (rank, at) = (rank + 1, run.len() - rest.len()),
-            Some((Ordering::Equal, value)) => return (rank, Some(value)),
-            Some((Ordering::Greater, _)) | None => return (rank, None),
+            Some((Ordering::Equal, value)) => break Some(value),
+            Some((Ordering::Greater, _)) | None => break None,
         }
-    }
+    };
+    let bookmark = Bookmark {
+        rank: rank.into(),
+        within: rank,
+        offset: at as u32,
+    };
+    (bookmark, value)
 }
 
 /// The first `N` bytes of a name, padded with zeros, as a number. Where two differ, they are in the order of their names.

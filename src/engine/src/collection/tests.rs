@@ -82,6 +82,22 @@ proptest! {
     }
 
     #[test]
+    fn a_bookmark_changes_no_edit(edits in prop::collection::vec((0..1_200_u16, 0..3_u64, 0..60_u64), 1..60), len in 1..600_u16) {
+        let model: Model = (0..len).map(|n| ((2 * n).to_be_bytes().to_vec(), vec![0; usize::from(n % 140)])).collect();
+        let (mut marked, mut scrap) = (built(2, &model), Scrap::default());
+        let mut plain = built(2, &model);
+        for (number, distance, removed) in edits {
+            let (bookmark, _) = marked.elements().find(&number.to_be_bytes());
+            let start = bookmark.rank + distance / 2;
+            let ranks = start..start + if removed < 50 { removed % 2 } else { removed };
+            marked.splice_after(bookmark, ranks.clone(), &[], &mut scrap, None);
+            plain.splice(ranks, &[], &mut scrap, None);
+            prop_assert!(read(&marked, 0..u64::MAX, false) == read(&plain, 0..u64::MAX, false));
+        }
+        marked.elements().check();
+    }
+
+    #[test]
     fn procedures_reach_the_shard_and_its_snapshots_as_their_leader_ran_them(data in prop::collection::vec(any::<u8>(), 100..300)) {
         exercise::exercise(&data);
     }

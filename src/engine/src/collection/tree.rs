@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 pub(super) use self::sum::Order;
 use self::sum::{Exchange, Sum};
-use super::element;
+use super::element::{self, Bookmark};
 use crate::cpu;
 
 const LEAF_ELEMENTS: u64 = 48;
@@ -57,6 +57,8 @@ pub(super) struct Cut<'a> {
     pub(super) scrap: &'a mut Scrap,
     /// Gets the elements that it removes.
     pub(super) removed: Option<&'a mut Vec<u8>>,
+    /// At its first rank, or the default.
+    pub(super) bookmark: Bookmark,
 }
 
 impl Scrap {
@@ -121,16 +123,17 @@ impl Tree {
         }
     }
 
-    /// If it is ordered by name: how many elements are before `name`, and its value.
-    pub(super) fn search(&self, name: &[u8]) -> (u64, Option<&[u8]>) {
+    /// If it is ordered by name: where `name` is or would be, and its value.
+    pub(super) fn search(&self, name: &[u8]) -> (Bookmark, Option<&[u8]>) {
         let (prefix, mut rank, mut tree) = (element::prefix::<16>(name), 0, self);
         loop {
             match &tree.node {
                 Node::Leaf(block) => {
                     let run = run_in(block, tree.sum);
                     cpu::prefetch_bytes(&run[..run.len().min(LEAF_BYTES as usize / 4)]);
-                    let (within, value) = element::search(run, name);
-                    return (rank + within, value);
+                    let (mut bookmark, value) = element::search(run, name);
+                    bookmark.rank += rank;
+                    return (bookmark, value);
                 }
                 Node::Branch(children) => {
                     let is_reached =
@@ -334,7 +337,7 @@ impl Tree {
             unreachable!("invariant: it is a leaf")
         };
         let run = run_in(block, self.sum);
-        let span = element::span(run, self.sum.count, ranks);
+        let span = element::span(run, self.sum.count, ranks, cut.bookmark);
         if let Some(removed) = &mut cut.removed {
             removed.extend_from_slice(&run[span.clone()]);
         }
@@ -348,7 +351,7 @@ impl Tree {
             unreachable!("invariant: it is a leaf")
         };
         let run = run_in(block, self.sum);
-        let span = element::span(run, self.sum.count, ranks);
+        let span = element::span(run, self.sum.count, ranks, cut.bookmark);
         let (old_len, len, end) = (
             run.len(),
             run.len() - span.len() + added.len(),

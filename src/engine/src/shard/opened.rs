@@ -1,8 +1,11 @@
 //! Keys that a command has looked up, to read them or to [edit](super::Unit) them.
 
+use std::cell::Cell;
+
 use super::Shard;
 use super::undo::Stamp;
 use crate::arena::Ref;
+use crate::collection::element::Bookmark;
 use crate::collection::{Collection, Elements};
 use crate::command::Victim;
 use crate::version::Version;
@@ -17,6 +20,8 @@ pub struct Opened<'k> {
     pub(super) stored: Option<Ref>,
     pub(super) is_live: bool,
     pub(super) contents: Contents,
+    /// Where the last search has ended, if it has not changed since.
+    pub(super) bookmark: Cell<Bookmark>,
 }
 
 /// Where a key's collection is.
@@ -87,6 +92,17 @@ impl<'k> Opened<'k> {
         }
     }
 
+    /// [`Elements::search`] in its collection. An edit that follows at that rank is quicker.
+    #[inline]
+    pub fn search<'a>(&'a self, shard: &'a Shard, name: &[u8]) -> (u64, Option<&'a [u8]>) {
+        let Held::Collection(elements) = self.held(shard) else {
+            return (0, None);
+        };
+        let (bookmark, value) = elements.find(name);
+        self.bookmark.set(bookmark);
+        (bookmark.rank, value)
+    }
+
     #[inline]
     pub(super) fn live(&self) -> Option<Ref> {
         self.stored.filter(|_| self.is_live)
@@ -94,6 +110,7 @@ impl<'k> Opened<'k> {
 
     /// Finds its entry again, after the shard has changed.
     pub(super) fn refresh(&mut self, shard: &Shard) {
+        self.bookmark.take();
         self.stored = shard.store.find_in(self.database, self.hash, self.key);
         self.is_live = self.stored.is_some_and(|entry| !shard.has_expired(entry));
     }
@@ -119,6 +136,7 @@ impl Shard {
             stored,
             is_live: live.is_some(),
             contents: Contents::InStore,
+            bookmark: Cell::default(),
         }
     }
 
@@ -131,6 +149,7 @@ impl Shard {
             stored: None,
             is_live: false,
             contents: Contents::InStore,
+            bookmark: Cell::default(),
         };
         opened.refresh(self);
         match self.retained(database, key, version, now_ms) {

@@ -140,7 +140,8 @@ impl Keyspace for Keys<'_, '_> {
     }
 
     fn search(&self, key: usize, name: &[u8]) -> (u64, Option<&[u8]>) {
-        self.elements(key).map_or((0, None), |elements| elements.search(name))
+        let opened = self.opened.get(self.place(key));
+        opened.map_or((0, None), |key| key.search(self.shard, name))
     }
 
     fn visit<'s>(

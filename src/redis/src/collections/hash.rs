@@ -28,11 +28,11 @@ fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
         return Err(call.arity());
     }
     call.count(0, Hash)?;
-    let pairs = || (2..args.len()).step_by(2).map(|at| (args.at(at), args.at(at + 1)));
+    let pairs = || (1..args.len() / 2).map(|pair| (args.at(2 * pair), args.at(2 * pair + 1)));
     pairs().try_for_each(|(field, value)| call.check_len(field.len() + value.len()))?;
     for (field, value) in pairs() {
         call.pace()?;
-        added += usize::from(put(call, field, value)?);
+        added += usize::from(call.put(0, Hash, (&name_of(&[], field), value))?);
     }
     Ok(added)
 }

@@ -72,6 +72,7 @@ mod tests {
         let old = Tree::new(&run(100_000), Order::Position);
         let (mut new, scrap) = (old.clone(), &mut Scrap::default());
         let cut = &mut Cut {
+            bookmark: crate::collection::element::Bookmark::default(),
             order: Order::Position,
             scrap,
             removed: None,

@@ -165,9 +165,13 @@ impl Unit {
             let (start, added) = (ranks.start, added.len() as u32);
             Some(undo.push(name, Old::Spliced { kind, start, added }, edited.stamp))
         };
-        edited
-            .collection
-            .splice(ranks, &edits[run_at..], shard.store.scrap(), removed);
+        edited.collection.splice_after(
+            key.bookmark.take(),
+            ranks,
+            &edits[run_at..],
+            shard.store.scrap(),
+            removed,
+        );
         if edited.collection.elements().size().count == 0 {
             self.close(shard, key);
         }
@@ -181,6 +185,7 @@ impl Unit {
             Self::check_positions(shard, 1)?;
             self.touch(shard, key.name(), key.hash, key.stored);
             shard.remove_entry(key.hash, entry);
+            key.bookmark.take();
             (key.stored, key.is_live, self.has_removed) = (None, false, true);
         }
         Ok(())
