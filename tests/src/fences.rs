@@ -142,6 +142,15 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         "generation-cluster-load",
         &["generation-bench", "generation-client", "generation-launch"],
     ),
+    (
+        "generation-features",
+        &[
+            "generation-benches",
+            "generation-server",
+            "generation-testkit",
+            "generation-tests",
+        ],
+    ),
     ("generation-launch", &[]),
     ("generation-testkit", &["generation-launch"]),
     (
