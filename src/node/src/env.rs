@@ -3,19 +3,29 @@
 //! Production implements it over glommio and io_uring (`generation-runtime`), tests over a deterministic simulator
 //! (`generation-sim`). Nothing else in this crate reads a clock, opens a socket, spawns a thread or draws a random number.
 //!
+//! [`Env`] is a handle over a trait object, and so are [`Disk`] and its files: the node is compiled once, and the server and the
+//! simulator link the same code. What every turn calls allocates nothing, so a park is a method to poll and not a boxed future.
+//!
 //! An `Env` belongs to one core. It is used from that core's executor only, so none of its methods needs `&mut self`, `Send` or
 //! `Sync`; what crosses cores is [`MeshMessage`], by value.
 
-use std::future::Future;
+use std::fmt;
+use std::future::{Future, poll_fn};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use futures_util::future::LocalBoxFuture;
+
+use self::disk::Disk;
 pub use crate::types::datagram::Datagram;
 pub use crate::types::ids::CoreId;
 use crate::types::mesh::MeshMessage;
 
 pub mod disk;
-pub mod rooted;
 pub mod tcp;
 
 /// Where and how a buffer of outgoing datagrams goes.
@@ -31,11 +41,11 @@ pub struct Transmit {
     pub segment_size: Option<usize>,
 }
 
-/// What one core of a node takes from the world. A handle: clones are the same core.
-pub trait Env: Clone + 'static {
-    /// The core's directory.
-    type Disk: disk::Disk;
+/// A future that borrows nothing, and ends without a result.
+pub type Task = LocalBoxFuture<'static, ()>;
 
+/// What one core of a node takes from the world. The node holds it as an [`Env`].
+pub trait Environment: 'static {
     /// This core.
     fn core(&self) -> CoreId;
 
@@ -55,22 +65,22 @@ pub trait Env: Clone + 'static {
     fn fill_random(&self, bytes: &mut [u8]);
 
     /// The core's own directory.
-    fn disk(&self) -> Self::Disk;
+    fn disk(&self) -> Disk;
 
     /// The node's directory, which holds that of core N as `core-N`. `None`: the number of cores cannot change.
-    fn node_disk(&self) -> Option<Self::Disk> {
+    fn node_disk(&self) -> Option<Disk> {
         None
     }
 
     /// Runs `task` on this core until it ends. It is not cancelled by the caller's going away, and not polled within this call: the
     /// caller may hold what the task will want.
-    fn spawn(&self, task: impl Future<Output = ()> + 'static);
+    fn spawn_task(&self, task: Task);
 
     /// Completes at `deadline` or a little later, never before.
-    fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()>;
+    fn sleep_until(&self, deadline: Instant) -> Task;
 
-    /// Takes in the completions of the disk, and lets every other runnable task of this core have a turn.
-    fn yield_now(&self) -> impl Future<Output = ()>;
+    /// Takes in the completions of the disk, and returns whether another task of this core may be runnable.
+    fn advance(&self) -> bool;
 
     /// Appends the datagrams that have arrived, without waiting, at most `limit` of them; returns how many.
     fn receive(&self, limit: usize, datagrams: &mut Vec<Datagram>) -> usize;
@@ -81,8 +91,8 @@ pub trait Env: Clone + 'static {
 
     /// Probes a UDP address, and returns whether its host answers that nothing listens there, as it does after the process has exited. It
     /// takes 100 ms at most. The answer is a hint: it is not authenticated, and a firewall may drop or imitate it.
-    fn is_port_closed(&self, _addr: SocketAddr) -> impl Future<Output = bool> {
-        std::future::ready(false)
+    fn is_port_closed(&self, _addr: SocketAddr) -> LocalBoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
     }
 
     /// The newest format that the node announces. A simulation lowers it, to run what a cluster does until all its nodes are upgraded.
@@ -102,22 +112,112 @@ pub trait Env: Clone + 'static {
     /// Appends the messages other cores have sent here, with their senders, at most `limit`; returns how many.
     fn mesh_receive(&self, limit: usize, messages: &mut Vec<(CoreId, MeshMessage)>) -> usize;
 
-    /// Waits until a datagram or a mesh message may have arrived, a stop was asked for, the socket may have room again,
-    /// [`wake`](Self::wake) was called, or `deadline` has come. It may return early for no reason; it must never miss one of those.
-    fn park(&self, deadline: Option<Instant>) -> impl Future<Output = ()>;
+    /// Polls a [park](Env::park). `is_resumed`: the previous call was for the same park, and left it pending.
+    fn poll_park(&self, context: &mut Context<'_>, deadline: Option<Instant>, is_resumed: bool) -> Poll<()>;
 
-    /// Ends the [`park`](Self::park) under way, or if there is none the next one. For tasks of this core that leave work for the
+    /// Releases what a pending park holds. It is not polled again.
+    fn cancel_park(&self) {}
+
+    /// Ends the [park](Env::park) under way, or if there is none the next one. For tasks of this core that leave work for the
     /// one that parks.
     fn wake(&self);
 
-    /// From now on a [`park`](Self::park) sleeps at once, and does not first spin for the next arrival.
+    /// From now on a [park](Env::park) sleeps at once, and does not first spin for the next arrival.
     fn forbid_spinning(&self) {}
 
     /// Whether the node was asked to stop. Once `true` it stays so.
     fn stopping(&self) -> bool;
 
-    /// The node passes one of its [points](crate::types::failpoints), at which a simulation may strike. Elsewhere this does nothing and leaves
-    /// nothing in the program.
-    #[inline]
+    /// The node passes one of its [points](crate::types::failpoints), at which a simulation may strike. It is called only
+    /// after [`arm`](crate::types::failpoints::arm).
     fn point(&self, _point: &'static str) {}
+}
+
+/// One core's [`Environment`]. A handle: clones are the same core.
+#[derive(Clone)]
+pub struct Env(Rc<dyn Environment>);
+
+impl Env {
+    /// Wraps an implementation.
+    pub fn new(environment: impl Environment) -> Self {
+        Self(Rc::new(environment))
+    }
+
+    /// As [`Environment::spawn_task`], for any future.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.0.spawn_task(Box::pin(task));
+    }
+
+    /// Takes in the completions of the disk, and lets every other runnable task of this core have a turn.
+    pub async fn yield_now(&self) {
+        if self.0.advance() {
+            defer().await;
+        }
+    }
+
+    /// Waits until a datagram or a mesh message may have arrived, a stop was asked for, the socket may have room again,
+    /// [`wake`](Environment::wake) was called, or `deadline` has come. It may return early for no reason; it never misses one of
+    /// those. A core has one park at a time.
+    #[inline]
+    pub fn park(&self, deadline: Option<Instant>) -> impl Future<Output = ()> {
+        Park {
+            environment: &*self.0,
+            deadline,
+            is_pending: false,
+        }
+    }
+}
+
+impl Deref for Env {
+    type Target = dyn Environment;
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
+impl fmt::Debug for Env {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Env").field("core", &self.core()).finish()
+    }
+}
+
+struct Park<'a> {
+    environment: &'a dyn Environment,
+    deadline: Option<Instant>,
+    is_pending: bool,
+}
+
+impl Future for Park<'_> {
+    type Output = ();
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let poll = self.environment.poll_park(context, self.deadline, self.is_pending);
+        self.is_pending = poll.is_pending();
+        poll
+    }
+}
+
+impl Drop for Park<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.is_pending {
+            self.environment.cancel_park();
+        }
+    }
+}
+
+/// Puts the calling task behind the other runnable tasks of its executor.
+pub async fn defer() {
+    let mut is_deferred = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut is_deferred, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -1,4 +1,4 @@
-//! One Generation node, generic over its environment.
+//! One Generation node, over any environment.
 //!
 //! A node is one [`run`] per core. A core owns its connections and its shards, and shares nothing: a request for another core's shard
 //! crosses the [`mesh`] by value.
@@ -8,7 +8,7 @@
 //! | layer | contents |
 //! |---|---|
 //! | `types` | identifiers, configuration, time, counters, messages between cores |
-//! | `env` | the trait for the outside world |
+//! | `env` | the outside world |
 //! | `peers` | transport between nodes, failure detector |
 //! | `raft` | openraft glue, journal, snapshots, membership change |
 //! | `cluster` | controller, agreed settings, leader placement, quiescing |

@@ -19,9 +19,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::LocalBoxFuture;
 use generation_engine::format::Feature;
 use generation_proto::close_code;
-
 use generation_redis::procedure::Runner;
 
 use self::control::Control;
@@ -29,7 +29,6 @@ use self::socket::Socket;
 pub use self::startup::StartError;
 use self::startup::{Groups, open_groups};
 use self::stop::Stop;
-use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
@@ -37,7 +36,6 @@ use crate::frontend::redis::{RedisFrontend, RedisListener, SharedListener, draw_
 use crate::peers::{Peers, Routed};
 use crate::raft::runtime::{Tasks, spawn, within};
 use crate::raft::shards::Shards;
-use crate::raft::transport::PeerTransport;
 use crate::service::{Moment, Service};
 use crate::shard::relocator::Relocator;
 use crate::types::config::CoreConfig;
@@ -54,7 +52,12 @@ const NOTICES_PER_TURN: usize = 4;
 ///
 /// # Panics
 /// When `config` has no shards or more than the protocol allows, or the node has more than 256 cores.
-pub async fn open<E: Env>(env: E, config: CoreConfig, peers: Peers) -> Result<Core<E>, StartError> {
+pub fn open(env: Env, config: CoreConfig, peers: Peers) -> LocalBoxFuture<'static, Result<Core, StartError>> {
+    // A future is compiled by the crate that polls it, unless it is a trait object.
+    Box::pin(recover(env, config, peers))
+}
+
+async fn recover(env: Env, config: CoreConfig, peers: Peers) -> Result<Core, StartError> {
     let tasks = Tasks::new(&env);
     let mut early = Vec::new();
     let groups = match &config.replication {
@@ -73,7 +76,7 @@ pub async fn open<E: Env>(env: E, config: CoreConfig, peers: Peers) -> Result<Co
 ///
 /// # Panics
 /// As [`open`], or if `config` asks for replication and the disk cannot be used.
-pub async fn run<E: Env>(env: E, config: CoreConfig) {
+pub async fn run(env: Env, config: CoreConfig) {
     let peers = Peers::new(&env, &config);
     run_with_peers(env, config, peers).await;
 }
@@ -82,7 +85,7 @@ pub async fn run<E: Env>(env: E, config: CoreConfig) {
 ///
 /// # Panics
 /// As [`run`].
-pub async fn run_with_peers<E: Env>(env: E, config: CoreConfig, peers: Peers) {
+pub async fn run_with_peers(env: Env, config: CoreConfig, peers: Peers) {
     let core = open(env, config, peers).await;
     core.expect("a core without replication reads nothing").run().await;
 }
@@ -99,8 +102,8 @@ macro_rules! context {
 }
 
 /// One core of a node.
-pub struct Core<E: Env> {
-    env: E,
+pub struct Core {
+    env: Env,
     socket: Socket,
     peers: Peers,
     connections: Connections,
@@ -109,9 +112,9 @@ pub struct Core<E: Env> {
     listener: SharedListener,
     /// The front ends take turns to submit first, so that none starves another.
     first_frontend: u8,
-    service: Service<E::Disk>,
+    service: Service,
     /// `None` on a node without Raft groups.
-    control: Option<Control<E>>,
+    control: Option<Control>,
     clock: NodeClock,
     tick_interval: Duration,
     next_tick: Instant,
@@ -120,19 +123,19 @@ pub struct Core<E: Env> {
     tasks: Tasks,
 }
 
-impl<E: Env> Core<E> {
+impl Core {
     /// What moves shards between this core and the others, if the node is replicated.
-    pub fn relocator(&self) -> Option<&Rc<Relocator<E::Disk>>> {
+    pub fn relocator(&self) -> Option<&Rc<Relocator>> {
         Some(&self.control.as_ref()?.context().relocator)
     }
 
     /// The replicas of its shards, if the node is replicated.
-    pub fn replicas(&self) -> Option<&Shards<E::Disk, PeerTransport>> {
+    pub fn replicas(&self) -> Option<&Shards> {
         Some(&self.control.as_ref()?.context().shards)
     }
 
     /// The controller's replica, if this is core 0 of a node in a managed cluster.
-    pub fn controller(&self) -> Option<&Shards<Rooted<E::Disk>, PeerTransport>> {
+    pub fn controller(&self) -> Option<&Shards> {
         Some(&self.control.as_ref()?.context().controller.as_ref()?.group.shards)
     }
 
@@ -144,12 +147,12 @@ impl<E: Env> Core<E> {
     }
 
     /// Serves until the node has been asked to stop and has stopped: in-flight requests answered, connections closed.
-    pub fn run(self) -> impl Future<Output = ()> {
+    pub fn run(self) -> LocalBoxFuture<'static, ()> {
         // openraft finds the environment through the ambient.
-        within(Rc::clone(self.tasks.ambient()), Box::new(self).turns())
+        Box::pin(within(Rc::clone(self.tasks.ambient()), Box::new(self).turns()))
     }
 
-    fn new(env: E, config: &CoreConfig, peers: Peers, tasks: Tasks, groups: Option<Groups<E::Disk>>) -> Self {
+    fn new(env: Env, config: &CoreConfig, peers: Peers, tasks: Tasks, groups: Option<Groups>) -> Self {
         let shared = groups
             .as_ref()
             .map(|groups| (Rc::clone(&groups.context), Rc::clone(&groups.mailbox)));

@@ -99,11 +99,9 @@ use self::router::Router;
 use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
 use crate::cluster::databases::KnownDatabases;
-use crate::env::disk::Disk;
 use crate::env::{CoreId, Env};
 use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::history::Histories;
-use crate::raft::network::Transport as _;
 use crate::shard::assignment::Assignment;
 use crate::shard::group::GroupContext;
 use crate::shard::local::LocalShards;
@@ -151,7 +149,7 @@ macro_rules! blocking_context {
 }
 
 /// See the module.
-pub(crate) struct Service<D: Disk> {
+pub(crate) struct Service {
     limits: Limits,
     node_limits: NodeLimits,
     eviction_policy: String,
@@ -166,14 +164,14 @@ pub(crate) struct Service<D: Disk> {
     budgets: Budgets,
     procedures: Procedures,
     blocking: Blocking,
-    shards: LocalShards<D>,
+    shards: LocalShards,
     replies: Replies,
     /// `None` on a node without Raft groups.
-    forwarder: Option<Forwarder<D>>,
+    forwarder: Option<Forwarder>,
     sweeper: Sweeper,
     map: ShardMap,
     watches: Watches,
-    admin: Admin<D>,
+    admin: Admin,
     counters: Counters,
     observer: Observer,
     scratch: Scratch,
@@ -184,7 +182,7 @@ pub(crate) struct Service<D: Disk> {
 }
 
 /// For front ends.
-impl<D: Disk> Service<D> {
+impl Service {
     /// Authenticates a client. The error is the reason for refusing it.
     pub(crate) fn connect(
         &mut self,
@@ -326,7 +324,7 @@ impl<D: Disk> Service<D> {
     }
 
     /// The state of the core's Raft groups, if it has any.
-    pub(crate) fn groups(&self) -> Option<&Rc<GroupContext<D>>> {
+    pub(crate) fn groups(&self) -> Option<&Rc<GroupContext>> {
         self.shards.context()
     }
 
@@ -367,13 +365,13 @@ impl<D: Disk> Service<D> {
 }
 
 /// For the reactor.
-impl<D: Disk> Service<D> {
+impl Service {
     /// `groups` is `None` on a node without Raft groups.
     pub(crate) fn new(
         config: &CoreConfig,
         (core, cores): (CoreId, CoreId),
         peers: &Peers,
-        groups: Option<(Rc<GroupContext<D>>, Rc<Mailbox>)>,
+        groups: Option<(Rc<GroupContext>, Rc<Mailbox>)>,
         runner: Runner,
     ) -> Self {
         let context = groups.as_ref().map(|(context, _)| Rc::clone(context));
@@ -702,7 +700,7 @@ impl<D: Disk> Service<D> {
     }
 
     /// Sends what this turn has queued for other cores.
-    pub(crate) fn flush_mesh(&mut self, env: &impl Env) {
+    pub(crate) fn flush_mesh(&mut self, env: &Env) {
         self.replies.flush(env, &mut self.counters.stats);
     }
 
@@ -942,8 +940,8 @@ impl<D: Disk> Service<D> {
     fn forward(
         &mut self,
         now: Instant,
-        is_due: impl FnOnce(&Forwarder<D>, &Replies) -> bool,
-        work: impl FnOnce(&mut Forwarder<D>, &mut forward::Context<'_>),
+        is_due: impl FnOnce(&Forwarder, &Replies) -> bool,
+        work: impl FnOnce(&mut Forwarder, &mut forward::Context<'_>),
     ) {
         if let Some(forwarder) = &mut self.forwarder
             && is_due(forwarder, &self.replies)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use generation_node::env::CoreId;
+use generation_node::env::{CoreId, Env};
 use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
 
 use crate::env::{CoreParts, GlommioEnv, MESH_CAPACITY, Shared, mesh};
@@ -119,12 +119,12 @@ impl<T: Send + 'static> Executors<T> {
         ended: N,
     ) -> Result<Self, ExecutorError>
     where
-        M: Fn(GlommioEnv) -> F + Clone + Send + 'static,
+        M: Fn(Env) -> F + Clone + Send + 'static,
         F: Future<Output = T> + 'static,
         N: Fn(CoreId) + Clone + Send + 'static,
     {
-        let open = move |env| {
-            let running = main(env);
+        let open = move |env: GlommioEnv| {
+            let running = main(env.handle());
             async { Ok::<_, Infallible>(running) }
         };
         Self::open(port, cpus, directory, open, ended).map_err(|failure| match failure {

@@ -19,7 +19,7 @@ use generation_host::tls::load::{Certificates, LoadError};
 use generation_host::tls::reload;
 use generation_node::access::{AccessConfig, PolicyFile};
 use generation_node::bridge::Bridge;
-use generation_node::env::{CoreId, Env as _};
+use generation_node::env::{CoreId, Environment as _};
 use generation_node::gossip::{Fact, Gossip, Place, Update};
 use generation_node::host::Layout;
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
@@ -312,7 +312,7 @@ impl Node {
         Self::open(config, directory, bridge, Arc::new(ended))
     }
 
-    /// It has no type parameter, so that the cores' generic code is compiled here once, and not in each caller's crate.
+    /// It has no type parameter, so that the executors' generic code is compiled here once, and not in each caller's crate.
     fn open(
         config: &Config,
         directory: Option<DataDirectory>,
@@ -380,10 +380,10 @@ impl Node {
             move |env| {
                 let mut core = core.clone();
                 core.mtu_discovery = !env.may_fragment();
-                let peers = Peers::new(&env, &core);
+                let peers = Peers::new(&env.handle(), &core);
                 let (listener, data) = (listener.clone(), data.clone());
                 async move {
-                    let opened = generation_node::open(env.clone(), core.clone(), peers).await;
+                    let opened = generation_node::open(env.handle(), core.clone(), peers).await;
                     let mut opened = opened.map_err(|error| NodeError::of_core(&data, env.core(), error))?;
                     if let Some(listener) = listener {
                         opened.serve_redis(listener.open(&env)?, &core);

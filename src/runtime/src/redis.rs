@@ -8,7 +8,7 @@ use generation_host::config::{Address, Config, Redis};
 use generation_host::preflight;
 use generation_host::tcp::{bind_alone, bound, listen};
 use generation_host::tls::https::Https;
-use generation_node::env::{CoreId, Env as _};
+use generation_node::env::{CoreId, Environment as _};
 use generation_node::{RedisEndpoint, RedisEndpoints, RedisListener};
 use rustls::ServerConfig;
 

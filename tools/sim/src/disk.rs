@@ -8,8 +8,8 @@ use std::io::{Error, ErrorKind, Result};
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::disk::{BLOCK_BYTES, Disk, File, Open};
-use generation_node::raft::runtime::pass;
+use async_trait::async_trait;
+use generation_node::env::disk::{BLOCK_BYTES, Directory, File, Open, OpenFile, ReadBytes, Reading};
 
 use crate::dice::Dice;
 use crate::sleep::until;
@@ -155,9 +155,8 @@ impl SimDisk {
     }
 }
 
-impl Disk for SimDisk {
-    type File = SimFile;
-
+#[async_trait(?Send)]
+impl Directory for SimDisk {
     async fn list(&self, directory: &str) -> Result<Vec<String>> {
         let directory = self.directory(directory)?;
         self.takes(Speed::Read).await?;
@@ -171,7 +170,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    async fn open(&self, path: &str, how: Open) -> Result<SimFile> {
+    async fn open(&self, path: &str, how: Open) -> Result<File> {
         let path = self.path(path)?;
         self.takes(Speed::Read).await?;
         let inode = self.with(|storage, _, _| match how {
@@ -179,11 +178,11 @@ impl Disk for SimDisk {
             Open::CreateNew => storage.create(&path),
         })?;
         let disk = self.clone();
-        Ok(SimFile {
+        Ok(File::new(SimFile {
             disk,
             inode,
             writable: how != Open::Read,
-        })
+        }))
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -204,10 +203,6 @@ impl Disk for SimDisk {
         self.takes(Speed::Sync).await?;
         self.with(|storage, _, _| storage.sync_directory(&directory, mark));
         Ok(())
-    }
-
-    fn point(point: &'static str) {
-        pass(point);
     }
 
     fn available_bytes(&self) -> Result<u64> {
@@ -254,9 +249,8 @@ impl Drop for Flying<'_> {
     }
 }
 
-impl File for SimFile {
-    type Bytes = Vec<u8>;
-
+#[async_trait(?Send)]
+impl OpenFile for SimFile {
     async fn len(&self) -> Result<u64> {
         self.disk.takes(Speed::Read).await?;
         Ok(self.disk.with(|storage, _, _| storage.len(self.inode)))
@@ -269,9 +263,13 @@ impl File for SimFile {
             .with(|storage, weather, _| storage.allocate(weather, self.inode, len))
     }
 
-    async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
-        self.disk.takes(Speed::Read).await?;
-        Ok(self.disk.with(|storage, _, _| storage.read(self.inode, offset, len)))
+    fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
+        Box::pin(async move {
+            self.disk.takes(Speed::Read).await?;
+            Ok(ReadBytes::new(
+                self.disk.with(|storage, _, _| storage.read(self.inode, offset, len)),
+            ))
+        })
     }
 
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<()> {
@@ -306,7 +304,7 @@ impl File for SimFile {
             .with(|storage, weather, dice| storage.finish_sync(weather, dice, self.inode, mark))
     }
 
-    async fn close(self) -> Result<()> {
+    async fn finish(&self) -> Result<()> {
         self.disk.takes(Speed::Read).await
     }
 }

@@ -1,7 +1,7 @@
 //! The node's environment, made of memory.
 
-use std::cell::RefCell;
-use std::future::Future;
+use std::cell::{Cell, RefCell};
+use std::future::{Future, ready};
 use std::panic::resume_unwind;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -9,7 +9,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use generation_node::StartError;
-use generation_node::env::{CoreId, Datagram, Env, Transmit};
+use generation_node::env::disk::Disk;
+use generation_node::env::{CoreId, Datagram, Env, Environment, Task, Transmit};
 use generation_node::mesh::MeshMessage;
 
 use crate::disk::SimDisk;
@@ -30,9 +31,31 @@ pub struct SimEnv {
     pub(crate) world: Rc<RefCell<World>>,
     pub(crate) node: usize,
     pub(crate) core: CoreId,
+    /// Ends the park that is pending on this very value.
+    park_timer: Cell<Option<TimerKey>>,
 }
 
 impl SimEnv {
+    pub(crate) fn new(world: &Rc<RefCell<World>>, node: usize, core: CoreId) -> Self {
+        generation_node::points::arm();
+        Self {
+            world: Rc::clone(world),
+            node,
+            core,
+            park_timer: Cell::new(None),
+        }
+    }
+
+    /// This core as the node takes it.
+    pub fn handle(&self) -> Env {
+        Env::new(self.clone())
+    }
+
+    /// Runs `task` on this core until it ends.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.spawn_task(Box::pin(task));
+    }
+
     /// Ends the node, in the middle of whatever it does.
     pub(crate) fn die(&self) -> ! {
         self.world.borrow_mut().nodes[self.node].dying = Some(Kill::Process);
@@ -70,11 +93,9 @@ impl SimEnv {
     }
 }
 
-impl Env for SimEnv {
-    type Disk = SimDisk;
-
-    fn disk(&self) -> SimDisk {
-        SimDisk::new(&self.world, self.node, &format!("core-{}", self.core))
+impl Environment for SimEnv {
+    fn disk(&self) -> Disk {
+        Disk::new(SimDisk::new(&self.world, self.node, &format!("core-{}", self.core)))
     }
 
     fn core(&self) -> CoreId {
@@ -107,24 +128,16 @@ impl Env for SimEnv {
         self.world.borrow_mut().dice.fill(bytes);
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.world.borrow_mut().spawned.push((self.node, Box::pin(task)));
+    fn spawn_task(&self, task: Task) {
+        self.world.borrow_mut().spawned.push((self.node, task));
     }
 
-    fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()> {
-        until_node_time(&self.world, self.node, deadline)
+    fn sleep_until(&self, deadline: Instant) -> Task {
+        Box::pin(until_node_time(&self.world, self.node, deadline))
     }
 
-    fn yield_now(&self) -> impl Future<Output = ()> {
-        let mut yielded = false;
-        std::future::poll_fn(move |context| {
-            if yielded {
-                return Poll::Ready(());
-            }
-            yielded = true;
-            context.waker().wake_by_ref();
-            Poll::Pending
-        })
+    fn advance(&self) -> bool {
+        true
     }
 
     fn receive(&self, limit: usize, datagrams: &mut Vec<Datagram>) -> usize {
@@ -148,13 +161,13 @@ impl Env for SimEnv {
         true
     }
 
-    async fn is_port_closed(&self, addr: std::net::SocketAddr) -> bool {
+    fn is_port_closed(&self, addr: std::net::SocketAddr) -> Pin<Box<dyn Future<Output = bool> + '_>> {
         let world = self.world.borrow();
-        match world.weather.closed_ports {
+        Box::pin(ready(match world.weather.closed_ports {
             ClosedPorts::Unreported => false,
             ClosedPorts::Reported => world.nodes.iter().any(|node| node.addr == addr && !node.up),
             ClosedPorts::Forged => true,
-        }
+        }))
     }
 
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage> {
@@ -178,11 +191,40 @@ impl Env for SimEnv {
         count
     }
 
-    fn park(&self, deadline: Option<Instant>) -> impl Future<Output = ()> {
-        Park {
-            env: self.clone(),
-            deadline,
-            timer: None,
+    fn poll_park(&self, context: &mut Context<'_>, deadline: Option<Instant>, _: bool) -> Poll<()> {
+        let (number, core) = (self.node, usize::from(self.core));
+        let mut world = self.world.borrow_mut();
+        if let Some(timer) = self.park_timer.take() {
+            world.cancel(timer);
+        }
+        if world.freezing.contains(&number) {
+            // It takes a turn as soon as it thaws.
+            world.nodes[number].cores[core].woken = true;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let now = world.node_now(number);
+        let node = &mut world.nodes[number];
+        let inbox = &mut node.cores[core];
+        let stop = node.stopping && !std::mem::replace(&mut inbox.stop_seen, node.stopping);
+        let due = deadline.is_some_and(|deadline| deadline <= now);
+        let woken = std::mem::take(&mut inbox.woken);
+        let has_input = !inbox.datagrams.is_empty() || !inbox.messages.is_empty() || inbox.listener.has_events();
+        if stop || due || woken || has_input {
+            return Poll::Ready(());
+        }
+        inbox.waker = Some(context.waker().clone());
+        if let Some(deadline) = deadline {
+            let waker = context.waker().clone();
+            let timer = world.wake_at_node_time(number, deadline + PARK_OVERSHOOT, waker);
+            self.park_timer.set(Some(timer));
+        }
+        Poll::Pending
+    }
+
+    fn cancel_park(&self) {
+        if let Some(timer) = self.park_timer.take() {
+            self.world.borrow_mut().cancel(timer);
         }
     }
 
@@ -214,55 +256,6 @@ impl Env for SimEnv {
             Some(Strike::Freeze) => {
                 world.freezing.push(self.node);
             }
-        }
-    }
-}
-
-struct Park {
-    env: SimEnv,
-    deadline: Option<Instant>,
-    timer: Option<TimerKey>,
-}
-
-impl Future for Park {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let this = &mut *self;
-        let (number, core) = (this.env.node, usize::from(this.env.core));
-        let mut world = this.env.world.borrow_mut();
-        if let Some(timer) = this.timer.take() {
-            world.cancel(timer);
-        }
-        if world.freezing.contains(&number) {
-            // It takes a turn as soon as it thaws.
-            world.nodes[number].cores[core].woken = true;
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        let now = world.node_now(number);
-        let node = &mut world.nodes[number];
-        let inbox = &mut node.cores[core];
-        let stop = node.stopping && !std::mem::replace(&mut inbox.stop_seen, node.stopping);
-        let due = this.deadline.is_some_and(|deadline| deadline <= now);
-        let woken = std::mem::take(&mut inbox.woken);
-        let has_input = !inbox.datagrams.is_empty() || !inbox.messages.is_empty() || inbox.listener.has_events();
-        if stop || due || woken || has_input {
-            return Poll::Ready(());
-        }
-        inbox.waker = Some(context.waker().clone());
-        if let Some(deadline) = this.deadline {
-            let waker = context.waker().clone();
-            this.timer = Some(world.wake_at_node_time(number, deadline + PARK_OVERSHOOT, waker));
-        }
-        Poll::Pending
-    }
-}
-
-impl Drop for Park {
-    fn drop(&mut self) {
-        if let Some(timer) = self.timer {
-            self.env.world.borrow_mut().cancel(timer);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Named points of a node's code at which a simulation strikes.
 //!
-//! The node tells its environment when it passes a point ([`Env::point`](generation_node::env::Env::point)); production does
+//! The node tells its environment when it passes a point ([`point`](generation_node::env::Environment::point)); production does
 //! nothing there. A simulation counts the points, and kills or freezes the node at the one a test or a seed has chosen.
 
 use std::collections::BTreeMap;

@@ -4,10 +4,6 @@ use std::time::Duration;
 
 use generation_engine::split::Ownership;
 use generation_node::raft::replica::Replica;
-use generation_node::raft::transport::PeerTransport;
-
-use crate::disk::SimDisk;
-
 /// A replica as it is at some moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplicaState {
@@ -42,7 +38,7 @@ impl ReplicaState {
         node: usize,
         start: u32,
         (core, shard): (u16, u16),
-        replica: &Replica<SimDisk, PeerTransport>,
+        replica: &Replica,
         least_voters: usize,
     ) -> Self {
         let status = replica.status();

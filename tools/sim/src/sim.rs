@@ -13,15 +13,13 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_engine::ShardConfig;
 use generation_node::access::AccessConfig;
-use generation_node::env::rooted::Rooted;
-use generation_node::env::{CoreId, Env as _};
+use generation_node::env::{CoreId, Environment as _};
 use generation_node::gossip::{Fact, Place, Update};
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
 use generation_node::raft::journal::{IdentityError, OpenError, RecoveryError};
 use generation_node::raft::replica::Replica;
 use generation_node::raft::replica::ReplicaError;
 use generation_node::raft::shards::Shards;
-use generation_node::raft::transport::PeerTransport;
 use generation_node::view::CONTROLLER;
 use generation_node::{
     CoreConfig, Membership, NodeLimits, Policy, RedisConfig, RedisListener, Relocator, Replication, StartError, format,
@@ -31,7 +29,7 @@ use generation_proto::{ALPN_CLIENT, ALPN_PEER};
 use crate::client::Client;
 use crate::clock::NodeClock;
 use crate::dice::Dice;
-use crate::disk::{DiskImage, SimDisk};
+use crate::disk::DiskImage;
 use crate::env::SimEnv;
 use crate::executor::Executor;
 use crate::gossip::{GossipModel, GossipSetup, Gossips};
@@ -51,13 +49,13 @@ pub(crate) const TOKEN: &str = "simulated";
 const TOKEN_HASH: &str = "daeb30e06dcf80565ac935eca8ec3e87a2cd7194440c14842b470d3cb7fed353";
 
 /// All replicas of a core.
-pub(crate) type Replicas = Shards<SimDisk, PeerTransport>;
+pub(crate) type Replicas = Shards;
 
 /// The controller's replica on a node.
-type ControllerReplica = Shards<Rooted<SimDisk>, PeerTransport>;
+type ControllerReplica = Shards;
 
 /// What moves shards between the cores of one node, by core.
-type Relocators = Vec<Rc<Relocator<SimDisk>>>;
+type Relocators = Vec<Rc<Relocator>>;
 
 /// A node to be simulated.
 #[derive(Debug, Clone)]
@@ -308,13 +306,13 @@ impl Sim {
         });
         for core in 0..cores {
             let (env, config, running) = (self.env(node, core), config.clone(), Rc::clone(&running));
-            let peers = Peers::new(&env, &config);
+            let peers = Peers::new(&env.handle(), &config);
             self.peers[node].push(peers.clone());
             let (replicas, controllers) = (Rc::clone(&self.replicas), Rc::clone(&self.controllers));
             let relocators = Rc::clone(&self.relocators);
             let redis = redis.clone();
             let task = async move {
-                match generation_node::open(env.clone(), config.clone(), peers).await {
+                match generation_node::open(env.handle(), config.clone(), peers).await {
                     Ok(mut core) => {
                         if let Some(redis) = redis {
                             let listener = RedisListener {
@@ -330,7 +328,7 @@ impl Sim {
                             controllers.borrow_mut().insert(node, controller.clone());
                         }
                         relocators.borrow_mut()[node].extend(core.relocator().cloned());
-                        Box::pin(core.run()).await;
+                        core.run().await;
                     }
                     // It was asked to while it started.
                     Err(StartError::Stopped) => {}
@@ -431,11 +429,7 @@ impl Sim {
 
     /// The environment of a core.
     pub fn env(&self, node: usize, core: CoreId) -> SimEnv {
-        SimEnv {
-            world: Rc::clone(&self.world),
-            node,
-            core,
-        }
+        SimEnv::new(&self.world, node, core)
     }
 
     /// The peers of a core of a node that is up.
@@ -452,7 +446,7 @@ impl Sim {
     }
 
     /// A node's replica of the controller, if it has one.
-    pub(crate) fn controller(&self, node: usize) -> Option<Replica<Rooted<SimDisk>, PeerTransport>> {
+    pub(crate) fn controller(&self, node: usize) -> Option<Replica> {
         self.controllers.borrow().get(&node)?.replica(CONTROLLER)
     }
 
@@ -506,7 +500,7 @@ impl Sim {
         let (at, start) = (self.elapsed(), self.starts(node));
         let replicas = self.replicas.borrow();
         let least_voters = self.setups[node].as_ref().map_or(0, NodeSetup::least_voters);
-        let of_core = |(core, replicas): (u16, &Shards<_, _>)| {
+        let of_core = |(core, replicas): (u16, &Shards)| {
             let all = replicas.replicas().into_iter();
             all.map(move |(shard, replica)| ReplicaState::new(at, node, start, (core, shard), &replica, least_voters))
         };

@@ -24,7 +24,7 @@ struct Sleep {
 }
 
 /// Waits until `at` on the world's clock, on behalf of a node.
-pub(crate) fn until(world: &Rc<RefCell<World>>, node: usize, at: Instant) -> impl Future<Output = ()> {
+pub(crate) fn until(world: &Rc<RefCell<World>>, node: usize, at: Instant) -> impl Future<Output = ()> + use<> {
     Sleep {
         world: Rc::clone(world),
         node,
@@ -35,7 +35,11 @@ pub(crate) fn until(world: &Rc<RefCell<World>>, node: usize, at: Instant) -> imp
 }
 
 /// Waits until `at` on a node's own clock.
-pub(crate) fn until_node_time(world: &Rc<RefCell<World>>, node: usize, at: Instant) -> impl Future<Output = ()> {
+pub(crate) fn until_node_time(
+    world: &Rc<RefCell<World>>,
+    node: usize,
+    at: Instant,
+) -> impl Future<Output = ()> + use<> {
     Sleep {
         world: Rc::clone(world),
         node,

@@ -37,9 +37,8 @@ use generation_engine::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
 use super::affinity::Affinity;
-use crate::env::disk::Disk;
+use crate::raft::replica::Replica;
 use crate::raft::runtime::Runtime;
-use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::types::ReplicaId;
 use crate::types::clocks::Clocks;
 use crate::types::fitness::Fitness;
@@ -322,12 +321,7 @@ impl Leadership {
     }
 
     /// The replica to transfer a shard to, if another node should lead it and a transfer may start.
-    pub(crate) fn transfer_target<D: Disk>(
-        &self,
-        shard: u16,
-        replica: &Replica<D>,
-        now: Instant,
-    ) -> Option<(ReplicaId, Ticket)> {
+    pub(crate) fn transfer_target(&self, shard: u16, replica: &Replica, now: Instant) -> Option<(ReplicaId, Ticket)> {
         if !replica.leads() {
             if let Some(leader) = replica.leader() {
                 self.former.borrow_mut().insert(shard, leader.place.node);
@@ -405,13 +399,7 @@ impl Leadership {
     }
 
     /// The transfer target of a shard while this node yields. Nothing is waited for but the probe.
-    fn successor<D: Disk>(
-        &self,
-        shard: u16,
-        replica: &Replica<D>,
-        now: Instant,
-        home: Option<u64>,
-    ) -> Option<(ReplicaId, Ticket)> {
+    fn successor(&self, shard: u16, replica: &Replica, now: Instant, home: Option<u64>) -> Option<(ReplicaId, Ticket)> {
         let mut tried = self.tried.borrow_mut();
         if tried.get(&shard).is_some_and(|tried| now < tried.not_before) || replica.members().changing {
             return None;
@@ -434,7 +422,7 @@ impl Leadership {
     }
 
     /// The index after which a transfer target must have appended an entry. Starts a probe unless a recent one is under way.
-    fn probe<D: Disk>(&self, shard: u16, replica: &Replica<D>, now: Instant) -> u64 {
+    fn probe(&self, shard: u16, replica: &Replica, now: Instant) -> u64 {
         let (mut probes, term) = (self.probes.borrow_mut(), replica.term());
         if let Some(probe) = probes
             .get(&shard)

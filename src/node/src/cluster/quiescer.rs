@@ -25,14 +25,12 @@ use generation_engine::mutants::{Mutant, active};
 use generation_proto::peer::{Quiesce, QuiesceVerb};
 use openraft_rt::AsyncRuntime as _;
 
-use crate::env::disk::Disk;
 use crate::peers::quiesce::{Action, Follower, Local, Quiescence, first_in_line};
 use crate::peers::{Kind, Liveness, PeerId, Peers};
-use crate::raft::network::Transport as _;
+use crate::raft::replica::Replica;
 use crate::raft::runtime::Runtime;
 use crate::raft::shards::Shards;
-use crate::raft::transport::PeerReplica as Replica;
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::Transport;
 use crate::types::by_shard::ByShard;
 
 /// Idle time after which a leader proposes to quiesce.
@@ -65,10 +63,10 @@ struct Still {
 }
 
 /// The quiescing state of one core's replicas.
-pub(crate) struct Quiescer<D: Disk> {
+pub(crate) struct Quiescer {
     node: u64,
-    shards: Shards<D, PeerTransport>,
-    transport: PeerTransport,
+    shards: Shards,
+    transport: Transport,
     peers: Peers,
     /// The maximum election timeout.
     election_max: Duration,
@@ -83,11 +81,11 @@ pub(crate) struct Quiescer<D: Disk> {
     stills: RefCell<ByShard<u16, Still>>,
 }
 
-impl<D: Disk> Quiescer<D> {
+impl Quiescer {
     pub(crate) fn new(
         node: u64,
-        shards: Shards<D, PeerTransport>,
-        transport: PeerTransport,
+        shards: Shards,
+        transport: Transport,
         peers: Peers,
         election_max: Duration,
         may_lead: Rc<Cell<bool>>,
@@ -227,7 +225,7 @@ impl<D: Disk> Quiescer<D> {
     }
 
     /// Wakes the other replicas on behalf of one that has ended.
-    fn speak_for(&self, shard: u16, replica: &Replica<D>, now: Instant) {
+    fn speak_for(&self, shard: u16, replica: &Replica, now: Instant) {
         let mut told = 0;
         self.with(shard, now, |still| {
             told = still.last_words;
@@ -296,7 +294,7 @@ impl<D: Disk> Quiescer<D> {
         })
     }
 
-    fn followers(&self, replica: &Replica<D>) -> Vec<Follower> {
+    fn followers(&self, replica: &Replica) -> Vec<Follower> {
         let members = replica.members();
         let matched = replica.matched();
         let others = members.all.iter().filter(|(_, place)| place.node != self.node);
@@ -338,7 +336,7 @@ impl<D: Disk> Quiescer<D> {
         }
     }
 
-    fn start_clock(&self, shard: u16, replica: &Replica<D>) {
+    fn start_clock(&self, shard: u16, replica: &Replica) {
         replica.rest().set_quiesced(false);
         let mut stills = self.stills.borrow_mut();
         let Some(still) = stills.get_mut(shard) else { return };
@@ -362,7 +360,7 @@ impl<D: Disk> Quiescer<D> {
         replica.raft().runtime_config().tick(true);
     }
 
-    fn campaign(&self, replica: &Replica<D>, delay: Duration) {
+    fn campaign(&self, replica: &Replica, delay: Duration) {
         if !self.may_lead.get() || replica.is_deferred() {
             return;
         }

@@ -33,16 +33,15 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender a
 use self::message::{Ask, Reply};
 use self::parent::Source;
 use super::quiescer::Quiescer;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
 use crate::raft::history::Histories;
 use crate::raft::machine::MachineConfig;
-use crate::raft::network::Transport as _;
 use crate::raft::placement::Placement;
-
+use crate::raft::replica::Replica;
+use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, LocalOneshot, OneshotSender, Runtime};
 use crate::raft::shards::{Shards, Space};
-use crate::raft::transport::{PeerReplica as Replica, PeerTransport};
+use crate::raft::transport::Transport;
 use crate::types::failpoints;
 use crate::types::ids::{CoreId, home};
 use crate::types::mesh::MeshMessage;
@@ -59,15 +58,15 @@ const PRUNING_REST: u32 = 2;
 const LONGEST_PRUNING_REST: Duration = Duration::from_millis(30);
 
 /// What a splitter works with.
-pub(crate) struct Parts<D: Disk> {
+pub(crate) struct Parts {
     /// This core, and how many there are.
     pub(crate) cores: (CoreId, CoreId),
     /// The identity of the node's data directory.
     pub(crate) directory: u128,
-    pub(crate) shards: Shards<D, PeerTransport>,
-    pub(crate) transport: PeerTransport,
+    pub(crate) shards: Shards,
+    pub(crate) transport: Transport,
     pub(crate) placement: Rc<Placement>,
-    pub(crate) quiescer: Rc<Quiescer<D>>,
+    pub(crate) quiescer: Rc<Quiescer>,
     pub(crate) histories: Rc<Histories>,
     pub(crate) signals: SplitSignals,
     /// The state machine configuration of a shard.
@@ -81,22 +80,22 @@ pub(crate) struct Parts<D: Disk> {
 }
 
 /// See the module.
-pub(crate) struct Splitter<D: Disk> {
-    parts: Parts<D>,
+pub(crate) struct Splitter {
+    parts: Parts,
     /// The shards below this number have been placed on their cores.
     placed: Cell<u16>,
     /// The shards that a task is working for.
     busy: RefCell<BTreeSet<u16>>,
-    source: RefCell<Source<D>>,
+    source: RefCell<Source>,
     /// The requests to other cores, by ticket, and the last ticket.
     calls: RefCell<(BTreeMap<u64, OneshotSender<Bytes>>, u64)>,
     /// The node that last answered for a shard.
     leaders: RefCell<BTreeMap<u16, u64>>,
 }
 
-impl<D: Disk> Splitter<D> {
+impl Splitter {
     /// The first `placed` shards have been placed at the start.
-    pub(crate) fn new(parts: Parts<D>, placed: u16) -> Rc<Self> {
+    pub(crate) fn new(parts: Parts, placed: u16) -> Rc<Self> {
         Rc::new(Self {
             parts,
             placed: Cell::new(placed),
@@ -284,20 +283,20 @@ impl<D: Disk> Splitter<D> {
         }
     }
 
-    async fn prune(&self, shard: u16, replica: &Replica<D>) {
+    async fn prune(&self, shard: u16, replica: &Replica) {
         while replica.ownership().pruning != Pruning::Done && self.has_room() {
             let began = CoreInstant::precise();
             if !self.log(shard, replica, Split::Prune).await {
                 return;
             }
-            D::point(failpoints::SPLIT_PRUNED);
+            pass(failpoints::SPLIT_PRUNED);
             let took = CoreInstant::precise() - began;
             Runtime::sleep((took * PRUNING_REST).min(LONGEST_PRUNING_REST)).await;
         }
     }
 
     /// Returns whether the operation was applied, whatever its effect.
-    async fn log(&self, shard: u16, replica: &Replica<D>, split: Split<'_>) -> bool {
+    async fn log(&self, shard: u16, replica: &Replica, split: Split<'_>) -> bool {
         self.parts.quiescer.asked(shard, CoreInstant::now().get());
         let is_applied = replica.log_split(split).await;
         (self.parts.wake)(shard);

@@ -1,15 +1,18 @@
 //! The disk as one core of a node sees it: a directory of its own, files written in whole blocks, and what makes them durable.
 //!
-//! Nothing is durable before [`File::sync_data`] has returned `Ok` for its bytes and [`Disk::sync_directory`] for its name. After
+//! Nothing is durable before [`OpenFile::sync_data`] has returned `Ok` for its bytes and [`Disk::sync_directory`] for its name. After
 //! an error of a write or a sync nothing may be assumed of that file's unsynced bytes, and a later successful sync proves nothing
 //! about them: the caller gives the file up.
 //!
 //! Paths are relative to the core's directory, with `/` between their parts, and never leave it.
 
-use std::future::Future;
-use std::io;
+use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
+use std::rc::Rc;
+use std::{fmt, io};
 
+use async_trait::async_trait;
+use futures_util::future::LocalBoxFuture;
 use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes, KnownLayout};
 
 /// Offsets and lengths of writes are multiples of this, so that they can bypass the page cache.
@@ -68,86 +71,201 @@ pub enum Open {
     CreateNew,
 }
 
-/// A core's directory.
-pub trait Disk: Clone + 'static {
-    /// A file of it.
-    type File: File;
+/// A core's directory, as an environment implements it. The node holds it as a [`Disk`], whose methods state the contracts.
+#[async_trait(?Send)]
+pub trait Directory: 'static {
+    /// See [`Disk::list`].
+    async fn list(&self, directory: &str) -> io::Result<Vec<String>>;
 
-    /// The names in a directory, without order. A directory that does not exist is empty.
-    fn list(&self, directory: &str) -> impl Future<Output = io::Result<Vec<String>>>;
+    /// See [`Disk::create_directory`].
+    async fn create_directory(&self, directory: &str) -> io::Result<()>;
 
-    /// Makes a directory and those above it, durably. That it exists already is no error.
-    fn create_directory(&self, directory: &str) -> impl Future<Output = io::Result<()>>;
+    /// See [`Disk::open`].
+    async fn open(&self, path: &str, how: Open) -> io::Result<File>;
 
-    /// Opens a file.
-    fn open(&self, path: &str, how: Open) -> impl Future<Output = io::Result<Self::File>>;
+    /// See [`Disk::rename`].
+    async fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Gives a file another name, taking the place of a file of that name.
-    fn rename(&self, from: &str, to: &str) -> impl Future<Output = io::Result<()>>;
+    /// See [`Disk::remove`].
+    async fn remove(&self, path: &str) -> io::Result<()>;
 
-    /// Removes a file. Its bytes may come back after a crash until the directory is synced.
-    fn remove(&self, path: &str) -> impl Future<Output = io::Result<()>>;
+    /// See [`Disk::sync_directory`].
+    async fn sync_directory(&self, directory: &str) -> io::Result<()>;
 
-    /// Makes the names of a directory durable.
-    fn sync_directory(&self, directory: &str) -> impl Future<Output = io::Result<()>>;
-
-    /// Bytes that can still be allocated.
+    /// See [`Disk::available_bytes`].
     fn available_bytes(&self) -> io::Result<u64>;
-
-    /// As [`Env::point`](super::Env::point), of the environment that is current, for whoever knows only its disk.
-    #[inline]
-    fn point(_point: &'static str) {}
 }
 
-/// An open file. Several operations may be under way at once; they complete in any order.
-#[expect(clippy::len_without_is_empty, reason = "nobody asks whether a file is empty")]
-pub trait File: 'static {
-    /// What was read, where the system has put it.
-    type Bytes: Deref<Target = [u8]>;
+/// A core's directory, or one [below](Disk::below) it. A handle: clones are the same directory.
+#[derive(Clone)]
+pub struct Disk {
+    directory: Rc<dyn Directory>,
+    /// The path within `directory` to which all others are relative. `None`: that directory itself.
+    root: Option<Rc<str>>,
+}
 
-    /// Its length in bytes.
-    fn len(&self) -> impl Future<Output = io::Result<u64>>;
-
-    /// Allocates space up to `len` bytes and makes it the file's length. What was not written reads as zeros.
-    fn allocate(&self, len: u64) -> impl Future<Output = io::Result<()>>;
-
-    /// Reads `len` bytes, fewer only where the file ends. Any offset and length will do. The disk may begin before the future is polled.
-    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<Self::Bytes>>;
-
-    /// Writes all of `bytes`. Offset and length are multiples of [`BLOCK_BYTES`].
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> impl Future<Output = io::Result<()>>;
-
-    /// Writes all of `bytes` as [`File::write_at`] does, and makes them durable. `written` is called in between, where there is an in
-    /// between: a system that does both in one operation is asked once.
-    fn write_durably(&self, offset: u64, bytes: &[u8], written: impl FnOnce()) -> impl Future<Output = io::Result<()>> {
-        async move {
-            let result = self.write_at(offset, bytes).await;
-            written();
-            result?;
-            self.sync_data().await
+impl Disk {
+    /// Wraps an implementation.
+    pub fn new(directory: impl Directory) -> Self {
+        Self {
+            directory: Rc::new(directory),
+            root: None,
         }
     }
 
-    /// A buffer of `len` bytes for [`File::write_blocks`], with any contents.
+    /// A directory of this one as a disk of its own. It is made if it does not exist.
+    pub async fn below(&self, root: &str) -> io::Result<Self> {
+        self.create_directory(root).await?;
+        Ok(Self {
+            directory: Rc::clone(&self.directory),
+            root: Some(self.at(root).into()),
+        })
+    }
+
+    /// The names in a directory, without order. A directory that does not exist is empty.
+    pub async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
+        self.directory.list(&self.at(directory)).await
+    }
+
+    /// Makes a directory and those above it, durably. That it exists already is no error.
+    pub async fn create_directory(&self, directory: &str) -> io::Result<()> {
+        self.directory.create_directory(&self.at(directory)).await
+    }
+
+    /// Opens a file.
+    pub async fn open(&self, path: &str, how: Open) -> io::Result<File> {
+        self.directory.open(&self.at(path), how).await
+    }
+
+    /// Gives a file another name, taking the place of a file of that name.
+    pub async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.directory.rename(&self.at(from), &self.at(to)).await
+    }
+
+    /// Removes a file. Its bytes may come back after a crash until the directory is synced.
+    pub async fn remove(&self, path: &str) -> io::Result<()> {
+        self.directory.remove(&self.at(path)).await
+    }
+
+    /// Makes the names of a directory durable.
+    pub async fn sync_directory(&self, directory: &str) -> io::Result<()> {
+        self.directory.sync_directory(&self.at(directory)).await
+    }
+
+    /// Bytes that can still be allocated.
+    pub fn available_bytes(&self) -> io::Result<u64> {
+        self.directory.available_bytes()
+    }
+
+    fn at<'a>(&'a self, path: &'a str) -> Cow<'a, str> {
+        match self.root.as_deref() {
+            None => path.into(),
+            Some(root) if path.is_empty() => root.into(),
+            Some(root) => format!("{root}/{path}").into(),
+        }
+    }
+}
+
+impl fmt::Debug for Disk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Disk").field("root", &self.root).finish_non_exhaustive()
+    }
+}
+
+/// An open file, as an environment implements it. Several operations may be under way at once; they complete in any order.
+#[async_trait(?Send)]
+pub trait OpenFile: 'static {
+    /// Its length in bytes.
+    async fn len(&self) -> io::Result<u64>;
+
+    /// Allocates space up to `len` bytes and makes it the file's length. What was not written reads as zeros.
+    async fn allocate(&self, len: u64) -> io::Result<()>;
+
+    /// Reads `len` bytes, fewer only where the file ends. Any offset and length will do. The disk may begin before the
+    /// future is polled.
+    fn read_at(&self, offset: u64, len: usize) -> Reading<'_>;
+
+    /// Writes all of `bytes`. Offset and length are multiples of [`BLOCK_BYTES`].
+    async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
+
+    /// A buffer of `len` bytes for [`OpenFile::write_blocks`], with any contents.
     fn blocks(&self, len: usize) -> Blocks {
         let mut blocks = Blocks::default();
         blocks.resize(len);
         blocks
     }
 
-    /// As [`File::write_durably`], without a copy where the system can write from the buffer itself.
-    fn write_blocks(
-        &self,
-        offset: u64,
-        blocks: Blocks,
-        written: impl FnOnce(),
-    ) -> impl Future<Output = io::Result<()>> {
-        async move { self.write_durably(offset, &blocks, written).await }
+    /// Writes all of `blocks` and makes them durable, without a copy where the system can write from the buffer itself.
+    /// `written` is called between the write and the sync, or after both where they are one operation.
+    async fn write_blocks(&self, offset: u64, blocks: Blocks, written: fn()) -> io::Result<()> {
+        let result = self.write_at(offset, &blocks).await;
+        written();
+        result?;
+        self.sync_data().await
     }
 
     /// Makes everything durable whose write had completed when this was called.
-    fn sync_data(&self) -> impl Future<Output = io::Result<()>>;
+    async fn sync_data(&self) -> io::Result<()>;
+
+    /// Does what must be waited for before the file is dropped.
+    async fn finish(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// An [`OpenFile`] of any disk.
+pub struct File(Box<dyn OpenFile>);
+
+impl File {
+    /// Wraps an implementation.
+    pub fn new(file: impl OpenFile) -> Self {
+        Self(Box::new(file))
+    }
 
     /// Closes the file. Dropping does too, without saying when.
-    fn close(self) -> impl Future<Output = io::Result<()>>;
+    pub async fn close(self) -> io::Result<()> {
+        self.0.finish().await
+    }
+}
+
+impl Deref for File {
+    type Target = dyn OpenFile;
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
+impl fmt::Debug for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("File").finish_non_exhaustive()
+    }
+}
+
+/// A read under way.
+pub type Reading<'a> = LocalBoxFuture<'a, io::Result<ReadBytes>>;
+
+/// What was read from a file, in the buffer where the system has put it.
+pub struct ReadBytes(Box<dyn Deref<Target = [u8]>>);
+
+impl ReadBytes {
+    /// Wraps a buffer.
+    pub fn new(buffer: impl Deref<Target = [u8]> + 'static) -> Self {
+        Self(Box::new(buffer))
+    }
+}
+
+impl Deref for ReadBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for ReadBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadBytes").field("len", &self.len()).finish()
+    }
 }

@@ -7,7 +7,6 @@ use std::time::Instant;
 use generation_proto::placement::Routing;
 use generation_proto::{Frame, close_code};
 
-use crate::env::disk::Disk;
 use crate::service::{Channel, ClientId, Closing, Frontend, Intake, Service};
 use crate::types::bridge::{Bridge, Inbound, MAX_PENDING, Outbound, WINDOW_BYTES};
 use crate::types::ids::CoreId;
@@ -64,7 +63,7 @@ impl Pipes {
     }
 
     /// Takes the thread's messages, and submits requests while the turn has room.
-    pub(crate) fn read<D: Disk>(&mut self, service: &mut Service<D>, now: Instant, stopping: bool) {
+    pub(crate) fn read(&mut self, service: &mut Service, now: Instant, stopping: bool) {
         if self.core == 0 && self.routing != *service.routing() {
             self.routing = *service.routing();
             self.bridge.set_routing(self.routing);
@@ -105,13 +104,13 @@ impl Pipes {
 
     /// Sends the output that fits the pipes' windows, and closes the pipes that the service orders closed.
     #[inline]
-    pub(crate) fn write<D: Disk>(&mut self, service: &mut Service<D>) {
+    pub(crate) fn write(&mut self, service: &mut Service) {
         if service.has_output(Frontend::Bridge) || !self.outbound.is_empty() {
             self.write_touched(service);
         }
     }
 
-    fn write_touched<D: Disk>(&mut self, service: &mut Service<D>) {
+    fn write_touched(&mut self, service: &mut Service) {
         let mut touched = std::mem::take(&mut self.touched);
         service.channels().take_touched(Frontend::Bridge, &mut touched);
         for &channel in &touched {
@@ -130,7 +129,7 @@ impl Pipes {
         }
     }
 
-    fn receive<D: Disk>(&mut self, service: &mut Service<D>, message: Inbound, now: Instant, stopping: bool) {
+    fn receive(&mut self, service: &mut Service, message: Inbound, now: Instant, stopping: bool) {
         match message {
             Inbound::Open { pipe, .. } if stopping => {
                 self.refuse(pipe, close_code::SHUTTING_DOWN, "the node is stopping".to_owned());
@@ -181,7 +180,7 @@ impl Pipes {
         }
     }
 
-    fn write_pipe<D: Disk>(&mut self, service: &mut Service<D>, number: u64) {
+    fn write_pipe(&mut self, service: &mut Service, number: u64) {
         let Some(pipe) = self.open.get_mut(&number) else {
             return;
         };
@@ -200,7 +199,7 @@ impl Pipes {
         }
     }
 
-    fn close<D: Disk>(&mut self, service: &mut Service<D>, closing: Closing) {
+    fn close(&mut self, service: &mut Service, closing: Closing) {
         let Some(&number) = self.by_client.get(&closing.client) else {
             return;
         };
@@ -229,7 +228,7 @@ impl Pipes {
         });
     }
 
-    fn remove<D: Disk>(&mut self, service: &mut Service<D>, number: u64) {
+    fn remove(&mut self, service: &mut Service, number: u64) {
         if let Some(pipe) = self.open.remove(&number) {
             self.by_client.remove(&pipe.client);
             service.close(pipe.channel);

@@ -13,7 +13,6 @@ use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code, share
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
 use super::unacknowledged::Unacknowledged;
-use crate::env::disk::Disk;
 use crate::service::{Account, Channel, ClientId, Closing, Frontend, Intake, Service};
 use crate::types::config::{CoreConfig, NodeLimits};
 use crate::types::identity::Credentials;
@@ -33,10 +32,10 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(1);
 const FOR_NODES: usize = 8;
 
 /// What a turn works with.
-pub(crate) struct Context<'a, D: Disk> {
+pub(crate) struct Context<'a> {
     pub(crate) now: Instant,
     pub(crate) driver: &'a mut Driver,
-    pub(crate) service: &'a mut Service<D>,
+    pub(crate) service: &'a mut Service,
 }
 
 /// An established connection.
@@ -144,7 +143,7 @@ impl Connections {
     }
 
     /// Handles an event of the driver.
-    pub(crate) fn event<D: Disk>(&mut self, cx: &mut Context<'_, D>, key: ConnectionKey, event: &Event) {
+    pub(crate) fn event(&mut self, cx: &mut Context<'_>, key: ConnectionKey, event: &Event) {
         match *event {
             Event::Connected => self.connected(cx, key),
             Event::Opened(id) => self.opened(cx, key, id),
@@ -172,7 +171,7 @@ impl Connections {
     }
 
     /// Submits the requests of the readable streams, one stream after another, while the turn has room.
-    pub(crate) fn read<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    pub(crate) fn read(&mut self, cx: &mut Context<'_>) {
         for _ in 0..self.readable.len() {
             if !cx.service.has_room() {
                 break;
@@ -190,13 +189,13 @@ impl Connections {
 
     /// Hands this turn's replies to the transport.
     #[inline]
-    pub(crate) fn write<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    pub(crate) fn write(&mut self, cx: &mut Context<'_>) {
         if cx.service.channels().has_touched(Frontend::Quic) {
             self.write_touched(cx);
         }
     }
 
-    fn write_touched<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    fn write_touched(&mut self, cx: &mut Context<'_>) {
         let mut touched = std::mem::take(&mut self.touched);
         cx.service.channels().take_touched(Frontend::Quic, &mut touched);
         for &channel in &touched {
@@ -207,7 +206,7 @@ impl Connections {
 
     /// Enforces time-outs and limits, and closes the connections that are due.
     #[inline]
-    pub(crate) fn tick<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         let is_over_limit = self.unfinished > self.limits.unfinished_bytes
             || cx.service.channels().unread() > self.limits.unread_bytes
             || self.unread_since.is_some()
@@ -220,7 +219,7 @@ impl Connections {
         cx.service.stats().transport_bytes = (self.unfinished + self.unacknowledged.bytes()) as u64;
     }
 
-    fn enforce<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    fn enforce(&mut self, cx: &mut Context<'_>) {
         while let Some(&(at, timer)) = self.timers.front()
             && at <= cx.now
         {
@@ -277,7 +276,7 @@ impl Connections {
     }
 
     /// Closes every connection that is ordered closed, without waiting for acknowledgements.
-    pub(crate) fn close_at_once<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    pub(crate) fn close_at_once(&mut self, cx: &mut Context<'_>) {
         let draining = self.draining.drain(..).map(|(_, _, closing)| closing);
         let mut closed = BTreeMap::new();
         for closing in draining.chain(cx.service.take_closing(Frontend::Quic)) {
@@ -290,7 +289,7 @@ impl Connections {
         }
     }
 
-    fn connected<D: Disk>(&mut self, cx: &mut Context<'_, D>, key: ConnectionKey) {
+    fn connected(&mut self, cx: &mut Context<'_>, key: ConnectionKey) {
         let remote = cx.driver.remote(key);
         let remote = remote.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
         let verdict = if cx.driver.alpn(key).as_deref() == Some(ALPN_CLIENT) {
@@ -352,7 +351,7 @@ impl Connections {
         })
     }
 
-    fn opened<D: Disk>(&mut self, cx: &mut Context<'_, D>, key: ConnectionKey, id: StreamId) {
+    fn opened(&mut self, cx: &mut Context<'_>, key: ConnectionKey, id: StreamId) {
         let Some(connection) = self.connection(key).filter(|connection| !connection.is_closing) else {
             cx.driver.stop(key, id, close_code::NONE);
             return cx.driver.reset(key, id, close_code::NONE);
@@ -375,7 +374,7 @@ impl Connections {
         self.queue(channel);
     }
 
-    fn read_stream<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef) {
+    fn read_stream(&mut self, cx: &mut Context<'_>, channel: ChannelRef) {
         let Some(stream) = stream(&mut self.streams, channel) else {
             return;
         };
@@ -435,7 +434,7 @@ impl Connections {
     /// Makes room for a stream's unfinished request, if it is long. The identity that holds the most loses a long one, which is answered
     /// `Busy`: this one, if it is its own.
     #[cold]
-    fn shed<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef) {
+    fn shed(&mut self, cx: &mut Context<'_>, channel: ChannelRef) {
         let Some(own) = stream(&mut self.streams, channel).filter(|stream| stream.unfinished >= LONG_BYTES) else {
             return;
         };
@@ -491,7 +490,7 @@ impl Connections {
     }
 
     /// Reports a framing error, and closes the connection: what follows cannot be trusted.
-    fn malformed<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef, error: &FrameError) {
+    fn malformed(&mut self, cx: &mut Context<'_>, channel: ChannelRef, error: &FrameError) {
         cx.service.stats().connections_malformed += 1;
         let Some(stream) = stream(&mut self.streams, channel) else {
             return;
@@ -505,7 +504,7 @@ impl Connections {
         self.close(key, close_code::PROTOCOL, &reason);
     }
 
-    fn write_stream<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef) {
+    fn write_stream(&mut self, cx: &mut Context<'_>, channel: ChannelRef) {
         let Some(stream) = stream(&mut self.streams, channel) else {
             return;
         };
@@ -548,7 +547,7 @@ impl Connections {
         self.timers.push_back((now + self.limits.patience, timer));
     }
 
-    fn expired<D: Disk>(&mut self, cx: &mut Context<'_, D>, timer: Timer) {
+    fn expired(&mut self, cx: &mut Context<'_>, timer: Timer) {
         let (key, reason) = match timer {
             Timer::Hello(key) => match self.connection(key) {
                 Some(connection) if !cx.service.is_greeted(connection.client) => (key, "timed out waiting for Hello"),
@@ -577,7 +576,7 @@ impl Connections {
     }
 
     /// Closes the worst offenders while unfinished requests exceed their limit, or unread replies have exceeded theirs for a while.
-    fn bound_buffers<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    fn bound_buffers(&mut self, cx: &mut Context<'_>) {
         let excess = self.unfinished.saturating_sub(self.limits.unfinished_bytes);
         let reason = "too many bytes buffered for incomplete requests";
         self.close_heaviest(cx, excess, close_code::UNFINISHED, reason, |stream, _| {
@@ -596,9 +595,9 @@ impl Connections {
     }
 
     /// Closes the heaviest connections of the identities that hold the most bytes, until `excess` bytes are freed.
-    fn close_heaviest<D: Disk>(
+    fn close_heaviest(
         &mut self,
-        cx: &mut Context<'_, D>,
+        cx: &mut Context<'_>,
         mut excess: usize,
         code: u32,
         reason: &str,
@@ -639,7 +638,7 @@ impl Connections {
     }
 
     /// Ends every stream of a connection after the replies that it has, and closes the connection when those are acknowledged.
-    fn drain<D: Disk>(&mut self, cx: &mut Context<'_, D>, mut closing: Closing) {
+    fn drain(&mut self, cx: &mut Context<'_>, mut closing: Closing) {
         let key = self.by_client.get(&closing.client).copied();
         let Some(connection) = key.and_then(|key| self.connection(key)) else {
             return;
@@ -670,7 +669,7 @@ impl Connections {
     }
 
     /// Resets a stream in both directions.
-    fn abandon<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef) {
+    fn abandon(&mut self, cx: &mut Context<'_>, channel: ChannelRef) {
         if let Some(stream) = stream(&mut self.streams, channel) {
             cx.driver.stop(stream.connection, stream.id, close_code::TIMEOUT);
             cx.driver.reset(stream.connection, stream.id, close_code::NONE);
@@ -678,7 +677,7 @@ impl Connections {
         }
     }
 
-    fn remove_stream<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef) {
+    fn remove_stream(&mut self, cx: &mut Context<'_>, channel: ChannelRef) {
         let Some(stream) = self.streams[channel.index as usize].take() else {
             return;
         };
@@ -689,7 +688,7 @@ impl Connections {
         cx.service.close(channel);
     }
 
-    fn remove<D: Disk>(&mut self, cx: &mut Context<'_, D>, slot: usize) {
+    fn remove(&mut self, cx: &mut Context<'_>, slot: usize) {
         let Some(connection) = self.slots.get_mut(slot).and_then(Option::take) else {
             return;
         };

@@ -29,10 +29,8 @@ use self::directory::Directory;
 use self::feeds::Feeds;
 use self::sharing::Exchanges;
 use self::socket::Socket;
-use crate::env::disk::Disk;
 use crate::env::tcp::{Event, SocketId, Tcp};
 use crate::env::{CoreId, Env};
-use crate::raft::network::Transport as _;
 use crate::service::{ClientId, Frontend, Intake, Listener, Moment, Service};
 use crate::shard::group::GroupContext;
 use crate::types::config::{CoreConfig, Durability};
@@ -111,9 +109,9 @@ pub(crate) struct RedisFrontend {
 }
 
 impl RedisFrontend {
-    pub(crate) fn new<E: Env>(
+    pub(crate) fn new(
         listener: RedisListener,
-        env: &E,
+        env: &Env,
         config: &CoreConfig,
         nodes: crate::peers::Peers,
         arrivals: Rc<Arrivals>,
@@ -182,7 +180,7 @@ impl RedisFrontend {
     }
 
     /// Takes what has arrived, and submits requests while the turn has room.
-    pub(crate) fn read<D: Disk>(&mut self, service: &mut Service<D>, moment: Moment) {
+    pub(crate) fn read(&mut self, service: &mut Service, moment: Moment) {
         let gateway = Rc::clone(&self.gateway);
         let gateway = &mut *gateway.borrow_mut();
         let (limits, session_window) = service.write_limits();
@@ -237,7 +235,7 @@ impl RedisFrontend {
     }
 
     /// Handles a message of another core's front end.
-    pub(crate) fn receive<D: Disk>(&mut self, service: &mut Service<D>, from: CoreId, mail: BroadcastMail) {
+    pub(crate) fn receive(&mut self, service: &mut Service, from: CoreId, mail: BroadcastMail) {
         self.broadcasts
             .receive(from, mail, &mut self.gateway.borrow_mut(), service, self.cluster.now);
     }
@@ -266,7 +264,7 @@ impl RedisFrontend {
     }
 
     /// Gives the sockets their output.
-    pub(crate) fn write<D: Disk>(&mut self, service: &mut Service<D>) {
+    pub(crate) fn write(&mut self, service: &mut Service) {
         let gateway = Rc::clone(&self.gateway);
         let gateway = &mut *gateway.borrow_mut();
         if service.has_output(Frontend::Redis) {
@@ -287,7 +285,7 @@ impl RedisFrontend {
     }
 
     /// Announces what the feeds have brought, resumes the channels that were full, and follows the orders to close.
-    fn write_channels<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+    fn write_channels(&mut self, gateway: &mut Gateway, service: &mut Service) {
         let channels = service.channels();
         channels.take_touched(Frontend::Redis, &mut self.touched);
         for &channel in &self.touched {
@@ -308,7 +306,7 @@ impl RedisFrontend {
     }
 
     /// The periodic work.
-    pub(crate) fn tick<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
+    pub(crate) fn tick(&mut self, service: &mut Service, now: Instant) {
         let gateway = Rc::clone(&self.gateway);
         let gateway = &mut *gateway.borrow_mut();
         let flags = service.groups().and_then(|groups| {
@@ -345,7 +343,7 @@ impl RedisFrontend {
     }
 
     /// Answers other nodes' broadcasts, and gives the gateway the answers to its own.
-    fn exchange<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+    fn exchange(&mut self, gateway: &mut Gateway, service: &mut Service) {
         self.broadcasts.poll(gateway, service, self.cluster.now);
         while let Some((id, answers)) = self.broadcasts.next_ended() {
             let mut host = NodeHost {
@@ -357,7 +355,7 @@ impl RedisFrontend {
         }
     }
 
-    fn poll<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+    fn poll(&mut self, gateway: &mut Gateway, service: &mut Service) {
         let mut refused = Vec::new();
         Rc::clone(&self.tcp).poll(&mut |socket, event| {
             if let Event::Accepted(remote, listener) = event {
@@ -408,13 +406,7 @@ impl RedisFrontend {
         Some(())
     }
 
-    fn handle<D: Disk>(
-        &mut self,
-        gateway: &mut Gateway,
-        service: &mut Service<D>,
-        connection: ConnectionId,
-        event: &Event<'_>,
-    ) {
+    fn handle(&mut self, gateway: &mut Gateway, service: &mut Service, connection: ConnectionId, event: &Event<'_>) {
         let Some(socket) = &mut self.peers.connections[connection].socket else {
             return;
         };
@@ -459,7 +451,7 @@ impl RedisFrontend {
     }
 
     /// Submits the gateway's requests, which come in runs of one connection.
-    fn submit<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>, now: Instant) {
+    fn submit(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant) {
         let requests = gateway.requests();
         let (mut paused, mut crowded) = (Vec::new(), Vec::new());
         let mut rest = requests.drain(..);
@@ -486,7 +478,7 @@ impl RedisFrontend {
         }
     }
 
-    fn update_sockets<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+    fn update_sockets(&mut self, gateway: &mut Gateway, service: &mut Service) {
         while let Some(connection) = gateway.poll_changed() {
             let slot = &mut self.peers.connections[connection].socket;
             if let Some(socket) = slot {
@@ -521,7 +513,7 @@ impl Peers {
     }
 
     /// Counts a connection for the identity of `client`, if that has room. Otherwise the connection is to be closed.
-    fn seat<D: Disk>(&mut self, service: &Service<D>, connection: ConnectionId, client: ClientId) -> bool {
+    fn seat(&mut self, service: &Service, connection: ConnectionId, client: ClientId) -> bool {
         let identity = Holder::Identity(Arc::clone(&service.account(client).name));
         let holder = &mut self.connections[connection].holder;
         let has_room = holder.as_ref() == Some(&identity)
@@ -536,7 +528,7 @@ impl Peers {
         has_room
     }
 
-    fn disconnect<D: Disk>(&mut self, service: &mut Service<D>, connection: ConnectionId) {
+    fn disconnect(&mut self, service: &mut Service, connection: ConnectionId) {
         if let Some((client, channel)) = self.connections[connection].client.take() {
             self.by_client.remove(&client);
             service.close(channel);
@@ -545,13 +537,13 @@ impl Peers {
     }
 }
 
-struct NodeHost<'a, D: Disk> {
-    service: &'a mut Service<D>,
+struct NodeHost<'a> {
+    service: &'a mut Service,
     peers: &'a mut Peers,
     cluster: &'a mut Cluster,
 }
 
-impl<D: Disk> Host for NodeHost<'_, D> {
+impl Host for NodeHost<'_> {
     fn authenticate(&mut self, connection: ConnectionId, token: Option<&str>) -> Result<String, String> {
         let socket = self.peers.connections[connection]
             .socket
@@ -672,7 +664,7 @@ impl<D: Disk> Host for NodeHost<'_, D> {
 }
 
 /// Whether this node reaches no majority of the replicas of most shards.
-fn lacks_majorities<D: Disk>(groups: &GroupContext<D>) -> bool {
+fn lacks_majorities(groups: &GroupContext) -> bool {
     let is_reached = |node: &&u64| **node == groups.node || groups.transport.is_alive(**node);
     groups.views.with(|view| {
         let is_lost =
@@ -682,7 +674,7 @@ fn lacks_majorities<D: Disk>(groups: &GroupContext<D>) -> bool {
 }
 
 /// Secret random bits.
-pub(crate) fn draw_seed(env: &impl Env) -> u128 {
+pub(crate) fn draw_seed(env: &Env) -> u128 {
     let mut seed = [0; 16];
     env.fill_random(&mut seed);
     u128::from_le_bytes(seed)

@@ -18,7 +18,7 @@
 //! ```
 //!
 //! Whatever is queued in a turn leaves at its end, as one write a lane; queueing between turns wakes the reactor
-//! ([`Env::wake`]). Every call ends: with its answer, or at its deadline, or when the connection it went out on is lost, or at once
+//! ([`wake`](crate::env::Environment::wake)). Every call ends: with its answer, or at its deadline, or when the connection it went out on is lost, or at once
 //! when nothing can be sent. [`PeerError::may_have_been_received`] says whether the other side may have seen it.
 //!
 //! # Connections
@@ -285,7 +285,7 @@ impl Peers {
     /// # Panics
     /// When the configuration names this node or no node (id 0) among the others, one of them twice, or one without cores or with
     /// more than 256.
-    pub fn new<E: Env>(env: &E, config: &CoreConfig) -> Self {
+    pub fn new(env: &Env, config: &CoreConfig) -> Self {
         let mut seed = [0; 8];
         env.fill_random(&mut seed);
         let exchange = Exchange::new(config, env.core(), env.cores(), u64::from_le_bytes(seed), env.now());

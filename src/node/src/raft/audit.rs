@@ -24,14 +24,12 @@ use generation_engine::mutants::{Mutant, active};
 use openraft_rt::Instant as _;
 
 use super::integrity::{Health, Sample, contradict};
-use super::network::Transport;
 use super::replica::audit_progress::Bound;
 use super::replica::{Members, Replica};
 use super::runtime::{CoreInstant, current};
 use super::shards::Shards;
 use super::types::{LogId, ReplicaId, Vote};
 use super::wire::{self, Wire};
-use crate::env::disk::Disk;
 use crate::peers::Kind;
 
 /// How often a replica whose state changes is compared.
@@ -74,7 +72,7 @@ impl Auditor {
     }
 }
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Runs one round.
     pub(crate) fn audit(&self, round: u64) {
         for (_, replica) in self.replicas() {
@@ -130,7 +128,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     /// Has the followers that a leader found rolled back rejoin under new ids. That takes a majority without them: where there is none,
     /// a voter that discarded its replica would stop the group for good, so it is readmitted.
-    fn repair_rolled_back(&self, replica: &Replica<D, T>) {
+    fn repair_rolled_back(&self, replica: &Replica) {
         let Some(vote) = replica.log().vote().filter(|_| replica.leads()) else {
             return;
         };
@@ -152,7 +150,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         }
     }
 
-    fn addressed(&self, shard: u16, payload: &mut Bytes) -> Option<Replica<D, T>> {
+    fn addressed(&self, shard: u16, payload: &mut Bytes) -> Option<Replica> {
         let id = wire::addressee(payload).ok()?;
         let replica = self.replica(shard)?;
         (replica.config().id == id && !replica.has_ended() && !replica.integrity().health().is_condemned())
@@ -160,7 +158,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// When, since boot, the applied state was last known to include every committed entry.
     pub(crate) fn fresh_at(&self) -> Option<Duration> {
         let applied = self.machine().applied().map_or(0, |applied| applied.index);

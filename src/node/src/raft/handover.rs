@@ -28,14 +28,14 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::journal::LogCopy;
 use super::machine::{Carried, MachineConfig};
-use super::network::Transport;
 use super::placement::{Placed, Placement};
 use super::replica::Replica;
 use super::runtime::Runtime;
 use super::shards::{Shards, ShardsError};
 pub(crate) use super::snapshot::Incoming;
 use super::snapshot::{self, Expected, Outgoing};
-use crate::env::disk::{Disk, File as _, Open};
+use crate::env::disk::Open;
+use crate::raft::runtime::pass;
 use crate::types::failpoints;
 pub(crate) use crate::types::mesh::Held;
 
@@ -60,8 +60,8 @@ fn path(shard: u16, mark: Mark) -> String {
 }
 
 /// A snapshot on its way to another core.
-pub(crate) struct SnapshotCopy<D: Disk> {
-    file: Outgoing<D>,
+pub(crate) struct SnapshotCopy {
+    file: Outgoing,
     id: u128,
     /// The last entry in it.
     index: Option<u64>,
@@ -76,13 +76,13 @@ pub(crate) struct Piece {
     pub(crate) bytes: Bytes,
 }
 
-impl<D: Disk> SnapshotCopy<D> {
+impl SnapshotCopy {
     /// The newest snapshot of a replica; `None`: it has none.
-    pub(crate) async fn of<T: Transport>(replica: &Replica<D, T>) -> io::Result<Option<Self>> {
+    pub(crate) async fn of(replica: &Replica) -> io::Result<Option<Self>> {
         Self::open(replica.machine().snapshot_file()).await
     }
 
-    async fn open(newest: Option<snapshot::SnapshotFile<D>>) -> io::Result<Option<Self>> {
+    async fn open(newest: Option<snapshot::SnapshotFile>) -> io::Result<Option<Self>> {
         let Some(newest) = newest else { return Ok(None) };
         Ok(Some(Self {
             file: Outgoing::open(&newest).await?,
@@ -114,7 +114,7 @@ impl<D: Disk> SnapshotCopy<D> {
 /// What was known of a replica that has been taken out of its core.
 pub(crate) struct Parted(Rc<Placed>);
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     async fn marks_of_copies(&self) -> io::Result<Vec<(u16, Mark)>> {
         let names = self.0.disk.list(COPIES).await?;
         let mark = |name: &String| {
@@ -170,7 +170,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         &self,
         cluster: u128,
         shard: u16,
-        incoming: &mut Option<Incoming<D>>,
+        incoming: &mut Option<Incoming>,
         piece: Piece,
     ) -> io::Result<()> {
         let begun = incoming.take().filter(|begun| begun.id() == piece.snapshot);
@@ -230,7 +230,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     async fn mark_whole(&self, shard: u16) -> io::Result<()> {
-        D::point(failpoints::COPY_DURABLE);
+        pass(failpoints::COPY_DURABLE);
         let disk = &self.0.disk;
         disk.rename(&path(shard, Mark::Part), &path(shard, Mark::Whole)).await?;
         disk.sync_directory(COPIES).await
@@ -289,7 +289,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Stops a shard's replica, which is to go on on another core. `None`: it is being seen to, and nothing was done.
-    pub(crate) async fn part_with(&self, shard: u16) -> Option<(Replica<D, T>, Parted)> {
+    pub(crate) async fn part_with(&self, shard: u16) -> Option<(Replica, Parted)> {
         let placed = {
             let mut all = self.0.placed.borrow_mut();
             if all.get(&shard)?.is_busy() {
@@ -323,7 +323,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if !active(Mutant::GivenReplicaKept) {
             self.0.journal.retire(shard.into()).await?;
         }
-        D::point(failpoints::REPLICA_GIVEN);
+        pass(failpoints::REPLICA_GIVEN);
         if let Err(error) = snapshot::remove_of(&self.0.disk, shard.into()).await {
             // They mean nothing without a log, and go when a replica comes in their place.
             tracing::warn!(shard, %error, "cannot remove the snapshots of a replica that moved to another core");

@@ -53,8 +53,10 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender a
 
 use super::integrity::Health;
 use super::machine::MachineConfig;
-use super::network::Transport;
 pub use super::placement::Placement;
+use crate::raft::runtime::pass;
+use generation_engine::mutants::{Mutant, active};
+
 use super::placement::{MARKS, Placed};
 use super::quarantine;
 use super::replica::{Beginning, Outcome, Replica, ReplicaConfig, ReplicaError};
@@ -63,11 +65,9 @@ use super::shards::{Durability, Shards, ShardsError};
 use super::snapshot;
 use super::types::{LogId, Place, ReplicaId, Replies, is_none, none_since, recoveries_of};
 use super::wire::{self, Join, JoinReply};
-use crate::env::disk::Disk;
 use crate::peers::Kind;
 use crate::types::failpoints;
 use crate::types::view::CONTROLLER;
-use generation_engine::mutants::{Mutant, active};
 
 /// How long an answer to a request to join may take: an id is drawn and a learner added meanwhile.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -85,7 +85,7 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 /// Entries a learner may lack when it is given its vote.
 pub(crate) const LAG: u64 = 64;
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Starts the replica of a shard, if the journal has one. From then on it is seen to that there is one with a vote where there is to
     /// be one, and none elsewhere.
     pub async fn settle(&self, placement: Rc<Placement>, machine: MachineConfig) -> Result<(), ShardsError> {
@@ -210,12 +210,12 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     async fn let_go(&self, shard: u16, id: ReplicaId) -> std::io::Result<()> {
         self.mark(shard, id).await?;
         self.retire(shard).await?;
-        D::point(failpoints::REPLICA_RETIRED);
+        pass(failpoints::REPLICA_RETIRED);
         snapshot::remove_of(&self.0.disk, shard.into()).await
     }
 
     /// Lets go of a replica that has diverged or was rolled back. A diverged one may hold writes that no other has: its state is kept.
-    async fn discard(&self, shard: u16, placed: &Placed, replica: &Replica<D, T>) -> std::io::Result<()> {
+    async fn discard(&self, shard: u16, placed: &Placed, replica: &Replica) -> std::io::Result<()> {
         let id = replica.config().id;
         if replica.integrity().health() == Health::Diverged {
             quarantine::check_room(&self.0.disk, shard.into()).await?;
@@ -291,7 +291,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             timing: placement.timing,
         };
         self.start(config).await?;
-        D::point(failpoints::REPLICA_BEGUN);
+        pass(failpoints::REPLICA_BEGUN);
         Ok(())
     }
 
@@ -419,7 +419,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         Ok(())
     }
 
-    async fn ask_whether_it_belongs(&self, placed: &Placed, replica: &Replica<D, T>) -> Result<(), ReplicaError> {
+    async fn ask_whether_it_belongs(&self, placed: &Placed, replica: &Replica) -> Result<(), ReplicaError> {
         let placement = &placed.placement;
         let shard = replica.config().machine.shard as u16;
         let version = placement.version(shard);
@@ -492,7 +492,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     /// No new id can be drawn without that voter. Reusing its id is safe: every majority so far included the founder, which has all
     /// committed entries and remembers its votes. The reverse is not: the log begins with the founder as the only voter, so an empty
     /// replica of that id could elect itself while it catches up.
-    fn second_voter(&self, shard: u16, replica: &Replica<D, T>, node: u64) -> Option<ReplicaId> {
+    fn second_voter(&self, shard: u16, replica: &Replica, node: u64) -> Option<ReplicaId> {
         let (placement, members) = (self.placement(shard)?, replica.members());
         let (&first, &second) = members.voters.first().zip(members.voters.last())?;
         let is_forming = placement.needs_peers(shard) && placement.others(shard).len() > 1 && members.voters.len() == 2;
@@ -576,22 +576,22 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 }
 
 /// A node being let in, one at a time for each shard and node.
-struct Admission<D: Disk, T: Transport> {
-    shards: Shards<D, T>,
+struct Admission {
+    shards: Shards,
     shard: u16,
     node: u64,
 }
 
-impl<D: Disk, T: Transport> Drop for Admission<D, T> {
+impl Drop for Admission {
     fn drop(&mut self) {
         let mut admissions = self.shards.0.admissions.borrow_mut();
         admissions.remove(&(self.shard, self.node));
     }
 }
 
-impl<D: Disk, T: Transport> Admission<D, T> {
+impl Admission {
     /// Draws an id and adds a learner of it. `None`: not now.
-    async fn add(&self, replica: &Replica<D, T>) -> Option<ReplicaId> {
+    async fn add(&self, replica: &Replica) -> Option<ReplicaId> {
         if !self.shards.journal().is_durable()
             && let Err(error) = self.shards.mark(self.shard, replica.config().id).await
         {
@@ -616,16 +616,16 @@ impl<D: Disk, T: Transport> Admission<D, T> {
                 .ok()?;
         }
         let id = replica.draw_id().await?;
-        D::point(failpoints::ID_DRAWN);
+        pass(failpoints::ID_DRAWN);
         let place = Place { node: self.node };
         raft.add_learner(id, place, false).await.ok()?;
-        D::point(failpoints::LEARNER_ADDED);
+        pass(failpoints::LEARNER_ADDED);
         tracing::info!(shard = self.shard, node = self.node, replica = id, "replica joining");
         Some(id)
     }
 
     /// Gives a learner its vote once it has caught up, and takes it from whatever else of the group lived on its node.
-    async fn promote(&self, replica: &Replica<D, T>, id: ReplicaId) {
+    async fn promote(&self, replica: &Replica, id: ReplicaId) {
         let end = CoreInstant::now() + CATCH_UP * if active(Mutant::LeftLearnerAwaited) { 60 } else { 1 };
         let _change = loop {
             if has_caught_up(replica, id)
@@ -657,7 +657,7 @@ impl<D: Disk, T: Transport> Admission<D, T> {
             voters = rest;
             voters.insert(replica.config().id);
         }
-        D::point(failpoints::LEARNER_CAUGHT_UP);
+        pass(failpoints::LEARNER_CAUGHT_UP);
         if !self.shards.is_carried(replica, &voters).await || self.shards.record_version(self.shard) != record {
             return;
         }
@@ -666,7 +666,7 @@ impl<D: Disk, T: Transport> Admission<D, T> {
         }
         replica.sole_voter().end();
         let changed = replica.raft().change_membership(voters, false).await;
-        D::point(failpoints::LEARNER_VOTES);
+        pass(failpoints::LEARNER_VOTES);
         match changed {
             Ok(_) => tracing::info!(
                 shard = self.shard,
@@ -680,7 +680,7 @@ impl<D: Disk, T: Transport> Admission<D, T> {
     }
 }
 
-fn has_caught_up<D: Disk, T: Transport>(replica: &Replica<D, T>, id: ReplicaId) -> bool {
+fn has_caught_up(replica: &Replica, id: ReplicaId) -> bool {
     let metrics = replica.raft().metrics();
     let metrics = metrics.borrow_watched();
     let matched = metrics.replication.as_ref().and_then(|all| all.get(&id)?.as_ref());
@@ -689,12 +689,12 @@ fn has_caught_up<D: Disk, T: Transport>(replica: &Replica<D, T>, id: ReplicaId) 
 
 impl Placed {
     /// Whether a replica is of a group that was given up: the shard was created anew since.
-    fn is_given_up<D: Disk, T: Transport>(&self, shard: u16, replica: &Replica<D, T>) -> bool {
+    fn is_given_up(&self, shard: u16, replica: &Replica) -> bool {
         recoveries_of(replica.config().id) < self.placement.recoveries(shard) && !active(Mutant::CloneReused)
     }
 
     /// Whether there is a replica with a vote where there is to be one, and none where there is to be none.
-    fn is_as_wanted<D: Disk, T: Transport>(&self, shard: u16, replica: Option<&Replica<D, T>>) -> bool {
+    fn is_as_wanted(&self, shard: u16, replica: Option<&Replica>) -> bool {
         let placement = &self.placement;
         let wanted = placement.is_wanted(shard);
         let Some(replica) = replica else { return !wanted };
@@ -709,7 +709,7 @@ impl Placed {
     }
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Draws the next replica id from the log. `None`: this replica does not lead, or nobody knows.
     async fn draw_id(&self) -> Option<ReplicaId> {
         let mut batch = BatchWriter::new();

@@ -53,7 +53,7 @@ use self::log::ShardLog;
 use self::write_times::WriteTimes;
 use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
 use super::types::{LogId, Types, to_journal};
-use crate::env::disk::Disk;
+use crate::env::disk::{Disk, File};
 use crate::types::by_shard::ByShard;
 use crate::types::histogram::Histogram;
 
@@ -135,14 +135,14 @@ pub enum Space {
 }
 
 /// A core's journal. Clones are the same journal.
-pub struct Journal<D: Disk>(Rc<Inner<D>>);
+pub struct Journal(Rc<Inner>);
 
-struct Inner<D: Disk> {
+struct Inner {
     ambient: Rc<dyn Ambient>,
     config: JournalConfig,
     /// `None`: everything stays in memory.
-    disk: Option<D>,
-    state: RefCell<State<D>>,
+    disk: Option<Disk>,
+    state: RefCell<State>,
 }
 
 /// What waits to become durable.
@@ -198,7 +198,7 @@ impl Owned {
     clippy::struct_excessive_bools,
     reason = "each is a fact of its own, and most of their combinations occur"
 )]
-struct State<D: Disk> {
+struct State {
     logs: ByShard<u32, ShardLog>,
     queue: VecDeque<Queued>,
     /// Commit marks that go with the next frame, if there is one.
@@ -209,8 +209,8 @@ struct State<D: Disk> {
     unsynced: VecDeque<(u64, u32)>,
     writer: Writer,
     /// The files of segments in use, by generation.
-    segments: BTreeMap<u64, Segment<D>>,
-    free: Vec<Segment<D>>,
+    segments: BTreeMap<u64, Segment>,
+    free: Vec<Segment>,
     next_file: u64,
     /// How many files there were at the start.
     found_files: usize,
@@ -250,12 +250,12 @@ struct State<D: Disk> {
     stopped: bool,
 }
 
-struct Segment<D: Disk> {
+struct Segment {
     name: String,
-    file: Rc<D::File>,
+    file: Rc<File>,
 }
 
-impl<D: Disk> Clone for Segment<D> {
+impl Clone for Segment {
     fn clone(&self) -> Self {
         Self {
             name: self.name.clone(),
@@ -264,13 +264,13 @@ impl<D: Disk> Clone for Segment<D> {
     }
 }
 
-impl<D: Disk> Clone for Journal<D> {
+impl Clone for Journal {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<D: Disk> std::fmt::Debug for Journal<D> {
+impl std::fmt::Debug for Journal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let state = self.0.state.borrow();
         f.debug_struct("Journal")
@@ -287,7 +287,7 @@ impl<D: Disk> std::fmt::Debug for Journal<D> {
     }
 }
 
-impl<D: Disk> Journal<D> {
+impl Journal {
     /// A journal that forgets everything when the node ends: what was acknowledged is on a majority's memory.
     pub fn memory(ambient: Rc<dyn Ambient>, config: JournalConfig) -> Self {
         let writer = Writer::new(config.identity.journal, config.segment_bytes);
@@ -301,7 +301,7 @@ impl<D: Disk> Journal<D> {
 
     /// Opens the journal of a disk, or makes one where there is none, and reads it back. The identity's journal id is replaced by
     /// the one found.
-    pub async fn open(ambient: Rc<dyn Ambient>, disk: D, config: JournalConfig) -> Result<Self, OpenError> {
+    pub async fn open(ambient: Rc<dyn Ambient>, disk: Disk, config: JournalConfig) -> Result<Self, OpenError> {
         open::open(ambient, disk, config).await
     }
 
@@ -312,7 +312,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// The log of a shard's replica. One of another replica that was here is forgotten.
-    pub fn shard(&self, shard: u32, replica: u64) -> LogStore<D> {
+    pub fn shard(&self, shard: u32, replica: u64) -> LogStore {
         let mut state = self.0.state.borrow_mut();
         if state.logs.get(shard).is_none_or(|log| log.replica != replica) {
             state.logs.insert(shard, ShardLog::new(replica));
@@ -571,31 +571,31 @@ impl<D: Disk> Journal<D> {
     /// Stops it, and waits until it touches its files no more, so that they can be opened again.
     pub(crate) async fn close(&self) {
         self.stop();
-        let is_busy = |state: &State<D>| state.in_flight > 0 || state.growing || state.shrinking;
+        let is_busy = |state: &State| state.in_flight > 0 || state.growing || state.shrinking;
         while is_busy(&self.0.state.borrow()) {
             <super::runtime::Runtime as openraft_rt::AsyncRuntime>::sleep(Duration::from_millis(1)).await;
         }
     }
 
     /// Files above the upper bound. They were made in an emergency, and what is not in use of as many is for the next one.
-    fn reserved_files(&self, state: &State<D>) -> usize {
+    fn reserved_files(&self, state: &State) -> usize {
         state.files().saturating_sub(self.0.config.segments)
     }
 
     /// Files that can be opened beside those for emergencies, if so many are `recyclable`.
-    fn files_left(&self, state: &State<D>, recyclable: usize) -> usize {
+    fn files_left(&self, state: &State, recyclable: usize) -> usize {
         (state.spare_files() + recyclable).saturating_sub(self.reserved_files(state))
     }
 
     /// Whether the next segment would take the last of them.
-    fn needs_snapshot(&self, state: &State<D>) -> bool {
+    fn needs_snapshot(&self, state: &State) -> bool {
         state
             .writer
             .needs_snapshot(state.spare_files(), self.reserved_files(state))
     }
 
     /// Queues a record for the next frame. In memory nothing is to be waited for.
-    fn push(&self, state: &mut State<D>, record: Owned, waiting: Option<Waiting>) {
+    fn push(&self, state: &mut State, record: Owned, waiting: Option<Waiting>) {
         if self.0.disk.is_some() {
             let waiting = waiting.into_iter().collect();
             let joined = false;
@@ -643,7 +643,7 @@ impl Waiting {
     }
 }
 
-impl<D: Disk> State<D> {
+impl State {
     fn new(writer: Writer, limit: usize) -> Self {
         Self {
             recovered_up_to: writer.durable_up_to(),

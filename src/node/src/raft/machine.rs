@@ -36,12 +36,14 @@ use super::integrity::{Sample, Samples};
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, defer_wakes, yield_now};
 use super::snapshot::{self, Pacing, SnapshotFile};
 pub use super::types::MachineConfig;
+use crate::raft::runtime::pass;
+use generation_engine::mutants::{Mutant, active};
+
 use super::types::{Entry, LeaderId, LogId, Membership, Payload, Replies, SnapshotMeta, StoredMembership, Types};
 use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::types::failpoints;
 use crate::types::memory::Charge;
-use generation_engine::mutants::{Mutant, active};
 
 /// How long to wait before a snapshot that could not be written is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -52,22 +54,22 @@ const APPLIED_BYTES: usize = 128 << 10;
 /// How often to look whether another snapshot has been finished.
 const BUSY: Duration = Duration::from_millis(20);
 
-type Snapshot<D> = openraft::storage::Snapshot<LeaderId, Membership, SnapshotFile<D>>;
+type Snapshot = openraft::storage::Snapshot<LeaderId, Membership, SnapshotFile>;
 
 /// A shard's state. Clones are the same.
-pub struct StateMachine<D: Disk>(Rc<Shared<D>>);
+pub struct StateMachine(Rc<Shared>);
 
 /// What the clones share.
-struct Shared<D: Disk> {
+struct Shared {
     ambient: Rc<dyn Ambient>,
-    disk: D,
+    disk: Disk,
     config: MachineConfig,
     /// Says whether room in the journal is wanted so urgently that a snapshot takes the core for itself.
     hurries: OnceCell<Hurry>,
     pacing: OnceCell<Rc<Pacing>>,
     /// Whether a transfer that a restart interrupted may still have a file.
     may_have_interrupted: Cell<bool>,
-    state: RefCell<State<D>>,
+    state: RefCell<State>,
 }
 
 /// How large a shard and its snapshots are. All but `data_bytes` are estimates.
@@ -98,13 +100,13 @@ enum Life {
     CarriedAway,
 }
 
-struct State<D: Disk> {
+struct State {
     machine: Machine,
     /// The closed entries by which the machine is ahead of `applied`.
     executed: VecDeque<Bytes>,
     applied: Option<LogId>,
     membership: StoredMembership,
-    snapshot: Option<SnapshotFile<D>>,
+    snapshot: Option<SnapshotFile>,
     /// The last entry of the newest snapshot that was begun while no long unit was open.
     whole_at: Option<LogId>,
     /// Counts how often the machine was replaced.
@@ -141,13 +143,13 @@ struct State<D: Disk> {
     spare: Spare,
 }
 
-impl<D: Disk> Clone for StateMachine<D> {
+impl Clone for StateMachine {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<D: Disk> std::fmt::Debug for StateMachine<D> {
+impl std::fmt::Debug for StateMachine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("StateMachine")
             .field("shard", &self.0.config.shard)
@@ -164,16 +166,16 @@ pub(crate) struct Carried {
     membership: StoredMembership,
 }
 
-impl<D: Disk> StateMachine<D> {
+impl StateMachine {
     /// The state before the first entry. openraft puts the newest snapshot of the disk and the log in.
-    pub async fn open(ambient: Rc<dyn Ambient>, disk: D, config: MachineConfig) -> io::Result<Self> {
+    pub async fn open(ambient: Rc<dyn Ambient>, disk: Disk, config: MachineConfig) -> io::Result<Self> {
         Self::open_with(ambient, disk, config, None).await
     }
 
     /// Goes on with a state that was taken out of another, if there is one. openraft puts in what the log has behind it.
     pub(super) async fn open_with(
         ambient: Rc<dyn Ambient>,
-        disk: D,
+        disk: Disk,
         config: MachineConfig,
         carried: Option<Carried>,
     ) -> io::Result<Self> {
@@ -397,7 +399,7 @@ impl<D: Disk> StateMachine<D> {
         &self.0.config
     }
 
-    pub(crate) fn disk(&self) -> &D {
+    pub(crate) fn disk(&self) -> &Disk {
         &self.0.disk
     }
 
@@ -469,7 +471,7 @@ impl<D: Disk> StateMachine<D> {
     }
 
     /// The newest snapshot.
-    pub(crate) fn snapshot_file(&self) -> Option<SnapshotFile<D>> {
+    pub(crate) fn snapshot_file(&self) -> Option<SnapshotFile> {
         self.0.current()
     }
 
@@ -540,7 +542,7 @@ impl<D: Disk> StateMachine<D> {
     }
 }
 
-impl<D: Disk> State<D> {
+impl State {
     fn advance(&mut self, applied: LogId) {
         self.applied = Some(applied);
         let shard_index = self.machine.shard().applied_index();
@@ -575,12 +577,12 @@ impl<D: Disk> State<D> {
     }
 }
 
-impl<D: Disk> Shared<D> {
+impl Shared {
     fn ambient(&self) -> &dyn Ambient {
         &*self.ambient
     }
 
-    fn disk(&self) -> &D {
+    fn disk(&self) -> &Disk {
         &self.disk
     }
 
@@ -696,7 +698,7 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Puts a durable snapshot in the place of an older one; a newer one stays, and is returned.
-    async fn keep(&self, built: SnapshotFile<D>) -> SnapshotFile<D> {
+    async fn keep(&self, built: SnapshotFile) -> SnapshotFile {
         let (kept, old) = {
             let mut state = self.state.borrow_mut();
             match &state.snapshot {
@@ -726,12 +728,12 @@ impl<D: Disk> Shared<D> {
         kept
     }
 
-    fn current(&self) -> Option<SnapshotFile<D>> {
+    fn current(&self) -> Option<SnapshotFile> {
         self.state.borrow().snapshot.clone()
     }
 }
 
-fn as_snapshot<D: Disk>(file: SnapshotFile<D>) -> Snapshot<D> {
+fn as_snapshot(file: SnapshotFile) -> Snapshot {
     openraft::storage::Snapshot {
         meta: file.meta.clone(),
         snapshot: file,
@@ -739,24 +741,24 @@ fn as_snapshot<D: Disk>(file: SnapshotFile<D>) -> Snapshot<D> {
 }
 
 /// Takes snapshots of a state machine, one at a time.
-pub struct SnapshotBuilder<D: Disk>(Rc<Shared<D>>);
+pub struct SnapshotBuilder(Rc<Shared>);
 
-impl<D: Disk> std::fmt::Debug for SnapshotBuilder<D> {
+impl std::fmt::Debug for SnapshotBuilder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SnapshotBuilder").finish_non_exhaustive()
     }
 }
 
-impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
-    type SnapshotData = SnapshotFile<D>;
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    type SnapshotData = SnapshotFile;
 
-    async fn build_snapshot(&mut self) -> Result<Snapshot<D>, io::Error> {
+    async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let shared = &self.0;
         // One at a time: who comes second waits and takes what there is then, if that is enough.
         let asked = shared.state.borrow().applied;
         while shared.state.borrow().building {
             Runtime::sleep(BUSY).await;
-            let enough = |current: &SnapshotFile<D>| current.is_sound() && current.meta.last_log_id >= asked;
+            let enough = |current: &SnapshotFile| current.is_sound() && current.meta.last_log_id >= asked;
             if let Some(current) = shared.current().filter(enough) {
                 return Ok(as_snapshot(current));
             }
@@ -807,9 +809,9 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
     }
 }
 
-impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
-    type SnapshotData = SnapshotFile<D>;
-    type SnapshotBuilder = SnapshotBuilder<D>;
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = SnapshotFile;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let state = self.0.state.borrow();
@@ -832,12 +834,12 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
                     in_a_row = commands.0.len();
                 }
             }
-            D::point(failpoints::ENTRY_COMMITTED);
+            pass(failpoints::ENTRY_COMMITTED);
             let replies = self.apply_one(&entry, responder.is_some())?;
-            D::point(failpoints::ENTRY_APPLIED);
+            pass(failpoints::ENTRY_APPLIED);
             if let Some(responder) = responder {
                 responder.send(replies);
-                D::point(failpoints::ENTRY_ANSWERED);
+                pass(failpoints::ENTRY_ANSWERED);
             }
         }
         // openraft's core is notified next. Nothing waits for that but its metrics, so it shares a round with the next entry.
@@ -845,11 +847,11 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder<D> {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder(Rc::clone(&self.0))
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile<D>) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
         let shared = &self.0;
         let newer = shared.state.borrow().applied < meta.last_log_id || active(Mutant::SnapshotInstalledLate);
         let mut loaded = None;
@@ -863,11 +865,11 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
                     shared.state.borrow_mut().damage = Some(damage);
                 }
             })?);
-            D::point(failpoints::SNAPSHOT_LOADED);
+            pass(failpoints::SNAPSHOT_LOADED);
         }
         // Before the state is its own: a replica that is stopped here and goes on on another core has none that only the other's disk knows.
         shared.keep(snapshot).await;
-        D::point(failpoints::SNAPSHOT_KEPT);
+        pass(failpoints::SNAPSHOT_KEPT);
         if let Some(loaded) = loaded {
             let mut state = shared.state.borrow_mut();
             if state.life != Life::Applies && !active(Mutant::StoppedInstalls) {
@@ -894,7 +896,7 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<D>>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         Ok(self.0.current().map(as_snapshot))
     }
 }

@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::future::Future;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
@@ -37,10 +37,11 @@ use super::integrity::Integrity;
 use super::machine::Hurry;
 use super::runtime::{CoreInstant, Runtime};
 use super::snapshot::{Outgoing, Pace, SnapshotFile};
+use super::transport::{CallError, Transport};
 use super::types::{LeaderId, Membership, Place, ReplicaId, Types, Vote};
 use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply, Wire};
-use crate::env::disk::Disk;
 use crate::peers::{Kind, LinkState, Payload};
+use crate::raft::runtime::pass;
 use crate::types::failpoints;
 
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
@@ -69,79 +70,6 @@ const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(3);
 /// How often to ask whether a complete snapshot has been installed.
 const INSTALL_POLL: Duration = Duration::from_millis(50);
 
-/// Why a call has no answer.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CallError {
-    /// The node cannot be reached at present.
-    #[error("node {0} cannot be reached")]
-    Unreachable(u64),
-    /// No answer came in time.
-    #[error("the request timed out")]
-    Timeout,
-    /// The call was lost, or refused.
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// What carries calls between the nodes of a cluster.
-pub trait Transport: Clone + 'static {
-    /// Asks the replicas of `shard` on `node`. Ends at `deadline` at the latest.
-    fn call(
-        &self,
-        node: u64,
-        shard: u16,
-        kind: u8,
-        payload: Bytes,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<Bytes, CallError>>;
-
-    /// As [`Transport::call`], for a payload in pieces.
-    fn call_in_pieces(
-        &self,
-        node: u64,
-        shard: u16,
-        kind: u8,
-        payload: Payload,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<Bytes, CallError>> {
-        self.call(node, shard, kind, payload.into_bytes(), deadline)
-    }
-
-    /// As [`Transport::call_in_pieces`], for a short request that may be repeated. It may be lost until its deadline, also where losses are
-    /// [reported](Transport::reports_loss).
-    fn call_unreliably(
-        &self,
-        node: u64,
-        shard: u16,
-        kind: u8,
-        payload: Payload,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<Bytes, CallError>> {
-        self.call_in_pieces(node, shard, kind, payload, deadline)
-    }
-
-    /// Tells the replicas of `shard` on `node` something that may be lost, and that may wait for what is said to that node next.
-    fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes);
-
-    /// As [`Transport::tell`], without waiting for other traffic.
-    fn tell_at_once(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
-        self.tell(node, shard, kind, payload);
-    }
-
-    /// Whether a node was heard of lately. A hint: it may be wrong either way.
-    fn is_alive(&self, node: u64) -> bool;
-
-    /// Whether a call that is lost always ends with an error. If not, only a short deadline reveals the loss of an append.
-    fn reports_loss(&self) -> bool {
-        false
-    }
-
-    /// The state of the link that carries `shard`'s calls to `node`; the default where nothing is known.
-    fn link(&self, _node: u64, _shard: u16) -> LinkState {
-        LinkState::default()
-    }
-}
-
 /// Bytes that a shard sends a follower per round trip: as many as keep the link busy, less what other shards have queued on it.
 pub(super) fn flight_bytes(link: &LinkState) -> usize {
     let wanted = u128::from(2 * link.window_bytes).min(link.min_rtt.as_micros() * MAX_BYTES_PER_MICROSECOND);
@@ -151,21 +79,26 @@ pub(super) fn flight_bytes(link: &LinkState) -> usize {
 
 /// Makes connections to the other replicas of one shard.
 #[derive(Clone)]
-pub(crate) struct Network<T, D> {
-    transport: T,
+pub(crate) struct Network {
+    transport: Transport,
     shard: u16,
     id: ReplicaId,
     committed: Rc<Cell<u64>>,
     hurries: Hurry,
     followers: Rc<Followers>,
     integrity: Rc<Integrity>,
-    disk: std::marker::PhantomData<fn() -> D>,
 }
 
-impl<T, D> Network<T, D> {
+impl Network {
     /// `committed` is kept at the highest index that any follower was told to be committed. Snapshots are sent as fast as can be whenever
     /// `hurries` holds; otherwise they leave most of the core to others.
-    pub(crate) fn new(transport: T, shard: u16, id: ReplicaId, committed: Rc<Cell<u64>>, hurries: Hurry) -> Self {
+    pub(crate) fn new(
+        transport: Transport,
+        shard: u16,
+        id: ReplicaId,
+        committed: Rc<Cell<u64>>,
+        hurries: Hurry,
+    ) -> Self {
         Self {
             transport,
             shard,
@@ -174,7 +107,6 @@ impl<T, D> Network<T, D> {
             hurries,
             followers: Rc::default(),
             integrity: Rc::default(),
-            disk: std::marker::PhantomData,
         }
     }
 
@@ -198,8 +130,8 @@ enum Delivery {
 }
 
 /// The way to one replica.
-struct Route<T> {
-    transport: T,
+struct Route {
+    transport: Transport,
     shard: u16,
     id: ReplicaId,
     to: ReplicaId,
@@ -212,15 +144,14 @@ struct Route<T> {
 }
 
 /// A connection of openraft's to one replica.
-pub(crate) struct Target<T, D> {
-    route: Rc<Route<T>>,
+pub(crate) struct Target {
+    route: Rc<Route>,
     /// `Some` if it is the one for heartbeats.
     heartbeats: Option<Heartbeats>,
     hurries: Hurry,
-    disk: std::marker::PhantomData<fn() -> D>,
 }
 
-impl<T, D> fmt::Debug for Target<T, D> {
+impl fmt::Debug for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Target")
             .field("to", &self.route.to)
@@ -228,10 +159,10 @@ impl<T, D> fmt::Debug for Target<T, D> {
     }
 }
 
-impl<T: Transport, D: Disk> RaftNetworkFactory<Types> for Network<T, D> {
-    type Network = Target<T, D>;
+impl RaftNetworkFactory<Types> for Network {
+    type Network = Target;
 
-    async fn new_client(&mut self, target: ReplicaId, node: &Place) -> Target<T, D> {
+    async fn new_client(&mut self, target: ReplicaId, node: &Place) -> Target {
         let route = Route {
             transport: self.transport.clone(),
             shard: self.shard,
@@ -247,11 +178,10 @@ impl<T: Transport, D: Disk> RaftNetworkFactory<Types> for Network<T, D> {
             route: Rc::new(route),
             heartbeats: None,
             hurries: Rc::clone(&self.hurries),
-            disk: std::marker::PhantomData,
         }
     }
 
-    async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &Place) -> Target<T, D> {
+    async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &Place) -> Target {
         Target {
             heartbeats: Some(Heartbeats::default()),
             ..self.new_client(target, node).await
@@ -259,7 +189,7 @@ impl<T: Transport, D: Disk> RaftNetworkFactory<Types> for Network<T, D> {
     }
 }
 
-impl<T: Transport> Route<T> {
+impl Route {
     fn link(&self) -> LinkState {
         self.transport.link(self.follower.place.node, self.shard)
     }
@@ -399,7 +329,7 @@ impl<T: Transport> Route<T> {
     }
 }
 
-impl<T: Transport, D: Disk> Target<T, D> {
+impl Target {
     /// Sends a part of a snapshot.
     async fn send_chunks(&self, chunks: &Chunks) -> Result<ChunksReply, RPCError<Types>> {
         let (route, action) = (&self.route, RPCTypes::InstallSnapshot);
@@ -417,7 +347,7 @@ impl<T: Transport, D: Disk> Target<T, D> {
     async fn send(
         &self,
         vote: Vote,
-        snapshot: &SnapshotFile<D>,
+        snapshot: &SnapshotFile,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         // Another is taken meanwhile.
         let failed = |error: std::io::Error| StreamingError::Unreachable(Unreachable::new(&error));
@@ -465,8 +395,8 @@ fn unreachable(what: &str) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error(what)))
 }
 
-impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
-    type SnapshotData = SnapshotFile<D>;
+impl RaftNetworkV2<Types> for Target {
+    type SnapshotData = SnapshotFile;
 
     async fn append_entries(
         &mut self,
@@ -485,7 +415,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let appending = Box::new(Appending::new(self, input, option));
-        let next = async |mut appending: Box<Appending<'s, T, D, S>>| Some((appending.next().await?, appending));
+        let next = async |mut appending: Box<Appending<'s, S>>| Some((appending.next().await?, appending));
         let results: AppendResults<'s> = Box::pin(stream::unfold(appending, next));
         Box::pin(std::future::ready(Ok(results)))
     }
@@ -510,7 +440,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
             .route
             .ask_in_election(RPCTypes::Vote, Kind::Vote.code(), &Campaign::from(rpc), &option)
             .await;
-        D::point(failpoints::VOTE_ANSWERED);
+        pass(failpoints::VOTE_ANSWERED);
         answer
     }
 
@@ -527,7 +457,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::storage::Snapshot<LeaderId, Membership, SnapshotFile<D>>,
+        snapshot: openraft::storage::Snapshot<LeaderId, Membership, SnapshotFile>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -550,11 +480,15 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
+    use async_trait::async_trait;
     use futures_util::StreamExt as _;
 
     use super::*;
     use crate::raft::journal::LogObserver as _;
-    use crate::raft::testing::{Bench, MemoryDisk};
+    use crate::raft::testing::Bench;
+    use crate::raft::transport::Carrier;
     use crate::raft::types::{Entry, LogId, Payload};
 
     /// Notes what is said, and answers every call with the same.
@@ -564,13 +498,14 @@ mod tests {
         told: Rc<RefCell<Vec<u8>>>,
     }
 
-    impl Transport for Noting {
-        async fn call(&self, _: u64, _: u16, kind: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
+    #[async_trait(?Send)]
+    impl Carrier for Noting {
+        async fn call(self: Rc<Self>, _: u64, _: u16, kind: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
             self.calls.borrow_mut().push(kind);
             Ok(wire::reply(Some(&AppendReply::Accepted)))
         }
 
-        fn tell(&self, _: u64, _: u16, kind: u8, _: Bytes) {
+        fn tell(self: Rc<Self>, _: u64, _: u16, kind: u8, _: Bytes) {
             self.told.borrow_mut().push(kind);
         }
 
@@ -601,8 +536,13 @@ mod tests {
         let bench = Bench::new();
         bench.run(async {
             let (transport, committed) = (Noting::default(), Rc::new(Cell::new(0)));
-            let mut network =
-                Network::<_, MemoryDisk>::new(transport.clone(), 3, 1, Rc::clone(&committed), Rc::new(|| false));
+            let mut network = Network::new(
+                Transport::over(transport.clone()),
+                3,
+                1,
+                Rc::clone(&committed),
+                Rc::new(|| false),
+            );
             let mut target = network.new_client(2, &Place { node: 2 }).await;
             network.followers.appended(at(7));
             // The first asks where the follower is, whatever it holds; the fourth lies behind what it has confirmed.

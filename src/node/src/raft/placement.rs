@@ -122,7 +122,7 @@ impl Placed {
 }
 
 /// The markers in a core's directory: shard and recovery count.
-pub(super) async fn marks<D: Disk>(disk: &D) -> std::io::Result<BTreeSet<(u16, u16)>> {
+pub(super) async fn marks(disk: &Disk) -> std::io::Result<BTreeSet<(u16, u16)>> {
     let names = disk.list(MARKS).await?;
     let mark = |name: &String| {
         let (shard, recoveries) = name.split_once('.').unwrap_or((name, "0"));

@@ -12,12 +12,12 @@ pub(crate) const DIRECTORY: &str = "quarantine";
 const MAX_FILES: usize = 8;
 
 /// The names of the complete snapshots of one shard, or of all.
-pub(super) async fn snapshots<D: Disk>(disk: &D, shard: Option<u32>) -> io::Result<Vec<String>> {
+pub(super) async fn snapshots(disk: &Disk, shard: Option<u32>) -> io::Result<Vec<String>> {
     files(disk, snapshot::DIRECTORY, shard).await
 }
 
 /// Fails if no more files of a shard may be kept.
-pub(super) async fn check_room<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+pub(super) async fn check_room(disk: &Disk, shard: u32) -> io::Result<()> {
     if files(disk, DIRECTORY, Some(shard)).await?.len() < MAX_FILES {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub(super) async fn check_room<D: Disk>(disk: &D, shard: u32) -> io::Result<()> 
 }
 
 /// Moves the complete snapshots of a shard into quarantine, durably.
-pub(super) async fn keep<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+pub(super) async fn keep(disk: &Disk, shard: u32) -> io::Result<()> {
     disk.create_directory(DIRECTORY).await?;
     for name in snapshots(disk, Some(shard)).await? {
         let (from, to) = (format!("{}/{name}", snapshot::DIRECTORY), format!("{DIRECTORY}/{name}"));
@@ -43,17 +43,17 @@ pub(super) async fn keep<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
 }
 
 /// Records durably that a shard's replica is discarded because it was [superseded](super::joining::sole_voter).
-pub(super) async fn mark_superseded<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+pub(super) async fn mark_superseded(disk: &Disk, shard: u32) -> io::Result<()> {
     disk.create_directory(&format!("{DIRECTORY}/{shard:05}.superseded"))
         .await
 }
 
 /// Whether [`mark_superseded`] was called for a shard.
-pub(super) async fn was_superseded<D: Disk>(disk: &D, shard: u32) -> io::Result<bool> {
+pub(super) async fn was_superseded(disk: &Disk, shard: u32) -> io::Result<bool> {
     Ok(disk.list(DIRECTORY).await?.contains(&format!("{shard:05}.superseded")))
 }
 
-async fn files<D: Disk>(disk: &D, directory: &str, shard: Option<u32>) -> io::Result<Vec<String>> {
+async fn files(disk: &Disk, directory: &str, shard: Option<u32>) -> io::Result<Vec<String>> {
     let prefix = shard.map_or_else(String::new, |shard| format!("{shard:05}-"));
     let mut names = disk.list(directory).await?;
     names.retain(|name| name.starts_with(&prefix) && name.ends_with(".snapshot"));

@@ -61,24 +61,23 @@ use super::followers::Followers;
 use super::integrity::{Health, Integrity};
 use super::journal::LogStore;
 use super::machine::StateMachine;
-use super::network::Transport;
 use super::runtime::WatchReceiver;
 use super::snapshot::Incoming;
+use super::transport::Transport;
 use super::types::Types;
-use crate::env::disk::Disk;
 pub use crate::types::config::Timing;
 
 /// A handle to a shard's replica. Clones share it.
-pub struct Replica<D: Disk, T>(Rc<Inner<D, T>>);
+pub struct Replica(Rc<Inner>);
 
-struct Inner<D: Disk, T> {
+struct Inner {
     config: ReplicaConfig,
-    raft: Raft<Types, StateMachine<D>>,
+    raft: Raft<Types, StateMachine>,
     metrics: WatchReceiver<openraft::metrics::RaftServerMetrics<Types>>,
     members: KnownMembers,
-    machine: StateMachine<D>,
-    log: LogStore<D>,
-    transport: T,
+    machine: StateMachine,
+    log: LogStore,
+    transport: Transport,
     followers: Rc<Followers>,
     /// The highest commit index that was sent to a follower.
     announced_commit: Rc<Cell<u64>>,
@@ -93,20 +92,20 @@ struct Inner<D: Disk, T> {
     pending_appends: Cell<u32>,
     lease: Lease,
     read_batch: ReadBatch<Confirmed>,
-    snapshot_receiver: SnapshotReceiver<Box<Incoming<D>>>,
+    snapshot_receiver: SnapshotReceiver<Box<Incoming>>,
     integrity: Rc<Integrity>,
     audit_progress: AuditProgress,
     sole_voter: SoleVoter,
     rest: Rest,
 }
 
-impl<D: Disk, T> Clone for Replica<D, T> {
+impl Clone for Replica {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<D: Disk, T> std::fmt::Debug for Replica<D, T> {
+impl std::fmt::Debug for Replica {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Replica")
             .field("shard", &self.0.config.machine.shard)
@@ -115,19 +114,19 @@ impl<D: Disk, T> std::fmt::Debug for Replica<D, T> {
     }
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// The configuration that it was started with.
     pub fn config(&self) -> &ReplicaConfig {
         &self.0.config
     }
 
     /// Its state machine.
-    pub fn machine(&self) -> &StateMachine<D> {
+    pub fn machine(&self) -> &StateMachine {
         &self.0.machine
     }
 
     /// openraft's handle, for membership changes and leadership transfers.
-    pub fn raft(&self) -> &Raft<Types, StateMachine<D>> {
+    pub fn raft(&self) -> &Raft<Types, StateMachine> {
         &self.0.raft
     }
 
@@ -157,11 +156,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         &self.0.sole_voter
     }
 
-    pub(super) fn log(&self) -> &LogStore<D> {
+    pub(super) fn log(&self) -> &LogStore {
         &self.0.log
     }
 
-    pub(super) fn transport(&self) -> &T {
+    pub(super) fn transport(&self) -> &Transport {
         &self.0.transport
     }
 }

@@ -39,12 +39,12 @@ use self::throttle::{Gate, Throttle};
 pub use super::journal::Space;
 use super::journal::{Journal, JournalConfig, OpenError, has_segments};
 use super::machine::Carried;
-use super::network::Transport;
 use super::placement::{Placed, marks};
 use super::quarantine;
 use super::replica::{Ended, Replica, ReplicaConfig, ReplicaError};
 use super::runtime::{Ambient, CoreInstant, Runtime, spawn};
 use super::snapshot::{self, Pacing};
+use super::transport::Transport;
 use super::types::{Place, ReplicaId};
 use super::wire;
 use crate::env::disk::Disk;
@@ -153,12 +153,12 @@ pub(crate) struct DiskSample {
 /// Whether a node should lead.
 type IsFit = Box<dyn Fn(u64) -> bool>;
 
-pub(super) struct Inner<D: Disk, T> {
+pub(super) struct Inner {
     pub(super) ambient: Rc<dyn Ambient>,
-    pub(super) disk: D,
-    pub(super) transport: T,
-    pub(super) journal: Journal<D>,
-    pub(super) replicas: RefCell<ByShard<u16, Replica<D, T>>>,
+    pub(super) disk: Disk,
+    pub(super) transport: Transport,
+    pub(super) journal: Journal,
+    pub(super) replicas: RefCell<ByShard<u16, Replica>>,
     /// The shards of this core, whether they have a replica here or not.
     pub(super) placed: RefCell<BTreeMap<u16, Rc<Placed>>>,
     /// Those of them that are to have a replica here, and the view that says so.
@@ -192,15 +192,15 @@ pub(super) struct Inner<D: Disk, T> {
 }
 
 /// A core's replicas. Clones are the same.
-pub struct Shards<D: Disk, T>(pub(super) Rc<Inner<D, T>>);
+pub struct Shards(pub(super) Rc<Inner>);
 
-impl<D: Disk, T> Clone for Shards<D, T> {
+impl Clone for Shards {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<D: Disk, T> std::fmt::Debug for Shards<D, T> {
+impl std::fmt::Debug for Shards {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shards")
             .field("journal", &self.0.journal)
@@ -209,8 +209,8 @@ impl<D: Disk, T> std::fmt::Debug for Shards<D, T> {
 }
 
 /// Fails where [`Shards::open`] would for what lies on the disk, and changes nothing. Returns whether replicas have run there.
-pub async fn inspect<D: Disk>(
-    disk: &D,
+pub async fn inspect(
+    disk: &Disk,
     identity: super::journal::Identity,
     durability: Durability,
 ) -> Result<bool, ShardsError> {
@@ -222,7 +222,7 @@ pub async fn inspect<D: Disk>(
 }
 
 /// Refuses snapshots in a directory where no replica has run, and returns whether one has.
-async fn account_for_snapshots<D: Disk>(disk: &D, durability: Durability) -> Result<bool, ShardsError> {
+async fn account_for_snapshots(disk: &Disk, durability: Durability) -> Result<bool, ShardsError> {
     // A replica that keeps nothing leaves a mark before it writes a snapshot.
     let has_run = match durability {
         Durability::Sync => has_segments(disk).await?,
@@ -234,12 +234,12 @@ async fn account_for_snapshots<D: Disk>(disk: &D, durability: Durability) -> Res
     Ok(has_run)
 }
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Opens the journal. Replicas are [started](Shards::start) one by one.
     pub async fn open(
         ambient: Rc<dyn Ambient>,
-        disk: D,
-        transport: T,
+        disk: Disk,
+        transport: Transport,
         config: ShardsConfig,
     ) -> Result<Self, ShardsError> {
         let cores = config.journal.identity.cores;
@@ -293,7 +293,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Starts a replica with what the journal and the disk have of it, in the place of another of its shard that was here.
-    pub async fn start(&self, config: ReplicaConfig) -> Result<Replica<D, T>, ReplicaError> {
+    pub async fn start(&self, config: ReplicaConfig) -> Result<Replica, ReplicaError> {
         let shard = config.machine.shard as u16;
         let inner = &*self.0;
         let (ambient, disk) = (Rc::clone(&inner.ambient), inner.disk.clone());
@@ -303,14 +303,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         }
         let transport = inner.transport.clone();
         // It is large, and so would be every future that holds it.
-        let starting = Box::pin(Replica::start_with(
-            ambient,
-            &inner.journal,
-            disk,
-            transport,
-            config,
-            carried,
-        ));
+        let starting = Replica::start_with(ambient, &inner.journal, disk, transport, config, carried);
         let replica = starting.await?;
         replica.machine().pace_with(Rc::clone(&inner.pacing));
         inner.journal.started(shard.into());
@@ -320,7 +313,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Takes a replica out of the core's set.
-    pub(super) fn take(&self, shard: u16) -> Option<Replica<D, T>> {
+    pub(super) fn take(&self, shard: u16) -> Option<Replica> {
         self.0.dormancy.disturb();
         self.0.replicas.borrow_mut().remove(shard)
     }
@@ -334,7 +327,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// The replica of a shard.
-    pub fn replica(&self, shard: u16) -> Option<Replica<D, T>> {
+    pub fn replica(&self, shard: u16) -> Option<Replica> {
         self.0.replicas.borrow().get(shard).cloned()
     }
 
@@ -349,7 +342,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// All of them, by shard.
-    pub fn replicas(&self) -> Vec<(u16, Replica<D, T>)> {
+    pub fn replicas(&self) -> Vec<(u16, Replica)> {
         let replicas = self.0.replicas.borrow();
         replicas
             .iter()
@@ -415,7 +408,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// The journal.
-    pub fn journal(&self) -> &Journal<D> {
+    pub fn journal(&self) -> &Journal {
         &self.0.journal
     }
 
@@ -475,7 +468,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// The replica to hand leadership to where this one has to give it up: rather on a node that should lead.
-    pub(crate) fn heir(&self, replica: &Replica<D, T>) -> Option<ReplicaId> {
+    pub(crate) fn heir(&self, replica: &Replica) -> Option<ReplicaId> {
         let is_alive = |place: Place| self.0.transport.is_alive(place.node);
         let fit = self.0.fit.borrow();
         let best = fit.as_ref().and_then(|is_fit| {

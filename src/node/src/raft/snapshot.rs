@@ -51,8 +51,8 @@ pub(super) const SYNC_BYTES: u64 = 4 << 20;
 
 /// A snapshot on the disk.
 #[derive(Debug)]
-pub struct SnapshotFile<D: Disk> {
-    pub(crate) disk: D,
+pub struct SnapshotFile {
+    pub(crate) disk: Disk,
     pub(crate) path: Rc<str>,
     /// Drawn at random when it was begun.
     pub(crate) id: u128,
@@ -61,7 +61,7 @@ pub struct SnapshotFile<D: Disk> {
     pub(crate) damage: Rc<OnceCell<String>>,
 }
 
-impl<D: Disk> Clone for SnapshotFile<D> {
+impl Clone for SnapshotFile {
     fn clone(&self) -> Self {
         Self {
             disk: self.disk.clone(),
@@ -73,7 +73,7 @@ impl<D: Disk> Clone for SnapshotFile<D> {
     }
 }
 
-impl<D: Disk> SnapshotFile<D> {
+impl SnapshotFile {
     /// Index of the last entry it contains; `None` before the first.
     pub(crate) fn index(&self) -> Option<u64> {
         self.meta.last_log_id.as_ref().map(|log_id| log_id.index)
@@ -98,13 +98,13 @@ impl<D: Disk> SnapshotFile<D> {
     }
 
     /// Opens it for reading.
-    pub(crate) async fn open(&self) -> io::Result<D::File> {
+    pub(crate) async fn open(&self) -> io::Result<File> {
         self.disk.open(&self.path, Open::Read).await
     }
 }
 
 /// Reads the chunk at `offset`, whole. `None`: the file ends there.
-pub(crate) async fn read_chunk(file: &impl File, offset: u64) -> io::Result<Option<Vec<u8>>> {
+pub(crate) async fn read_chunk(file: &File, offset: u64) -> io::Result<Option<Vec<u8>>> {
     let mut chunk = file.read_at(offset, crate::env::disk::BLOCK_BYTES).await?.to_vec();
     if chunk.is_empty() {
         return Ok(None);
@@ -132,7 +132,7 @@ pub(crate) fn path(shard: u32, index: Option<u64>, id: u128) -> String {
 
 /// Finds the newest snapshot of a shard and removes what is older or was never completed. What was being received is kept until the next
 /// start: it may be sent again.
-pub(crate) async fn find<D: Disk>(disk: &D, cluster: u128, shard: u32) -> io::Result<Option<SnapshotFile<D>>> {
+pub(crate) async fn find(disk: &Disk, cluster: u128, shard: u32) -> io::Result<Option<SnapshotFile>> {
     disk.create_directory(DIRECTORY).await?;
     let prefix = format!("{shard:05}-");
     let mut names = disk.list(DIRECTORY).await?;
@@ -167,7 +167,7 @@ pub(crate) async fn find<D: Disk>(disk: &D, cluster: u128, shard: u32) -> io::Re
 }
 
 /// The bytes of the complete snapshots of each shard that has one.
-pub(crate) async fn sizes<D: Disk>(disk: &D) -> io::Result<std::collections::BTreeMap<u16, u64>> {
+pub(crate) async fn sizes(disk: &Disk) -> io::Result<std::collections::BTreeMap<u16, u64>> {
     let mut sizes = std::collections::BTreeMap::new();
     for name in disk.list(DIRECTORY).await? {
         let complete = name.strip_suffix(".snapshot");
@@ -180,16 +180,16 @@ pub(crate) async fn sizes<D: Disk>(disk: &D) -> io::Result<std::collections::BTr
 }
 
 /// Removes every snapshot of the core.
-pub(crate) async fn remove_all<D: Disk>(disk: &D) -> io::Result<()> {
+pub(crate) async fn remove_all(disk: &Disk) -> io::Result<()> {
     remove(disk, "").await
 }
 
 /// Removes the snapshots of a shard.
-pub(crate) async fn remove_of<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+pub(crate) async fn remove_of(disk: &Disk, shard: u32) -> io::Result<()> {
     remove(disk, &format!("{shard:05}-")).await
 }
 
-async fn remove<D: Disk>(disk: &D, prefix: &str) -> io::Result<()> {
+async fn remove(disk: &Disk, prefix: &str) -> io::Result<()> {
     let mut names = disk.list(DIRECTORY).await?;
     names.retain(|name| name.starts_with(prefix));
     for name in &names {

@@ -7,9 +7,11 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+
 use super::runtime::Ambient as _;
 pub(crate) use super::runtime::testing::Bench;
-use crate::env::disk::{BLOCK_BYTES, Disk, File, Open};
+use crate::env::disk::{BLOCK_BYTES, Directory, Disk, File, Open, OpenFile, ReadBytes, Reading};
 
 /// What is on the disk, and how it fails.
 #[derive(Default)]
@@ -29,6 +31,11 @@ impl MemoryDisk {
     /// Whose operations take time.
     pub(crate) fn on(bench: &Bench) -> Self {
         Self(Rc::default(), Some(bench.clone()))
+    }
+
+    /// This disk as a node takes it.
+    pub(crate) fn handle(&self) -> Disk {
+        Disk::new(self.clone())
     }
 
     /// How often anything was synced.
@@ -79,9 +86,8 @@ impl MemoryDisk {
     }
 }
 
-impl Disk for MemoryDisk {
-    type File = MemoryFile;
-
+#[async_trait(?Send)]
+impl Directory for MemoryDisk {
     async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         let files = self.0.borrow();
         let inside = files
@@ -95,7 +101,7 @@ impl Disk for MemoryDisk {
         self.check()
     }
 
-    async fn open(&self, path: &str, how: Open) -> io::Result<MemoryFile> {
+    async fn open(&self, path: &str, how: Open) -> io::Result<File> {
         let mut files = self.0.borrow_mut();
         if how == Open::CreateNew && files.fails_at.is_some_and(|part| path.contains(part)) {
             return Err(io::Error::other("injected"));
@@ -109,11 +115,11 @@ impl Disk for MemoryDisk {
         };
         files.by_path.insert(path.to_owned(), Rc::clone(&content));
         drop(files);
-        Ok(MemoryFile {
+        Ok(File::new(MemoryFile {
             disk: self.clone(),
             content,
             written: RefCell::default(),
-        })
+        }))
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -150,9 +156,8 @@ pub(crate) struct MemoryFile {
     written: RefCell<Vec<Range<u64>>>,
 }
 
-impl File for MemoryFile {
-    type Bytes = Vec<u8>;
-
+#[async_trait(?Send)]
+impl OpenFile for MemoryFile {
     async fn len(&self) -> io::Result<u64> {
         Ok(self.content.borrow().len() as u64)
     }
@@ -165,12 +170,14 @@ impl File for MemoryFile {
         Ok(())
     }
 
-    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        self.disk.takes(50).await;
-        let content = self.content.borrow();
-        let start = content.len().min(offset as usize);
-        let end = content.len().min(start.saturating_add(len));
-        Ok(content[start..end].to_vec())
+    fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
+        Box::pin(async move {
+            self.disk.takes(50).await;
+            let content = self.content.borrow();
+            let start = content.len().min(offset as usize);
+            let end = content.len().min(start.saturating_add(len));
+            Ok(ReadBytes::new(content[start..end].to_vec()))
+        })
     }
 
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -198,10 +205,6 @@ impl File for MemoryFile {
         self.disk.takes(150).await;
         self.disk.check()?;
         self.disk.0.borrow_mut().syncs += 1;
-        Ok(())
-    }
-
-    async fn close(self) -> io::Result<()> {
         Ok(())
     }
 }

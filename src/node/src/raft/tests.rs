@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream;
 use generation_engine::batch::{BatchWriter, Operation, PushError};
@@ -22,7 +23,7 @@ use openraft_rt::AsyncRuntime as _;
 use super::company::Linger;
 use super::journal::{Identity, Journal, JournalConfig};
 use super::machine::{MachineConfig, StateMachine};
-use super::network::{CallError, Network, Transport};
+use super::network::Network;
 use super::proposer::{Answer, PIPELINE, Proposer, Write};
 use super::replica::{
     Beginning, Ended, Outcome, ReadError, Replica, ReplicaConfig, ReplicaError, SnapshotError, Timing,
@@ -31,6 +32,7 @@ use super::runtime::{Runtime, yield_now};
 use super::shards::{Durability, Shards, ShardsConfig};
 use super::snapshot::{Outgoing, load};
 use super::testing::{Bench, MemoryDisk};
+use super::transport::{CallError, Carrier, Transport};
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, Types, Vote};
 use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply};
 use crate::peers::Kind;
@@ -38,7 +40,7 @@ use crate::peers::Kind;
 /// A script's answer to a call, by node, kind and payload, and the time that it takes. `None`: the node cannot be reached.
 type Script = dyn Fn(u64, u8, Bytes) -> Option<(Duration, Bytes)>;
 
-/// The other nodes. It is one type for all tests, because each type compiles openraft again.
+/// The other nodes.
 #[derive(Clone)]
 struct Others(Option<Rc<Script>>);
 
@@ -51,22 +53,21 @@ impl Others {
     }
 }
 
-impl Transport for Others {
-    async fn call(&self, node: u64, _: u16, kind: u8, payload: Bytes, _: Instant) -> Result<Bytes, CallError> {
+#[async_trait(?Send)]
+impl Carrier for Others {
+    async fn call(self: Rc<Self>, node: u64, _: u16, kind: u8, payload: Bytes, _: Instant) -> Result<Bytes, CallError> {
         let answer = self.0.as_ref().and_then(|script| script(node, kind, payload));
         let (takes, reply) = answer.ok_or(CallError::Unreachable(node))?;
         Runtime::sleep(takes).await;
         Ok(reply)
     }
 
-    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
+    fn tell(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
 
     fn is_alive(&self, _: u64) -> bool {
         self.0.is_some()
     }
 }
-
-type Alone = Replica<MemoryDisk, Others>;
 
 const JOURNAL: JournalConfig = JournalConfig {
     identity: Identity {
@@ -105,26 +106,32 @@ fn replica_config(members: &[u64]) -> ReplicaConfig {
     }
 }
 
-async fn start(bench: &Bench, disk: &MemoryDisk, members: &[u64]) -> (Journal<MemoryDisk>, Alone) {
+async fn start(bench: &Bench, disk: &MemoryDisk, members: &[u64]) -> (Journal, Replica) {
     start_with(bench, disk, replica_config(members)).await
 }
 
 /// A replica alone, of a shard that holds whatever comes.
-async fn start_roomy(bench: &Bench, disk: &MemoryDisk) -> (Journal<MemoryDisk>, Alone) {
+async fn start_roomy(bench: &Bench, disk: &MemoryDisk) -> (Journal, Replica) {
     let mut config = replica_config(&[1]);
     config.machine.shard_config.max_records = None;
     start_with(bench, disk, config).await
 }
 
-async fn start_with(bench: &Bench, disk: &MemoryDisk, config: ReplicaConfig) -> (Journal<MemoryDisk>, Alone) {
-    let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
-    let replica = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config)
-        .await
-        .unwrap();
+async fn start_with(bench: &Bench, disk: &MemoryDisk, config: ReplicaConfig) -> (Journal, Replica) {
+    let journal = Journal::open(bench.ambient(), disk.handle(), JOURNAL).await.unwrap();
+    let replica = Replica::start(
+        bench.ambient(),
+        &journal,
+        disk.handle(),
+        Transport::over(NOBODY),
+        config,
+    )
+    .await
+    .unwrap();
     (journal, replica)
 }
 
-async fn leads(replica: &Alone) {
+async fn leads(replica: &Replica) {
     while replica.alone().is_none() {
         Runtime::sleep(Duration::from_millis(10)).await;
     }
@@ -143,7 +150,7 @@ fn put<'a>(key: &'a [u8], value: &'a [u8], expires_at_ms: u64) -> Command<'a> {
 async fn propose(
     bench: &Bench,
     proposer: &mut Proposer<usize>,
-    replica: &Alone,
+    replica: &Replica,
     now_ms: u64,
     commands: &[Command<'_>],
 ) -> Vec<Answer> {
@@ -180,7 +187,7 @@ async fn propose(
 fn propose_one_by_one(
     bench: &Bench,
     proposer: &mut Proposer<usize>,
-    replica: &Alone,
+    replica: &Replica,
     tokens: impl Iterator<Item = usize>,
     wake: &Rc<dyn Fn()>,
 ) {
@@ -290,11 +297,17 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
             segment_bytes: 4 << 20,
             ..JOURNAL
         };
-        let journal = Journal::open(bench.ambient(), disk.clone(), config).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config).await.unwrap();
         let mut config = replica_config(&[1]);
         config.machine.shard_config.max_records = Some(4);
-        let starting = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config);
-        let replica: Alone = starting.await.unwrap();
+        let starting = Replica::start(
+            bench.ambient(),
+            &journal,
+            disk.handle(),
+            Transport::over(NOBODY),
+            config,
+        );
+        let replica: Replica = starting.await.unwrap();
         leads(&replica).await;
         let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
@@ -539,9 +552,16 @@ fn a_flipped_bit_in_a_snapshot_is_refused() {
         .unwrap();
     disk.file(&path).borrow_mut()[4096 + 60] ^= 1;
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), JOURNAL).await.unwrap();
         let config = replica_config(&[1]);
-        let started = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config).await;
+        let started = Replica::start(
+            bench.ambient(),
+            &journal,
+            disk.handle(),
+            Transport::over(NOBODY),
+            config,
+        )
+        .await;
         let error = started.unwrap_err().to_string();
         assert!(error.contains("checksum"), "{error}");
         journal.stop();
@@ -723,12 +743,19 @@ fn a_replica_that_lost_its_journal_does_not_start() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), JOURNAL).await.unwrap();
         let config = ReplicaConfig {
             beginning: Beginning::Resume,
             ..replica_config(&[1])
         };
-        let started = Replica::start(bench.ambient(), &journal, disk.clone(), NOBODY, config).await;
+        let started = Replica::start(
+            bench.ambient(),
+            &journal,
+            disk.handle(),
+            Transport::over(NOBODY),
+            config,
+        )
+        .await;
         assert!(
             matches!(started, Err(ReplicaError::Lost { shard: 0, id: 1 })),
             "{started:?}"
@@ -760,7 +787,7 @@ fn others_have_their_turn_while_a_long_log_is_applied() {
     let bench = Bench::new();
     bench.run(async {
         let config = replica_config(&[1]).machine;
-        let machine = StateMachine::open(bench.ambient(), MemoryDisk::default(), config);
+        let machine = StateMachine::open(bench.ambient(), MemoryDisk::default().handle(), config);
         let mut machine = machine.await.unwrap();
         let turns = Rc::new(Cell::new(0));
         let counted = Rc::clone(&turns);
@@ -821,8 +848,9 @@ fn a_replica_that_catches_up_leaves_most_of_its_core_to_others() {
 #[derive(Clone)]
 struct Taking(u64);
 
-impl Transport for Taking {
-    async fn call(&self, _: u64, _: u16, _: u8, mut payload: Bytes, _: Instant) -> Result<Bytes, CallError> {
+#[async_trait(?Send)]
+impl Carrier for Taking {
+    async fn call(self: Rc<Self>, _: u64, _: u16, _: u8, mut payload: Bytes, _: Instant) -> Result<Bytes, CallError> {
         Runtime::sleep(Duration::from_millis(1)).await;
         wire::addressee(&mut payload).unwrap();
         let chunks: Chunks = wire::read(payload).unwrap();
@@ -833,7 +861,7 @@ impl Transport for Taking {
         Ok(wire::reply(Some(&reply)))
     }
 
-    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
+    fn tell(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
 
     fn is_alive(&self, _: u64) -> bool {
         true
@@ -854,7 +882,7 @@ fn a_snapshot_is_sent_and_loaded_with_rests_unless_the_journal_waits() {
         let took = async |hurries: bool| {
             let snapshot = replica.raft().get_snapshot().await.unwrap().unwrap();
             let follower = Taking(disk.file(&snapshot.snapshot.path).borrow().len() as u64);
-            let mut network = Network::<_, MemoryDisk>::new(follower, 0, 1, Rc::default(), Rc::new(move || hurries));
+            let mut network = Network::new(Transport::over(follower), 0, 1, Rc::default(), Rc::new(move || hurries));
             let mut target = network.new_client(2, &Place { node: 2 }).await;
             let began = now();
             load(&replica.config().machine, &snapshot.snapshot, false, &|| hurries)
@@ -886,9 +914,14 @@ fn a_deferred_snapshot_waits_unless_the_journal_is_short_of_room() {
                 durability: Durability::Sync,
                 snapshot_bytes: 1,
             };
-            let shards = Shards::open(bench.ambient(), MemoryDisk::on(&bench), NOBODY, config)
-                .await
-                .unwrap();
+            let shards = Shards::open(
+                bench.ambient(),
+                MemoryDisk::on(&bench).handle(),
+                Transport::over(NOBODY),
+                config,
+            )
+            .await
+            .unwrap();
             shards.defer_snapshots(true);
             let replica = shards.start(replica_config(&[1])).await.unwrap();
             leads(&replica).await;

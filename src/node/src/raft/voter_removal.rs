@@ -24,13 +24,11 @@ use generation_engine::mutants::{Mutant, active};
 use openraft::ChangeMembers;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::network::Transport;
 use super::placement::{Placed, Placement};
 use super::replica::{Members, Replica};
 use super::runtime::{CoreInstant, Runtime};
 use super::shards::Shards;
 use super::types::ReplicaId;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
 use crate::types::view::{CONTROLLER, View, record_key};
 
@@ -44,20 +42,20 @@ const CARRIED: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(2);
 
 /// A membership change in progress, from reading the members to its end.
-pub(super) struct Change<D: Disk, T: Transport> {
-    shards: Shards<D, T>,
+pub(super) struct Change {
+    shards: Shards,
     shard: u16,
 }
 
-impl<D: Disk, T: Transport> Drop for Change<D, T> {
+impl Drop for Change {
     fn drop(&mut self) {
         self.shards.0.changes.borrow_mut().remove(&self.shard);
     }
 }
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Begins a membership change, unless one is in progress, which would invalidate the members that the new one is based on.
-    pub(super) fn begin_change(&self, shard: u16, replica: &Replica<D, T>) -> Option<Change<D, T>> {
+    pub(super) fn begin_change(&self, shard: u16, replica: &Replica) -> Option<Change> {
         let free = !replica.members().changing;
         if free { self.change(shard) } else { None }
     }
@@ -67,7 +65,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         self.0.changes.borrow().contains(&shard)
     }
 
-    fn change(&self, shard: u16) -> Option<Change<D, T>> {
+    fn change(&self, shard: u16) -> Option<Change> {
         let free = self.0.changes.borrow_mut().insert(shard);
         free.then(|| Change {
             shards: self.clone(),
@@ -88,7 +86,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Whether a majority of `voters` appends a new entry of this leader, and so can keep the group available.
-    pub(super) async fn is_carried(&self, replica: &Replica<D, T>, voters: &BTreeSet<ReplicaId>) -> bool {
+    pub(super) async fn is_carried(&self, replica: &Replica, voters: &BTreeSet<ReplicaId>) -> bool {
         let own = replica.config().id;
         let all = &replica.members().all;
         let are_many = |there: &dyn Fn(&ReplicaId) -> bool| {
@@ -173,7 +171,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Brings a leader's membership in line with the placement, in the background.
-    pub(super) fn trim(&self, shard: u16, placed: &Rc<Placed>, replica: &Replica<D, T>) {
+    pub(super) fn trim(&self, shard: u16, placed: &Rc<Placed>, replica: &Replica) {
         let leads = replica.leads();
         let between = leads && replica.is_between();
         if !between {
@@ -236,8 +234,8 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     fn have_changed(
         &self,
         shard: u16,
-        replica: &Replica<D, T>,
-        begun: Change<D, T>,
+        replica: &Replica,
+        begun: Change,
         change: ChangeMembers<ReplicaId, super::types::Place>,
         what: &'static str,
     ) {

@@ -36,13 +36,13 @@ pub(super) fn neighbours(
 }
 
 /// See the module.
-pub(super) struct Control<E: Env> {
-    env: E,
+pub(super) struct Control {
+    env: Env,
     config: CoreConfig,
     peers: Peers,
-    context: Rc<GroupContext<E::Disk>>,
+    context: Rc<GroupContext>,
     upkeep: Upkeep,
-    yielding: Yielding<E::Disk>,
+    yielding: Yielding,
     balancer: Balancer,
     /// Version of the records that the other cores were sent. Their persisted copies may be older than core 0's.
     broadcast_version: u64,
@@ -53,12 +53,12 @@ pub(super) struct Control<E: Env> {
     has_reported_failure: bool,
 }
 
-impl<E: Env> Control<E> {
+impl Control {
     pub(super) fn new(
-        env: E,
+        env: Env,
         config: CoreConfig,
         peers: Peers,
-        context: Rc<GroupContext<E::Disk>>,
+        context: Rc<GroupContext>,
         upkeep: Upkeep,
         assessor: SharedAssessor,
     ) -> Self {
@@ -77,12 +77,12 @@ impl<E: Env> Control<E> {
         }
     }
 
-    pub(super) fn context(&self) -> &GroupContext<E::Disk> {
+    pub(super) fn context(&self) -> &GroupContext {
         &self.context
     }
 
     /// Gives the service the current view.
-    pub(super) fn show_view(&self, service: &mut Service<E::Disk>) {
+    pub(super) fn show_view(&self, service: &mut Service) {
         let view = self.context.views.get();
         if view.managed {
             service.set_view(&view);
@@ -90,7 +90,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Applies the controller's newer records, and sends them to the other cores.
-    pub(super) fn poll_controller(&mut self, service: &mut Service<E::Disk>) {
+    pub(super) fn poll_controller(&mut self, service: &mut Service) {
         let controller = self.context.controller.as_ref();
         if controller.is_some_and(|controller| controller.rollback.take_replaced()) {
             self.broadcast_version = 0;
@@ -104,7 +104,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Handles a message of another core. Returns new settings, which the caller applies.
-    pub(super) fn receive(&self, service: &mut Service<E::Disk>, from: CoreId, message: MeshMessage) -> Option<Agreed> {
+    pub(super) fn receive(&self, service: &mut Service, from: CoreId, message: MeshMessage) -> Option<Agreed> {
         let context = &self.context;
         match message {
             MeshMessage::Agreed(agreed) => {
@@ -137,7 +137,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Begins a tick: follows the cluster's format and settings, and has the replicas compared. Returns new settings, which the caller applies.
-    pub(super) fn tick_agreement(&mut self, service: &mut Service<E::Disk>, now: Instant) -> Option<Agreed> {
+    pub(super) fn tick_agreement(&mut self, service: &mut Service, now: Instant) -> Option<Agreed> {
         let dormancy = self.context.shards.dormancy();
         dormancy.tick();
         let agreed = self.upkeep.tick(&self.context, &self.peers, now)?;
@@ -148,7 +148,7 @@ impl<E: Env> Control<E> {
     }
 
     /// The other periodic work.
-    pub(super) fn tick(&mut self, service: &mut Service<E::Disk>, now: Instant, stopping: bool) {
+    pub(super) fn tick(&mut self, service: &mut Service, now: Instant, stopping: bool) {
         self.set_neighbours(service);
         self.report_failure(service);
         self.exchange_leaders(service);
@@ -173,7 +173,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Acts on reports and silences of other nodes. Call it in every turn, after what has arrived was read.
-    pub(super) fn poll_fitness(&self, service: &mut Service<E::Disk>, now: Instant) {
+    pub(super) fn poll_fitness(&self, service: &mut Service, now: Instant) {
         self.yielding.poll(service, now, self.env.stopping());
     }
 
@@ -188,7 +188,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Announces a stop, and advances the transfer of every leadership. Returns whether nothing is left to wait for.
-    pub(super) fn hand_over(&self, service: &mut Service<E::Disk>, now: Instant) -> bool {
+    pub(super) fn hand_over(&self, service: &mut Service, now: Instant) -> bool {
         self.context.leadership.stop();
         self.yielding.assess(service, now, true);
         self.tick_leaderships(service, now);
@@ -203,7 +203,7 @@ impl<E: Env> Control<E> {
         self.context.shards.stop().await;
     }
 
-    fn tick_leaderships(&self, service: &mut Service<E::Disk>, now: Instant) {
+    fn tick_leaderships(&self, service: &mut Service, now: Instant) {
         let leadership = &self.context.leadership;
         leadership.set_format(self.context.agreement.get().format);
         leadership.look(now, self.peers.liveness_version(), |node| self.peers.is_alive(node));
@@ -211,7 +211,7 @@ impl<E: Env> Control<E> {
         self.yielding.hand_over_controller(now);
     }
 
-    fn set_cluster(&self, service: &mut Service<E::Disk>, cluster: &Arc<Cluster>) {
+    fn set_cluster(&self, service: &mut Service, cluster: &Arc<Cluster>) {
         let views = &self.context.views;
         // Core 0 decides, also for a lower version: it replaces the records of a history that was rolled back.
         if views.with(|view| view.cluster.as_ref() != Some(cluster)) {
@@ -225,7 +225,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    fn balance_cores(&mut self, service: &Service<E::Disk>, now: Instant) {
+    fn balance_cores(&mut self, service: &Service, now: Instant) {
         let place = (self.env.core(), self.env.cores());
         if place.1 == 1 || !self.config.node_limits.balance_cores {
             return;
@@ -241,7 +241,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    fn set_neighbours(&self, service: &Service<E::Disk>) {
+    fn set_neighbours(&self, service: &Service) {
         if self.env.core() == 0 {
             let near = neighbours(&self.config, &self.context.views.get(), service.replica_peers());
             self.peers.set_near(near);
@@ -267,7 +267,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Reports a failed journal to the controller, once. Its replicas return only after a restart.
-    fn report_failure(&mut self, service: &mut Service<E::Disk>) {
+    fn report_failure(&mut self, service: &mut Service) {
         if self.context.shards.failure().is_none() || std::mem::replace(&mut self.has_reported_failure, true) {
             return;
         }
@@ -278,7 +278,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    fn announce_removal(&self, service: &mut Service<E::Disk>) {
+    fn announce_removal(&self, service: &mut Service) {
         let is_removed = self.peers.is_expelled();
         if is_removed != service.is_removed() {
             service.set_removed(is_removed);
@@ -287,7 +287,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Gives the controller this node's leaderships, and the cores those of the other nodes.
-    fn exchange_leaders(&mut self, service: &mut Service<E::Disk>) {
+    fn exchange_leaders(&mut self, service: &mut Service) {
         let Some(controller) = &self.context.controller else {
             return;
         };
@@ -301,7 +301,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    fn compare_clocks(&self, service: &mut Service<E::Disk>, now: Instant) {
+    fn compare_clocks(&self, service: &mut Service, now: Instant) {
         let (leadership, view) = (&self.context.leadership, self.context.views.get());
         let mut clocks = leadership.clocks();
         let offsets = self.peers.clock_offsets(now);

@@ -14,13 +14,12 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
 use crate::env::Env;
-use crate::env::disk::Disk as _;
 use crate::frontend::redis::SharedListener;
 use crate::peers::{Answer, Handler, Kind, Liveness, PeerId, Peers, Request};
 use crate::raft::history::{Histories, backfill};
 use crate::raft::replica::Replica;
+use crate::raft::runtime::pass;
 use crate::raft::shards::Shards;
-use crate::raft::transport::PeerTransport;
 use crate::service::Mailbox;
 use crate::shard::assignment::Assignment;
 use crate::shard::confirmer;
@@ -33,17 +32,17 @@ use crate::types::view::{CONTROLLER, Views};
 const WATCHED_FOR: Duration = Duration::from_secs(3);
 
 /// See the module.
-pub(super) struct PeerHandler<E: Env> {
-    pub(super) env: E,
+pub(super) struct PeerHandler {
+    pub(super) env: Env,
     pub(super) peers: Peers,
     pub(super) assignment: Assignment,
     pub(super) views: Views,
-    pub(super) shards: Shards<E::Disk, PeerTransport>,
-    pub(super) quiescer: Rc<Quiescer<E::Disk>>,
-    pub(super) controller: Option<Rc<Controller<E::Disk>>>,
+    pub(super) shards: Shards,
+    pub(super) quiescer: Rc<Quiescer>,
+    pub(super) controller: Option<Rc<Controller>>,
     pub(super) histories: Rc<Histories>,
-    pub(super) relocator: Rc<Relocator<E::Disk>>,
-    pub(super) splitter: Rc<Splitter<E::Disk>>,
+    pub(super) relocator: Rc<Relocator>,
+    pub(super) splitter: Rc<Splitter>,
     pub(super) agreement: Rc<Agreement>,
     pub(super) assessor: SharedAssessor,
     pub(super) leadership: Rc<Leadership>,
@@ -51,7 +50,7 @@ pub(super) struct PeerHandler<E: Env> {
     pub(super) listener: SharedListener,
 }
 
-impl<E: Env> PeerHandler<E> {
+impl PeerHandler {
     /// Whether this core owns a shard. If not, the sender is notified of the core that does.
     fn is_here(&self, from: PeerId, shard: u16) -> bool {
         let core = self.assignment.core(shard);
@@ -178,7 +177,7 @@ impl<E: Env> PeerHandler<E> {
                 let shards = self.shards.clone();
                 self.shards.spawn(async move {
                     answer.reply(shards.handle(shard, code, payload).await);
-                    E::Disk::point(failpoints::ANSWERED);
+                    pass(failpoints::ANSWERED);
                 });
             }
         }
@@ -261,7 +260,7 @@ impl<E: Env> PeerHandler<E> {
     }
 }
 
-impl<E: Env> Handler for PeerHandler<E> {
+impl Handler for PeerHandler {
     fn request(&self, request: Request) {
         let (from, shard, code) = (request.from, request.shard, request.kind);
         match (Kind::from_code(code), shard) {

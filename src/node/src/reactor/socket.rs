@@ -24,7 +24,7 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(env: &impl Env, config: &CoreConfig) -> Self {
+    pub(super) fn new(env: &Env, config: &CoreConfig) -> Self {
         let mut seed = [0; 32];
         env.fill_random(&mut seed);
         Self {
@@ -45,7 +45,7 @@ impl Socket {
     }
 
     /// Takes a turn's datagrams from the socket. Returns whether there may be more.
-    pub(super) fn fetch(&mut self, env: &impl Env, stats: &mut NodeStats) -> bool {
+    pub(super) fn fetch(&mut self, env: &Env, stats: &mut NodeStats) -> bool {
         let count = env.receive(self.datagrams_per_turn, &mut self.datagrams);
         stats.datagrams_received += count as u64;
         stats.turns += u64::from(count > 0);
@@ -53,7 +53,7 @@ impl Socket {
     }
 
     /// Gives those to the driver, and passes the ones of other cores' connections on.
-    pub(super) fn receive(&mut self, env: &impl Env, now: Instant, stats: &mut NodeStats) {
+    pub(super) fn receive(&mut self, env: &Env, now: Instant, stats: &mut NodeStats) {
         if self.datagrams.is_empty() {
             return;
         }
@@ -88,7 +88,7 @@ impl Socket {
     }
 
     /// Flushes every connection. Returns whether there is more to send at once.
-    pub(super) fn transmit(&mut self, env: &impl Env, peers: &Peers, now: Instant, stats: &mut NodeStats) -> bool {
+    pub(super) fn transmit(&mut self, env: &Env, peers: &Peers, now: Instant, stats: &mut NodeStats) -> bool {
         if self.unsent.is_none() && !self.driver.has_transmits() {
             return false;
         }

@@ -18,8 +18,6 @@ use crate::cluster::fitness::Assessor;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::{self, Splitter};
-use crate::env::disk::Disk;
-use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
 use crate::frontend::redis::SharedListener;
 use crate::peers::Peers;
@@ -31,7 +29,7 @@ use crate::raft::machine::MachineConfig;
 use crate::raft::runtime::{Runtime, Tasks};
 use crate::raft::shards::{Shards, ShardsConfig, ShardsError};
 use crate::raft::snapshot;
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::Transport;
 use crate::service::Mailbox;
 use crate::shard::assignment::{Assignment, exchange};
 use crate::shard::confirmer::Confirmer;
@@ -54,8 +52,8 @@ const SETTLING: usize = 2;
 pub type StartError = ShardsError;
 
 /// The parts that only a replicated core has.
-pub(super) struct Groups<D: Disk> {
-    pub(super) context: Rc<GroupContext<D>>,
+pub(super) struct Groups {
+    pub(super) context: Rc<GroupContext>,
     pub(super) upkeep: Upkeep,
     pub(super) assessor: SharedAssessor,
     pub(super) mailbox: Rc<Mailbox>,
@@ -64,9 +62,9 @@ pub(super) struct Groups<D: Disk> {
 
 /// Derives the assignment of shards to cores from all cores' disks. Other messages that arrive meanwhile go into `early`. Also returns
 /// whether any core has a replica.
-async fn assign<E: Env>(
-    env: &E,
-    shards: &Shards<E::Disk, PeerTransport>,
+async fn assign(
+    env: &Env,
+    shards: &Shards,
     count: u16,
     early: &mut Vec<(CoreId, MeshMessage)>,
 ) -> Result<(Assignment, bool), StartError> {
@@ -116,20 +114,20 @@ fn shards_config(
 
 /// Opens the journal and starts its replicas.
 #[expect(clippy::too_many_lines, reason = "it only wires the parts together")]
-pub(super) async fn open_groups<E: Env>(
-    env: &E,
+pub(super) async fn open_groups(
+    env: &Env,
     config: &CoreConfig,
     replication: &Replication,
     peers: &Peers,
     tasks: &Tasks,
     early: &mut Vec<(CoreId, MeshMessage)>,
-) -> Result<Groups<E::Disk>, StartError> {
+) -> Result<Groups, StartError> {
     let (core, cores, ambient) = (env.core(), env.cores(), tasks.ambient());
     let mut id = [0; 16];
     env.fill_random(&mut id);
     let (cluster, view) = known(env, config, replication, peers).await?;
     let views = Views::new(view);
-    let transport = PeerTransport::new(peers.clone(), views.clone());
+    let transport = Transport::new(peers.clone(), views.clone());
     let shards_config = shards_config(config, replication, u128::from_le_bytes(id), (core, cores));
     if let Some(root) = env.node_disk() {
         if core == 0 {
@@ -278,8 +276,8 @@ pub(super) async fn open_groups<E: Env>(
 }
 
 /// The persisted records of the cluster, and their view.
-async fn known<E: Env>(
-    env: &E,
+async fn known(
+    env: &Env,
     config: &CoreConfig,
     replication: &Replication,
     peers: &Peers,
@@ -290,7 +288,7 @@ async fn known<E: Env>(
     let mut cluster = persisted::load(&env.disk()).await?;
     if let Some(root) = env.node_disk().filter(|_| cluster.version() == 0 && env.core() > 0) {
         // A core that the node did not have before is given replicas, which must not start without the records.
-        cluster = persisted::load(&Rooted::open(root, &redistribution::directory(0)).await?).await?;
+        cluster = persisted::load(&root.below(&redistribution::directory(0)).await?).await?;
     }
     let view = View::of(&Arc::new(cluster.clone()));
     if env.core() == 0 {
@@ -302,12 +300,12 @@ async fn known<E: Env>(
 }
 
 /// Starts the replicas that the disk knows.
-async fn read_back<E: Env>(
-    shards: &Shards<E::Disk, PeerTransport>,
+async fn read_back(
+    shards: &Shards,
     placement: &Rc<Placement>,
     config: &CoreConfig,
     replication: &Replication,
-    (env, assignment): (&E, &Assignment),
+    (env, assignment): (&Env, &Assignment),
 ) -> Result<(), StartError> {
     if replication.timing.lease_reads && !shards.resident().is_empty() {
         // A leader may still count on what replicas here have promised before the restart, of which the disk knows nothing.

@@ -13,8 +13,7 @@ use generation_proto::close_code;
 use generation_quic::Driver;
 
 use super::control::Control;
-use crate::env::disk::Disk;
-use crate::env::{CoreId, Env};
+use crate::env::CoreId;
 use crate::frontend::redis::farewell::Farewell;
 use crate::service::Service;
 use crate::types::mesh::MeshMessage;
@@ -95,11 +94,11 @@ impl Stop {
 
     /// Advances a stop that was asked for.
     #[cold]
-    pub(super) fn advance<E: Env>(
+    pub(super) fn advance(
         &mut self,
         now: Instant,
-        service: &mut Service<E::Disk>,
-        control: Option<&Control<E>>,
+        service: &mut Service,
+        control: Option<&Control>,
         driver: &mut Driver,
     ) {
         let deadline = now + self.timeout;
@@ -123,7 +122,7 @@ impl Stop {
     }
 
     /// Whether the core's loop ends.
-    pub(super) fn is_done<D: Disk>(&self, service: &Service<D>, now: impl FnOnce() -> Instant) -> bool {
+    pub(super) fn is_done(&self, service: &Service, now: impl FnOnce() -> Instant) -> bool {
         let Phase::Closing { deadline } = self.phase else {
             return false;
         };

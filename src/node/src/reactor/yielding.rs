@@ -11,9 +11,8 @@ use crate::cluster::fitness::Assessor;
 use crate::cluster::fitness::disk::DiskWatch;
 use crate::cluster::leadership::Leadership;
 use crate::env::CoreId;
-use crate::env::disk::Disk;
-use crate::raft::network::Transport as _;
-use crate::raft::transport::{PeerReplica, PeerTransport};
+use crate::raft::replica::Replica;
+use crate::raft::transport::Transport;
 use crate::service::Service;
 use crate::shard::group::GroupContext;
 use crate::types::fitness::{DiskFault, DiskState};
@@ -24,8 +23,8 @@ use crate::types::view::CONTROLLER;
 pub(super) type SharedAssessor = Option<Rc<RefCell<Assessor>>>;
 
 /// See the module.
-pub(super) struct Yielding<D: Disk> {
-    context: Rc<GroupContext<D>>,
+pub(super) struct Yielding {
+    context: Rc<GroupContext>,
     assessor: SharedAssessor,
     /// The disks under the shards' journal and the controller's.
     watches: [DiskWatch; 2],
@@ -33,8 +32,8 @@ pub(super) struct Yielding<D: Disk> {
     reported: DiskState,
 }
 
-impl<D: Disk> Yielding<D> {
-    pub(super) fn new(context: Rc<GroupContext<D>>, assessor: SharedAssessor) -> Self {
+impl Yielding {
+    pub(super) fn new(context: Rc<GroupContext>, assessor: SharedAssessor) -> Self {
         Self {
             context,
             assessor,
@@ -44,7 +43,7 @@ impl<D: Disk> Yielding<D> {
     }
 
     /// Samples this core's disks, and on core 0 assesses the nodes. Call it periodically.
-    pub(super) fn tick(&mut self, service: &mut Service<D>, now: Instant, is_stopping: bool) {
+    pub(super) fn tick(&mut self, service: &mut Service, now: Instant, is_stopping: bool) {
         let [of_shards, of_controller] = &mut self.watches;
         let mut state = of_shards.observe(now, self.context.shards.sample_disk(now));
         if let Some(controller) = &self.context.controller {
@@ -74,7 +73,7 @@ impl<D: Disk> Yielding<D> {
     }
 
     /// Assesses the nodes if that cannot wait for the next tick.
-    pub(super) fn poll(&self, service: &mut Service<D>, now: Instant, is_stopping: bool) {
+    pub(super) fn poll(&self, service: &mut Service, now: Instant, is_stopping: bool) {
         let assessor = self.assessor.as_ref();
         if assessor.is_some_and(|assessor| assessor.borrow().is_due(now)) {
             self.assess(service, now, is_stopping);
@@ -82,7 +81,7 @@ impl<D: Disk> Yielding<D> {
     }
 
     /// Assesses the nodes, on core 0, and passes a change on to all cores.
-    pub(super) fn assess(&self, service: &mut Service<D>, now: Instant, is_stopping: bool) {
+    pub(super) fn assess(&self, service: &mut Service, now: Instant, is_stopping: bool) {
         let Some(assessor) = &self.assessor else { return };
         let may_report = self.context.agreement.get().supports(Feature::FitnessReports);
         let fitness = assessor.borrow_mut().assess(now, is_stopping, may_report);
@@ -130,7 +129,7 @@ impl<D: Disk> Yielding<D> {
     }
 }
 
-fn awaits_successor<D: Disk>(replica: &PeerReplica<D>, leadership: &Leadership, transport: &PeerTransport) -> bool {
+fn awaits_successor(replica: &Replica, leadership: &Leadership, transport: &Transport) -> bool {
     let members = replica.members();
     let others = members.voters.iter().filter(|id| **id != replica.config().id);
     let mut nodes = others.filter_map(|id| Some(members.all.get(id)?.node));

@@ -16,7 +16,6 @@ use generation_proto::cluster::{Verb, decode_setting};
 pub(super) use self::backup::{BackupContext, Backups};
 use super::replies::Replies;
 use crate::cluster::controller::{Answer, Question};
-use crate::env::disk::Disk;
 use crate::shard::local::LocalShards;
 use crate::shard::relocator::RelocationError;
 use crate::types::config::CoreConfig;
@@ -27,13 +26,13 @@ use crate::types::origin::Origin;
 const MAX_PENDING: usize = 64;
 
 /// See the module.
-pub(super) struct Admin<D: Disk> {
+pub(super) struct Admin {
     completed: Rc<RefCell<Vec<(Origin, Answer)>>>,
     pending: usize,
-    backups: Backups<D>,
+    backups: Backups,
 }
 
-impl<D: Disk> Admin<D> {
+impl Admin {
     pub(super) fn new(config: &CoreConfig) -> Self {
         Self {
             completed: Rc::default(),
@@ -42,14 +41,14 @@ impl<D: Disk> Admin<D> {
         }
     }
 
-    pub(super) fn backups(&mut self) -> &mut Backups<D> {
+    pub(super) fn backups(&mut self) -> &mut Backups {
         &mut self.backups
     }
 
     /// Passes a request to the controller. Only core 0 has it. `fallback` is the reply if the controller's is empty.
     pub(super) fn ask(
         &mut self,
-        shards: &LocalShards<D>,
+        shards: &LocalShards,
         replies: &mut Replies,
         origin: Origin,
         question: Question,
@@ -86,7 +85,7 @@ impl<D: Disk> Admin<D> {
     /// Moves a shard of this core to another.
     pub(super) fn move_shard(
         &mut self,
-        shards: &LocalShards<D>,
+        shards: &LocalShards,
         replies: &mut Replies,
         origin: Origin,
         shard: u16,
@@ -116,7 +115,7 @@ impl<D: Disk> Admin<D> {
     }
 
     /// Starts a snapshot of the local replica. The shard's group delivers the reply.
-    pub(super) fn take_snapshot(shards: &mut LocalShards<D>, replies: &mut Replies, origin: Origin, shard: u16) {
+    pub(super) fn take_snapshot(shards: &mut LocalShards, replies: &mut Replies, origin: Origin, shard: u16) {
         let Some(group) = shards.member_mut(shard).group_mut() else {
             let message = "this node stores nothing on disk and has no snapshots; snapshots require replication or durability \"sync\"";
             return replies.fail(shard, origin, Status::InvalidArgument, message);
@@ -141,7 +140,7 @@ impl<D: Disk> Admin<D> {
         }
     }
 
-    pub(super) fn tick(&mut self, shards: &mut LocalShards<D>, now: Instant) {
+    pub(super) fn tick(&mut self, shards: &mut LocalShards, now: Instant) {
         self.backups.expire(shards, now);
     }
 

@@ -4,7 +4,6 @@ use generation_engine::batch::Operation;
 use generation_engine::{Command, Condition};
 use generation_proto::request::Scan;
 
-use crate::env::disk::Disk;
 use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::{LocalShards, Member};
 use crate::types::origin::Origin;
@@ -118,7 +117,7 @@ impl<'t> Batcher<'t> {
     }
 
     #[inline]
-    pub(super) fn add_lookup<D: Disk>(&mut self, shard: u16, member: &Member<D>, key: &'t [u8], reader: Reader) {
+    pub(super) fn add_lookup(&mut self, shard: u16, member: &Member, key: &'t [u8], reader: Reader) {
         let hash = match member {
             Member::Standalone(standalone) => standalone.shard().hash_in(reader.database, key),
             // A group looks the key up after its ReadIndex round.
@@ -131,7 +130,7 @@ impl<'t> Batcher<'t> {
     }
 
     #[inline]
-    pub(super) fn add_write<D: Disk>(&mut self, shard: u16, member: &Member<D>, origin: Origin, command: Command<'t>) {
+    pub(super) fn add_write(&mut self, shard: u16, member: &Member, origin: Origin, command: Command<'t>) {
         let batch = self.batch(shard);
         if let Member::Standalone(standalone) = member {
             batch.write_hashes.push(standalone.shard().command_hash(&command));
@@ -157,7 +156,7 @@ impl<'t> Batcher<'t> {
     }
 
     /// Prefetches the index and then the entries for all batches, so that their cache misses overlap.
-    pub(super) fn prefetch<D: Disk>(&self, shards: &LocalShards<D>) {
+    pub(super) fn prefetch(&self, shards: &LocalShards) {
         let standalone = |batch: &Batch<'_>| match shards.member(batch.shard) {
             Member::Standalone(standalone) => Some(standalone.shard()),
             Member::Group(_) | Member::Elsewhere => None,

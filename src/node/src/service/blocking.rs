@@ -35,9 +35,7 @@ use super::forward::Mailbox;
 use super::map::ShardMap;
 use super::replies::Replies;
 use super::router::Router;
-use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerId, Peers};
-use crate::raft::network::Transport as _;
 use crate::shard::local::LocalShards;
 use crate::types::mesh::MeshMessage;
 use crate::types::view::CONTROLLER;
@@ -57,11 +55,11 @@ const WAITS: u8 = 0;
 const WAKES: u8 = 1;
 
 /// What a turn's work on blocked clients borrows.
-pub(super) struct Context<'a, D: Disk> {
+pub(super) struct Context<'a> {
     pub(super) now: Instant,
     /// The memory that the waiters of this core's shards may take.
     pub(super) limit_bytes: usize,
-    pub(super) shards: &'a mut LocalShards<D>,
+    pub(super) shards: &'a mut LocalShards,
     pub(super) replies: &'a mut Replies,
     pub(super) router: &'a Router,
     pub(super) map: &'a ShardMap,
@@ -201,7 +199,7 @@ impl Blocking {
     }
 
     /// Sends and handles the messages that are due, and wakes the waiters whose turn it is.
-    pub(super) fn advance<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>) {
         for wait in std::mem::take(&mut self.waits) {
             self.note(&wait, cx);
         }
@@ -226,7 +224,7 @@ impl Blocking {
     }
 
     /// Repeats this core's waits where that is due, and forgets other cores' that were not.
-    pub(super) fn tick<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         self.boards.values_mut().for_each(|board| board.expire(now));
         let has_new_leader = self
@@ -262,7 +260,7 @@ impl Blocking {
     }
 
     /// Wakes the clients that no leader will.
-    fn wake_stranded<D: Disk>(&mut self, cx: &Context<'_, D>) {
+    fn wake_stranded(&mut self, cx: &Context<'_>) {
         let lines = self.clients.values().flat_map(|client| &client.lines);
         let shards: BTreeSet<u16> = lines.map(|(slot, _)| cx.router.shard_of_slot(*slot)).collect();
         let unreachable = shards.into_iter().filter(|shard| !is_reachable(*shard, cx));
@@ -282,7 +280,7 @@ impl Blocking {
         }
     }
 
-    fn note<D: Disk>(&mut self, wait: &Wait, cx: &Context<'_, D>) {
+    fn note(&mut self, wait: &Wait, cx: &Context<'_>) {
         let waiter = (self.home, wait.waiter);
         if wait.keys.is_empty() {
             if let Some(client) = self.clients.remove(&wait.waiter) {
@@ -312,11 +310,11 @@ impl Blocking {
         tell(&mut self.outbox, waiter, client, false, cx);
     }
 
-    fn leader<D: Disk>(&self, shard: u16, cx: &Context<'_, D>) -> u64 {
+    fn leader(&self, shard: u16, cx: &Context<'_>) -> u64 {
         cx.shards.context().map_or(self.home.0, |_| cx.map.shard(shard).leader)
     }
 
-    fn flush<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+    fn flush(&mut self, cx: &mut Context<'_>) {
         for (head, messages) in std::mem::take(&mut self.outbox.0) {
             let mut node = head.home.0;
             if head.verb == WAITS {
@@ -331,7 +329,7 @@ impl Blocking {
     }
 
     /// Passes a message for a node to the core of this node that handles it, or sends it on.
-    fn route<D: Disk>(&mut self, node: u64, message: Bytes, cx: &mut Context<'_, D>) {
+    fn route(&mut self, node: u64, message: Bytes, cx: &mut Context<'_>) {
         let Some(head) = Head::take(&mut message.clone()).filter(|head| usize::from(head.shard) < cx.router.shards())
         else {
             return;
@@ -348,7 +346,7 @@ impl Blocking {
         }
     }
 
-    fn deliver<D: Disk>(&mut self, node: u64, message: Bytes, cx: &Context<'_, D>) {
+    fn deliver(&mut self, node: u64, message: Bytes, cx: &Context<'_>) {
         let mut items = message.clone();
         let Some(head) = Head::take(&mut items).filter(|head| usize::from(head.shard) < cx.router.shards()) else {
             return;
@@ -406,7 +404,7 @@ impl Blocking {
 }
 
 /// Whether this node is a member that reaches a shard's leader and a majority of its replicas.
-fn is_reachable<D: Disk>(shard: u16, cx: &Context<'_, D>) -> bool {
+fn is_reachable(shard: u16, cx: &Context<'_>) -> bool {
     let Some(groups) = cx.shards.context() else { return true };
     let is_reached = |node: u64| node == groups.node || groups.transport.is_alive(node);
     let has_majority = groups.views.with(|view| {
@@ -417,13 +415,7 @@ fn is_reachable<D: Disk>(shard: u16, cx: &Context<'_, D>) -> bool {
 }
 
 /// Queues a client's wait for each of its shards, or that it `has_left`.
-fn tell<D: Disk>(
-    outbox: &mut Outbox,
-    (home, number): ((u64, u16), u64),
-    client: &Client,
-    has_left: bool,
-    cx: &Context<'_, D>,
-) {
+fn tell(outbox: &mut Outbox, (home, number): ((u64, u16), u64), client: &Client, has_left: bool, cx: &Context<'_>) {
     let mut shards: BTreeMap<u16, Vec<&Bytes>> = BTreeMap::new();
     for (slot, line) in &client.lines {
         shards

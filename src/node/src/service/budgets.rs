@@ -33,7 +33,6 @@ use super::replies::Replies;
 use super::waiting::{self, Demand, Held};
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
-use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::shard::entry::of_procedure;
 use crate::shard::local::Member;
@@ -90,10 +89,10 @@ impl Budgets {
 
     /// Takes out of a batch the writes that wait for a loan, and refuses those that can never fit.
     #[inline]
-    pub(super) fn admit<D: Disk>(
+    pub(super) fn admit(
         &mut self,
         shard: u16,
-        member: &mut Member<D>,
+        member: &mut Member,
         batch: &mut Batch<'_>,
         replies: &mut Replies,
         now: Instant,
@@ -119,10 +118,10 @@ impl Budgets {
 
     /// Under `no-evict`, answers `Busy` to the writes that do not fit, if more budget is on its way: a loan is late, or replicas are being
     /// moved. Executing them would refuse them for good.
-    fn put_off_excess<D: Disk>(
+    fn put_off_excess(
         &self,
         shard: u16,
-        member: &mut Member<D>,
+        member: &mut Member,
         batch: &mut Batch<'_>,
         replies: &mut Replies,
         now: Instant,
@@ -134,7 +133,7 @@ impl Budgets {
     }
 
     /// The bytes above which a shard's procedures have to [ask](Self::defers_procedure) for a larger budget.
-    pub(super) fn loan_bytes<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, now: Instant) -> u64 {
+    pub(super) fn loan_bytes(&mut self, shard: u16, member: &mut Member, now: Instant) -> u64 {
         let Some(room) = member.room() else { return u64::MAX };
         let demand = Demand {
             bytes: room.budget_bytes.saturating_sub(room.used_bytes) + 1,
@@ -150,9 +149,9 @@ impl Budgets {
 
     /// Whether a procedure that needs so many more bytes has to wait for a loan or can never fit, in which case it is dealt with here. What
     /// it has read would not outlast the wait, so void effects ask for the room, and are answered `Busy` when it is there.
-    pub(super) fn defers_procedure<D: Disk>(
+    pub(super) fn defers_procedure(
         &mut self,
-        (shard, member): (u16, &mut Member<D>),
+        (shard, member): (u16, &mut Member),
         (origin, session): (Origin, Option<SessionWrite>),
         bytes: u64,
         replies: &mut Replies,
@@ -199,7 +198,7 @@ impl Budgets {
     }
 
     /// Handles messages, advances the shards' budgets and reports them. Returns the writes that wait no longer, to be executed in order.
-    pub(super) fn advance<D: Disk>(&mut self, cx: &mut Context<'_, D>) -> Vec<(u16, Held)> {
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> Vec<(u16, Held)> {
         let now = cx.moment.now;
         let (origin, next) = self.looks.get_or_insert((now, now));
         let (now_ms, is_look) = (now.saturating_duration_since(*origin).as_millis() as u64, *next <= now);
@@ -258,10 +257,10 @@ impl Budgets {
     }
 
     /// Refuses the entries of a released batch that are larger than the shard's budget, or whose room has yet to come.
-    pub(super) fn refuse_oversized<D: Disk>(
+    pub(super) fn refuse_oversized(
         &self,
         shard: u16,
-        member: &mut Member<D>,
+        member: &mut Member,
         batch: &mut Batch<'_>,
         replies: &mut Replies,
         now: Instant,
@@ -272,7 +271,7 @@ impl Budgets {
         self.put_off_excess(shard, member, batch, replies, now);
     }
 
-    fn heed<D: Disk>(&mut self, cx: &mut Context<'_, D>, ballot: Ballot, notice: &Notice, now_ms: u64) {
+    fn heed(&mut self, cx: &mut Context<'_>, ballot: Ballot, notice: &Notice, now_ms: u64) {
         let now = cx.moment.now;
         let rank = |ballot: Ballot| (ballot.tenure.epoch, ballot.tenure.term);
         if self

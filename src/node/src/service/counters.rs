@@ -10,7 +10,6 @@ use generation_engine::format;
 use generation_engine::session::SessionTable;
 
 use crate::cluster::databases::KnownDatabases;
-use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::shard::local::{LocalShards, Member};
 use crate::types::config::CoreConfig;
@@ -56,7 +55,7 @@ impl Counters {
         }
     }
 
-    fn encode_memory<D: Disk>(&self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
+    fn encode_memory(&self, shards: &mut LocalShards, out: &mut BytesMut) {
         let context = shards.context();
         let (logs, snapshots) = context.map_or((0, 0), |context| context.shards.memory_bytes());
         let (mut entries, mut sessions, mut keys, mut old_versions) = (0, 0, 0, 0);
@@ -106,7 +105,7 @@ impl Counters {
         }
     }
 
-    pub(super) fn encode<D: Disk>(&mut self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
+    pub(super) fn encode(&mut self, shards: &mut LocalShards, out: &mut BytesMut) {
         self.encode_memory(shards, out);
         let core = self.core;
         let context = shards.context().cloned();

@@ -51,7 +51,6 @@ use super::replies::{Hop, Replies};
 use super::router::Router;
 use super::watches::{Sink, Watches};
 use crate::cluster::controller::Question;
-use crate::env::disk::Disk;
 use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::LocalShards;
 use crate::types::ids::CoreId;
@@ -83,7 +82,7 @@ struct Admitted<'t> {
 }
 
 /// The parts of the service, borrowed for one turn. `'t` is the lifetime of the turn's requests.
-pub(super) struct Dispatcher<'s, 't, D: Disk> {
+pub(super) struct Dispatcher<'s, 't> {
     pub(super) moment: Moment,
     pub(super) limits: Limits,
     pub(super) session_window: u64,
@@ -93,14 +92,14 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) clients: &'s mut Clients,
     pub(super) router: &'s Router,
     pub(super) batcher: Batcher<'t>,
-    pub(super) shards: &'s mut LocalShards<D>,
+    pub(super) shards: &'s mut LocalShards,
     pub(super) replies: &'s mut Replies,
-    pub(super) forwarder: Option<&'s mut Forwarder<D>>,
+    pub(super) forwarder: Option<&'s mut Forwarder>,
     pub(super) procedures: &'s mut Procedures,
     pub(super) blocking: &'s Blocking,
     pub(super) map: &'s mut ShardMap,
     pub(super) watches: &'s mut Watches,
-    pub(super) admin: &'s mut Admin<D>,
+    pub(super) admin: &'s mut Admin,
     pub(super) counters: &'s mut Counters,
     pub(super) observer: &'s mut Observer,
     /// Memory for the frames of plain requests that go to other nodes.
@@ -109,7 +108,7 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) deferred: &'s mut Vec<u32>,
 }
 
-impl<'t, D: Disk> Dispatcher<'_, 't, D> {
+impl<'t> Dispatcher<'_, 't> {
     /// Dispatches a turn's requests, and returns the batches.
     pub(super) fn run(mut self, requests: &'t [Incoming]) -> Batcher<'t> {
         let mut admitted = None;
@@ -326,7 +325,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         match request.operation.scope() {
             Scope::Key(key) => Some(self.router.shard_of(request.options.database, key)),
             Scope::Shard(shard) => Some(shard),
-            Scope::Backup(request) => Backups::<D>::shard_of(request),
+            Scope::Backup(request) => Backups::shard_of(request),
             Scope::Node | Scope::Multi(_) => None,
         }
     }

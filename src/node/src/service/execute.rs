@@ -26,7 +26,6 @@ use super::inbox::{Incoming, Moment};
 use super::observe::Observer;
 use super::replies::Replies;
 use crate::cluster::databases::KnownDatabases;
-use crate::env::disk::Disk;
 use crate::shard::group::{Group, Token};
 use crate::shard::local::Member;
 use crate::shard::proposer::{Answer, Write};
@@ -75,7 +74,7 @@ pub(super) struct Executor<'s> {
 
 impl Executor<'_> {
     /// Executes a batch.
-    pub(super) fn execute<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, batch: &mut Batch<'_>) {
+    pub(super) fn execute(&mut self, shard: u16, member: &mut Member, batch: &mut Batch<'_>) {
         self.time = member.time(&self.moment.clock);
         self.screen(shard, member, batch);
         self.observer.note_writes(shard, batch);
@@ -97,7 +96,7 @@ impl Executor<'_> {
     }
 
     /// Answers what a group has decided since the last turn.
-    pub(super) fn resume<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+    pub(super) fn resume(&mut self, shard: u16, group: &mut Group) {
         self.time = group.time(&self.moment.clock);
         self.metered(group, |this, group| {
             this.resume_reads(shard, group);
@@ -108,7 +107,7 @@ impl Executor<'_> {
     }
 
     /// Counts the operations of `work` towards the group's load.
-    fn metered<D: Disk>(&mut self, group: &mut Group<D>, work: impl FnOnce(&mut Self, &mut Group<D>)) {
+    fn metered(&mut self, group: &mut Group, work: impl FnOnce(&mut Self, &mut Group)) {
         let before = self.stats.operations();
         work(self, group);
         group.meter.count(self.stats.operations() - before);

@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use generation_engine::{Progress, Shard};
 
-use crate::env::disk::Disk;
 use crate::shard::local::{LocalShards, Member};
 use crate::types::time::Reading;
 
@@ -36,7 +35,7 @@ impl Sweeper {
     }
 
     /// Begins a step, unless the last one is unfinished. If `requests` has not grown since, one shard also does its idle work.
-    pub(super) fn begin<D: Disk>(&mut self, shards: &mut LocalShards<D>, active: &[u16], requests: u64) {
+    pub(super) fn begin(&mut self, shards: &mut LocalShards, active: &[u16], requests: u64) {
         if self.remaining.is_empty() {
             for &shard in active {
                 if let Some(records) = shards.member_mut(shard).with(|shard| shard.stats().records) {
@@ -60,7 +59,7 @@ impl Sweeper {
     }
 
     /// Does one turn's part of the step. Returns whether more is left.
-    pub(super) fn advance<D: Disk>(&mut self, shards: &mut LocalShards<D>, now: Instant, reading: &Reading) -> bool {
+    pub(super) fn advance(&mut self, shards: &mut LocalShards, now: Instant, reading: &Reading) -> bool {
         let mut budget = SWEPT_PER_TURN;
         while budget > 0
             && let Some((shard, left)) = self.remaining.pop_first()

@@ -39,7 +39,6 @@ use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
 use super::observe::Observer;
 use super::replies::Replies;
-use crate::env::disk::Disk;
 use crate::peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
 use crate::shard::group::{GroupContext, Refused};
 use crate::types::origin::{ChannelRef, Origin};
@@ -231,8 +230,8 @@ pub(super) struct Context<'a> {
 }
 
 /// See the module.
-pub(super) struct Forwarder<D: Disk> {
-    context: Rc<GroupContext<D>>,
+pub(super) struct Forwarder {
+    context: Rc<GroupContext>,
     peers: Peers,
     channel: ChannelRef,
     mailbox: Rc<Mailbox>,
@@ -251,8 +250,8 @@ pub(super) struct Forwarder<D: Disk> {
     touched: Vec<ChannelRef>,
 }
 
-impl<D: Disk> Forwarder<D> {
-    pub(super) fn new(context: Rc<GroupContext<D>>, peers: Peers, channel: ChannelRef, mailbox: Rc<Mailbox>) -> Self {
+impl Forwarder {
+    pub(super) fn new(context: Rc<GroupContext>, peers: Peers, channel: ChannelRef, mailbox: Rc<Mailbox>) -> Self {
         Self {
             context,
             peers,

@@ -4,7 +4,6 @@ use generation_proto::map::{Map, Node, NodeState, Replica, Shard};
 
 use super::announcer::Announcer;
 use super::router::Router;
-use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::shard::local::LocalShards;
 use crate::types::config::CoreConfig;
@@ -130,7 +129,7 @@ impl ShardMap {
 
     /// Reads this core's shards from their groups. Shards without a replica here, and those that `only` leaves out, are read only when
     /// something they depend on has changed.
-    pub(super) fn refresh<D: Disk>(&mut self, shards: &mut LocalShards<D>, router: &Router, only: Option<Vec<u16>>) {
+    pub(super) fn refresh(&mut self, shards: &mut LocalShards, router: &Router, only: Option<Vec<u16>>) {
         let inputs = (self.updates, self.peers.liveness_version());
         let numbers = if self.refreshed.replace(inputs) != Some(inputs) {
             self.active = shards.active();

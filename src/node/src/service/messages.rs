@@ -9,10 +9,9 @@ use generation_proto::keyspace::databases_in;
 use super::Service;
 use super::clients::{ClientId, Frontend};
 use super::principal::Principal;
-use crate::env::disk::Disk;
 use crate::types::mesh::Spent;
 
-impl<D: Disk> Service<D> {
+impl Service {
     /// Adds the client that follows changes for keyspace notifications and client-side caching. Their clients are authorized one by one.
     pub(crate) fn connect_notifier(&mut self) -> ClientId {
         let remote = (std::net::Ipv4Addr::UNSPECIFIED, 0).into();

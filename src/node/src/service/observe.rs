@@ -46,7 +46,6 @@ use super::inbox::{Incoming, Moment, Source};
 use super::parts::Parts;
 use super::router::Router;
 use super::tally::{Finished, Timed};
-use crate::env::disk::Disk;
 use crate::raft::runtime::current;
 use crate::shard::local::LocalShards;
 use crate::shard::timing::Timeline;
@@ -297,7 +296,7 @@ impl Observer {
 /// Periodic work and reports.
 impl Observer {
     /// `active` are the shards with a replica on this core.
-    pub(super) fn tick<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>) {
+    pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards) {
         self.has_logged_turn = false;
         self.sampler.tick();
         self.procedure_sampler.tick();
@@ -310,7 +309,7 @@ impl Observer {
     }
 
     /// Appends this core's part of the reply to `Stats`.
-    pub(super) fn encode_stats<D: Disk>(&self, channels: &Channels, shards: &LocalShards<D>, out: &mut BytesMut) {
+    pub(super) fn encode_stats(&self, channels: &Channels, shards: &LocalShards, out: &mut BytesMut) {
         channels.tally().encode(self.core, out);
         for (opcode, histogram) in &self.latencies {
             histogram.encode(self.core, &format!("latency.{}", operation_name(*opcode)), out);
@@ -324,11 +323,11 @@ impl Observer {
     }
 
     /// Appends this core's part of the reply to `Diagnostics`.
-    pub(super) fn encode<D: Disk>(
+    pub(super) fn encode(
         &mut self,
         topic: Topic,
         now: Instant,
-        shards: &mut LocalShards<D>,
+        shards: &mut LocalShards,
         router: &Router,
         out: &mut BytesMut,
     ) {

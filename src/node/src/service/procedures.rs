@@ -51,7 +51,6 @@ use super::accounts::Account;
 use super::budgets::Budgets;
 use super::execute::Executor;
 use super::replies::Replies;
-use crate::env::disk::Disk;
 use crate::shard::group::Refused;
 use crate::shard::local::{LocalShards, Member};
 use crate::shard::proposer;
@@ -108,9 +107,9 @@ impl Queue {
 }
 
 /// What procedures work with, borrowed for one turn.
-pub(super) struct Context<'a, 's, D: Disk> {
+pub(super) struct Context<'a, 's> {
     pub(super) executor: &'a mut Executor<'s>,
-    pub(super) shards: &'a mut LocalShards<D>,
+    pub(super) shards: &'a mut LocalShards,
     pub(super) budgets: &'a mut Budgets,
     pub(super) access: &'a mut Access,
 }
@@ -194,7 +193,7 @@ impl Procedures {
     }
 
     /// Gives each queue that can go on a slice, up to a turn's work.
-    pub(super) fn advance<D: Disk>(&mut self, cx: &mut Context<'_, '_, D>) {
+    pub(super) fn advance(&mut self, cx: &mut Context<'_, '_>) {
         let mut order: Vec<_> = self.queues.keys().copied().collect();
         let served = order.partition_point(|shard| *shard <= self.last);
         order.rotate_left(served);
@@ -244,7 +243,7 @@ impl Procedures {
 
     /// Runs procedures that have no keys, and so no entry to wait for. One that pauses while the core has a long procedure starts again
     /// later. Returns whether it can go on at once.
-    fn advance_keyless<D: Disk>(&mut self, queue: &mut Queue, has_time: bool, cx: &mut Context<'_, '_, D>) -> bool {
+    fn advance_keyless(&mut self, queue: &mut Queue, has_time: bool, cx: &mut Context<'_, '_>) -> bool {
         let now = cx.executor.moment.now;
         cx.executor.time = ShardTime::of_wall_clock(cx.executor.moment.clock.wall_ms);
         if self.slot.is_free() {
@@ -300,12 +299,12 @@ impl Procedures {
     }
 
     /// Returns whether it can go on at once, and whether other requests wait for its procedures.
-    fn advance_shard<D: Disk>(
+    fn advance_shard(
         &mut self,
         shard: u16,
         queue: &mut Queue,
         has_time: bool,
-        cx: &mut Context<'_, '_, D>,
+        cx: &mut Context<'_, '_>,
     ) -> (bool, bool) {
         let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
         cx.executor.time = member.time(&cx.executor.moment.clock);
@@ -360,7 +359,7 @@ impl Procedures {
     }
 
     /// Answers the paused procedures whose entries have gone astray, or whose shard has another leader.
-    fn drop_outdated<D: Disk>(&mut self, queue: &mut Queue, member: &mut Member<D>, executor: &mut Executor<'_>) {
+    fn drop_outdated(&mut self, queue: &mut Queue, member: &mut Member, executor: &mut Executor<'_>) {
         if let Some(round) = queue.round.take_if(|_| !member.check_open()) {
             round.origins().for_each(|origin| executor.replies.outdated(origin));
         }
@@ -375,7 +374,7 @@ impl Procedures {
     }
 
     /// Runs procedures in a shard's open entry, and ends that unless one is pinned.
-    fn run_round<D: Disk>(&mut self, shard: u16, queue: &mut Queue, cx: &mut Context<'_, '_, D>) {
+    fn run_round(&mut self, shard: u16, queue: &mut Queue, cx: &mut Context<'_, '_>) {
         let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
         let mut round = queue.round.take().map(|round| *round).unwrap_or_default();
         let waits = queue.long.is_some() && cx.budgets.is_borrowing(shard);
@@ -426,7 +425,7 @@ impl Procedures {
 }
 
 /// Whether a shard takes writes here. If not, the procedures that have not started are refused.
-fn admit<D: Disk>(shard: u16, queue: &mut Queue, member: &mut Member<D>, executor: &mut Executor<'_>) -> bool {
+fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Executor<'_>) -> bool {
     let now = executor.moment.now;
     let refused = match member {
         Member::Standalone(_) => return true,

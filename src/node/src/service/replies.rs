@@ -603,7 +603,7 @@ impl Replies {
 
     /// Sends this turn's output to the other cores.
     #[inline]
-    pub(super) fn flush<E: Env>(&mut self, env: &E, stats: &mut NodeStats) {
+    pub(super) fn flush(&mut self, env: &Env, stats: &mut NodeStats) {
         if self.has_mail {
             self.send_mail(env, stats);
         }
@@ -615,7 +615,7 @@ impl Replies {
         &mut self.links[usize::from(core)]
     }
 
-    fn send_mail<E: Env>(&mut self, env: &E, stats: &mut NodeStats) {
+    fn send_mail(&mut self, env: &Env, stats: &mut NodeStats) {
         self.has_mail = false;
         for core in 0..self.links.len() as CoreId {
             let link = &mut self.links[usize::from(core)];

@@ -1,10 +1,9 @@
 //! Keeps the old versions of collections that a core's shards retain for readers within one limit.
 
-use crate::env::disk::Disk;
 use crate::shard::local::LocalShards;
 
 /// Drops versions, each from the shard that holds the most, until the `active` shards hold at most `limit_bytes`.
-pub(super) fn enforce<D: Disk>(shards: &mut LocalShards<D>, active: &[u16], limit_bytes: usize) {
+pub(super) fn enforce(shards: &mut LocalShards, active: &[u16], limit_bytes: usize) {
     let of_shard = |shard: &u16| Some((shards.member_mut(*shard).with(|state| state.retained_bytes())?, *shard));
     let mut held: Vec<(u64, u16)> = active
         .iter()

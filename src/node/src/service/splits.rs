@@ -6,11 +6,10 @@
 use generation_engine::cluster::splits::Cut;
 
 use super::Service;
-use crate::env::disk::Disk;
 use crate::types::splits::Partition;
 use crate::types::view::View;
 
-impl<D: Disk> Service<D> {
+impl Service {
     /// Routes by the splits of a new view.
     pub(super) fn follow_splits(&mut self, view: &View) {
         if view.splits.attempts == 0 && self.router.partition().cuts.is_empty() {

@@ -37,7 +37,6 @@ use super::accounts::Account;
 use super::channels::Channels;
 use super::replies::{LONG, Replies};
 use crate::env::CoreId;
-use crate::env::disk::Disk;
 use crate::raft::history::{Histories, History, Remembered, end_of};
 use crate::shard::group::Group;
 use crate::shard::local::{LocalShards, Reached};
@@ -294,7 +293,7 @@ impl Watches {
         is_own: impl Fn(u16) -> bool,
         helpers: Vec<CoreId>,
         now: Instant,
-        shards: &mut LocalShards<impl Disk>,
+        shards: &mut LocalShards,
     ) -> u64 {
         self.number += 1;
         let number = self.number;
@@ -346,7 +345,7 @@ impl Watches {
     }
 
     /// Makes a shard record its changes, if it does not already.
-    fn remember(&mut self, shard: u16, now: Instant, shards: &mut LocalShards<impl Disk>) {
+    fn remember(&mut self, shard: u16, now: Instant, shards: &mut LocalShards) {
         let histories = &self.histories;
         shards.with_history(shard, &mut |history, reached| {
             history.get_or_insert_with(|| History::new(shard, reached.index, histories));
@@ -416,7 +415,7 @@ impl Watches {
     /// Sends changes to the watchers that have room. Returns whether anything was written.
     pub(super) fn notify(
         &mut self,
-        shards: &mut LocalShards<impl Disk>,
+        shards: &mut LocalShards,
         replies: &mut Replies,
         meta: &ReplyMeta,
         now: Instant,
@@ -477,7 +476,7 @@ impl Watches {
         &mut self,
         number: u64,
         has_turn: bool,
-        shards: &mut LocalShards<impl Disk>,
+        shards: &mut LocalShards,
         replies: &mut Replies,
         meta: &ReplyMeta,
     ) -> bool {
@@ -567,7 +566,7 @@ impl Watches {
 
     /// Schedules progress notices, and drops the histories of unwatched shards. Returns the shards to announce as watched to their other
     /// replicas.
-    pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards<impl Disk>) -> Vec<u16> {
+    pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards) -> Vec<u16> {
         self.pacer.tick(now);
         for shard in self.histories.take_watched_elsewhere() {
             if usize::from(shard) < self.shards.len() {
@@ -627,7 +626,7 @@ impl Watches {
     }
 }
 
-fn is_uninformed<D: Disk>(shards: &LocalShards<D>, shard: u16) -> bool {
+fn is_uninformed(shards: &LocalShards, shard: u16) -> bool {
     shards.member(shard).group().is_some_and(Group::is_uninformed)
 }
 

@@ -135,7 +135,7 @@ impl Assignment {
 
 /// Sends this core's holdings to the others and waits for theirs. `None`: the node is stopping, because a core cannot start. Other
 /// messages, from cores that have already finished the exchange, are put into `early`.
-pub(crate) async fn exchange<E: Env>(env: &E, own: Held, early: &mut Vec<(CoreId, MeshMessage)>) -> Option<Vec<Held>> {
+pub(crate) async fn exchange(env: &Env, own: Held, early: &mut Vec<(CoreId, MeshMessage)>) -> Option<Vec<Held>> {
     let (core, cores) = (env.core(), env.cores());
     for other in (0..cores).filter(|&other| other != core) {
         let mut message = MeshMessage::Held(own.clone());

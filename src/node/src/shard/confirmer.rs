@@ -29,12 +29,12 @@ use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use smallvec::SmallVec;
 
-use crate::env::disk::Disk;
 use crate::peers::{Call, Kind, PeerId, Peers};
+use crate::raft::replica::Replica;
 use crate::raft::replica::{ReadError, ReadQuorum};
 use crate::raft::runtime::current;
 use crate::raft::shards::Shards;
-use crate::raft::transport::{PeerReplica as Replica, PeerTransport};
+use crate::raft::transport::Transport;
 use crate::raft::types::{LeaderId, LogId, ReplicaId, Vote};
 use crate::shard::timing::Timeline;
 
@@ -59,18 +59,18 @@ pub(super) type Confirmed = Rc<RefCell<Option<(Result<LogId, ReadError>, Timelin
 type Request = SmallVec<[[u8; ROUND_BYTES]; 4]>;
 
 /// The reads of one shard that wait for a confirmation.
-pub(super) struct Reads<D: Disk> {
+pub(super) struct Reads {
     pub(super) shard: u16,
     /// When the first of them arrived, and when their round began.
     pub(super) since: Instant,
     pub(super) started: Instant,
-    pub(super) replica: Replica<D>,
+    pub(super) replica: Replica,
     pub(super) confirmed: Confirmed,
     /// Called when a task has left the result.
     pub(super) wake: Rc<dyn Fn()>,
 }
 
-impl<D: Disk> Reads<D> {
+impl Reads {
     fn end(&self, result: Result<LogId, ReadError>, decided: Instant, applied: Instant) {
         let timeline = Timeline {
             since: self.since,
@@ -83,9 +83,9 @@ impl<D: Disk> Reads<D> {
     }
 }
 
-struct Round<D: Disk> {
+struct Round {
     /// `None` once the round has ended.
-    reads: Cell<Option<Reads<D>>>,
+    reads: Cell<Option<Reads>>,
     leader: LeaderId,
     /// The leader's read index. A follower's round learns it from the reply.
     read_index: u64,
@@ -94,14 +94,14 @@ struct Round<D: Disk> {
 }
 
 /// The rounds that one peer core is asked about.
-struct Batch<D: Disk> {
+struct Batch {
     to: PeerId,
     kind: Kind,
-    rounds: SmallVec<[Rc<Round<D>>; 4]>,
+    rounds: SmallVec<[Rc<Round>; 4]>,
     hedge_at: Instant,
 }
 
-impl<D: Disk> Batch<D> {
+impl Batch {
     /// The read index of a round, if the reply confirms it.
     fn read_index(&self, position: usize, reply: &[u8]) -> Option<u64> {
         if self.kind == Kind::ConfirmBatch {
@@ -115,21 +115,21 @@ impl<D: Disk> Batch<D> {
 }
 
 /// See the module.
-pub(crate) struct Confirmer<D: Disk> {
+pub(crate) struct Confirmer {
     peers: Peers,
-    transport: PeerTransport,
-    shards: Shards<D, PeerTransport>,
-    unsent: Vec<(Batch<D>, Request)>,
+    transport: Transport,
+    shards: Shards,
+    unsent: Vec<(Batch, Request)>,
     /// Where requests are encoded.
     buffer: BytesMut,
-    sent: Vec<(Batch<D>, Call)>,
+    sent: Vec<(Batch, Call)>,
     avoided_until: BTreeMap<u64, Instant>,
     /// The node that was last chosen where one follower is enough, and until when it is chosen without a comparison.
     nearest: Option<(u64, Instant)>,
 }
 
-impl<D: Disk> Confirmer<D> {
-    pub(crate) fn new(peers: Peers, transport: PeerTransport, shards: Shards<D, PeerTransport>) -> Self {
+impl Confirmer {
+    pub(crate) fn new(peers: Peers, transport: Transport, shards: Shards) -> Self {
         Self {
             peers,
             transport,
@@ -143,7 +143,7 @@ impl<D: Disk> Confirmer<D> {
     }
 
     /// Starts a round, with the messages of the cluster's `format`.
-    pub(super) fn start(&mut self, reads: Reads<D>, format: u8) {
+    pub(super) fn start(&mut self, reads: Reads, format: u8) {
         let supports = |feature| format::supports(format, feature);
         if let Some(quorum) = reads
             .replica
@@ -170,7 +170,7 @@ impl<D: Disk> Confirmer<D> {
         }
     }
 
-    fn ask_followers(&mut self, reads: Reads<D>, quorum: &ReadQuorum) {
+    fn ask_followers(&mut self, reads: Reads, quorum: &ReadQuorum) {
         let (shard, now) = (reads.shard, reads.started);
         let nearest = self.nearest.filter(|(_, until)| quorum.needed == 1 && now < *until);
         let chosen = nearest.and_then(|(node, _)| quorum.followers.iter().find(|follower| follower.1 == node));
@@ -219,11 +219,10 @@ impl<D: Disk> Confirmer<D> {
         (to, kind): (PeerId, Kind),
         hedge_at: Instant,
         (shard, follower): (u16, ReplicaId),
-        round: Rc<Round<D>>,
+        round: Rc<Round>,
     ) {
-        let has_room = |(batch, _): &(Batch<D>, _)| {
-            (batch.to, batch.kind) == (to, kind) && batch.rounds.len() < ROUNDS_PER_REQUEST
-        };
+        let has_room =
+            |(batch, _): &(Batch, _)| (batch.to, batch.kind) == (to, kind) && batch.rounds.len() < ROUNDS_PER_REQUEST;
         let place = self.unsent.iter().position(has_room).unwrap_or_else(|| {
             let batch = Batch {
                 to,
@@ -291,7 +290,7 @@ impl<D: Disk> Confirmer<D> {
     }
 
     /// Counts one answer, which is the read index unless it is a refusal. Returns the shard if its reads may be served.
-    fn count(&self, round: &Round<D>, read_index: Option<u64>, now: Instant) -> Option<u16> {
+    fn count(&self, round: &Round, read_index: Option<u64>, now: Instant) -> Option<u16> {
         if read_index.is_some() && round.missing.replace(round.missing.get() - 1) > 1 {
             return None;
         }
@@ -310,7 +309,7 @@ impl<D: Disk> Confirmer<D> {
     }
 
     /// Ends a round in a task. `confirmed` is its read index, if that is known and has only to be applied, with the time of the answer.
-    fn linearize(&self, reads: Reads<D>, confirmed: Option<(LogId, Instant)>) {
+    fn linearize(&self, reads: Reads, confirmed: Option<(LogId, Instant)>) {
         self.shards.spawn(async move {
             let replica = &reads.replica;
             let unconfirmed = replica.machine().applied().filter(|_| active(Mutant::ReadUnconfirmed));
@@ -344,7 +343,7 @@ fn rounds(request: &[u8]) -> impl ExactSizeIterator<Item = (u16, ReplicaId, Vote
 }
 
 /// Answers a leader's request.
-pub(crate) fn answer<D: Disk>(shards: &Shards<D, PeerTransport>, request: &[u8]) -> Bytes {
+pub(crate) fn answer(shards: &Shards, request: &[u8]) -> Bytes {
     let rounds = rounds(request);
     let mut bitmap = SmallVec::<[u8; 16]>::from_elem(0, rounds.len().div_ceil(8));
     for (bit, (shard, id, vote)) in rounds.enumerate() {
@@ -359,11 +358,7 @@ pub(crate) fn answer<D: Disk>(shards: &Shards<D, PeerTransport>, request: &[u8])
 }
 
 /// Answers a follower's request. `answered` gets each shard that has a read index for it.
-pub(crate) fn answer_follower<D: Disk>(
-    shards: &Shards<D, PeerTransport>,
-    request: &[u8],
-    mut answered: impl FnMut(u16),
-) -> Bytes {
+pub(crate) fn answer_follower(shards: &Shards, request: &[u8], mut answered: impl FnMut(u16)) -> Bytes {
     let rounds = rounds(request);
     let mut indexes = Vec::with_capacity(8 * rounds.len());
     for (shard, follower, vote) in rounds {

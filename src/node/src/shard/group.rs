@@ -62,14 +62,11 @@ use self::report::QuorumLoss;
 use self::snapshots::SnapshotRequests;
 use self::transfer::Transfer;
 use self::withheld::Withheld;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
-use crate::raft::network::Transport as _;
+pub(crate) use crate::raft::replica::Replica;
 use crate::raft::samples::AccessSamples;
 use crate::raft::shards::Space;
 use crate::raft::shards::throttle::{self, Gate};
-pub(crate) use crate::raft::transport::PeerReplica as Replica;
-use crate::raft::transport::PeerTransport;
 use crate::raft::types::ReplicaId;
 use crate::raft::wire;
 use crate::shard::meter::Meter;
@@ -103,13 +100,13 @@ impl Token {
 }
 
 /// A shard of this core with a replica in a group.
-pub(crate) struct Group<D: Disk> {
+pub(crate) struct Group {
     shard: u16,
-    context: Rc<GroupContext<D>>,
+    context: Rc<GroupContext>,
     wake: Rc<dyn Fn()>,
     pub(crate) proposer: Proposer<Token>,
     gate: Gate,
-    redirector: Redirector<D>,
+    redirector: Redirector,
     reads: ReadQueue,
     pub(crate) postponed: PostponedReads,
     pub(crate) withheld: Withheld,
@@ -134,7 +131,7 @@ pub(crate) struct Group<D: Disk> {
     pub(crate) meter: Meter,
 }
 
-impl<D: Disk> std::fmt::Debug for Group<D> {
+impl std::fmt::Debug for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Group")
             .field("shard", &self.shard)
@@ -142,8 +139,8 @@ impl<D: Disk> std::fmt::Debug for Group<D> {
     }
 }
 
-impl<D: Disk> Group<D> {
-    pub(crate) fn new(shard: u16, context: &Rc<GroupContext<D>>) -> Self {
+impl Group {
+    pub(crate) fn new(shard: u16, context: &Rc<GroupContext>) -> Self {
         let ready = Rc::clone(&context.ready);
         Self {
             shard,
@@ -171,7 +168,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// The replica, unless this node has not been admitted yet.
-    pub(crate) fn replica(&self) -> Option<Replica<D>> {
+    pub(crate) fn replica(&self) -> Option<Replica> {
         self.context.shards.replica(self.shard)
     }
 
@@ -230,7 +227,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// Whether a write may be proposed.
-    pub(crate) fn may_propose(&mut self, now: Instant) -> Result<Replica<D>, Refused> {
+    pub(crate) fn may_propose(&mut self, now: Instant) -> Result<Replica, Refused> {
         let Some(replica) = self.replica() else {
             return Err(self.not_here(now));
         };
@@ -308,7 +305,7 @@ impl<D: Disk> Group<D> {
     pub(crate) fn proposing<R>(
         &mut self,
         (now, now_ms): (Instant, u64),
-        work: impl FnOnce(&mut Proposer<Token>, &proposer::Context<'_, D, PeerTransport>) -> R,
+        work: impl FnOnce(&mut Proposer<Token>, &proposer::Context<'_>) -> R,
     ) -> Option<R> {
         let (replica, wake) = (&self.replica()?, &self.wake);
         Some(work(
@@ -328,7 +325,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// The refusal when this replica does not lead.
-    pub(crate) fn not_leading(&mut self, now: Instant, replica: &Replica<D>) -> Refused {
+    pub(crate) fn not_leading(&mut self, now: Instant, replica: &Replica) -> Refused {
         self.redirector.not_leading(now, replica)
     }
 
@@ -338,7 +335,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// The replica, if it serves. Its group is woken, so that it can confirm that it is up to date.
-    pub(crate) fn replica_to_copy(&self, now: Instant) -> Option<Replica<D>> {
+    pub(crate) fn replica_to_copy(&self, now: Instant) -> Option<Replica> {
         let replica = self
             .replica()
             .filter(|replica| replica.is_sound() && !replica.has_ended() && !replica.machine().is_emptied())?;

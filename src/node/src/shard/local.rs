@@ -14,7 +14,6 @@ use generation_engine::settings::Key;
 use super::group::{Group, GroupContext};
 use super::standalone::Standalone;
 use crate::cluster::databases::KnownDatabases;
-use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::types::config::CoreConfig;
 use crate::types::time::{Reading, ShardTime, earlier};
@@ -34,24 +33,24 @@ pub(crate) struct Reached {
 
 /// A shard as this core knows it.
 #[derive(Debug)]
-pub(crate) enum Member<D: Disk> {
+pub(crate) enum Member {
     /// Another core owns it.
     Elsewhere,
     /// It has no log: the node is not replicated and stores nothing.
     Standalone(Box<Standalone>),
     /// It is a Raft group, of which this node may have a replica.
-    Group(Box<Group<D>>),
+    Group(Box<Group>),
 }
 
-impl<D: Disk> Member<D> {
-    pub(crate) fn group(&self) -> Option<&Group<D>> {
+impl Member {
+    pub(crate) fn group(&self) -> Option<&Group> {
         match self {
             Self::Group(group) => Some(group),
             Self::Standalone(_) | Self::Elsewhere => None,
         }
     }
 
-    pub(crate) fn group_mut(&mut self) -> Option<&mut Group<D>> {
+    pub(crate) fn group_mut(&mut self) -> Option<&mut Group> {
         match self {
             Self::Group(group) => Some(group),
             Self::Standalone(_) | Self::Elsewhere => None,
@@ -90,25 +89,21 @@ impl<D: Disk> Member<D> {
 }
 
 /// See the module.
-pub(crate) struct LocalShards<D: Disk> {
+pub(crate) struct LocalShards {
     /// By shard.
-    members: Vec<Member<D>>,
+    members: Vec<Member>,
     /// The groups that have requests waiting, or a deadline.
     occupied: Vec<u16>,
     /// The epoch of standalone shards.
     epoch: u32,
     /// A standalone node's budget, divided by the number of shards. Only core 0 learns of a change.
     standalone_share: Cell<u64>,
-    context: Option<Rc<GroupContext<D>>>,
+    context: Option<Rc<GroupContext>>,
 }
 
-impl<D: Disk> LocalShards<D> {
+impl LocalShards {
     /// `context` is `None` on a node without Raft groups.
-    pub(crate) fn new(
-        config: &CoreConfig,
-        context: Option<Rc<GroupContext<D>>>,
-        is_local: impl Fn(u16) -> bool,
-    ) -> Self {
+    pub(crate) fn new(config: &CoreConfig, context: Option<Rc<GroupContext>>, is_local: impl Fn(u16) -> bool) -> Self {
         let member = |shard| match &context {
             _ if !is_local(shard) => Member::Elsewhere,
             None => Member::Standalone(Box::new(Standalone::new(config.shard, config.node_limits.sessions()))),
@@ -123,7 +118,7 @@ impl<D: Disk> LocalShards<D> {
         }
     }
 
-    pub(crate) fn context(&self) -> Option<&Rc<GroupContext<D>>> {
+    pub(crate) fn context(&self) -> Option<&Rc<GroupContext>> {
         self.context.as_ref()
     }
 
@@ -177,16 +172,16 @@ impl<D: Disk> LocalShards<D> {
     }
 
     #[inline]
-    pub(crate) fn member(&self, shard: u16) -> &Member<D> {
+    pub(crate) fn member(&self, shard: u16) -> &Member {
         &self.members[usize::from(shard)]
     }
 
     #[inline]
-    pub(crate) fn member_mut(&mut self, shard: u16) -> &mut Member<D> {
+    pub(crate) fn member_mut(&mut self, shard: u16) -> &mut Member {
         &mut self.members[usize::from(shard)]
     }
 
-    pub(crate) fn members_mut(&mut self) -> &mut [Member<D>] {
+    pub(crate) fn members_mut(&mut self) -> &mut [Member] {
         &mut self.members
     }
 
@@ -393,7 +388,7 @@ impl<D: Disk> LocalShards<D> {
         self.members.iter().filter_map(Member::group).all(Group::is_idle)
     }
 
-    fn occupied(&self) -> impl Iterator<Item = (u16, &Group<D>)> {
+    fn occupied(&self) -> impl Iterator<Item = (u16, &Group)> {
         let shards = self.occupied.iter();
         shards.filter_map(|&shard| Some((shard, self.member(shard).group()?)))
     }
@@ -406,6 +401,6 @@ impl<D: Disk> LocalShards<D> {
 }
 
 /// Whether a request waits for a group, or the group for a deadline.
-fn is_awaited<D: Disk>(group: &Group<D>) -> bool {
+fn is_awaited(group: &Group) -> bool {
     !group.is_idle() || group.next_deadline().is_some()
 }

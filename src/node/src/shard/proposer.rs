@@ -32,8 +32,6 @@ use super::entry::{self, expiry};
 use super::linger::{Linger, Wait};
 use super::timing::Landed;
 use super::writer::{Control, Landing, Page, Writer};
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::replica::{Leader, Replica};
 use crate::raft::runtime::Runtime;
 use crate::raft::types::LeaderId;
@@ -108,8 +106,8 @@ pub(crate) enum Procedures {
 }
 
 /// What the proposer works with.
-pub(crate) struct Context<'a, D: Disk, T> {
-    pub(crate) replica: &'a Replica<D, T>,
+pub(crate) struct Context<'a> {
+    pub(crate) replica: &'a Replica,
     pub(crate) now: Instant,
     pub(crate) now_ms: u64,
     /// Is called when there is something to [drain](Proposer::drain).
@@ -212,9 +210,9 @@ impl<K> Proposer<K> {
     }
 
     /// Proposes `writes` (drained). `wake` is called when there is something to [drain](Proposer::drain) later.
-    pub fn propose<D: Disk, T: Transport>(
+    pub fn propose(
         &mut self,
-        replica: &Replica<D, T>,
+        replica: &Replica,
         now: Instant,
         now_ms: u64,
         writes: &mut Vec<Write<'_, K>>,
@@ -237,9 +235,9 @@ impl<K> Proposer<K> {
     }
 
     /// Proposes the expiry of these entries, given by hash and version. The tokens come back when it has been applied.
-    pub fn propose_expiry<D: Disk, T: Transport>(
+    pub fn propose_expiry(
         &mut self,
-        replica: &Replica<D, T>,
+        replica: &Replica,
         now: Instant,
         now_ms: u64,
         expired: impl Iterator<Item = (K, (u64, Version))>,
@@ -259,14 +257,7 @@ impl<K> Proposer<K> {
     }
 
     /// One bounded step of the sweep for expired entries and sessions, if this replica leads. It also finds a predecessor's long unit.
-    pub fn sweep<D: Disk, T: Transport>(
-        &mut self,
-        replica: &Replica<D, T>,
-        now: Instant,
-        now_ms: u64,
-        max_work: usize,
-        wake: &Rc<dyn Fn()>,
-    ) {
+    pub fn sweep(&mut self, replica: &Replica, now: Instant, now_ms: u64, max_work: usize, wake: &Rc<dyn Fn()>) {
         if !replica.leads() || replica.ownership().is_frozen() {
             return;
         }
@@ -286,9 +277,9 @@ impl<K> Proposer<K> {
     }
 
     /// Returns every token whose answer is known, and proposes the pending batches.
-    pub fn drain<D: Disk, T: Transport>(
+    pub fn drain(
         &mut self,
-        replica: &Replica<D, T>,
+        replica: &Replica,
         now: Instant,
         now_ms: u64,
         wake: &Rc<dyn Fn()>,
@@ -364,7 +355,7 @@ impl<K> Proposer<K> {
     }
 
     /// Opens an entry for procedures, or goes on with the one that they have left open. Returns whether there is one.
-    pub(crate) fn open<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) -> bool {
+    pub(crate) fn open(&mut self, cx: &Context<'_>) -> bool {
         if self.writer.is_open() {
             return self.check_open(cx.replica);
         }
@@ -386,7 +377,7 @@ impl<K> Proposer<K> {
     }
 
     /// Whether the entry that procedures have left open can still follow the log. If not, it has been given up.
-    pub(crate) fn check_open<D: Disk, T: Transport>(&mut self, replica: &Replica<D, T>) -> bool {
+    pub(crate) fn check_open(&mut self, replica: &Replica) -> bool {
         let is_next =
             replica.machine().with(|machine| machine.has_open_entry()) && replica.leader_of_next().ok() == self.leader;
         if self.writer.is_open() && !is_next {
@@ -397,17 +388,13 @@ impl<K> Proposer<K> {
     }
 
     /// Works with the open entry.
-    pub(crate) fn with_page<D: Disk, T: Transport, R>(
-        &mut self,
-        replica: &Replica<D, T>,
-        work: impl FnOnce(&mut Page<'_>) -> R,
-    ) -> Option<R> {
+    pub(crate) fn with_page<R>(&mut self, replica: &Replica, work: impl FnOnce(&mut Page<'_>) -> R) -> Option<R> {
         let machine = replica.machine();
         machine.writing(|machine, history| Some(work(&mut self.writer.page(machine, history)?)))
     }
 
     /// Adds the backlog to the open entry, in which these procedures have run, and proposes that.
-    pub(crate) fn close<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, procedures: Vec<Landing<K>>) {
+    pub(crate) fn close(&mut self, cx: &Context<'_>, procedures: Vec<Landing<K>>) {
         self.writer.add_procedures(procedures);
         let closing = |machine: &mut _, history: Option<&mut _>| self.writer.close(machine, history, cx.now);
         let (Some(open), Some(leader)) = (cx.replica.machine().writing(closing), self.leader) else {
@@ -427,7 +414,7 @@ impl<K> Proposer<K> {
     }
 
     /// Proposes the next entry if one is due, unless that is left to procedures.
-    pub(crate) fn send<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) {
+    pub(crate) fn send(&mut self, cx: &Context<'_>) {
         if self.procedures == Procedures::None {
             self.send_backlog(cx);
         } else if self.flights.is_empty() && self.wait.is_none() && !self.held && !self.writer.is_open() {
@@ -437,7 +424,7 @@ impl<K> Proposer<K> {
     }
 
     /// Proposes the next entry if one is due, without procedures.
-    pub(crate) fn send_backlog<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) {
+    pub(crate) fn send_backlog(&mut self, cx: &Context<'_>) {
         self.retry_at = None;
         if self.writer.is_open() || !cx.replica.machine().with(|machine| self.writer.has_work(machine)) {
             self.wait.take_if(|wait| wait.until() <= cx.now);
@@ -459,7 +446,7 @@ impl<K> Proposer<K> {
     }
 
     /// This leader, if it may open an entry now.
-    fn may_open<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) -> Option<LeaderId> {
+    fn may_open(&mut self, cx: &Context<'_>) -> Option<LeaderId> {
         let (replica, now) = (cx.replica, cx.now);
         self.retry_at = None;
         self.wait.take_if(|wait| wait.until() <= now);
@@ -490,7 +477,7 @@ impl<K> Proposer<K> {
     }
 
     /// Whether another entry may be in flight.
-    fn has_room_in_flight<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> bool {
+    fn has_room_in_flight(&self, replica: &Replica) -> bool {
         // A batch with another behind it is full, and gains nothing by waiting.
         let is_full = self.writer.backlog().len() > 1;
         if self.yields || self.flights.len() >= WINDOW_ENTRIES || !(is_full || self.procedures == Procedures::Behind) {
@@ -506,7 +493,7 @@ impl<K> Proposer<K> {
         bytes < window.max(least) && undo_bytes < 2 * window.max(WINDOW_BYTES)
     }
 
-    fn confirm<D: Disk, T: Transport>(&self, cx: &Context<'_, D, T>) {
+    fn confirm(&self, cx: &Context<'_>) {
         self.confirmation.set(Confirmation::UnderWay);
         let (confirmation, wake, replica) = (Rc::clone(&self.confirmation), Rc::clone(cx.wake), cx.replica.clone());
         drop(Runtime::spawn(async move {
@@ -520,14 +507,14 @@ impl<K> Proposer<K> {
         }));
     }
 
-    fn begin<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, leader: LeaderId) {
+    fn begin(&mut self, cx: &Context<'_>, leader: LeaderId) {
         self.leader = Some(leader);
         let machine = cx.replica.machine();
         machine.with(|machine| self.writer.open(machine, cx.now, cx.now_ms));
     }
 
     /// Proposes an entry without procedures.
-    fn write_backlog<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, leader: LeaderId) {
+    fn write_backlog(&mut self, cx: &Context<'_>, leader: LeaderId) {
         let control = self.writer.backlog().front().and_then(|front| front.control);
         if let Some(Control { is_rule: true, .. }) = control {
             // They were screened by the rule that it replaces.

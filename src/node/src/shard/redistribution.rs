@@ -22,15 +22,14 @@ use std::rc::Rc;
 
 use super::assignment::Assignment;
 use crate::env::CoreId;
-use crate::env::disk::{BLOCK_BYTES, Disk, File as _, Open};
-use crate::env::rooted::Rooted;
+use crate::env::disk::{BLOCK_BYTES, Disk, Open};
 use crate::raft::journal::{IDENTITY, Identity};
-use crate::raft::network::Transport;
 use crate::raft::placement::MARKS;
 use crate::raft::quarantine;
 use crate::raft::replica::ReplicaError;
 use crate::raft::runtime::Ambient;
 use crate::raft::shards::{Durability, Shards, ShardsConfig, ShardsError};
+use crate::raft::transport::Transport;
 use crate::types::ids::home;
 
 /// The beginning of the name of a directory, in the node's, that holds nothing of use any more.
@@ -48,10 +47,10 @@ pub(crate) fn directory(core: CoreId) -> String {
 }
 
 /// Brings the directory `root` in line with the number of cores in `config`, which is that of core 0.
-pub(crate) async fn redistribute<D: Disk, T: Transport>(
+pub(crate) async fn redistribute(
     ambient: &Rc<dyn Ambient>,
-    root: &D,
-    transport: &T,
+    root: &Disk,
+    transport: &Transport,
     config: &ShardsConfig,
 ) -> Result<(), ShardsError> {
     let cores = config.journal.identity.cores;
@@ -94,7 +93,7 @@ pub(crate) async fn redistribute<D: Disk, T: Transport>(
 }
 
 /// The number of cores that a core's journal names. What keeps it from being read is reported when the journal is opened.
-async fn cores_of<D: Disk>(root: &D, core: CoreId) -> Option<CoreId> {
+async fn cores_of(root: &Disk, core: CoreId) -> Option<CoreId> {
     let path = format!("{}/{IDENTITY}", directory(core));
     let file = root.open(&path, Open::Read).await.ok()?;
     let block = file.read_at(0, BLOCK_BYTES).await.ok()?;
@@ -106,19 +105,19 @@ fn of_core(core: CoreId, error: impl Into<ShardsError>) -> ShardsError {
 }
 
 /// Opens the journal of each core as what it was made for, into `opened`.
-async fn open<D: Disk, T: Transport>(
+async fn open(
     ambient: &Rc<dyn Ambient>,
-    root: &D,
-    transport: &T,
+    root: &Disk,
+    transport: &Transport,
     config: &ShardsConfig,
     made_for: &[CoreId],
-    opened: &mut Vec<Shards<Rooted<D>, T>>,
+    opened: &mut Vec<Shards>,
 ) -> Result<(), ShardsError> {
     for (core, &cores) in (0..).zip(made_for) {
         let mut config = config.clone();
         (config.journal.identity.core, config.journal.identity.cores) = (core, cores);
         config.journal.segments = SEGMENTS;
-        let disk = Rooted::open(root.clone(), &directory(core)).await?;
+        let disk = root.below(&directory(core)).await?;
         let shards = Shards::open(Rc::clone(ambient), disk, transport.clone(), config).await;
         let shards = shards.map_err(|error| of_core(core, error))?;
         shards.defer_snapshots(true);
@@ -127,11 +126,7 @@ async fn open<D: Disk, T: Transport>(
     Ok(())
 }
 
-async fn move_home<D: Disk, T: Transport>(
-    root: &D,
-    opened: &[Shards<Rooted<D>, T>],
-    identity: Identity,
-) -> Result<(), ShardsError> {
+async fn move_home(root: &Disk, opened: &[Shards], identity: Identity) -> Result<(), ShardsError> {
     let (mut held, mut format) = (Vec::new(), 0);
     for shards in opened {
         held.push(shards.held().await?);
@@ -171,7 +166,7 @@ fn home_of(name: &str, cores: CoreId) -> Option<CoreId> {
     Some(home(name.get(..5)?.parse().ok()?, cores))
 }
 
-async fn move_quarantine<D: Disk>(root: &D, count: CoreId, cores: CoreId) -> io::Result<()> {
+async fn move_quarantine(root: &Disk, count: CoreId, cores: CoreId) -> io::Result<()> {
     let place = |core| format!("{}/{}", directory(core), quarantine::DIRECTORY);
     for from in 0..count {
         for name in root.list(&place(from)).await? {
@@ -189,7 +184,7 @@ async fn move_quarantine<D: Disk>(root: &D, count: CoreId, cores: CoreId) -> io:
 }
 
 /// A shard without a replica is on its home core, which must know that its group was formed, and whether it was superseded.
-async fn copy_marks<D: Disk>(root: &D, count: CoreId, cores: CoreId) -> io::Result<()> {
+async fn copy_marks(root: &Disk, count: CoreId, cores: CoreId) -> io::Result<()> {
     for (inner, suffix) in [(MARKS, ""), (quarantine::DIRECTORY, ".superseded")] {
         let place = |core| format!("{}/{inner}", directory(core));
         let mut marks = BTreeSet::new();

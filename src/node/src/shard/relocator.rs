@@ -33,17 +33,16 @@ use openraft_rt::{
 };
 
 use crate::env::CoreId;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
 use crate::raft::handover::{Parted, Piece, SnapshotCopy};
 use crate::raft::joining::Placement;
 use crate::raft::journal::LogCopy;
 use crate::raft::machine::{Carried, MachineConfig};
-use crate::raft::network::Transport as _;
+use crate::raft::replica::Replica;
+use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, LocalMpsc, LocalOneshot, MpscReceiver, MpscSender, OneshotSender, Runtime};
 use crate::raft::shards::{Shards, Space};
-use crate::raft::transport::PeerReplica as Replica;
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::Transport;
 use crate::shard::assignment::Assignment;
 use crate::types::failpoints;
 use crate::types::mesh::{MeshMessage, Relocation};
@@ -133,12 +132,12 @@ enum Stage {
 type Send = Box<dyn Fn(CoreId, MeshMessage) -> Result<(), MeshMessage>>;
 
 /// The dependencies of a relocator.
-pub(crate) struct Parts<D: Disk> {
+pub(crate) struct Parts {
     pub(crate) core: CoreId,
     pub(crate) cores: CoreId,
     pub(crate) assignment: Assignment,
-    pub(crate) shards: Shards<D, PeerTransport>,
-    pub(crate) transport: PeerTransport,
+    pub(crate) shards: Shards,
+    pub(crate) transport: Transport,
     pub(crate) placement: Rc<Placement>,
     /// The state machine configuration of a shard.
     pub(crate) machine: Box<dyn Fn(u16) -> MachineConfig>,
@@ -154,8 +153,8 @@ type Asked = OneshotSender<Result<(), String>>;
 type Coming = (CoreId, u32, Step);
 
 /// Moves shards from and to one core.
-pub struct Relocator<D: Disk> {
-    parts: Parts<D>,
+pub struct Relocator {
+    parts: Parts,
     leaving: RefCell<BTreeMap<u16, Stage>>,
     /// Steps that await a reply, by shard and number.
     asked: RefCell<BTreeMap<(u16, u32), Asked>>,
@@ -164,7 +163,7 @@ pub struct Relocator<D: Disk> {
     coming: RefCell<BTreeMap<u16, MpscSender<Coming>>>,
 }
 
-impl<D: Disk> std::fmt::Debug for Relocator<D> {
+impl std::fmt::Debug for Relocator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Relocator")
             .field("leaving", &self.leaving)
@@ -172,8 +171,8 @@ impl<D: Disk> std::fmt::Debug for Relocator<D> {
     }
 }
 
-impl<D: Disk> Relocator<D> {
-    pub(crate) fn new(parts: Parts<D>) -> Rc<Self> {
+impl Relocator {
+    pub(crate) fn new(parts: Parts) -> Rc<Self> {
         Rc::new(Self {
             parts,
             leaving: RefCell::default(),
@@ -258,7 +257,7 @@ impl<D: Disk> Relocator<D> {
             core: to,
             reason: reason.to_string(),
         };
-        D::point(failpoints::COPY_BEGUN);
+        pass(failpoints::COPY_BEGUN);
         let prepared = async {
             shards.mark_formed(shard).await.map_err(|error| stays(&error))?;
             self.ask(to, shard, Step::Expect).await?;
@@ -281,11 +280,11 @@ impl<D: Disk> Relocator<D> {
             let _ = self.ask(to, shard, Step::Drop).await;
             return Err(RelocationError::Busy);
         };
-        D::point(failpoints::REPLICA_STOPPED);
+        pass(failpoints::REPLICA_STOPPED);
         if let Err(error) = self.complete(shard, to, &replica, copied).await {
             return Err(self.take_back(shard, to, (&replica, parted), error).await);
         }
-        D::point(failpoints::COPY_WHOLE);
+        pass(failpoints::COPY_WHOLE);
         let given = shards.give_away(shard).await;
         given.map_err(|error| RelocationError::Undecided(error.to_string()))?;
         let state = Box::new(replica.machine().carry_away());
@@ -306,12 +305,7 @@ impl<D: Disk> Relocator<D> {
     }
 
     /// Copies the newest snapshot, and returns its last entry.
-    async fn copy_snapshot(
-        &self,
-        replica: &Replica<D>,
-        shard: u16,
-        to: CoreId,
-    ) -> Result<Option<u64>, RelocationError> {
+    async fn copy_snapshot(&self, replica: &Replica, shard: u16, to: CoreId) -> Result<Option<u64>, RelocationError> {
         let unread = |error: std::io::Error| RelocationError::NotTaken {
             core: to,
             reason: format!("the snapshot cannot be read: {error}"),
@@ -326,7 +320,7 @@ impl<D: Disk> Relocator<D> {
     }
 
     /// Waits until leadership is transferred, if another replica can take it, and no proposal is pending.
-    async fn leave(&self, shard: u16, replica: &Replica<D>) -> Result<(), RelocationError> {
+    async fn leave(&self, shard: u16, replica: &Replica) -> Result<(), RelocationError> {
         if replica.leads() && replica.alone().is_none() {
             // Leadership goes to the follower with the longest log. After this, that is not one whose journal has failed.
             replica.probe().await;
@@ -351,7 +345,7 @@ impl<D: Disk> Relocator<D> {
         &self,
         shard: u16,
         to: CoreId,
-        replica: &Replica<D>,
+        replica: &Replica,
         mut copied: Option<u64>,
     ) -> Result<(), RelocationError> {
         let log = self.parts.shards.copy_log(shard).await;
@@ -373,7 +367,7 @@ impl<D: Disk> Relocator<D> {
         &self,
         shard: u16,
         to: CoreId,
-        (replica, parted): (&Replica<D>, Parted),
+        (replica, parted): (&Replica, Parted),
         error: RelocationError,
     ) -> RelocationError {
         // Neither may run while the other core may have a complete copy, because the next start could not tell which is newer.
@@ -465,7 +459,7 @@ impl<D: Disk> Relocator<D> {
         &self,
         shard: u16,
         step: Step,
-        incoming: &mut Option<crate::raft::handover::Incoming<D>>,
+        incoming: &mut Option<crate::raft::handover::Incoming>,
     ) -> std::io::Result<()> {
         let shards = &self.parts.shards;
         match step {
@@ -501,7 +495,7 @@ impl<D: Disk> Relocator<D> {
             tracing::error!(shard, %error, "cannot persist a shard moved to this core; retrying");
             Runtime::sleep(PAUSE).await;
         }
-        D::point(failpoints::COPY_KEPT);
+        pass(failpoints::COPY_KEPT);
         let mut state = Some(state);
         loop {
             let (placement, machine) = (Rc::clone(&self.parts.placement), (self.parts.machine)(shard));

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use generation_engine::format::Feature;
 
-use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::raft::audit::Auditor;
 use crate::shard::group::GroupContext;
@@ -35,7 +34,7 @@ impl Upkeep {
     }
 
     /// Does what is due. On core 0 it returns the agreed state for the other cores, if that has changed.
-    pub(crate) fn tick<D: Disk>(&mut self, context: &GroupContext<D>, peers: &Peers, now: Instant) -> Option<Agreed> {
+    pub(crate) fn tick(&mut self, context: &GroupContext, peers: &Peers, now: Instant) -> Option<Agreed> {
         let (agreement, view) = (&context.agreement, context.views.get());
         let mut has_changed = false;
         if context.core == 0 {
@@ -67,7 +66,7 @@ impl Upkeep {
         has_changed.then_some(agreed)
     }
 
-    fn mark<D: Disk>(&mut self, context: &GroupContext<D>, format: u8, now: Instant) {
+    fn mark(&mut self, context: &GroupContext, format: u8, now: Instant) {
         let Some(before) = self
             .marked
             .get()

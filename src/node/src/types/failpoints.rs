@@ -1,9 +1,24 @@
 //! Failpoints: named places where the simulator injects faults, around steps that must be persisted, sent, applied or removed in order.
 //!
-//! Code passes a failpoint through its [`Disk`](crate::env::disk::Disk::point) or [`Env`](crate::env::Env::point). These are static calls
-//! and empty by default, so the production binary contains nothing of them, not even the names.
+//! Until a simulation has called [`arm`], passing a failpoint costs the test of one flag. After that it reaches
+//! [`Environment::point`](crate::env::Environment::point).
 //!
 //! Not here: what happens at a failpoint, which the simulator decides.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+static IS_ARMED: AtomicBool = AtomicBool::new(false);
+
+/// Has every failpoint of this process reach its environment from here on.
+pub fn arm() {
+    IS_ARMED.store(true, Ordering::Relaxed);
+}
+
+/// Whether [`arm`] was called.
+#[inline]
+pub fn are_armed() -> bool {
+    IS_ARMED.load(Ordering::Relaxed)
+}
 
 macro_rules! points {
     ($($(#[doc = $about:literal])+ $name:ident = $text:literal,)+) => {

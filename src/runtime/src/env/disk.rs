@@ -13,7 +13,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use generation_node::env::disk::{BLOCK_BYTES, Blocks, Disk, File, Open};
+use async_trait::async_trait;
+use generation_node::env::defer;
+use generation_node::env::disk::{BLOCK_BYTES, Blocks, Directory, File, Open, OpenFile, ReadBytes, Reading};
 use rustix::fs::{OFlags, fcntl_setfl, fstat, fstatfs, statvfs};
 
 use super::ring::{Ring, is_open_once};
@@ -52,11 +54,6 @@ impl RingDisk {
             ring,
             root: root.into(),
         })
-    }
-
-    /// A directory in this one, as another disk over the same ring.
-    pub fn inner(&self, directory: &str) -> io::Result<Self> {
-        Self::new(self.ring.clone(), self.path(directory)?)
     }
 
     /// The directory that holds this one.
@@ -109,15 +106,14 @@ impl RingDisk {
         for offset in (0..len).step_by(RELEASE_BYTES as usize) {
             self.ring.punch_hole(file, offset, RELEASE_BYTES).await?;
             // It may have completed at once.
-            super::pass().await;
+            defer().await;
         }
         Ok(())
     }
 }
 
-impl Disk for RingDisk {
-    type File = RingFile;
-
+#[async_trait(?Send)]
+impl Directory for RingDisk {
     async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(self.directory(directory)?) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -142,7 +138,7 @@ impl Disk for RingDisk {
         }
     }
 
-    async fn open(&self, path: &str, how: Open) -> io::Result<RingFile> {
+    async fn open(&self, path: &str, how: Open) -> io::Result<File> {
         let flags = match how {
             Open::Read => libc::O_RDONLY,
             Open::Write => libc::O_RDWR,
@@ -151,11 +147,11 @@ impl Disk for RingDisk {
         let file = self.ring.open(c_string(&self.path(path)?)?, flags).await?;
         // A file system in memory has no way past the cache, and says so.
         let _ = fcntl_setfl(&file, OFlags::DIRECT);
-        Ok(RingFile {
+        Ok(File::new(RingFile {
             ring: self.ring.clone(),
             is_in_memory: fstatfs(&file).is_ok_and(|stat| stat.f_type == libc::TMPFS_MAGIC),
             file: Some(Rc::new(file)),
-        })
+        }))
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -239,9 +235,8 @@ impl Drop for RingBytes {
     }
 }
 
-impl File for RingFile {
-    type Bytes = RingBytes;
-
+#[async_trait(?Send)]
+impl OpenFile for RingFile {
     async fn len(&self) -> io::Result<u64> {
         Ok(fstat(self.file())?.st_size.cast_unsigned())
     }
@@ -253,13 +248,13 @@ impl File for RingFile {
         }
     }
 
-    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<RingBytes>> {
+    fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
         // Whole blocks are read, whatever is wanted of them.
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
         let (begin, end) = (offset - skipped as u64, skipped + len);
         // At once: a stream that reads ahead polls its newest reads only when it has run out of older ones.
         let first = self.ring.read(self.file(), self.ring.buffer(end), 0, begin);
-        async move {
+        Box::pin(async move {
             let (mut filled, mut buffer) = first.await?;
             while filled < end {
                 let from = filled - filled % BLOCK_BYTES;
@@ -270,34 +265,28 @@ impl File for RingFile {
                 }
                 filled = from + count;
             }
-            Ok(RingBytes {
+            Ok(ReadBytes::new(RingBytes {
                 ring: self.ring.clone(),
                 buffer,
                 wanted: skipped..filled.clamp(skipped, end),
-            })
-        }
+            }))
+        })
     }
 
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.write(offset, bytes, false).await
     }
 
-    /// One operation instead of two: each costs a lone write a wake-up of the core, and of a thread of the kernel's.
-    async fn write_durably(&self, offset: u64, bytes: &[u8], written: impl FnOnce()) -> io::Result<()> {
-        let result = self.write(offset, bytes, true).await;
-        written();
-        result
-    }
-
     fn blocks(&self, len: usize) -> Blocks {
         self.ring.buffer(len)
     }
 
-    async fn write_blocks(&self, offset: u64, blocks: Blocks, written: impl FnOnce()) -> io::Result<()> {
-        if blocks.is_empty() || blocks.len() > PIECE_BYTES || !offset.is_multiple_of(BLOCK_BYTES as u64) {
-            return self.write_durably(offset, &blocks, written).await;
-        }
+    /// One operation instead of two: each costs a lone write a wake-up of the core, and of a thread of the kernel's.
+    async fn write_blocks(&self, offset: u64, blocks: Blocks, written: fn()) -> io::Result<()> {
         let writing = async {
+            if blocks.is_empty() || blocks.len() > PIECE_BYTES || !offset.is_multiple_of(BLOCK_BYTES as u64) {
+                return self.write(offset, &blocks, true).await;
+            }
             let (count, blocks) = self.write_piece(offset, blocks, true).await?;
             let rest = self.write(offset + count as u64, &blocks[count..], true).await;
             self.ring.recycle(blocks);
@@ -310,11 +299,6 @@ impl File for RingFile {
 
     async fn sync_data(&self) -> io::Result<()> {
         self.ring.sync(self.file(), true).await
-    }
-
-    async fn close(self) -> io::Result<()> {
-        // Everything that matters was synced.
-        Ok(())
     }
 }
 
@@ -336,7 +320,7 @@ impl RingFile {
         for offset in (before.next_multiple_of(BLOCK)..end).step_by(zeros.len()) {
             self.write(offset, &zeros[..RELEASE_BYTES.min(end - offset) as usize], false)
                 .await?;
-            super::pass().await;
+            defer().await;
         }
         Ok(rustix::fs::ftruncate(self.file(), len)?)
     }

@@ -3,7 +3,7 @@
 //! # How a core waits
 //! Everything that a core can wait for is looked at by the core itself, between its turns: its socket, its mesh rings, its files'
 //! completions ([`ring`]) and the few timers that are not the loop's own ([`timers`]). glommio gives the core its thread; its reactor, and
-//! the three rings that has, are never visited. When there is nothing to do and no task can run ([`tasks`]), [`Env::park`] first
+//! the three rings that has, are never visited. When there is nothing to do and no task can run ([`tasks`]), a park first
 //! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's bell and the rings' descriptors.
 //! Nothing can become runnable that this would hold up.
 //!
@@ -34,11 +34,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use generation_node::env::disk::Disk;
 use generation_node::env::tcp::Tcp;
-use generation_node::env::{CoreId, Datagram, Env, Transmit};
+use generation_node::env::{CoreId, Datagram, Env, Environment, Task, Transmit, defer};
 use generation_node::mesh::MeshMessage;
 use glommio::TaskQueueHandle;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -141,6 +142,8 @@ struct Core {
     stop_seen: Cell<bool>,
     /// A task of this core asked for the end of a park.
     woken: Cell<bool>,
+    /// What [`Core::advance`] has last returned in the park under way.
+    is_behind: Cell<bool>,
     /// Arrivals since the last park.
     arrivals: Cell<usize>,
     socket_state: Cell<SocketState>,
@@ -178,6 +181,7 @@ impl GlommioEnv {
                 under_way: Cell::new(0),
                 stop_seen: Cell::new(false),
                 woken: Cell::new(false),
+                is_behind: Cell::new(false),
                 arrivals: Cell::new(0),
                 socket_state: Cell::new(SocketState::Unknown),
                 collector: purge::Collector::default(),
@@ -203,7 +207,7 @@ impl GlommioEnv {
             if !core.runnable.any() {
                 core.sleep_without_socket(behind);
             } else if core.under_way.get() > 0 {
-                pass().await;
+                defer().await;
             }
         }
         drop(task);
@@ -216,6 +220,11 @@ impl GlommioEnv {
         let taken = self.core.tcp.set(Rc::clone(&tcp));
         taken.map_err(|_| io::Error::other("the core has its TCP listeners already"))?;
         Ok(tcp)
+    }
+
+    /// This core as the node takes it.
+    pub fn handle(&self) -> Env {
+        Env::new(self.clone())
     }
 
     /// Whether the kernel may fragment what is sent, in which case a path's MTU cannot be probed.
@@ -240,15 +249,13 @@ impl Drop for UnderWay {
     }
 }
 
-impl Env for GlommioEnv {
-    type Disk = RingDisk;
-
-    fn node_disk(&self) -> Option<RingDisk> {
-        self.core.disk.parent()
+impl Environment for GlommioEnv {
+    fn node_disk(&self) -> Option<Disk> {
+        self.core.disk.parent().map(Disk::new)
     }
 
-    fn disk(&self) -> RingDisk {
-        self.core.disk.clone()
+    fn disk(&self) -> Disk {
+        Disk::new(self.core.disk.clone())
     }
 
     fn core(&self) -> CoreId {
@@ -279,7 +286,7 @@ impl Env for GlommioEnv {
             .expect("the kernel's random generator, which has no way to fail once the machine has booted");
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    fn spawn_task(&self, task: Task) {
         let under_way = UnderWay::new(&self.core);
         let task = self.core.runnable.track(async move {
             task.await;
@@ -290,16 +297,13 @@ impl Env for GlommioEnv {
         spawned.expect("invariant: an executor has its default queue").detach();
     }
 
-    async fn sleep_until(&self, deadline: Instant) {
-        self.core.timers.sleep(deadline).await;
+    fn sleep_until(&self, deadline: Instant) -> Task {
+        Box::pin(self.core.timers.sleep(deadline))
     }
 
-    async fn yield_now(&self) {
-        let core = &*self.core;
-        core.advance();
-        if core.runnable.any() {
-            pass().await;
-        }
+    fn advance(&self) -> bool {
+        self.core.advance();
+        self.core.runnable.any()
     }
 
     fn receive(&self, limit: usize, datagrams: &mut Vec<Datagram>) -> usize {
@@ -318,16 +322,18 @@ impl Env for GlommioEnv {
         self.core.socket.transmit(transmit, payload)
     }
 
-    async fn is_port_closed(&self, addr: SocketAddr) -> bool {
-        let Ok(probe) = Probe::send(addr) else { return false };
-        let sent = Instant::now();
-        for wait_ms in PROBE_CHECKS_MS {
-            self.sleep_until(sent + Duration::from_millis(wait_ms)).await;
-            if probe.is_refused() {
-                return true;
+    fn is_port_closed(&self, addr: SocketAddr) -> Pin<Box<dyn Future<Output = bool> + '_>> {
+        Box::pin(async move {
+            let Ok(probe) = Probe::send(addr) else { return false };
+            let sent = Instant::now();
+            for wait_ms in PROBE_CHECKS_MS {
+                self.sleep_until(sent + Duration::from_millis(wait_ms)).await;
+                if probe.is_refused() {
+                    return true;
+                }
             }
-        }
-        false
+            false
+        })
     }
 
     fn allocations(&self) -> u64 {
@@ -344,16 +350,21 @@ impl Env for GlommioEnv {
         self.core.arrived(self.core.mesh.receive(limit, messages))
     }
 
-    async fn park(&self, deadline: Option<Instant>) {
+    fn poll_park(&self, context: &mut Context<'_>, deadline: Option<Instant>, mut is_resumed: bool) -> Poll<()> {
         let core = &*self.core;
-        let is_drained = core.socket_state.get() == SocketState::Drained;
-        core.note_socket(is_drained);
+        if !is_resumed {
+            core.note_socket(core.socket_state.get() == SocketState::Drained);
+        }
         loop {
-            let behind = core.advance();
-            if core.runnable.any() {
-                // It may be the task that parks, which then finds out why.
-                pass().await;
+            if !std::mem::take(&mut is_resumed) {
+                core.is_behind.set(core.advance());
+                if core.runnable.any() {
+                    // It may be the task that parks, which then finds out why.
+                    context.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
             }
+            let behind = core.is_behind.get();
             if core.woken.take() || core.has_work() || (!core.runnable.any() && core.wait(deadline, behind)) {
                 break;
             }
@@ -364,6 +375,7 @@ impl Env for GlommioEnv {
             }
         }
         core.take_notice();
+        Poll::Ready(())
     }
 
     fn forbid_spinning(&self) {
@@ -524,19 +536,6 @@ struct Ready {
     socket: bool,
     bell: bool,
     tcp: bool,
-}
-
-/// Lets the other tasks of the core that can run do so once.
-async fn pass() {
-    let mut passed = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut passed, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 fn timespec(duration: Duration) -> Timespec {

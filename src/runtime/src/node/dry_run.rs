@@ -7,7 +7,7 @@ use std::io;
 use futures_util::FutureExt as _;
 use generation_host::config::{self, Config};
 use generation_host::directory::{DataDirectory, DirectoryError};
-use generation_node::env::disk::Disk as _;
+use generation_node::env::disk::Disk;
 use generation_node::raft::journal::{Identity, OpenError};
 use generation_node::raft::shards::inspect;
 use generation_node::{CONTROLLER_DIRECTORY, Durability};
@@ -84,7 +84,7 @@ impl Prepared {
         );
         let mut needed_bytes = 0;
         for (path, identity, durability) in cores.chain(config.cluster.is_managed().then_some(controller)) {
-            let disk = ReadOnly(path.clone());
+            let disk = Disk::new(ReadOnly(path.clone()));
             let inspected = inspect(&disk, identity, durability).now_or_never();
             let failed = |error| NodeError::of_directory(data, path.clone(), error);
             let has_run = inspected.expect("invariant: this disk never waits").map_err(failed)?;

@@ -1,23 +1,23 @@
-//! A directory as a [`Disk`] that refuses every change. Its operations block, so their futures are ready at once.
+//! A directory as a [`Directory`] that refuses every change. Its operations block, so their futures are ready at once.
 
 use std::fs;
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 
-use generation_node::env::disk::{Disk, File, Open};
+use async_trait::async_trait;
+use generation_node::env::disk::{Directory, File, Open, OpenFile, ReadBytes, Reading};
 
 #[derive(Clone)]
 pub(super) struct ReadOnly(pub(super) PathBuf);
 
-pub(super) struct ReadOnlyFile(fs::File);
+struct ReadOnlyFile(fs::File);
 
 fn refused() -> io::Result<()> {
     Err(ErrorKind::ReadOnlyFilesystem.into())
 }
 
-impl Disk for ReadOnly {
-    type File = ReadOnlyFile;
-
+#[async_trait(?Send)]
+impl Directory for ReadOnly {
     async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         match fs::read_dir(self.0.join(directory)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -27,12 +27,12 @@ impl Disk for ReadOnly {
         }
     }
 
-    async fn open(&self, path: &str, how: Open) -> io::Result<ReadOnlyFile> {
+    async fn open(&self, path: &str, how: Open) -> io::Result<File> {
         let path = self.0.join(path);
         if how != Open::Read {
             rustix::fs::access(&path, rustix::fs::Access::WRITE_OK)?;
         }
-        fs::File::open(path).map(ReadOnlyFile)
+        Ok(File::new(ReadOnlyFile(fs::File::open(path)?)))
     }
 
     async fn create_directory(&self, _: &str) -> io::Result<()> {
@@ -58,18 +58,19 @@ impl Disk for ReadOnly {
     }
 }
 
-impl File for ReadOnlyFile {
-    type Bytes = Vec<u8>;
-
+#[async_trait(?Send)]
+impl OpenFile for ReadOnlyFile {
     async fn len(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
     }
 
-    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let (mut file, mut bytes) = (&self.0, Vec::with_capacity(len));
-        file.seek(SeekFrom::Start(offset))?;
-        file.take(len as u64).read_to_end(&mut bytes)?;
-        Ok(bytes)
+    fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
+        Box::pin(async move {
+            let (mut file, mut bytes) = (&self.0, Vec::with_capacity(len));
+            file.seek(SeekFrom::Start(offset))?;
+            file.take(len as u64).read_to_end(&mut bytes)?;
+            Ok(ReadBytes::new(bytes))
+        })
     }
 
     async fn allocate(&self, _: u64) -> io::Result<()> {
@@ -82,9 +83,5 @@ impl File for ReadOnlyFile {
 
     async fn sync_data(&self) -> io::Result<()> {
         refused()
-    }
-
-    async fn close(self) -> io::Result<()> {
-        Ok(())
     }
 }

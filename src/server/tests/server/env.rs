@@ -10,9 +10,8 @@ use std::sync::{Arc, mpsc};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use generation_node::env::disk::{BLOCK_BYTES, Disk as _, File as _, Open};
+use generation_node::env::disk::{BLOCK_BYTES, Open};
 use generation_node::env::{Env, Transmit};
-use generation_server::env::GlommioEnv;
 use generation_server::executors::Executors;
 use generation_server::net::port::{self, Port, PortError};
 use tempfile::TempDir;
@@ -26,7 +25,7 @@ fn open(cores: u16) -> Port {
 }
 
 /// Echoes every datagram with the core's index in front, until asked to stop.
-async fn echo(env: GlommioEnv) {
+async fn echo(env: Env) {
     let mut datagrams = Vec::new();
     while !env.stopping() {
         env.receive(64, &mut datagrams);
@@ -136,7 +135,7 @@ fn parking_ends_at_the_deadline_and_never_before() {
             open(1),
             None,
             scratch().path(),
-            move |env: GlommioEnv| async move {
+            move |env: Env| async move {
                 if with_task {
                     let sleeper = env.clone();
                     env.spawn(async move { sleeper.sleep_until(Instant::now() + HANG).await });
@@ -163,7 +162,7 @@ fn tasks_go_on_while_the_core_is_parked() {
         open(1),
         None,
         scratch().path(),
-        |env: GlommioEnv| async move {
+        |env: Env| async move {
             let done = std::rc::Rc::new(std::cell::Cell::new(0));
             for task in 1..=10_u64 {
                 let (inner, done) = (env.clone(), done.clone());
@@ -194,7 +193,7 @@ fn a_busy_core_still_serves_its_timers() {
         open(1),
         None,
         scratch().path(),
-        |env: GlommioEnv| async move {
+        |env: Env| async move {
             let done = std::rc::Rc::new(std::cell::Cell::new(false));
             let (inner, set) = (env.clone(), done.clone());
             env.spawn(async move {
@@ -223,7 +222,7 @@ fn a_request_to_stop_wakes_every_core() {
             open(3),
             None,
             scratch().path(),
-            move |env: GlommioEnv| async move {
+            move |env: Env| async move {
                 if with_task {
                     let sleeper = env.clone();
                     env.spawn(async move { sleeper.sleep_until(Instant::now() + HANG).await });
@@ -251,7 +250,7 @@ fn a_notice_from_another_thread_ends_the_park_under_way_or_the_next_one() {
         open(1),
         None,
         scratch().path(),
-        move |env: GlommioEnv| {
+        move |env: Env| {
             let (to_find, report) = (Arc::clone(&to_find), Arc::clone(&report));
             async move {
                 while !env.stopping() {
@@ -282,7 +281,7 @@ fn a_notice_from_another_thread_ends_the_park_under_way_or_the_next_one() {
 }
 
 /// Runs a future on a core with a directory of its own, and gives back what it returns.
-fn on_a_core<T, F>(work: impl Fn(GlommioEnv) -> F + Clone + Send + 'static) -> T
+fn on_a_core<T, F>(work: impl Fn(Env) -> F + Clone + Send + 'static) -> T
 where
     T: Send + 'static,
     F: Future<Output = T> + 'static,
@@ -295,7 +294,7 @@ where
 
 #[test]
 fn files_are_written_in_blocks_read_anywhere_and_renamed() {
-    on_a_core(async |env: GlommioEnv| {
+    on_a_core(async |env: Env| {
         let disk = env.disk();
         disk.create_directory("a/b").await.unwrap();
         let file = disk.open("a/b/file", Open::CreateNew).await.unwrap();
@@ -335,7 +334,7 @@ fn files_are_written_in_blocks_read_anywhere_and_renamed() {
 
 #[test]
 fn operations_that_nobody_waits_for_do_no_harm() {
-    on_a_core(async |env: GlommioEnv| {
+    on_a_core(async |env: Env| {
         let disk = env.disk();
         let file = disk.open("file", Open::CreateNew).await.unwrap();
         let bytes = vec![7; 16 * BLOCK_BYTES];
@@ -357,7 +356,7 @@ fn operations_that_nobody_waits_for_do_no_harm() {
 
 #[test]
 fn a_read_ends_with_its_file_whatever_its_buffer_held_before() {
-    on_a_core(async |env: GlommioEnv| {
+    on_a_core(async |env: Env| {
         let file = env.disk().open("file", Open::CreateNew).await.unwrap();
         let mut bytes: Vec<u8> = (0..9_usize << 20).map(|place| (place % 251) as u8).collect();
         file.write_at(0, &bytes).await.unwrap();
@@ -386,7 +385,7 @@ fn a_read_ends_with_its_file_whatever_its_buffer_held_before() {
 
 #[test]
 fn tasks_and_timers_go_on_while_a_core_is_parked() {
-    on_a_core(async |env: GlommioEnv| {
+    on_a_core(async |env: Env| {
         let begin = Instant::now();
         let count = Rc::new(Cell::new(0));
         for number in 0..10_u64 {
@@ -426,7 +425,7 @@ fn a_panic_on_one_core_stops_the_node_and_is_reported() {
         open(2),
         None,
         scratch().path(),
-        |env: GlommioEnv| async move {
+        |env: Env| async move {
             assert!(env.core() != 1, "core one gives up");
             echo(env).await;
         },
@@ -464,7 +463,7 @@ fn a_core_does_not_sleep_on_a_runnable_task_under_contention() {
         port,
         Some(&[0]),
         scratch().path(),
-        |env: GlommioEnv| async move {
+        |env: Env| async move {
             // Each park meets a task that can run, or will in a moment.
             let sleeper = env.clone();
             env.spawn(async move {

@@ -11,13 +11,13 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use generation_node::ShardConfig;
-use generation_node::env::Env as _;
-use generation_node::env::disk::Disk as _;
+use generation_node::env::Environment as _;
+use generation_node::env::disk::Disk;
 use generation_node::raft::journal::{Identity, Journal, JournalConfig, LogStore};
 use generation_node::raft::machine::{MachineConfig, StateMachine};
 use generation_node::raft::runtime::{Driver, Runtime, ambient, current, with_driver, within};
 use generation_node::raft::types::Types;
-use generation_server::env::{CoreParts, GlommioEnv, MESH_CAPACITY, RingDisk, Shared, mesh};
+use generation_server::env::{CoreParts, GlommioEnv, MESH_CAPACITY, Shared, mesh};
 use generation_server::executors::IO_MEMORY_BYTES;
 use generation_server::net::port;
 use glommio::{LocalExecutorBuilder, Placement};
@@ -28,7 +28,7 @@ use tempfile::TempDir;
 
 thread_local! {
     /// The disk of the core that runs on this thread.
-    static DISK: RefCell<Option<RingDisk>> = const { RefCell::new(None) };
+    static DISK: RefCell<Option<Disk>> = const { RefCell::new(None) };
 }
 
 /// Runs each future on an executor of its own, with a core's environment.
@@ -53,7 +53,7 @@ impl Driver for Executor {
             });
             let env = env.unwrap();
             DISK.set(Some(env.disk()));
-            env.drive(within(ambient(env.clone()), future)).await;
+            env.drive(within(ambient(env.handle()), future)).await;
             DISK.take();
         });
     }
@@ -77,11 +77,11 @@ struct Stores {
     count: AtomicU32,
 }
 
-impl StoreBuilder<Types, LogStore<RingDisk>, StateMachine<RingDisk>> for Stores {
-    async fn build(&self) -> Result<((), LogStore<RingDisk>, StateMachine<RingDisk>), StorageError<Types>> {
+impl StoreBuilder<Types, LogStore, StateMachine> for Stores {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<Types>> {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
-        let disk = DISK.with_borrow(|disk| disk.as_ref().expect("it runs on a core").inner(&number.to_string()));
-        let disk = disk.unwrap();
+        let disk = DISK.with_borrow(Clone::clone).expect("it runs on a core");
+        let disk = disk.below(&number.to_string()).await.unwrap();
         let config = JournalConfig {
             identity: Identity {
                 cluster: 7,

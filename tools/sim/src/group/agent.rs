@@ -8,7 +8,7 @@ use generation_engine::batch::{BatchWriter, Operation};
 use generation_engine::machine::Reply as Answer;
 use generation_engine::session::SessionWrite;
 use generation_engine::{Command, Condition, Outcome as Executed, Version};
-use generation_node::env::Env;
+use generation_node::env::Environment as _;
 use generation_node::raft::journal::Space;
 use generation_node::raft::replica::{Leader, Outcome as Proposed, ReadError};
 

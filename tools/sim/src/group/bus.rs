@@ -8,14 +8,14 @@ use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use bytes::Bytes;
-use generation_node::env::Env;
+use generation_node::env::Environment as _;
 use generation_node::raft::journal::Journal;
-use generation_node::raft::network::{CallError, Transport};
 use generation_node::raft::replica::Replica;
 use generation_node::raft::runtime::{ambient, within};
+use generation_node::raft::transport::{CallError, Carrier};
 
-use crate::disk::SimDisk;
 use crate::env::SimEnv;
 use crate::network::Host;
 use crate::sleep::until;
@@ -74,8 +74,8 @@ pub(super) fn slot<T>() -> (Slot<T>, Slot<T>) {
 
 /// What a node serves.
 pub(super) struct Replicas {
-    pub(super) shards: Vec<Replica<SimDisk, Bus>>,
-    pub(super) journal: Journal<SimDisk>,
+    pub(super) shards: Vec<Replica>,
+    pub(super) journal: Journal,
 }
 
 /// Where replicas are found.
@@ -92,7 +92,7 @@ impl Hosts {
         self.0.borrow().get(&node)?.upgrade()
     }
 
-    fn replica(&self, node: usize, shard: u16) -> Option<Replica<SimDisk, Bus>> {
+    fn replica(&self, node: usize, shard: u16) -> Option<Replica> {
         self.replicas(node)?.shards.get(usize::from(shard)).cloned()
     }
 }
@@ -107,11 +107,7 @@ pub(super) async fn ask<T: 'static, F: Future<Output = T> + 'static>(
 ) -> Option<T> {
     let slot = Slot::new();
     let from = env.node;
-    let over_there = SimEnv {
-        node: to,
-        core: 0,
-        ..env.clone()
-    };
+    let over_there = SimEnv::new(&env.world, to, 0);
     if let Some(at) = travel(env, from, to) {
         let (answer, home) = (slot.clone(), env.clone());
         let task = async move {
@@ -125,12 +121,8 @@ pub(super) async fn ask<T: 'static, F: Future<Output = T> + 'static>(
                 over_there.world.borrow_mut().spawned.push((from, Box::pin(task)));
             }
         };
-        let over_there = SimEnv {
-            node: to,
-            core: 0,
-            ..env.clone()
-        };
-        let task = within(ambient(over_there), task);
+        let over_there = SimEnv::new(&env.world, to, 0);
+        let task = within(ambient(over_there.handle()), task);
         env.world.borrow_mut().spawned.push((to, Box::pin(task)));
     }
     let mut late = pin!(env.sleep_until(deadline));
@@ -165,9 +157,10 @@ pub(super) struct Bus {
     pub(super) hosts: Rc<Hosts>,
 }
 
-impl Transport for Bus {
+#[async_trait(?Send)]
+impl Carrier for Bus {
     async fn call(
-        &self,
+        self: Rc<Self>,
         node: u64,
         shard: u16,
         kind: u8,
@@ -185,7 +178,7 @@ impl Transport for Bus {
         ask(&self.env, to, deadline, serve).await.ok_or(CallError::Timeout)
     }
 
-    fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
+    fn tell(self: Rc<Self>, node: u64, shard: u16, kind: u8, payload: Bytes) {
         let (bus, deadline) = (self.clone(), self.env.now() + TOLD);
         self.env.spawn(async move {
             // It may be lost.

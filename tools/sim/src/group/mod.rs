@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::Env;
+use generation_node::env::Environment as _;
 use generation_node::raft::runtime::{ambient, within};
 
 use self::agent::Agent;
@@ -221,7 +221,7 @@ impl Clients for Group {
     fn started(&mut self, sim: &mut Sim, node: usize) {
         let env = sim.env(node, 0);
         let serve = node::serve(env.clone(), Rc::clone(&self.shared), sim.starts(node));
-        sim.spawn(node, within(ambient(env), serve));
+        sim.spawn(node, within(ambient(env.handle()), serve));
     }
 
     fn audit(&mut self, _shards: u16) {

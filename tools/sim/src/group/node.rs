@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use generation_engine::session::SessionLimits;
 use generation_engine::{Policy, ShardConfig};
-use generation_node::env::Env;
+use generation_node::env::Environment as _;
 use generation_node::raft::journal::{Identity, Journal, JournalConfig, OpenError};
 use generation_node::raft::machine::MachineConfig;
 use generation_node::raft::replica::{Beginning, Replica, ReplicaConfig, ReplicaError, Timing};
 use generation_node::raft::runtime::ambient;
+use generation_node::raft::transport::Transport;
 use generation_node::raft::types::Place;
 
 use super::bus::{Bus, Replicas};
@@ -34,7 +35,7 @@ type Seen = (u64, u64, u64, bool, Option<u64>);
 /// When what is on its disk cannot be used: nothing that happens to it in a run makes it so.
 pub(super) async fn serve(env: SimEnv, shared: Rc<Shared>, start: u32) {
     let GroupSetup { nodes, shards, .. } = shared.setup;
-    let ambient = ambient(env.clone());
+    let ambient = ambient(env.handle());
     let config = JournalConfig {
         identity: Identity {
             cluster: 1,
@@ -92,7 +93,7 @@ pub(super) async fn serve(env: SimEnv, shared: Rc<Shared>, start: u32) {
             env: env.clone(),
             hosts: Rc::clone(&shared.hosts),
         };
-        let replica = Replica::start(Rc::clone(&ambient), &journal, env.disk(), bus, config).await;
+        let replica = Replica::start(Rc::clone(&ambient), &journal, env.disk(), Transport::over(bus), config).await;
         replicas.shards.push(match replica {
             Ok(replica) => replica,
             Err(ReplicaError::Snapshots { error, .. }) if error.kind() != ErrorKind::InvalidData => env.die(),
@@ -125,7 +126,7 @@ fn look(env: &SimEnv, shared: &Rc<Shared>, replicas: &Rc<Replicas>, start: u32, 
     if let Some(shard) = due {
         let replica = replicas.shards[shard].clone();
         let task = async move { replica.snapshot().await };
-        env.spawn(generation_node::raft::runtime::within(ambient(env.clone()), task));
+        env.spawn(generation_node::raft::runtime::within(ambient(env.handle()), task));
     }
     let at = at(env);
     for (shard, replica) in replicas.shards.iter().enumerate() {

@@ -8,18 +8,14 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::Env;
-use generation_node::env::disk::{BLOCK_BYTES, Disk, File, Open};
-use generation_sim::{Dice, DiskImage, Kill, Sim, SimDisk, SimEnv, Weather};
+use generation_node::env::Environment as _;
+use generation_node::env::disk::{BLOCK_BYTES, Disk, Open};
+use generation_sim::{Dice, DiskImage, Kill, Sim, SimEnv, Weather};
 
 const SECTOR_BYTES: usize = 512;
 
 /// Runs a task on a machine of its own and gives its result.
-fn on_disk<T: 'static, F: Future<Output = T> + 'static>(
-    sim: &mut Sim,
-    node: usize,
-    task: impl FnOnce(SimDisk) -> F,
-) -> T {
+fn on_disk<T: 'static, F: Future<Output = T> + 'static>(sim: &mut Sim, node: usize, task: impl FnOnce(Disk) -> F) -> T {
     let result = Rc::new(RefCell::new(None));
     let (disk, slot) = (sim.env(node, 0).disk(), Rc::clone(&result));
     let task = task(disk);
@@ -183,7 +179,7 @@ fn a_process_that_is_killed_leaves_what_it_had_written() {
     let bytes = on_disk(&mut sim, node, |disk| async move {
         disk.open("f", Open::Read).await?.read_at(0, 9_999).await
     });
-    assert_eq!(bytes.unwrap(), block(7));
+    assert_eq!(*bytes.unwrap(), block(7));
 }
 
 #[test]
@@ -294,7 +290,7 @@ fn writes_fail_go_astray_and_bits_flip_where_asked() {
         disk.sync_directory("").await.unwrap();
     });
     sim.set_disk_weather(node, |weather| weather.write_error_per_mille = 1_000);
-    let write = |disk: SimDisk| async move { disk.open("f", Open::Write).await.unwrap().write_at(0, &block(9)).await };
+    let write = |disk: Disk| async move { disk.open("f", Open::Write).await.unwrap().write_at(0, &block(9)).await };
     assert!(on_disk(&mut sim, node, write).is_err());
     sim.set_disk_weather(node, |weather| {
         weather.write_error_per_mille = 0;
@@ -329,7 +325,7 @@ fn writes_fail_go_astray_and_bits_flip_where_asked() {
     // The node finds what was put in.
     sim.replace_disk(node, image);
     sim.start(node);
-    let read = |disk: SimDisk| async move {
+    let read = |disk: Disk| async move {
         disk.open("f", Open::Read)
             .await
             .unwrap()
@@ -337,7 +333,7 @@ fn writes_fail_go_astray_and_bits_flip_where_asked() {
             .await
             .unwrap()
     };
-    assert_eq!(on_disk(&mut sim, node, read), flipped);
+    assert_eq!(*on_disk(&mut sim, node, read), flipped);
 }
 
 #[test]

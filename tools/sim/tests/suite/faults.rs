@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::common::*;
-use generation_node::env::Env;
+use generation_node::env::Environment as _;
 use generation_proto::{Operation, RequestOptions};
 use generation_sim::{Ambush, Host, Kill, NodeSetup, Sim, Strike, Weather};
+
+use crate::common::*;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -123,7 +124,7 @@ fn spawn_passer(sim: &mut Sim, node: usize) -> Rc<RefCell<Vec<&'static str>>> {
         for point in ["before", "after"] {
             env.point(point);
             log.borrow_mut().push(point);
-            env.yield_now().await;
+            generation_node::env::defer().await;
         }
     });
     passed

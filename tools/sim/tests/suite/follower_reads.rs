@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::Env;
+use generation_node::env::Environment as _;
 use generation_node::peers::PeerId;
 use generation_proto::{Operation, Status};
 use generation_sim::Host;

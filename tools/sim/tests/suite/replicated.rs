@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::common::*;
 use generation_node::{Durability, Replication, Timing, points};
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
@@ -10,6 +9,8 @@ use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSes
 use generation_sim::{
     Bandwidth, Bottleneck, ClientIdentity, ClosedPorts, DiskImage, Host, Kill, NodeSetup, Sim, Weather,
 };
+
+use crate::common::*;
 
 pub(crate) const SHARDS: u16 = 3;
 
@@ -1050,7 +1051,7 @@ fn a_follower_confirms_only_the_replica_and_the_vote_that_it_follows() {
         request.extend(numbers.iter().flat_map(|number| number.to_le_bytes()));
     }
     let (to, deadline) = (generation_node::peers::PeerId { node: 2, core: 0 }, sim.env(0, 0));
-    let deadline = generation_node::env::Env::now(&deadline) + Duration::from_secs(1);
+    let deadline = generation_node::env::Environment::now(&deadline) + Duration::from_secs(1);
     let (peers, reply) = (sim.peers(0, 0), std::rc::Rc::new(std::cell::Cell::new(None)));
     let slot = reply.clone();
     sim.spawn(0, async move {

@@ -22,7 +22,6 @@ use super::refusal::{Answer, refused, write_failure};
 use super::sizing::Resizer;
 use super::splits::Splitting;
 use super::{POLL_INTERVAL, access, addresses};
-use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerError, PeerId};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::types::view::CONTROLLER;
@@ -72,15 +71,15 @@ impl Question {
 }
 
 /// See the module.
-pub(crate) struct Admin<D: Disk> {
-    pub(super) group: Rc<RecordGroup<D>>,
-    pub(super) planner: Rc<Planner<D>>,
-    pub(super) splitting: Rc<Splitting<D>>,
-    pub(super) founder: Founder<D>,
+pub(crate) struct Admin {
+    pub(super) group: Rc<RecordGroup>,
+    pub(super) planner: Rc<Planner>,
+    pub(super) splitting: Rc<Splitting>,
+    pub(super) founder: Founder,
     pub(super) resizer: Resizer,
 }
 
-impl<D: Disk> Admin<D> {
+impl Admin {
     /// Answers an administrator.
     pub(crate) async fn ask(&self, question: Question, body: Bytes) -> Answer {
         let Question::Cluster(verb) = question else {

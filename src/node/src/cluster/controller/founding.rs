@@ -25,7 +25,6 @@ use super::group::RecordGroup;
 use super::refusal::{Answer, malformed, refused, write_failure};
 use super::splits::Splitting;
 use super::survey::Survey;
-use crate::env::disk::Disk;
 use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Timeout for the controller's first election.
@@ -38,13 +37,13 @@ const FORMERLY_STATIC: Founding = Founding {
 };
 
 /// See the module.
-pub(super) struct Founder<D: Disk> {
-    pub(super) group: Rc<RecordGroup<D>>,
-    pub(super) survey: Rc<Survey<D>>,
-    pub(super) splitting: Rc<Splitting<D>>,
+pub(super) struct Founder {
+    pub(super) group: Rc<RecordGroup>,
+    pub(super) survey: Rc<Survey>,
+    pub(super) splitting: Rc<Splitting>,
 }
 
-impl<D: Disk> Founder<D> {
+impl Founder {
     /// Bootstraps a cluster on this node.
     pub(super) async fn bootstrap(&self, body: &[u8]) -> Answer {
         let founding = Founding::decode(body).ok_or_else(|| malformed(Verb::Found))?;

@@ -24,15 +24,12 @@ use super::roster::Roster;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
 use crate::env::CoreId;
-use crate::env::disk::Disk;
-use crate::env::rooted::Rooted;
 use crate::peers::Peers;
 use crate::raft::journal::{Identity, JournalConfig};
 use crate::raft::machine::{MachineConfig, SessionLimits};
 use crate::raft::replica::{Outcome, Replica};
 use crate::raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime};
 use crate::raft::shards::{Durability, Shards, ShardsConfig};
-use crate::raft::transport::{PeerReplica, PeerTransport};
 use crate::raft::types::{Place, ReplicaId};
 use crate::types::config::{CoreConfig, Replication};
 use crate::types::view::{CONTROLLER, View, Views};
@@ -120,25 +117,25 @@ pub(super) fn shards_config(config: &CoreConfig, replication: &Replication, jour
 }
 
 /// See the module.
-pub(crate) struct RecordGroup<D: Disk> {
+pub(crate) struct RecordGroup {
     pub(super) own: LocalNode,
     pub(super) agreement: Rc<Agreement>,
     pub(super) peers: Peers,
     pub(super) views: Views,
     pub(super) roster: Roster,
-    pub(crate) shards: Shards<Rooted<D>, PeerTransport>,
-    pub(crate) quiescer: Rc<Quiescer<Rooted<D>>>,
+    pub(crate) shards: Shards,
+    pub(crate) quiescer: Rc<Quiescer>,
     pub(super) wake: Box<dyn Fn()>,
-    pub(super) records: RecordStore<D>,
+    pub(super) records: RecordStore,
     /// Held from reading the records that a decision depends on until its change is written.
     pub(super) deciding: LocalMutex<()>,
     /// After the start of a sole voter: nothing is decided until the other nodes' records were compared, or a timeout has passed.
     pub(super) is_comparing: Cell<bool>,
 }
 
-impl<D: Disk> RecordGroup<D> {
+impl RecordGroup {
     /// The local replica, if this node is a member.
-    pub(crate) fn replica(&self) -> Option<Replica<Rooted<D>, PeerTransport>> {
+    pub(crate) fn replica(&self) -> Option<Replica> {
         self.shards.replica(CONTROLLER)
     }
 
@@ -307,7 +304,7 @@ impl<D: Disk> RecordGroup<D> {
     }
 
     /// The replica, if it is unproven.
-    pub(super) fn unproven(&self) -> Option<PeerReplica<Rooted<D>>> {
+    pub(super) fn unproven(&self) -> Option<Replica> {
         self.replica().filter(|replica| replica.sole_voter().is_unproven())
     }
 

@@ -85,13 +85,12 @@ use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
-use crate::env::rooted::Rooted;
 use crate::peers::Peers;
 use crate::raft::joining::Placement;
 use crate::raft::replica::{Replica, Timing};
 use crate::raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};
 use crate::raft::shards::{Durability, Shards, ShardsError};
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::Transport;
 use crate::types::config::{CoreConfig, Replication};
 use crate::types::view::Views;
 
@@ -108,20 +107,20 @@ const LEADER_SILENCE: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// See the module's documentation. It lives on core 0.
-pub(crate) struct Controller<D: Disk> {
-    pub(crate) group: Rc<RecordGroup<D>>,
-    pub(crate) survey: Rc<Survey<D>>,
-    pub(crate) admin: Admin<D>,
-    pub(crate) rollback: Rc<Rollback<D>>,
+pub(crate) struct Controller {
+    pub(crate) group: Rc<RecordGroup>,
+    pub(crate) survey: Rc<Survey>,
+    pub(crate) admin: Admin,
+    pub(crate) rollback: Rc<Rollback>,
     puller: Rc<Puller>,
-    planner: Rc<Planner<D>>,
-    splitting: Rc<Splitting<D>>,
+    planner: Rc<Planner>,
+    splitting: Rc<Splitting>,
     /// Attempts to correct this node's record.
     own_record: Retry,
     names: Names,
 }
 
-impl<D: Disk> std::fmt::Debug for Controller<D> {
+impl std::fmt::Debug for Controller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Controller")
             .field("version", &self.group.records.version())
@@ -130,7 +129,7 @@ impl<D: Disk> std::fmt::Debug for Controller<D> {
 }
 
 /// What a controller is opened with.
-pub(crate) struct Opening<'a, D: Disk> {
+pub(crate) struct Opening<'a> {
     pub(crate) config: &'a CoreConfig,
     pub(crate) replication: &'a Replication,
     pub(crate) agreement: Rc<Agreement>,
@@ -139,11 +138,11 @@ pub(crate) struct Opening<'a, D: Disk> {
     /// A random id for the journal, used if it is created now.
     pub(crate) journal: u128,
     pub(crate) ambient: Rc<dyn Ambient>,
-    pub(crate) disk: D,
+    pub(crate) disk: Disk,
     pub(crate) peers: Peers,
-    pub(crate) transport: PeerTransport,
+    pub(crate) transport: Transport,
     pub(crate) views: Views,
-    pub(crate) splitter: Rc<Splitter<D>>,
+    pub(crate) splitter: Rc<Splitter>,
     /// The persisted records.
     pub(crate) cluster: Cluster,
     /// Some core has a replica of a shard.
@@ -153,9 +152,9 @@ pub(crate) struct Opening<'a, D: Disk> {
     pub(crate) wake: Box<dyn Fn()>,
 }
 
-impl<D: Disk> Controller<D> {
+impl Controller {
     /// Opens the journal, and the replica if there is one.
-    pub(crate) async fn open(opening: Opening<'_, D>) -> Result<Rc<Self>, ShardsError> {
+    pub(crate) async fn open(opening: Opening<'_>) -> Result<Rc<Self>, ShardsError> {
         let Opening {
             config,
             replication,
@@ -175,7 +174,7 @@ impl<D: Disk> Controller<D> {
             now,
             wake,
         } = opening;
-        let own_disk = Rooted::open(disk.clone(), CONTROLLER_DIRECTORY).await?;
+        let own_disk = disk.below(CONTROLLER_DIRECTORY).await?;
         let shards = Shards::open(
             ambient,
             own_disk,
@@ -231,9 +230,9 @@ impl<D: Disk> Controller<D> {
     }
 
     fn new(
-        group: Rc<RecordGroup<D>>,
+        group: Rc<RecordGroup>,
         puller: Rc<Puller>,
-        splitter: Rc<Splitter<D>>,
+        splitter: Rc<Splitter>,
         (config, has_replicas): (&CoreConfig, bool),
         now: Instant,
     ) -> Self {
@@ -274,7 +273,7 @@ impl<D: Disk> Controller<D> {
         let now = CoreInstant::now().get();
         self.group.load_applied_records();
         self.sync_names(now);
-        let has_leader = |replica: Replica<_, _>| replica.leads() || replica.silence() < LEADER_SILENCE;
+        let has_leader = |replica: Replica| replica.leads() || replica.silence() < LEADER_SILENCE;
         // A leader that was replaced while suspended may still believe that it leads.
         let is_behind = self.survey.newest_announced() > self.group.records.version();
         // A sole voter has all records, or else must not mix another history into its own.

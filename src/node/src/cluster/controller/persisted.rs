@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 
 use generation_engine::cluster::Cluster;
 
-use crate::env::disk::{BLOCK_BYTES, Disk, File as _, Open};
+use crate::env::disk::{BLOCK_BYTES, Disk, Open};
 
 /// Where core 0 keeps, below its directory, who belongs to the cluster. A node without it belongs to none.
 pub const RECORDS_FILE: &str = "cluster/records";
@@ -14,7 +14,7 @@ const NEW_FILE: &str = "cluster/records.new";
 const DIRECTORY: &str = "cluster";
 
 /// Reads what was kept last. Without a file, or with one that cannot be read, nothing is known: the others are asked.
-pub(crate) async fn load<D: Disk>(disk: &D) -> io::Result<Cluster> {
+pub(crate) async fn load(disk: &Disk) -> io::Result<Cluster> {
     let file = match disk.open(RECORDS_FILE, Open::Read).await {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Cluster::new()),
@@ -42,7 +42,7 @@ pub(crate) async fn load<D: Disk>(disk: &D) -> io::Result<Cluster> {
 }
 
 /// Keeps them, durably when it returns.
-pub(crate) async fn save<D: Disk>(disk: &D, cluster: &Cluster) -> io::Result<()> {
+pub(crate) async fn save(disk: &Disk, cluster: &Cluster) -> io::Result<()> {
     let records = cluster.encode();
     let mut bytes = Vec::with_capacity(records.len() + BLOCK_BYTES);
     bytes.extend((records.len() as u32).to_le_bytes());

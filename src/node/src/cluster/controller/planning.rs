@@ -22,7 +22,6 @@ use super::refusal::{malformed, refused};
 use super::splits::Splitting;
 use super::survey::Survey;
 use super::{addresses, databases, memory, settings};
-use crate::env::disk::Disk;
 use crate::raft::runtime::CoreInstant;
 
 /// Interval between planning rounds.
@@ -36,21 +35,16 @@ const UNREPORTED_MS: u64 = 3_000;
 const EMPTY_LAG: u64 = 1 << 32;
 
 /// See the module.
-pub(super) struct Planner<D: Disk> {
-    group: Rc<RecordGroup<D>>,
-    survey: Rc<Survey<D>>,
-    splitting: Rc<Splitting<D>>,
+pub(super) struct Planner {
+    group: Rc<RecordGroup>,
+    survey: Rc<Survey>,
+    splitting: Rc<Splitting>,
     planned_at: Cell<Instant>,
     placements: Placements,
 }
 
-impl<D: Disk> Planner<D> {
-    pub(super) fn new(
-        group: Rc<RecordGroup<D>>,
-        survey: Rc<Survey<D>>,
-        splitting: Rc<Splitting<D>>,
-        now: Instant,
-    ) -> Self {
+impl Planner {
+    pub(super) fn new(group: Rc<RecordGroup>, survey: Rc<Survey>, splitting: Rc<Splitting>, now: Instant) -> Self {
         Self {
             group,
             survey,

@@ -10,7 +10,6 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use super::records::RecordStore;
 use super::roster::Roster;
 use super::{PEER_TIMEOUT, TICK_INTERVAL};
-use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::types::peers::PeerNode;
@@ -159,7 +158,7 @@ impl Puller {
     /// Fetches newer records if a pull is due. It asks the controller's members first and then a few other nodes, because every member that
     /// this node knows may have been replaced while it was down.
     /// `newest` is the newest announced version, and `newer` are the nodes that have reported one above this node's.
-    pub(super) async fn pull_if_due<D: Disk>(&self, store: &RecordStore<D>, newest: u64, newer: &[u64], now: Instant) {
+    pub(super) async fn pull_if_due(&self, store: &RecordStore, newest: u64, newer: &[u64], now: Instant) {
         let version = store.version();
         let is_behind = self.schedule.is_behind(version, newest);
         if !self

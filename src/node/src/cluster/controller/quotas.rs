@@ -17,7 +17,6 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use super::records::RecordStore;
 use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
-use crate::env::disk::Disk;
 use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Shards that count at a time.
@@ -39,8 +38,8 @@ pub(super) enum Fit {
 }
 
 /// See the module.
-pub(super) struct QuotaCheck<D: Disk> {
-    splitter: Rc<Splitter<D>>,
+pub(super) struct QuotaCheck {
+    splitter: Rc<Splitter>,
     /// The last count: what was wanted with which shards and databases, when, and its outcome.
     last: RefCell<Option<(About, Instant, Fit)>>,
 }
@@ -51,8 +50,8 @@ fn about(cluster: &Cluster, wanted: Wanted) -> About {
     (wanted, cluster.shard_count(), databases::of(cluster))
 }
 
-impl<D: Disk> QuotaCheck<D> {
-    pub(super) const fn new(splitter: Rc<Splitter<D>>) -> Self {
+impl QuotaCheck {
+    pub(super) const fn new(splitter: Rc<Splitter>) -> Self {
         Self {
             splitter,
             last: RefCell::new(None),
@@ -74,7 +73,7 @@ impl<D: Disk> QuotaCheck<D> {
     }
 
     /// The shortage that is found in the time that an operator's request has.
-    pub(super) async fn quick_shortage(&self, records: &RecordStore<D>, wanted: Wanted) -> Option<Shortage> {
+    pub(super) async fn quick_shortage(&self, records: &RecordStore, wanted: Wanted) -> Option<Shortage> {
         let mut found = None;
         // What was found until the timeout counts.
         let _ = Runtime::timeout(REQUEST_PATIENCE, self.find_shortage(records, wanted, &mut found)).await;
@@ -82,7 +81,7 @@ impl<D: Disk> QuotaCheck<D> {
     }
 
     /// Whether what is `wanted` fits, however long it takes to find out.
-    pub(super) async fn fit(&self, records: &RecordStore<D>, wanted: Wanted) -> Fit {
+    pub(super) async fn fit(&self, records: &RecordStore, wanted: Wanted) -> Fit {
         if let Some(fit) = self.get(&records.get(), wanted) {
             return fit;
         }
@@ -97,12 +96,7 @@ impl<D: Disk> QuotaCheck<D> {
     }
 
     /// Adds each shortage to `found`. Returns a shard that has not answered, if there is one.
-    async fn find_shortage(
-        &self,
-        records: &RecordStore<D>,
-        wanted: Wanted,
-        found: &mut Option<Shortage>,
-    ) -> Option<u16> {
+    async fn find_shortage(&self, records: &RecordStore, wanted: Wanted, found: &mut Option<Shortage>) -> Option<u16> {
         let divided = quotas::divided(&records.get());
         if divided == 0 {
             return None;

@@ -20,8 +20,8 @@ use crate::raft::runtime::Runtime;
 const SAVE_POLL: Duration = Duration::from_millis(2);
 
 /// See the module.
-pub(super) struct RecordStore<D> {
-    disk: D,
+pub(super) struct RecordStore {
+    disk: Disk,
     cluster: RefCell<Cluster>,
     persisted_version: Cell<u64>,
     is_saving: Cell<bool>,
@@ -29,9 +29,9 @@ pub(super) struct RecordStore<D> {
     loaded_index: Cell<u64>,
 }
 
-impl<D: Disk> RecordStore<D> {
+impl RecordStore {
     /// `cluster` is what `disk` has.
-    pub(super) fn new(disk: D, cluster: Cluster) -> Self {
+    pub(super) fn new(disk: Disk, cluster: Cluster) -> Self {
         Self {
             disk,
             persisted_version: Cell::new(cluster.version()),
@@ -61,7 +61,7 @@ impl<D: Disk> RecordStore<D> {
     }
 
     /// Adds encoded records from another node.
-    pub(super) fn apply_delta(&self, delta: &[u8]) -> Result<(), impl std::fmt::Display + use<D>> {
+    pub(super) fn apply_delta(&self, delta: &[u8]) -> Result<(), impl std::fmt::Display + use<>> {
         self.cluster.borrow_mut().apply_delta(delta).map(drop)
     }
 
@@ -71,7 +71,7 @@ impl<D: Disk> RecordStore<D> {
     }
 
     /// Copies the newer records from the state machine of the controller's replica.
-    pub(super) fn load_applied(&self, state: &StateMachine<impl Disk>) {
+    pub(super) fn load_applied(&self, state: &StateMachine) {
         let Some(applied) = state.applied() else {
             return;
         };
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn records_are_handed_to_the_cores_only_once_they_are_persisted() {
         let (bench, disk) = (Bench::new(), MemoryDisk::default());
-        let store = RecordStore::new(disk.clone(), at_version(1));
+        let store = RecordStore::new(disk.handle(), at_version(1));
         assert!(!bench.run(store.persist()), "the file is up to date");
         store.replace(at_version(5));
         disk.fail_at(Some("records"));
@@ -168,13 +168,13 @@ mod tests {
         assert!(bench.run(store.persist()));
         assert_eq!(store.persisted_after(4).unwrap().version(), 5);
         assert!(store.persisted_after(5).is_none());
-        assert_eq!(bench.run(persisted::load(&disk)).unwrap().version(), 5);
+        assert_eq!(bench.run(persisted::load(&disk.handle())).unwrap().version(), 5);
     }
 
     #[test]
     fn older_records_replace_the_copy_only_if_they_reach_the_disk() {
         let (bench, disk) = (Bench::new(), MemoryDisk::default());
-        let store = RecordStore::new(disk.clone(), at_version(5));
+        let store = RecordStore::new(disk.handle(), at_version(5));
         for (failing, version) in [(Some("records"), 5), (None, 2)] {
             disk.fail_at(failing);
             assert_eq!(bench.run(store.overwrite(at_version(2))), failing.is_none());

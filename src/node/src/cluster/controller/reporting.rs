@@ -8,12 +8,10 @@ use bytes::Bytes;
 
 use super::report::{Led, Report};
 use crate::env::CoreId;
-use crate::env::disk::Disk;
 use crate::peers::PeerId;
 use crate::raft::joining::LAG;
 use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;
-use crate::raft::transport::PeerTransport;
 use crate::types::gossip::LeaderHint;
 use crate::types::view::CONTROLLER;
 
@@ -125,12 +123,7 @@ impl PeerReports {
 }
 
 /// The leader's report of a shard, without its size and load.
-pub(crate) fn led_by<D: Disk>(
-    shards: &Shards<D, PeerTransport>,
-    shard: u16,
-    core: CoreId,
-    replica: &Replica<D, PeerTransport>,
-) -> Led {
+pub(crate) fn led_by(shards: &Shards, shard: u16, core: CoreId, replica: &Replica) -> Led {
     let members = replica.members();
     let (voting, learning): (Vec<_>, Vec<_>) = members.all.iter().partition(|(id, _)| members.voters.contains(id));
     let voters: BTreeSet<u64> = voting.into_iter().map(|(_, place)| place.node).collect();

@@ -25,12 +25,10 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use super::TICK_INTERVAL;
 use super::group::{RecordGroup, state_of};
 use super::pulling::Puller;
-use crate::env::disk::Disk;
-use crate::env::rooted::Rooted;
 use crate::raft::joining::deferral;
 use crate::raft::machine::MachineConfig;
+use crate::raft::replica::Replica;
 use crate::raft::runtime::{CoreInstant, Runtime};
-use crate::raft::transport::PeerReplica;
 use crate::types::view::CONTROLLER;
 
 /// How far the first id of a restarted group is above the log index of the newest record, to clear the ids that the lost group drew.
@@ -40,8 +38,8 @@ const ID_MARGIN: u64 = 1 << 16;
 type Records = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
 /// The state of the check.
-pub(crate) struct Rollback<D: Disk> {
-    group: Rc<RecordGroup<D>>,
+pub(crate) struct Rollback {
+    group: Rc<RecordGroup>,
     puller: Rc<Puller>,
     /// The nodes whose records are known to be part of this node's history.
     compared: RefCell<BTreeSet<u64>>,
@@ -49,8 +47,8 @@ pub(crate) struct Rollback<D: Disk> {
     is_replaced: Cell<bool>,
 }
 
-impl<D: Disk> Rollback<D> {
-    pub(super) fn new(group: Rc<RecordGroup<D>>, puller: Rc<Puller>) -> Self {
+impl Rollback {
+    pub(super) fn new(group: Rc<RecordGroup>, puller: Rc<Puller>) -> Self {
         Self {
             group,
             puller,
@@ -120,7 +118,7 @@ impl<D: Disk> Rollback<D> {
     }
 
     /// A node that proves the replica superseded, and its records.
-    async fn find_other_history(&self, replica: &PeerReplica<Rooted<D>>) -> Option<(u64, Cluster)> {
+    async fn find_other_history(&self, replica: &Replica) -> Option<(u64, Cluster)> {
         if let Some(node) = replica.sole_voter().witness()
             && let Some(records) = self.puller.fetch_records(node).await
         {
@@ -151,7 +149,7 @@ impl<D: Disk> Rollback<D> {
     }
 
     /// Whether `node`'s records, or its replica of the controller, prove a rollback. If not, the node counts as compared.
-    async fn proves_rollback(&self, replica: &PeerReplica<Rooted<D>>, node: u64, theirs: &Cluster) -> bool {
+    async fn proves_rollback(&self, replica: &Replica, node: u64, theirs: &Cluster) -> bool {
         if !replica.sole_voter().is_unproven() {
             return false;
         }
@@ -231,7 +229,7 @@ impl<D: Disk> Rollback<D> {
     }
 }
 
-fn records_of<D: Disk>(replica: &PeerReplica<D>) -> Records {
+fn records_of(replica: &Replica) -> Records {
     let mut records = Records::new();
     replica.machine().with(|machine| {
         let visit = |key: &[u8], entry: EntryRef<'_>| {

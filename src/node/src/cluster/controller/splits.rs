@@ -26,8 +26,8 @@ use super::stalls::Stalls;
 use super::survey::Survey;
 use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
-use crate::env::disk::Disk;
 use crate::raft::runtime::CoreInstant;
+use crate::raft::runtime::pass;
 use crate::types::failpoints;
 use crate::types::view::CONTROLLER;
 
@@ -54,27 +54,22 @@ enum Wait {
 }
 
 /// What the leader remembers of splits.
-pub(super) struct Splitting<D: Disk> {
-    group: Rc<RecordGroup<D>>,
-    survey: Rc<Survey<D>>,
-    splitter: Rc<Splitter<D>>,
+pub(super) struct Splitting {
+    group: Rc<RecordGroup>,
+    survey: Rc<Survey>,
+    splitter: Rc<Splitter>,
     is_busy: Cell<bool>,
     /// Each with the version or the attempt that it is about.
     waits: Stalls<Wait, u64>,
     considered_at: Cell<Instant>,
     progress: RefCell<String>,
-    quotas: QuotaCheck<D>,
+    quotas: QuotaCheck,
     /// Why an automatic split that is due does not begin.
     hindrance: RefCell<Option<String>>,
 }
 
-impl<D: Disk> Splitting<D> {
-    pub(super) fn new(
-        group: Rc<RecordGroup<D>>,
-        survey: Rc<Survey<D>>,
-        splitter: Rc<Splitter<D>>,
-        now: Instant,
-    ) -> Self {
+impl Splitting {
+    pub(super) fn new(group: Rc<RecordGroup>, survey: Rc<Survey>, splitter: Rc<Splitter>, now: Instant) -> Self {
         Self {
             group,
             survey,
@@ -279,7 +274,7 @@ impl<D: Disk> Splitting<D> {
                 let publish =
                     |cluster: &Cluster, splits| pending.publish(cluster).filter(|_| is_current(cluster, &splits));
                 if self.change_splits(publish).await {
-                    D::point(failpoints::SPLIT_PUBLISHED);
+                    pass(failpoints::SPLIT_PUBLISHED);
                 }
             }
             Some(Reply::Cancelled(reason)) => {

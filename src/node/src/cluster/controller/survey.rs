@@ -18,7 +18,6 @@ use super::report::{Led, Report};
 use super::reporting::{PeerReports, Reporter, led_by};
 use super::silence::Silence;
 use super::stalls::Stalls;
-use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerId};
 use crate::raft::replica::Replica;
 use crate::types::clocks::Clocks;
@@ -29,8 +28,8 @@ use crate::types::view::CONTROLLER;
 const STALLED: Duration = Duration::from_secs(5);
 
 /// See the module.
-pub(crate) struct Survey<D: Disk> {
-    group: Rc<RecordGroup<D>>,
+pub(crate) struct Survey {
+    group: Rc<RecordGroup>,
     puller: Rc<Puller>,
     reporter: Reporter,
     pub(super) reports: PeerReports,
@@ -45,9 +44,9 @@ pub(crate) struct Survey<D: Disk> {
     outdated: Stalls<u64, u64>,
 }
 
-impl<D: Disk> Survey<D> {
+impl Survey {
     pub(super) fn new(
-        group: Rc<RecordGroup<D>>,
+        group: Rc<RecordGroup>,
         puller: Rc<Puller>,
         gossip: Option<Arc<dyn Gossip>>,
         now: Instant,

@@ -13,7 +13,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply};
 use super::{PAUSE, Replica, Splitter};
-use crate::env::disk::Disk;
+use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Loader;
 use crate::raft::types::recoveries_of;
@@ -25,7 +25,7 @@ const ENTRY_BYTES: usize = 128 << 10;
 /// How long the node that is copied from may give no piece.
 const COPY_SILENCE: Duration = Duration::from_secs(10);
 
-impl<D: Disk> Splitter<D> {
+impl Splitter {
     /// Whether this core is to make the first replica of the child, and has none.
     pub(super) fn founds(&self, pending: &Pending) -> bool {
         let parts = &self.parts;
@@ -50,7 +50,7 @@ impl<D: Disk> Splitter<D> {
             Ok(state) => state,
             Err(reason) => return self.cancel(pending, reason).await,
         };
-        D::point(failpoints::SPLIT_COPIED);
+        pass(failpoints::SPLIT_COPIED);
         state.follow(attempt, pending.given);
         shards.offer_seed(pending.child, Some((attempt, state)));
         while self.pending(attempt).is_some() && !self.has_replica(pending) {
@@ -92,7 +92,7 @@ impl<D: Disk> Splitter<D> {
     }
 
     /// Runs while this replica leads a child that does not serve yet.
-    pub(super) async fn follow(self: &Rc<Self>, shard: u16, replica: &Replica<D>) {
+    pub(super) async fn follow(self: &Rc<Self>, shard: u16, replica: &Replica) {
         while replica.leads()
             && let Some((attempt, _)) = replica.ownership().following
         {
@@ -108,7 +108,7 @@ impl<D: Disk> Splitter<D> {
             if is_committed && self.log(shard, replica, Split::Activate(attempt)).await {
                 self.parts.signals.note_committed(attempt);
                 tracing::info!(shard, "the new shard serves");
-                return D::point(failpoints::SPLIT_ACTIVATED);
+                return pass(failpoints::SPLIT_ACTIVATED);
             } else if is_committed {
                 Runtime::sleep(PAUSE).await;
             }
@@ -116,7 +116,7 @@ impl<D: Disk> Splitter<D> {
     }
 
     /// Replays what one request brings. Returns whether the parent has committed the split.
-    async fn catch_up(self: &Rc<Self>, replica: &Replica<D>, pending: &Pending) -> bool {
+    async fn catch_up(self: &Rc<Self>, replica: &Replica, pending: &Pending) -> bool {
         let (members, attempt) = (replica.members(), pending.attempt);
         let votes = |node: &u64| {
             members
@@ -127,7 +127,7 @@ impl<D: Disk> Splitter<D> {
         let from = replica.machine().with(|machine| machine.replayed_index()).unwrap_or(0) + 1;
         let seal = replica.ownership().seal.filter(|seal| seal.attempt == attempt);
         if seal.is_some() {
-            D::point(failpoints::SPLIT_REPLAYED);
+            pass(failpoints::SPLIT_REPLAYED);
             if active(Mutant::ChildServesEarly) {
                 return true;
             }

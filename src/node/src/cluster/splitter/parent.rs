@@ -12,7 +12,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply};
 use super::{PAUSE, Replica, Splitter};
-use crate::env::disk::Disk;
+use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
 use crate::raft::snapshot::Outgoing;
 use crate::types::failpoints;
@@ -38,11 +38,11 @@ const SILENCE: Duration = Duration::from_secs(15);
 const WEIGHING_STEPS: usize = 128;
 
 /// What a replica of the parent remembers of an attempt. None of it is needed for safety.
-pub(super) struct Source<D: Disk> {
+pub(super) struct Source {
     attempt: Attempt,
     /// The last request of the child, or the start of this leader's term.
     heard: Option<(u64, CoreInstant)>,
-    image: Image<D>,
+    image: Image,
     /// Since when the child has been ready.
     ready_since: Option<CoreInstant>,
     seals: u8,
@@ -50,14 +50,14 @@ pub(super) struct Source<D: Disk> {
     failure: Option<String>,
 }
 
-enum Image<D: Disk> {
+enum Image {
     None,
     /// It is being taken, or read.
     Busy,
-    Open(Box<Outgoing<D>>),
+    Open(Box<Outgoing>),
 }
 
-impl<D: Disk> Source<D> {
+impl Source {
     pub(super) fn new(attempt: Attempt) -> Self {
         Self {
             attempt,
@@ -78,7 +78,7 @@ impl<D: Disk> Source<D> {
     }
 }
 
-impl<D: Disk> Splitter<D> {
+impl Splitter {
     /// How long a seal may last: a few commits and round trips.
     fn seal_timeout(&self) -> Duration {
         self.parts.placement.timing.election_max.saturating_mul(2)
@@ -87,7 +87,7 @@ impl<D: Disk> Splitter<D> {
     pub(super) async fn answer_as_replica(
         self: &Rc<Self>,
         shard: u16,
-        replica: &Replica<D>,
+        replica: &Replica,
         attempt: Attempt,
         ask: Ask,
     ) -> Reply {
@@ -135,7 +135,7 @@ impl<D: Disk> Splitter<D> {
     }
 
     /// Lifts a seal that the child does not confirm in time.
-    pub(super) async fn limit_seal(&self, shard: u16, replica: &Replica<D>) {
+    pub(super) async fn limit_seal(&self, shard: u16, replica: &Replica) {
         let Some(seal) = replica.ownership().seal else { return };
         let until = CoreInstant::now() + self.seal_timeout();
         while replica.leads() && replica.ownership().seal == Some(seal) {
@@ -150,7 +150,7 @@ impl<D: Disk> Splitter<D> {
         }
     }
 
-    fn outcome(&self, replica: &Replica<D>, attempt: Attempt) -> Option<Reply> {
+    fn outcome(&self, replica: &Replica, attempt: Attempt) -> Option<Reply> {
         let ownership = replica.ownership();
         if ownership.committed == attempt {
             self.parts.signals.note_committed(attempt);
@@ -163,7 +163,7 @@ impl<D: Disk> Splitter<D> {
     }
 
     /// Works with what is known of an attempt. Nothing is kept of one that has been overtaken.
-    fn with_source<T>(&self, attempt: Attempt, work: impl FnOnce(&mut Source<D>) -> T) -> T {
+    fn with_source<T>(&self, attempt: Attempt, work: impl FnOnce(&mut Source) -> T) -> T {
         let mut source = self.source.borrow_mut();
         if attempt > source.attempt {
             *source = Source::new(attempt);
@@ -175,12 +175,7 @@ impl<D: Disk> Splitter<D> {
         }
     }
 
-    async fn piece(
-        self: &Rc<Self>,
-        replica: &Replica<D>,
-        attempt: Attempt,
-        offset: u64,
-    ) -> Result<Option<Reply>, String> {
+    async fn piece(self: &Rc<Self>, replica: &Replica, attempt: Attempt, offset: u64) -> Result<Option<Reply>, String> {
         match self.with_source(attempt, |source| std::mem::replace(&mut source.image, Image::Busy)) {
             Image::Busy => Ok(None),
             Image::None if offset > 0 => Err("the node that was copied from has restarted".to_owned()),
@@ -207,7 +202,7 @@ impl<D: Disk> Splitter<D> {
         }
     }
 
-    async fn take_image(&self, replica: &Replica<D>, attempt: Attempt) {
+    async fn take_image(&self, replica: &Replica, attempt: Attempt) {
         self.with_source(attempt, |source| "taking a snapshot".clone_into(&mut source.progress));
         let mut image = Image::None;
         // A snapshot that was under way may be from before the shard began to serve.
@@ -226,19 +221,19 @@ impl<D: Disk> Splitter<D> {
     }
 
     /// Commits the split if the child has replayed the seal that is in force. Returns whether that was tried.
-    async fn commit(&self, replica: &Replica<D>, pending: &Pending, seal: Seal) -> bool {
+    async fn commit(&self, replica: &Replica, pending: &Pending, seal: Seal) -> bool {
         if replica.ownership().seal != Some(seal) && !active(Mutant::OldSealCommitted) {
             return false;
         }
         self.log(pending.parent, replica, Split::Commit(seal, pending.kept))
             .await;
-        D::point(failpoints::SPLIT_COMMITTED);
+        pass(failpoints::SPLIT_COMMITTED);
         true
     }
 
     async fn entries(
         self: &Rc<Self>,
-        replica: &Replica<D>,
+        replica: &Replica,
         pending: &Pending,
         from: u64,
         is_ready: bool,
@@ -285,7 +280,7 @@ impl<D: Disk> Splitter<D> {
             }
             self.with_source(attempt, |source| source.seals += 1);
             self.log(pending.parent, replica, Split::Seal(attempt)).await;
-            D::point(failpoints::SPLIT_SEALED);
+            pass(failpoints::SPLIT_SEALED);
             self.tick();
         } else if entries.is_empty() {
             // Whether or not one comes, the child asks again.
@@ -301,7 +296,7 @@ impl<D: Disk> Splitter<D> {
     }
 }
 
-async fn weigh<D: Disk>(replica: &Replica<D>, databases: u16, runs: &[Slots], from: u64) -> Reply {
+async fn weigh(replica: &Replica, databases: u16, runs: &[Slots], from: u64) -> Reply {
     let (mut weights, mut next) = (Weights::default(), Some(from));
     for _ in 0..WEIGHING_STEPS {
         let Some(from) = next else { break };

@@ -21,7 +21,6 @@ use generation_redis::{Board, Broadcast, Gateway, Scope};
 use super::envelope::Envelope;
 use super::farewell::Departures;
 use crate::env::CoreId;
-use crate::env::disk::Disk;
 use crate::peers::{Answer, Kind, Liveness, PeerId, Peers};
 use crate::service::Service;
 use crate::shard::group::GroupContext;
@@ -133,13 +132,7 @@ impl Broadcasts {
         self.ended.pop()
     }
 
-    pub(super) fn start<D: Disk>(
-        &mut self,
-        broadcast: Broadcast,
-        gateway: &mut Gateway,
-        service: &mut Service<D>,
-        now: Instant,
-    ) {
+    pub(super) fn start(&mut self, broadcast: Broadcast, gateway: &mut Gateway, service: &mut Service, now: Instant) {
         let Broadcast { id, scope, request } = broadcast;
         let is_delivery = matches!(scope, Scope::Delivery { .. });
         let number = self.open(Asker::Gateway { id, is_delivery }, scope, &request, gateway, service);
@@ -151,7 +144,7 @@ impl Broadcasts {
     }
 
     /// Handles what other nodes have sent, and the answers that the gateway has finished.
-    pub(super) fn poll<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>, now: Instant) {
+    pub(super) fn poll(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant) {
         while let Some((ticket, answer)) = gateway.next_answer() {
             if let Some(asker) = self.tickets.remove(&ticket) {
                 self.hand_back(asker, answer, service);
@@ -182,12 +175,12 @@ impl Broadcasts {
     }
 
     /// Handles a message of another core.
-    pub(super) fn receive<D: Disk>(
+    pub(super) fn receive(
         &mut self,
         from: CoreId,
         mail: BroadcastMail,
         gateway: &mut Gateway,
-        service: &mut Service<D>,
+        service: &mut Service,
         now: Instant,
     ) {
         match mail {
@@ -206,12 +199,12 @@ impl Broadcasts {
     }
 
     /// Gives the gateway the request of a core's round. Returns its answer, unless that comes later.
-    fn execute<D: Disk>(
+    fn execute(
         &mut self,
         asker: (CoreId, u64),
         has_gap: bool,
         request: &Bytes,
-        (gateway, service): (&mut Gateway, &mut Service<D>),
+        (gateway, service): (&mut Gateway, &mut Service),
     ) -> Option<Vec<u8>> {
         if let Some(identity) = Broadcast::script_kill(request) {
             return Some(vec![1; service.kill_scripts(identity)]);
@@ -228,7 +221,7 @@ impl Broadcasts {
     }
 
     /// Takes one core's answer to the round that has asked for it.
-    fn hand_back<D: Disk>(&mut self, (core, number): (CoreId, u64), answer: Vec<u8>, service: &mut Service<D>) {
+    fn hand_back(&mut self, (core, number): (CoreId, u64), answer: Vec<u8>, service: &mut Service) {
         if core != self.core {
             return service.post(
                 core,
@@ -243,7 +236,7 @@ impl Broadcasts {
     }
 
     /// Has the nodes that are behind told so, once they can be reached.
-    pub(super) fn tick<D: Disk>(&mut self, gateway: &mut Gateway, context: &GroupContext<D>, now: Instant) {
+    pub(super) fn tick(&mut self, gateway: &mut Gateway, context: &GroupContext, now: Instant) {
         context.views.with(|view| {
             self.departures.tick(|node| view.members.contains_key(&node), now);
             self.behind.retain(|node| view.members.contains_key(node));
@@ -255,13 +248,13 @@ impl Broadcasts {
     }
 
     /// Starts a round on this node, and returns its number.
-    fn open<D: Disk>(
+    fn open(
         &mut self,
         asker: Asker,
         scope: Scope,
         request: &Bytes,
         gateway: &mut Gateway,
-        service: &mut Service<D>,
+        service: &mut Service,
     ) -> u64 {
         self.last_round += 1;
         let has_gap = scope == Scope::Delivery { has_gap: true };
@@ -291,13 +284,7 @@ impl Broadcasts {
         self.last_round
     }
 
-    fn call_nodes<D: Disk>(
-        &mut self,
-        context: &GroupContext<D>,
-        (number, scope): (u64, Scope),
-        request: &[u8],
-        now: Instant,
-    ) {
+    fn call_nodes(&mut self, context: &GroupContext, (number, scope): (u64, Scope), request: &[u8], now: Instant) {
         let (batch, has_gap) = match scope {
             Scope::Delivery { has_gap } => (number, has_gap),
             _ => (0, false),
@@ -343,11 +330,11 @@ impl Broadcasts {
         }
     }
 
-    fn serve<D: Disk>(
+    fn serve(
         &mut self,
         (from, mut payload, answer): (PeerId, Bytes, Answer),
         gateway: &mut Gateway,
-        service: &mut Service<D>,
+        service: &mut Service,
         now: Instant,
     ) {
         // Dropping the answer refuses the request.

@@ -15,7 +15,6 @@ use generation_engine::format::Feature;
 use generation_proto::Map;
 use generation_redis::{Endpoint, Endpoints, Topology};
 
-use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
@@ -53,12 +52,7 @@ impl Directory {
     }
 
     /// Asks the nodes that are due, and returns what is known. `None` while the first answers are awaited.
-    pub(super) fn topology<D: Disk>(
-        &mut self,
-        map: &Map,
-        groups: Option<&GroupContext<D>>,
-        now: Instant,
-    ) -> Option<Topology> {
+    pub(super) fn topology(&mut self, map: &Map, groups: Option<&GroupContext>, now: Instant) -> Option<Topology> {
         let mut topology = Topology {
             others: BTreeMap::new(),
             leaders: map.shards.iter().map(|shard| shard.leader).collect(),
@@ -84,7 +78,7 @@ impl Directory {
         self.is_started.then_some(topology)
     }
 
-    fn ask<D: Disk>(&self, context: &GroupContext<D>, node: u64, now: Instant) {
+    fn ask(&self, context: &GroupContext, node: u64, now: Instant) {
         let peer = PeerId { node, core: 0 };
         let call = self
             .peers

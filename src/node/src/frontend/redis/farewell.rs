@@ -10,7 +10,6 @@ use generation_engine::format::Feature;
 
 use super::envelope::Envelope;
 use crate::env::CoreId;
-use crate::env::disk::Disk;
 use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
@@ -41,9 +40,9 @@ impl Farewell {
     }
 
     /// Sends it to the nodes that are up. Those that are `behind` have missed messages of this core.
-    pub(crate) fn send<D: Disk>(
+    pub(crate) fn send(
         &mut self,
-        (context, peers): (Option<&GroupContext<D>>, &Peers),
+        (context, peers): (Option<&GroupContext>, &Peers),
         (core, cores): (CoreId, CoreId),
         behind: &BTreeSet<u64>,
         now: Instant,

@@ -10,7 +10,6 @@ use generation_proto::watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 use generation_proto::{Frame, Operation, Reply, Request, RequestOptions, Status};
 use generation_redis::{Feed, Gateway};
 
-use crate::env::disk::Disk;
 use crate::service::{ClientId, Frontend, Intake, Service};
 use crate::types::origin::ChannelRef;
 
@@ -55,12 +54,7 @@ impl Feeds {
     }
 
     /// The state of a shard in a database's watch, which is started if there is none.
-    pub(super) fn want<D: Disk>(
-        &mut self,
-        (database, shard): (u8, u16),
-        service: &mut Service<D>,
-        now: Instant,
-    ) -> Feed {
+    pub(super) fn want(&mut self, (database, shard): (u8, u16), service: &mut Service, now: Instant) -> Feed {
         let follower = self.followers.entry(database).or_insert_with(|| Follower {
             streams: vec![Stream::new(database, &last_slots(database, service), service, now)],
             wanted_at: now,
@@ -90,7 +84,7 @@ impl Feeds {
     }
 
     /// Ends the watch of a client that the service wants closed.
-    pub(super) fn close<D: Disk>(&mut self, client: ClientId, gateway: &mut Gateway, service: &mut Service<D>) {
+    pub(super) fn close(&mut self, client: ClientId, gateway: &mut Gateway, service: &mut Service) {
         for (database, stream) in self.streams().filter(|(_, stream)| stream.client == client) {
             stream.lose(database, gateway, |_, _| true);
         }
@@ -100,13 +94,7 @@ impl Feeds {
     }
 
     /// Gives up the shards that nobody wants, that do not start, or whose slots have changed, and takes on those that are missing.
-    pub(super) fn tick<D: Disk>(
-        &mut self,
-        gateway: &mut Gateway,
-        service: &mut Service<D>,
-        now: Instant,
-        is_stopping: bool,
-    ) {
+    pub(super) fn tick(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant, is_stopping: bool) {
         self.followers.retain(|&database, follower| {
             let is_wanted = follower.wanted_at + LINGER > now && !is_stopping;
             let mut wanted = if is_wanted {
@@ -146,7 +134,7 @@ impl Feeds {
 }
 
 impl Follower {
-    fn end_empty_streams<D: Disk>(&mut self, service: &mut Service<D>) {
+    fn end_empty_streams(&mut self, service: &mut Service) {
         for stream in self.streams.extract_if(.., |stream| stream.shards.is_empty()) {
             service.close(stream.channel);
             service.disconnect(stream.client);
@@ -155,7 +143,7 @@ impl Follower {
 }
 
 impl Stream {
-    fn new<D: Disk>(database: u8, shards: &LastSlots, service: &mut Service<D>, now: Instant) -> Self {
+    fn new(database: u8, shards: &LastSlots, service: &mut Service, now: Instant) -> Self {
         let map = service.map();
         let places = shards.keys().map(|&shard| Place {
             shard,
@@ -191,7 +179,7 @@ impl Stream {
         }
     }
 
-    fn submit<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
+    fn submit(&mut self, service: &mut Service, now: Instant) {
         if self.request.is_some()
             && service.has_room()
             && let Intake::Open(mut submitter) = service.intake(self.channel)
@@ -235,7 +223,7 @@ impl Stream {
     }
 }
 
-fn last_slots<D: Disk>(database: u8, service: &Service<D>) -> LastSlots {
+fn last_slots(database: u8, service: &Service) -> LastSlots {
     let (home, ranges) = (service.routing().placement.home(database), service.ranges().iter());
     let ranges = ranges.filter(|range| home.is_none_or(|slot| (range.first..=range.last).contains(&slot)));
     ranges.map(|range| (range.shard, home.unwrap_or(range.last))).collect()

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_redis::{ConnectionId, Sharing};
 
-use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
@@ -37,9 +36,9 @@ impl Exchanges {
     }
 
     /// Sends a connection's message to the nodes that are up. Returns whether there are any.
-    pub(super) fn start<D: Disk>(
+    pub(super) fn start(
         &self,
-        context: &GroupContext<D>,
+        context: &GroupContext,
         connection: ConnectionId,
         sharing: &Sharing,
         now: Instant,

@@ -12,8 +12,6 @@ use std::time::Duration;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{PAUSE, Placement};
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::replica::{Replica, Timing};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::shards::Shards;
@@ -27,7 +25,7 @@ pub(crate) fn timeout(timing: &Timing) -> Duration {
     timing.election_max * TIMEOUTS
 }
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// If the shard's replica is deferred, ends that in the background when it is time.
     pub(super) fn watch_deferral(&self, shard: u16, placement: &Placement) {
         if let Some(replica) = self.replica(shard).filter(Replica::is_deferred) {
@@ -41,7 +39,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Ends the deferral once this replica knows of other voters, or a majority of the nodes has been up for a while without a leader or a
     /// candidate being heard.
     async fn defer_to(&self, others: &[u64]) {

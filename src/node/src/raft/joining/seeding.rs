@@ -30,9 +30,7 @@ use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftSnapshotBui
 use openraft_rt::AsyncRuntime as _;
 
 use super::{PAUSE, Placement};
-use crate::env::disk::Disk;
 use crate::raft::machine::{Carried, MachineConfig, StateMachine};
-use crate::raft::network::Transport;
 use crate::raft::replica::{Beginning, Replica, ReplicaError};
 use crate::raft::runtime::{Runtime, yield_now};
 use crate::raft::shards::Shards;
@@ -45,7 +43,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The log index of a child's seed. Its versions follow the parent's by an offset.
 const CHILD_INDEX: u64 = 1 << 10;
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Restarts a shard's group empty. `known_index` is the highest index of the lost group that this node has seen.
     pub(super) async fn recreate(&self, placement: &Placement, config: &MachineConfig, known_index: u64) {
         let index = recovery_index(placement, known_index).await;
@@ -74,7 +72,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         &self,
         placement: &Placement,
         config: &MachineConfig,
-        old: &Replica<D, T>,
+        old: &Replica,
     ) -> Result<(), ReplicaError> {
         let shard = config.shard;
         let marked = self.mark(shard as u16, first_id(config)).await;
@@ -195,7 +193,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// A state machine that no replica drives, for writing a seed.
-    async fn open_staging(&self, config: &MachineConfig) -> io::Result<StateMachine<D>> {
+    async fn open_staging(&self, config: &MachineConfig) -> io::Result<StateMachine> {
         let opened = StateMachine::open(Rc::clone(&self.0.ambient), self.0.disk.clone(), config.clone()).await;
         if matches!(&opened, Err(error) if error.kind() == ErrorKind::InvalidData) {
             // The old snapshot is corrupt, and the seed is about to replace it.
@@ -272,7 +270,7 @@ fn adopt_slots(state: &mut Machine, placement: &Placement, config: &MachineConfi
 }
 
 /// Applies the new group's membership at `index`, writes the snapshot, and returns the state. The snapshot builder retries by itself.
-async fn write_seed<D: Disk>(mut staging: StateMachine<D>, id: ReplicaId, place: Place, index: u64) -> Carried {
+async fn write_seed(mut staging: StateMachine, id: ReplicaId, place: Place, index: u64) -> Carried {
     let members = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, place)]));
     let entry = Entry {
         log_id: LogId::new(LeaderId { term: 0, node_id: id }, index),

@@ -30,11 +30,9 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{PAUSE, deferral};
-use crate::env::disk::Disk;
 use crate::peers::Kind;
 use crate::raft::integrity::Health;
 use crate::raft::machine::MachineConfig;
-use crate::raft::network::Transport;
 use crate::raft::placement::{Placed, Placement};
 use crate::raft::replica::{Beginning, Replica, ReplicaError};
 use crate::raft::runtime::{CoreInstant, Runtime};
@@ -63,7 +61,7 @@ pub(crate) struct Standing {
     needed_voter: ReplicaId,
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Records that `witness` has proved this replica superseded.
     pub(crate) fn note_witness(&self, witness: u64) {
         self.sole_voter().set_witness(witness);
@@ -126,7 +124,7 @@ impl Placement {
     }
 }
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Begins the check of a managed shard's replica that has just started, if it is the only voter.
     pub(super) async fn doubt_sole_voter(&self, shard: u16, placement: &Placement) {
         let Some(replica) = self.replica(shard) else { return };
@@ -142,7 +140,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Starts a round of an unproven replica's check, if one is due.
-    pub(super) fn check_sole_voter(&self, shard: u16, placed: &Placed, replica: &Replica<D, T>) {
+    pub(super) fn check_sole_voter(&self, shard: u16, placed: &Placed, replica: &Replica) {
         let check = replica.sole_voter();
         if !check.is_unproven() || replica.has_ended() || replica.integrity().health().is_condemned() {
             return;
@@ -167,7 +165,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Runs one round. Returns whether an answer is outstanding that may come soon.
-    async fn run_check(&self, shard: u16, placement: &Placement, replica: &Replica<D, T>) -> bool {
+    async fn run_check(&self, shard: u16, placement: &Placement, replica: &Replica) -> bool {
         let check = replica.sole_voter();
         // Before the targets are read, so that they are those of the confirmed record.
         let is_current = replica.is_deferred() && self.is_up_to_date(shard).await;
@@ -192,7 +190,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         replica.is_deferred() || witnesses.iter().any(is_missing) && witnesses.iter().any(is_new)
     }
 
-    fn elect(&self, replica: &Replica<D, T>) {
+    fn elect(&self, replica: &Replica) {
         if replica.is_deferred() {
             replica.end_deferral();
             let replica = replica.clone();
@@ -204,7 +202,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Whether a leader may answer `node`'s request to join. An unproven one asks that node and all targets first.
-    pub(super) async fn may_admit(&self, shard: u16, replica: &Replica<D, T>, node: u64) -> bool {
+    pub(super) async fn may_admit(&self, shard: u16, replica: &Replica, node: u64) -> bool {
         if !replica.sole_voter().is_unproven() {
             return true;
         }
@@ -219,7 +217,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Whether `node` answers, and nothing has proved the replica superseded.
-    pub(crate) async fn is_cleared_by(&self, shard: u16, replica: &Replica<D, T>, node: u64) -> bool {
+    pub(crate) async fn is_cleared_by(&self, shard: u16, replica: &Replica, node: u64) -> bool {
         let Some(placement) = self.placement(shard) else {
             return false;
         };
@@ -231,7 +229,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         &self,
         shard: u16,
         placement: &Placement,
-        replica: &Replica<D, T>,
+        replica: &Replica,
         mut nodes: BTreeSet<u64>,
     ) -> bool {
         nodes.remove(&placement.node);

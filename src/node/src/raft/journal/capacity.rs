@@ -15,8 +15,6 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use super::{EMERGENCY_FILES, Journal, Segment, State};
-use crate::env::disk::{Disk, File as _};
-
 /// The limit is never lowered below this many segments. With fewer, a segment is too coarse a unit to stagger snapshots by.
 const MIN_SEGMENTS: usize = 8;
 
@@ -44,7 +42,7 @@ pub(crate) struct Pin {
     pub(crate) up_to: u64,
 }
 
-impl<D: Disk> Journal<D> {
+impl Journal {
     /// Moves the limit towards `wanted_bytes`, as far as that leaves `reserve_bytes` of the disk free.
     pub(crate) fn resize(&self, wanted_bytes: u64, reserve_bytes: u64) {
         let (segment_bytes, most) = (self.0.config.segment_bytes, self.0.config.segments);
@@ -121,7 +119,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Whether another file should be allocated.
-    pub(super) fn wants_file(&self, state: &State<D>) -> bool {
+    pub(super) fn wants_file(&self, state: &State) -> bool {
         if state.emergency {
             // Emergencies before the last start have used their files up.
             let most = self.0.config.segments.max(state.found_files) + EMERGENCY_FILES;
@@ -132,7 +130,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Takes a file out of the journal, if it has more than its limit and can spare one. Pass it to [`Journal::remove_file`].
-    pub(super) fn take_surplus(&self, state: &mut State<D>) -> Option<Segment<D>> {
+    pub(super) fn take_surplus(&self, state: &mut State) -> Option<Segment> {
         let is_at_bound = state.limit == self.0.config.segments;
         let kept = state.limit + if is_at_bound { EMERGENCY_FILES } else { 0 };
         // What recovery found to be free is certain to stay so only once a header of this run is durable.
@@ -153,7 +151,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Removes a surplus file. If a crash brings it back, recovery finds it free.
-    pub(super) async fn remove_file(&self, Segment { name, file }: Segment<D>) {
+    pub(super) async fn remove_file(&self, Segment { name, file }: Segment) {
         let Some(disk) = &self.0.disk else { return };
         let removed = async {
             // Space is freed gradually only if the file is not open.

@@ -9,7 +9,6 @@ use openraft_rt::{AsyncRuntime as _, Oneshot as _};
 
 use super::log::{FirstVote, ShardLog, record_of};
 use super::{FAILURE_LOOK, Journal, Owned, Waiting, read};
-use crate::env::disk::Disk;
 use crate::raft::runtime::{LocalOneshot, OneshotReceiver, Runtime};
 use crate::raft::types::{Entry, LogId, to_journal};
 
@@ -46,7 +45,7 @@ impl LogCopy {
     }
 }
 
-impl<D: Disk> Journal<D> {
+impl Journal {
     /// The log and the promises of a shard's replica, which has stopped. What is not durable yet is part of it: nobody was told of that, and
     /// whoever takes it in makes it so.
     pub(crate) async fn copy(&self, shard: u32) -> io::Result<LogCopy> {

@@ -9,15 +9,16 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use generation_engine::journal::{BLOCK_BYTES, EntryKind, FRAME_HEADER_BYTES, FrameBuilder, Record, SealError};
+use generation_engine::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime;
 
 use super::log::{is_commands, record_of};
 use super::paths::{DIRECTORY, segment_path};
 use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiters};
-use crate::env::disk::{Blocks, Disk, File, Open};
+use crate::env::disk::{Blocks, File, Open};
+use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, Runtime, Sleep, spawn};
 use crate::types::failpoints;
-use generation_engine::mutants::{Mutant, active};
 
 /// After this long without anything to write, a frame without records covers the last one.
 const IDLE: Duration = Duration::from_millis(200);
@@ -34,26 +35,26 @@ pub(super) const SPARE_BYTES: usize = 8 * BLOCK_BYTES;
 const MARK_BYTES: usize = Record::Committed { shard: 0, log_id: None }.len_bytes();
 
 /// A write that is ready to go.
-struct Write<D: Disk> {
-    file: Rc<D::File>,
+struct Write {
+    file: Rc<File>,
     offset: u64,
     bytes: Blocks,
     sequence: u64,
 }
 
 /// What the flusher does next.
-enum Next<D: Disk> {
-    Write(Write<D>),
+enum Next {
+    Write(Write),
     /// Another file is needed or should be made ready.
     Grow(String),
     /// This file is not needed any more.
-    Shrink(Segment<D>),
+    Shrink(Segment),
     Wait(Option<Duration>),
     Stop,
 }
 
 /// Runs until the journal fails or is stopped, and its writes have ended.
-pub(super) async fn run<D: Disk>(journal: Journal<D>) {
+pub(super) async fn run(journal: Journal) {
     let (first, second) = (pin!(None), pin!(None));
     let mut writes: [Pin<&mut Option<_>>; IN_FLIGHT] = [first, second];
     let mut timer: Option<Sleep> = None;
@@ -147,7 +148,7 @@ impl Flusher {
 
 /// Decides what to do, and seals what is to be written. If the last wait `has_elapsed`, the journal is idle, or it is time to ask for space
 /// again.
-fn next<D: Disk>(journal: &Journal<D>, has_elapsed: bool) -> Next<D> {
+fn next(journal: &Journal, has_elapsed: bool) -> Next {
     let mut state = journal.0.state.borrow_mut();
     let state = &mut *state;
     if state.stopped || state.failure.is_some() {
@@ -189,7 +190,7 @@ fn next<D: Disk>(journal: &Journal<D>, has_elapsed: bool) -> Next<D> {
 }
 
 /// Builds the next frame, or the head of the next segment where the open one has no room. `Ok(None)`: there is no file.
-fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Write<D>>, SealError> {
+fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError> {
     let marks = state.committed.len() * MARK_BYTES;
     // A frame that waited for long must still fit a segment.
     let limit = FRAME_BYTES.min(journal.0.config.segment_bytes as usize / 4);
@@ -297,7 +298,7 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
 
 /// Moves votes, purges and ends of replicas, what a purge needs, and entries without commands that nothing of their log precedes, in
 /// front of everything else; returns how many records that is.
-fn bring_forward<D: Disk>(state: &mut State<D>) -> usize {
+fn bring_forward(state: &mut State) -> usize {
     let purged: BTreeSet<u32> = state
         .queue
         .iter()
@@ -349,7 +350,7 @@ fn bring_forward<D: Disk>(state: &mut State<D>) -> usize {
 
 /// Rewrites what is queued about a shard's log so that a purge stands in front: entries that it covers need not be written. Does
 /// nothing where the purge can pass them, or where a replica begins or ends in the queue.
-fn condense<D: Disk>(state: &mut State<D>, shard: u32) {
+fn condense(state: &mut State, shard: u32) {
     let Some(log) = state.logs.get(shard) else { return };
     let Some(purged) = log.purged.filter(|purged| log.first_unsealed() <= purged.index + 1) else {
         return;
@@ -412,14 +413,14 @@ fn condense<D: Disk>(state: &mut State<D>, shard: u32) {
 }
 
 /// Opens the next segment, in a spare file or in the oldest that is dead.
-fn begin_segment<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Write<D>>, SealError> {
+fn begin_segment(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError> {
     let segment = if let Some(segment) = state.free.pop() {
         segment
     } else {
         let Some(dead) = state.writer.recyclable().next() else {
             return Ok(None);
         };
-        D::point(failpoints::SEGMENT_RECYCLED);
+        pass(failpoints::SEGMENT_RECYCLED);
         state.writer.recycled(dead);
         let segment = state.segments.remove(&dead);
         segment.expect("invariant: every segment of the index has its file")
@@ -444,23 +445,21 @@ fn begin_segment<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<
 }
 
 /// Makes a frame durable and tells those who waited for it and for all before it.
-async fn finish<D: Disk>(journal: &Journal<D>, write: Write<D>) {
+async fn finish(journal: &Journal, write: Write) {
     let Write {
         file,
         offset,
         bytes,
         sequence,
     } = write;
-    let written = || {
-        D::point(if offset == 0 {
-            failpoints::SEGMENT_OPENED
-        } else {
-            failpoints::FRAME_WRITTEN
-        });
+    let written: fn() = if offset == 0 {
+        || pass(failpoints::SEGMENT_OPENED)
+    } else {
+        || pass(failpoints::FRAME_WRITTEN)
     };
     let (began, len) = (CoreInstant::precise().get(), bytes.len());
     let result = if active(Mutant::FrameUnsynced) {
-        let result = Box::pin(file.write_at(offset, &bytes)).await;
+        let result = file.write_at(offset, &bytes).await;
         written();
         result
     } else {
@@ -474,7 +473,7 @@ async fn finish<D: Disk>(journal: &Journal<D>, write: Write<D>) {
             "slow journal write: the disk or the machine has stalled"
         );
     }
-    D::point(failpoints::FRAME_SYNCED);
+    pass(failpoints::FRAME_SYNCED);
     let mut state = journal.0.state.borrow_mut();
     state.in_flight -= 1;
     state.slowest_write = state.slowest_write.max(took);
@@ -500,11 +499,11 @@ async fn finish<D: Disk>(journal: &Journal<D>, write: Write<D>) {
             .for_each(|(_, waiting)| waiting.done());
     }
     drop(state);
-    D::point(failpoints::FRAME_ACKNOWLEDGED);
+    pass(failpoints::FRAME_ACKNOWLEDGED);
 }
 
 /// Nothing is acknowledged from here on.
-fn fail<D: Disk>(state: &mut State<D>, error: &str) {
+fn fail(state: &mut State, error: &str) {
     tracing::error!(
         error,
         "the journal has failed; this core acknowledges no writes until the node is restarted"
@@ -514,7 +513,7 @@ fn fail<D: Disk>(state: &mut State<D>, error: &str) {
 }
 
 /// Allocates segment files for as long as there are few.
-pub(super) async fn grow<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+pub(super) async fn grow(journal: &Journal) -> io::Result<()> {
     let next = || begin_growing(journal, &mut journal.0.state.borrow_mut());
     while let Some(name) = next() {
         allocate(journal, name).await?;
@@ -523,7 +522,7 @@ pub(super) async fn grow<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
 }
 
 /// Names the file to [`allocate`] next, if there are few and one can be made.
-fn begin_growing<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Option<String> {
+fn begin_growing(journal: &Journal, state: &mut State) -> Option<String> {
     if state.growing || state.full || !journal.wants_file(state) {
         return None;
     }
@@ -533,7 +532,7 @@ fn begin_growing<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Option<
 }
 
 /// Makes a segment file. Frames go on into the open segment meanwhile.
-async fn allocate<D: Disk>(journal: &Journal<D>, name: String) -> io::Result<()> {
+async fn allocate(journal: &Journal, name: String) -> io::Result<()> {
     let Some(disk) = &journal.0.disk else { return Ok(()) };
     let made = async {
         let file = disk.open(&name, Open::CreateNew).await?;
@@ -543,7 +542,7 @@ async fn allocate<D: Disk>(journal: &Journal<D>, name: String) -> io::Result<()>
             return Err(error);
         }
         file.sync_data().await?;
-        D::point(failpoints::SEGMENT_ALLOCATED);
+        pass(failpoints::SEGMENT_ALLOCATED);
         disk.sync_directory(DIRECTORY).await?;
         Ok(file)
     };

@@ -8,9 +8,9 @@ use super::Journal;
 use super::identity::{self, Identity};
 use super::open::write_identity;
 use super::paths::IDENTITY;
-use crate::env::disk::{BLOCK_BYTES, Disk, File as _, Open};
+use crate::env::disk::{BLOCK_BYTES, Open};
 
-impl<D: Disk> Journal<D> {
+impl Journal {
     /// The format that it is marked with; the first for a journal in memory.
     pub(crate) async fn format(&self) -> io::Result<u8> {
         let Some(disk) = &self.0.disk else {

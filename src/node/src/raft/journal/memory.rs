@@ -5,9 +5,7 @@
 use std::time::Instant;
 
 use super::{Journal, State};
-use crate::env::disk::Disk;
-
-impl<D: Disk> Journal<D> {
+impl Journal {
     /// Sets the limit that [`Journal::memory_fill`] refers to.
     pub(crate) fn limit_memory(&self, bytes: usize) {
         self.0.state.borrow_mut().memory_limit = bytes.max(1);
@@ -61,7 +59,7 @@ const TRIM_BYTES: usize = 256 << 10;
 /// From this fill on, snapshots do not pause, purges do not wait for followers, and writers are delayed.
 pub(crate) const URGENT_FILL: f32 = 0.6;
 
-impl<D: Disk> State<D> {
+impl State {
     /// The frames up to `durable` became so `at` this time. Only the logs that had entries in them are visited.
     pub(super) fn note_durable(&mut self, durable: u64, at: Instant, kept_bytes: usize) {
         let each = self.cache_share(kept_bytes);

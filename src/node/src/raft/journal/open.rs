@@ -10,19 +10,19 @@ use generation_engine::journal::{
     BLOCK_BYTES, EntryKind, LogId, Placement, Record, Recovered, Recovery, RecoveryError, SegmentFile, SegmentHeader,
     Writer,
 };
+use generation_engine::mutants::{Mutant, active};
 
 use super::log::{ShardLog, from_record};
 use super::paths::{DIRECTORY, IDENTITY, NEW_IDENTITY, SEGMENT_PREFIX};
 use super::{Identity, IdentityError, Inner, Journal, JournalConfig, OpenError, Segment, State, flush};
-use crate::env::disk::{Disk, File, Open};
+use crate::env::disk::{Disk, Open};
 use crate::raft::runtime::{Ambient, Stage, spawn_in};
-use generation_engine::mutants::{Mutant, active};
 
-pub(super) async fn open<D: Disk>(
+pub(super) async fn open(
     ambient: Rc<dyn Ambient>,
-    disk: D,
+    disk: Disk,
     mut config: JournalConfig,
-) -> Result<Journal<D>, OpenError> {
+) -> Result<Journal, OpenError> {
     config.identity.journal = identify(&*ambient, &disk, &config).await?;
     let segments = open_segments(&disk).await?;
     let (recovered, logs) = recover(&config, &segments).await?;
@@ -91,7 +91,7 @@ pub(super) async fn open<D: Disk>(
 
 /// A file with nothing in it, at its full length: a crash may have come between its name and its space, and a write that needs more
 /// would meet a full disk. `None`: there is no space for it, and it is gone.
-async fn whole<D: Disk>(disk: &D, segment: Segment<D>, segment_bytes: u64) -> Result<Option<Segment<D>>, OpenError> {
+async fn whole(disk: &Disk, segment: Segment, segment_bytes: u64) -> Result<Option<Segment>, OpenError> {
     let allocated = async {
         if segment.file.len().await? < segment_bytes && !active(Mutant::ShortSegmentKept) {
             segment.file.allocate(segment_bytes).await?;
@@ -109,7 +109,7 @@ async fn whole<D: Disk>(disk: &D, segment: Segment<D>, segment_bytes: u64) -> Re
     }
 }
 
-async fn open_segments<D: Disk>(disk: &D) -> Result<Vec<Segment<D>>, OpenError> {
+async fn open_segments(disk: &Disk) -> Result<Vec<Segment>, OpenError> {
     let mut segments = Vec::new();
     for name in disk.list(DIRECTORY).await.map_err(io_error("list", DIRECTORY))? {
         if name.starts_with(SEGMENT_PREFIX) {
@@ -119,12 +119,12 @@ async fn open_segments<D: Disk>(disk: &D) -> Result<Vec<Segment<D>>, OpenError> 
             segments.push(Segment { name: path, file });
         }
     }
-    segments.sort_by(|a: &Segment<D>, b| a.name.cmp(&b.name));
+    segments.sort_by(|a: &Segment, b| a.name.cmp(&b.name));
     Ok(segments)
 }
 
 /// Reads a journal back as opening it would, if there is one, and changes nothing.
-pub(crate) async fn inspect<D: Disk>(disk: &D, identity: Identity) -> Result<(), OpenError> {
+pub(crate) async fn inspect(disk: &Disk, identity: Identity) -> Result<(), OpenError> {
     let Some(journal) = existing_id(disk, &identity).await? else {
         return Ok(());
     };
@@ -139,7 +139,7 @@ pub(crate) async fn inspect<D: Disk>(disk: &D, identity: Identity) -> Result<(),
 }
 
 /// The id of the journal in the directory, which must be that of `identity`.
-async fn existing_id<D: Disk>(disk: &D, identity: &Identity) -> Result<Option<u128>, OpenError> {
+async fn existing_id(disk: &Disk, identity: &Identity) -> Result<Option<u128>, OpenError> {
     let names = disk.list(DIRECTORY).await.map_err(io_error("list", DIRECTORY))?;
     if names.iter().any(|name| name == "identity") {
         let read = async {
@@ -156,7 +156,7 @@ async fn existing_id<D: Disk>(disk: &D, identity: &Identity) -> Result<Option<u1
 }
 
 /// Reads the journal's id, or makes one where there is no journal.
-async fn identify<D: Disk>(ambient: &dyn Ambient, disk: &D, config: &JournalConfig) -> Result<u128, OpenError> {
+async fn identify(ambient: &dyn Ambient, disk: &Disk, config: &JournalConfig) -> Result<u128, OpenError> {
     disk.create_directory(DIRECTORY)
         .await
         .map_err(io_error("create", DIRECTORY))?;
@@ -173,7 +173,7 @@ async fn identify<D: Disk>(ambient: &dyn Ambient, disk: &D, config: &JournalConf
 }
 
 /// Replaces the identity file, atomically and durably.
-pub(super) async fn write_identity<D: Disk>(disk: &D, block: &[u8]) -> io::Result<()> {
+pub(super) async fn write_identity(disk: &Disk, block: &[u8]) -> io::Result<()> {
     if disk.list(DIRECTORY).await?.iter().any(|name| name == "identity.new") {
         disk.remove(NEW_IDENTITY).await?;
     }
@@ -186,15 +186,15 @@ pub(super) async fn write_identity<D: Disk>(disk: &D, block: &[u8]) -> io::Resul
 }
 
 /// Whether the directory holds any segment of a journal.
-pub(crate) async fn has_segments<D: Disk>(disk: &D) -> io::Result<bool> {
+pub(crate) async fn has_segments(disk: &Disk) -> io::Result<bool> {
     let names = disk.list(DIRECTORY).await?;
     Ok(names.iter().any(|name| name.starts_with(SEGMENT_PREFIX)))
 }
 
 /// Reads the segments back.
-async fn recover<D: Disk>(
+async fn recover(
     config: &JournalConfig,
-    segments: &[Segment<D>],
+    segments: &[Segment],
 ) -> Result<(Recovered, BTreeMap<u32, ShardLog>), OpenError> {
     let (mut files, mut lengths) = (Vec::new(), Vec::new());
     for (file, segment) in segments.iter().enumerate() {

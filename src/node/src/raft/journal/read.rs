@@ -7,14 +7,14 @@ use generation_engine::journal::{Frame, Placement, Record};
 
 use super::log::{bytes_of, from_record};
 use super::{Journal, State};
-use crate::env::disk::{Disk, File};
+use crate::env::disk::File;
 use crate::raft::types::Entry;
 
 /// Where the next entries are to be had.
-enum Source<D: Disk> {
+enum Source {
     Memory(Vec<Entry>),
     Disk {
-        file: Rc<D::File>,
+        file: Rc<File>,
         frame: Placement,
         last: u64,
     },
@@ -22,8 +22,8 @@ enum Source<D: Disk> {
 
 /// Reads the entries from `start` to before `end` that the log has, in order; stops after the one that passes `limit` bytes.
 /// The first is later than `start` if that was purged, and the others follow it without a gap.
-pub(super) async fn entries<D: Disk>(
-    journal: &Journal<D>,
+pub(super) async fn entries(
+    journal: &Journal,
     shard: u32,
     mut start: u64,
     end: u64,
@@ -55,7 +55,7 @@ pub(super) async fn entries<D: Disk>(
             }
             Source::Disk { file, frame, last } => {
                 // Boxed, so that reads from memory do not carry its state.
-                let read = Box::pin(file.read_at(frame.offset, frame.len as usize)).await?;
+                let read = file.read_at(frame.offset, frame.len as usize).await?;
                 // What was truncated meanwhile must not be taken, and the file may have been used again.
                 if !is_current(&journal.0.state.borrow(), shard, start, &frame, last) {
                     continue;
@@ -73,7 +73,7 @@ pub(super) async fn entries<D: Disk>(
     }
 }
 
-fn source<D: Disk>(state: &State<D>, shard: u32, start: u64, end: u64, limit: usize) -> io::Result<Source<D>> {
+fn source(state: &State, shard: u32, start: u64, end: u64, limit: usize) -> io::Result<Source> {
     let log = state.logs.get(shard).expect("invariant: the caller has found the log");
     if start >= log.first_kept() {
         let mut bytes = 0;
@@ -100,7 +100,7 @@ fn source<D: Disk>(state: &State<D>, shard: u32, start: u64, end: u64, limit: us
     })
 }
 
-fn is_current<D: Disk>(state: &State<D>, shard: u32, start: u64, frame: &Placement, last: u64) -> bool {
+fn is_current(state: &State, shard: u32, start: u64, frame: &Placement, last: u64) -> bool {
     let end = state
         .logs
         .get(shard)

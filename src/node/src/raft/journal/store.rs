@@ -7,17 +7,17 @@ use std::rc::Rc;
 
 use futures_util::{Stream, stream};
 use generation_engine::journal::Record;
+use generation_engine::mutants::{Mutant, active};
 use openraft::OptionalSend;
 use openraft::errors::LeaderChanged;
 use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogReader, RaftLogStorage};
 use openraft_rt::Oneshot as _;
 
 use super::{Journal, Owned, Waiting, disk_vote, log, read};
-use crate::env::disk::Disk;
 use crate::raft::runtime::LocalOneshot;
+use crate::raft::runtime::pass;
 use crate::raft::types::{Commands, Entry, LeaderId, LogId, Payload, Types, Vote, from_journal, to_journal};
 use crate::types::failpoints;
-use generation_engine::mutants::{Mutant, active};
 
 /// Entries read at once, in bytes; one at least. What a follower that catches up is sent in one message, and takes in between two turns
 /// of everybody else.
@@ -33,13 +33,13 @@ pub(crate) trait LogObserver {
 }
 
 /// The log of one shard's replica. Clones are the same log.
-pub struct LogStore<D: Disk> {
-    journal: Journal<D>,
+pub struct LogStore {
+    journal: Journal,
     shard: u32,
     observer: Option<Rc<dyn LogObserver>>,
 }
 
-impl<D: Disk> Clone for LogStore<D> {
+impl Clone for LogStore {
     fn clone(&self) -> Self {
         Self {
             observer: self.observer.clone(),
@@ -48,7 +48,7 @@ impl<D: Disk> Clone for LogStore<D> {
     }
 }
 
-impl<D: Disk> Debug for LogStore<D> {
+impl Debug for LogStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LogStore")
             .field("journal", &self.journal)
@@ -57,8 +57,8 @@ impl<D: Disk> Debug for LogStore<D> {
     }
 }
 
-impl<D: Disk> LogStore<D> {
-    pub(super) fn new(journal: Journal<D>, shard: u32) -> Self {
+impl LogStore {
+    pub(super) fn new(journal: Journal, shard: u32) -> Self {
         let observer = None;
         Self {
             journal,
@@ -196,7 +196,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-impl<D: Disk> RaftLogReader<Types> for LogStore<D> {
+impl RaftLogReader<Types> for LogStore {
     async fn leader_bounded_stream<RB>(
         &mut self,
         leader: LeaderId,
@@ -241,7 +241,7 @@ impl<D: Disk> RaftLogReader<Types> for LogStore<D> {
     }
 }
 
-impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
+impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
@@ -275,7 +275,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         }
         // After a failure the sender is kept and nothing ever comes: a promise that may not be on the disk is not given.
         receiver.await.map_err(io::Error::other)??;
-        D::point(failpoints::VOTE_WRITTEN);
+        pass(failpoints::VOTE_WRITTEN);
         Ok(())
     }
 
@@ -371,7 +371,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         }
         let record = Owned::Other(Record::Truncate { shard, after });
         self.journal.push(&mut state, record, None);
-        D::point(failpoints::LOG_TRUNCATED);
+        pass(failpoints::LOG_TRUNCATED);
         Ok(())
     }
 
@@ -386,7 +386,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         state.trim_memory(self.journal.0.config.kept_bytes);
         let record = Owned::Other(Record::Purge { shard, up_to });
         self.journal.push(&mut state, record, None);
-        D::point(failpoints::LOG_PURGED);
+        pass(failpoints::LOG_PURGED);
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use openraft::storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _, Raft
 use openraft_rt::{AsyncRuntime as _, Oneshot as _};
 
 use super::*;
-use crate::env::disk::{File as _, Open};
+use crate::env::disk::Open;
 use crate::raft::runtime::{LocalOneshot, Runtime};
 use crate::raft::testing::{Bench, MemoryDisk};
 use crate::raft::types::{Commands, Entry, LeaderId, LogId, Payload, Vote};
@@ -44,7 +44,7 @@ fn entry(term: u64, index: u64, bytes: usize) -> Entry {
 }
 
 /// Appends without waiting; counts when it is durable.
-async fn append(store: &mut LogStore<MemoryDisk>, entries: Vec<Entry>, done: &Rc<Cell<u32>>) {
+async fn append(store: &mut LogStore, entries: Vec<Entry>, done: &Rc<Cell<u32>>) {
     let (sender, receiver) = LocalOneshot::channel();
     store.append(entries, IOFlushed::signal(sender)).await.unwrap();
     let done = Rc::clone(done);
@@ -55,7 +55,7 @@ async fn append(store: &mut LogStore<MemoryDisk>, entries: Vec<Entry>, done: &Rc
     }));
 }
 
-async fn indexes(store: &mut LogStore<MemoryDisk>) -> Vec<(u64, u64)> {
+async fn indexes(store: &mut LogStore) -> Vec<(u64, u64)> {
     let entries = store.try_get_log_entries(..).await.unwrap();
     entries
         .iter()
@@ -68,7 +68,7 @@ fn one_turn_is_one_sync_and_survives() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut stores: Vec<_> = (0..4).map(|shard| journal.shard(shard, 10)).collect();
         let done = Rc::new(Cell::new(0));
         for store in &mut stores {
@@ -90,7 +90,7 @@ fn one_turn_is_one_sync_and_survives() {
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         assert_eq!(journal.replicas(), [(0, 10), (1, 10), (2, 10), (3, 10)]);
         let mut store = journal.shard(2, 10);
         assert_eq!(store.read_vote().await.unwrap(), Some(Vote::new(5, 3)));
@@ -109,7 +109,7 @@ fn a_gap_is_neither_read_for_replication_nor_appended() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         store
             .blocking_append((0..6).map(|index| entry(1, index, 100)))
@@ -135,7 +135,7 @@ fn the_open_segment_is_written_while_the_next_file_is_allocated() {
             segments: 3,
             ..config()
         };
-        let journal = Journal::open(bench.ambient(), disk.clone(), config).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config).await.unwrap();
         disk.allocate_in(105_000);
         let (mut store, done) = (journal.shard(0, 1), Rc::new(Cell::new(0)));
         let mut durable = Vec::new();
@@ -158,7 +158,7 @@ fn a_log_begins_behind_its_snapshot_and_ends_where_it_contradicts_one() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         for shard in 0..4 {
             let mut store = journal.shard(shard, 1);
             store
@@ -184,7 +184,7 @@ fn a_log_begins_behind_its_snapshot_and_ends_where_it_contradicts_one() {
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let expected = [
             (&[(1, 4), (1, 5)][..], log_id(1, 3), log_id(1, 5)),
             (&[], log_id(2, 9), log_id(2, 9)),
@@ -213,7 +213,7 @@ fn one_log_that_cannot_be_purged_does_not_keep_the_others_from_being_written() {
     let disk = MemoryDisk::on(&bench);
     let stuck = |index| entry(1, index, 20_000);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let (mut carried, mut held, more) = (0, 3, Rc::new(Cell::new(0)));
         journal.shard(0, 1).blocking_append((0..3).map(stuck)).await.unwrap();
         let mut busy = journal.shard(1, 1);
@@ -240,7 +240,7 @@ fn one_log_that_cannot_be_purged_does_not_keep_the_others_from_being_written() {
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let entries = journal.shard(0, 1).try_get_log_entries(..).await.unwrap();
         assert_eq!(entries, (0..4).map(stuck).collect::<Vec<_>>());
         journal.stop();
@@ -253,24 +253,33 @@ fn a_file_that_a_crash_left_short_is_used_at_its_full_length() {
     let disk = MemoryDisk::on(&bench);
     let lens = async || {
         let mut lens = Vec::new();
-        for name in disk.list("journal").await.unwrap() {
+        for name in disk.handle().list("journal").await.unwrap() {
             if name.starts_with("segment-") {
-                let file = disk.open(&format!("journal/{name}"), Open::Read).await.unwrap();
+                let file = disk
+                    .handle()
+                    .open(&format!("journal/{name}"), Open::Read)
+                    .await
+                    .unwrap();
                 lens.push(file.len().await.unwrap());
             }
         }
         lens
     };
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         journal.shard(0, 1).save_vote(&Vote::new(1, 1)).await.unwrap();
         journal.stop();
         // The power goes between a name and its space.
-        drop(disk.open("journal/segment-00000077", Open::CreateNew).await.unwrap());
+        drop(
+            disk.handle()
+                .open("journal/segment-00000077", Open::CreateNew)
+                .await
+                .unwrap(),
+        );
         assert!(lens().await.contains(&0));
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let lens = lens().await;
         assert!(lens.iter().all(|len| *len == config().segment_bytes), "{lens:?}");
         journal.stop();
@@ -282,7 +291,7 @@ fn entries_that_are_not_kept_are_read_from_their_frames() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         for index in 0..100 {
             store.blocking_append([entry(1, index, 1000)]).await.unwrap();
@@ -306,7 +315,7 @@ fn entries_that_are_not_kept_are_read_from_their_frames() {
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         let expected: Vec<_> = (0..60).map(|index| (1 + u64::from(index >= 50), index)).collect();
         assert_eq!(indexes(&mut store).await, expected);
@@ -319,7 +328,7 @@ fn nothing_is_acknowledged_after_a_failure() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         store.blocking_append([entry(1, 0, 10)]).await.unwrap();
         disk.fail();
@@ -340,7 +349,7 @@ fn a_journal_stays_within_its_files() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut stores: Vec<_> = (0..3).map(|shard| journal.shard(shard, 1)).collect();
         let mut purges = 0;
         for index in 0..600 {
@@ -363,7 +372,7 @@ fn a_journal_stays_within_its_files() {
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         assert_eq!(store.get_log_state().await.unwrap().last_log_id, Some(log_id(1, 599)));
         journal.stop();
@@ -383,7 +392,7 @@ fn a_journal_follows_the_size_that_is_asked_for() {
     let files = || disk.paths().iter().filter(|path| path.contains("segment")).count();
     let mut next = 0;
     // Four entries fill a segment.
-    let mut write = async |journal: &Journal<MemoryDisk>, count: u64, kept: u64, wanted: u64| {
+    let mut write = async |journal: &Journal, count: u64, kept: u64, wanted: u64| {
         let mut store = journal.shard(0, 1);
         for index in next..next + count {
             journal.resize(wanted * segment, 0);
@@ -395,7 +404,7 @@ fn a_journal_follows_the_size_that_is_asked_for() {
         next += count;
     };
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config.clone())
+        let journal = Journal::open(bench.ambient(), disk.handle(), config.clone())
             .await
             .unwrap();
         write(&journal, 200, 60, 40).await;
@@ -410,7 +419,7 @@ fn a_journal_follows_the_size_that_is_asked_for() {
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config.clone())
+        let journal = Journal::open(bench.ambient(), disk.handle(), config.clone())
             .await
             .unwrap();
         let store = &mut journal.shard(0, 1);
@@ -425,7 +434,7 @@ fn a_full_journal_waits_and_does_not_fail() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         let done = Rc::new(Cell::new(0));
         let mut low = None;
@@ -453,7 +462,7 @@ fn a_foreign_directory_is_refused_and_a_flipped_bit_is_named() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         for index in 0..5 {
             store.blocking_append([entry(1, index, 10)]).await.unwrap();
@@ -461,7 +470,7 @@ fn a_foreign_directory_is_refused_and_a_flipped_bit_is_named() {
         journal.stop();
         let mut other = config();
         other.identity.node = 2;
-        let refused = Journal::open(bench.ambient(), disk.clone(), other).await.unwrap_err();
+        let refused = Journal::open(bench.ambient(), disk.handle(), other).await.unwrap_err();
         assert!(
             matches!(refused, OpenError::Identity(IdentityError::Foreign { .. })),
             "{refused}"
@@ -469,7 +478,7 @@ fn a_foreign_directory_is_refused_and_a_flipped_bit_is_named() {
         let path = disk.paths().into_iter().find(|path| path.contains("segment")).unwrap();
         // The second frame behind the checkpoint.
         disk.file(&path).borrow_mut()[3 * 4096 + 80] ^= 1;
-        let refused = Journal::open(bench.ambient(), disk.clone(), config())
+        let refused = Journal::open(bench.ambient(), disk.handle(), config())
             .await
             .unwrap_err();
         match refused {
@@ -490,7 +499,7 @@ fn what_is_marked_as_committed_is_there_after_a_crash() {
         let bench = Bench::new();
         let disk = MemoryDisk::on(&bench);
         bench.run(async {
-            let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+            let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
             let mut store = journal.shard(0, 1);
             let done = Rc::new(Cell::new(0));
             for index in 0..60 {
@@ -500,7 +509,7 @@ fn what_is_marked_as_committed_is_there_after_a_crash() {
             Runtime::sleep(std::time::Duration::from_micros(micros)).await;
         });
         bench.run(async {
-            let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+            let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
             let mut store = journal.shard(0, 1);
             let last = store.get_log_state().await.unwrap().last_log_id;
             let committed = store.read_committed().await.unwrap();
@@ -518,7 +527,7 @@ fn a_frame_without_the_marks_that_wait_ends_where_the_next_begins() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut stores: Vec<_> = (0..200).map(|shard| journal.shard(shard, 1)).collect();
         let done = Rc::new(Cell::new(0));
         for index in 0..2 {
@@ -533,7 +542,7 @@ fn a_frame_without_the_marks_that_wait_ends_where_the_next_begins() {
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         for shard in 0..200 {
             assert_eq!(indexes(&mut journal.shard(shard, 1)).await, [(1, 0), (1, 1)]);
         }
@@ -545,7 +554,7 @@ fn a_frame_without_the_marks_that_wait_ends_where_the_next_begins() {
 fn memory_acknowledges_at_once() {
     let bench = Bench::new();
     bench.run(async {
-        let journal: Journal<MemoryDisk> = Journal::memory(bench.ambient(), config());
+        let journal: Journal = Journal::memory(bench.ambient(), config());
         let mut store = journal.shard(0, 1);
         for index in 0..100 {
             store.blocking_append([entry(1, index, 1000)]).await.unwrap();
@@ -573,14 +582,14 @@ mod conformance {
         memory: bool,
     }
 
-    impl StoreBuilder<Types, LogStore<MemoryDisk>, StateMachine<MemoryDisk>> for Builder {
-        async fn build(&self) -> Result<((), LogStore<MemoryDisk>, StateMachine<MemoryDisk>), StorageError<Types>> {
+    impl StoreBuilder<Types, LogStore, StateMachine> for Builder {
+        async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<Types>> {
             let ambient = current();
             let disk = MemoryDisk::default();
             let journal = if self.memory {
                 Journal::memory(Rc::clone(&ambient), config())
             } else {
-                Journal::open(Rc::clone(&ambient), disk.clone(), config())
+                Journal::open(Rc::clone(&ambient), disk.handle(), config())
                     .await
                     .unwrap()
             };
@@ -592,7 +601,7 @@ mod conformance {
                 sessions: generation_engine::session::SessionLimits::default(),
                 next_replica_id: 4,
             };
-            let machine = StateMachine::open(ambient, disk, config).await.unwrap();
+            let machine = StateMachine::open(ambient, disk.handle(), config).await.unwrap();
             Ok(((), journal.shard(0, 1), machine))
         }
     }
@@ -617,7 +626,7 @@ fn the_first_promise_in_a_term_is_the_one_that_counts_and_none_does_after_a_rest
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         assert!(!store.promised_first(Vote::new(1, 2)));
         store.save_vote(&Vote::new(1, 2)).await.unwrap();
@@ -628,7 +637,7 @@ fn the_first_promise_in_a_term_is_the_one_that_counts_and_none_does_after_a_rest
         journal.stop();
     });
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         assert_eq!(store.vote(), Some(Vote::new(2, 3)));
         assert!(!store.promised_first(Vote::new(2, 3)));
@@ -643,7 +652,7 @@ fn entries_and_votes_are_reported_durable_only_after_a_sync() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
         let mut store = journal.shard(0, 1);
         Runtime::sleep(std::time::Duration::from_millis(10)).await;
         let before = disk.syncs();

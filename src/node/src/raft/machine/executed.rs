@@ -8,12 +8,11 @@ use bytes::Bytes;
 use generation_engine::machine::Machine;
 
 use super::{State, StateMachine};
-use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::raft::types::{Entry, Payload};
 use crate::types::queue::TakeFront as _;
 
-impl<D: Disk> StateMachine<D> {
+impl StateMachine {
     /// Works with the state's open entry. A closed one must be [noted](Self::note_executed) next.
     pub(crate) fn writing<T>(&self, work: impl FnOnce(&mut Machine, Option<&mut History>) -> T) -> T {
         let state = &mut *self.0.state.borrow_mut();
@@ -41,7 +40,7 @@ impl<D: Disk> StateMachine<D> {
     }
 }
 
-impl<D: Disk> State<D> {
+impl State {
     /// Makes a committed entry final, if it has been executed. If not, the state has been rewound for it.
     #[inline]
     pub(super) fn commit(&mut self, entry: &Entry) -> bool {

@@ -4,16 +4,17 @@ use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::snapshot_file::payload::{encode_entry, encode_state};
 use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 use generation_engine::{LongImage, Progress};
 
 use super::Shared;
-use crate::env::disk::{Disk, File, Open};
+use crate::env::disk::Open;
+use crate::raft::runtime::pass;
 use crate::raft::snapshot::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, encode_membership, path};
 use crate::raft::types::{SnapshotMeta, to_journal};
 use crate::types::failpoints;
-use generation_engine::mutants::{Mutant, active};
 
 /// Bytes of a chunk of entries or sessions, roughly: a page of large values makes it longer.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -32,7 +33,7 @@ pub(super) struct Image {
 
 /// Writes the image that was begun. `Ok(None)`: the state was replaced meanwhile by a newer snapshot. After an error nothing of the
 /// file is left, as far as the disk lets it be removed, and the image was given up.
-pub(super) async fn write<D: Disk>(shared: &Rc<Shared<D>>, image: &Image) -> io::Result<Option<SnapshotFile<D>>> {
+pub(super) async fn write(shared: &Rc<Shared>, image: &Image) -> io::Result<Option<SnapshotFile>> {
     let disk = shared.disk();
     let mut id = [0; 16];
     shared.ambient().fill_random(&mut id);
@@ -59,11 +60,11 @@ pub(super) async fn write<D: Disk>(shared: &Rc<Shared<D>>, image: &Image) -> io:
         disk.remove(&unfinished).await?;
         return Ok(None);
     }
-    D::point(failpoints::SNAPSHOT_SYNCED);
+    pass(failpoints::SNAPSHOT_SYNCED);
     disk.rename(&unfinished, &done).await?;
-    D::point(failpoints::SNAPSHOT_RENAMED);
+    pass(failpoints::SNAPSHOT_RENAMED);
     disk.sync_directory(DIRECTORY).await?;
-    D::point(failpoints::SNAPSHOT_DURABLE);
+    pass(failpoints::SNAPSHOT_DURABLE);
     Ok(Some(SnapshotFile {
         disk: disk.clone(),
         path: done.into(),
@@ -74,7 +75,7 @@ pub(super) async fn write<D: Disk>(shared: &Rc<Shared<D>>, image: &Image) -> io:
 }
 
 /// Whether the whole image was written and synced.
-async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &str) -> io::Result<bool> {
+async fn file(shared: &Rc<Shared>, image: &Image, id: u128, path: &str) -> io::Result<bool> {
     shared.remove_interrupted().await?;
     let file = shared.disk().open(path, Open::CreateNew).await?;
     let header = SnapshotHeader {
@@ -130,7 +131,7 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
                     .chunk(kind, &mut out, |out| out.append(&mut payload))
                     .map_err(io::Error::other)?;
                 file.write_at(offset, &out).await?;
-                D::point(failpoints::SNAPSHOT_SLICE);
+                pass(failpoints::SNAPSHOT_SLICE);
                 offset += out.len() as u64;
                 shared.wrote(out.len() as u64);
                 out.clear();
@@ -148,7 +149,7 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
     }
     encoder.finish(state_hash, &mut out);
     file.write_at(offset, &out).await?;
-    D::point(failpoints::SNAPSHOT_WRITTEN);
+    pass(failpoints::SNAPSHOT_WRITTEN);
     if !active(Mutant::SnapshotUnsynced) {
         file.sync_data().await?;
     }

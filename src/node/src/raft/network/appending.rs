@@ -25,7 +25,7 @@ use openraft::{AnyError, LogIdOptionExt as _};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::quorum_first::{MAX_PAUSE, MIN_LATE, Sent, pause};
-use super::{Delivery, MAX_DURATION, MIN_FLIGHT_BYTES, Route, Target, Transport};
+use super::{Delivery, MAX_DURATION, MIN_FLIGHT_BYTES, Route, Target};
 use crate::peers::MAX_DATAGRAM_PAYLOAD_BYTES;
 use crate::raft::followers::Awaited;
 use crate::raft::runtime::{CoreInstant, DEFERRAL, Runtime};
@@ -49,8 +49,8 @@ type Request = AppendEntriesRequest<Types>;
 type Response = Result<AppendReply, RPCError<Types>>;
 
 /// A stream of appends to one replica.
-pub(super) struct Appending<'s, T, D, S> {
-    target: &'s mut Target<T, D>,
+pub(super) struct Appending<'s, S> {
+    target: &'s mut Target,
     input: Input<S>,
     option: RPCOption,
     /// Up to where the replica has confirmed its log in this stream.
@@ -61,8 +61,8 @@ pub(super) struct Appending<'s, T, D, S> {
     has_ended: bool,
 }
 
-impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D, S> {
-    pub(super) fn new(target: &'s mut Target<T, D>, requests: S, option: RPCOption) -> Self {
+impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
+    pub(super) fn new(target: &'s mut Target, requests: S, option: RPCOption) -> Self {
         let input = Input {
             requests: requests.fuse(),
             ahead: VecDeque::new(),
@@ -187,7 +187,7 @@ pub(super) fn outcome(rpc: &Request, reply: AppendReply) -> Result<AppendResult<
 }
 
 /// Fails if an append holds up an urgent purge.
-fn release<T>(route: &Route<T>, rpc: &Request) -> Result<(), NetworkError<Types>> {
+fn release(route: &Route, rpc: &Request) -> Result<(), NetworkError<Types>> {
     let next_index = rpc.prev_log_id.next_index();
     if rpc.entries.is_empty() || !route.followers.must_release(&route.follower, next_index) {
         return Ok(());
@@ -202,7 +202,7 @@ fn release<T>(route: &Route<T>, rpc: &Request) -> Result<(), NetworkError<Types>
 }
 
 /// Sends one append, and waits for as long as it makes progress and holds up no purge.
-pub(super) async fn append_reliably<T: Transport>(route: &Route<T>, rpc: &Request, option: &RPCOption) -> Response {
+pub(super) async fn append_reliably(route: &Route, rpc: &Request, option: &RPCOption) -> Response {
     release(route, rpc)?;
     if !route.transport.reports_loss() {
         return route.append(rpc, Delivery::Reliable, option.soft_ttl()).await;

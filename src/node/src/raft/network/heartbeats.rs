@@ -17,7 +17,7 @@ use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::AppendEntriesRequest;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::{Delivery, Route, Transport};
+use super::{Delivery, Route};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::types::Types;
 use crate::raft::wire::AppendReply;
@@ -39,9 +39,9 @@ pub(super) struct Heartbeats(Vec<InFlight>);
 impl Heartbeats {
     /// Sends a heartbeat, and gives the next reply to it or to an earlier one. If none comes in time, one that came since the last call
     /// will do.
-    pub(super) async fn beat<T: Transport>(
+    pub(super) async fn beat(
         &mut self,
-        route: &Rc<Route<T>>,
+        route: &Rc<Route>,
         rpc: AppendEntriesRequest<Types>,
         option: &RPCOption,
     ) -> Reply {

@@ -9,6 +9,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::future::LocalBoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use openraft::metrics::RaftServerMetrics;
@@ -28,8 +29,10 @@ use super::{Inner, Replica};
 use crate::env::disk::Disk;
 use crate::raft::journal::Journal;
 use crate::raft::machine::{Carried, Hurry, StateMachine};
-use crate::raft::network::{Network, Transport};
+use crate::raft::network::Network;
+use crate::raft::runtime::pass;
 use crate::raft::runtime::{Ambient, CoreInstant, WatchReceiver};
+use crate::raft::transport::Transport;
 use crate::raft::types::{ReplicaId, Types};
 use crate::types::failpoints;
 
@@ -89,25 +92,38 @@ impl Ended {
     }
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Starts a replica from its journal and its newest snapshot.
     pub async fn start(
         ambient: Rc<dyn Ambient>,
-        journal: &Journal<D>,
-        disk: D,
-        transport: T,
+        journal: &Journal,
+        disk: Disk,
+        transport: Transport,
         config: ReplicaConfig,
     ) -> Result<Self, ReplicaError> {
-        // Boxed, to keep callers' futures small.
-        Box::pin(Self::start_with(ambient, journal, disk, transport, config, None)).await
+        Self::start_with(ambient, journal, disk, transport, config, None).await
     }
 
     /// Like [`Replica::start`]. A `carried` state, from another core, need not be loaded from the disk.
-    pub(in crate::raft) async fn start_with(
+    ///
+    /// A future is compiled by the crate that polls it, unless it is a trait object. So this box keeps openraft's core in
+    /// one crate.
+    pub(in crate::raft) fn start_with(
         ambient: Rc<dyn Ambient>,
-        journal: &Journal<D>,
-        disk: D,
-        transport: T,
+        journal: &Journal,
+        disk: Disk,
+        transport: Transport,
+        config: ReplicaConfig,
+        carried: Option<Carried>,
+    ) -> LocalBoxFuture<'_, Result<Self, ReplicaError>> {
+        Box::pin(Self::recover(ambient, journal, disk, transport, config, carried))
+    }
+
+    async fn recover(
+        ambient: Rc<dyn Ambient>,
+        journal: &Journal,
+        disk: Disk,
+        transport: Transport,
         config: ReplicaConfig,
         carried: Option<Carried>,
     ) -> Result<Self, ReplicaError> {
@@ -213,7 +229,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             return Ok(());
         }
         match self.0.raft.initialize(self.0.config.members.clone()).await {
-            Ok(()) => D::point(failpoints::GROUP_FORMED),
+            Ok(()) => pass(failpoints::GROUP_FORMED),
             // Another replica was quicker, and has elected itself meanwhile.
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => return Err(failed(&error)),
@@ -299,10 +315,7 @@ fn ignore_leader_contact(metrics: &WatchReceiver<RaftServerMetrics<Types>>) {
 }
 
 /// A function that returns the last index of the newest snapshot while the log up to there must be purged even if a follower needs it.
-fn urgent_purge<D: Disk>(
-    raft: &Raft<Types, StateMachine<D>>,
-    journal: Journal<D>,
-) -> impl Fn() -> Option<u64> + 'static {
+fn urgent_purge(raft: &Raft<Types, StateMachine>, journal: Journal) -> impl Fn() -> Option<u64> + 'static {
     // Not the state machine's index: only a snapshot that openraft knows of has a purge waiting.
     let metrics = raft.metrics();
     move || {

@@ -6,9 +6,7 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Replica;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
-use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Pace;
 use crate::raft::types::{LogId, Types};
@@ -20,7 +18,7 @@ const LONG_APPEND_BYTES: usize = 64 << 10;
 /// Appends and heartbeats that may wait for the disk. More would use up the requests that a peer may have under way for all shards.
 const MAX_PENDING_APPENDS: u32 = 128;
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Answers a request from another node.
     pub async fn handle(&self, kind: u8, mut payload: Bytes) -> Bytes {
         let Some(kind) = Kind::from_code(kind) else {

@@ -17,8 +17,6 @@ use openraft::raft::ClientWriteResult;
 
 use super::Replica;
 use super::status::Leader;
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::types::{Callback, Commands, LeaderId, LogId, Replies, Types, Vote};
 
 /// The outcome of a proposal.
@@ -37,7 +35,7 @@ pub enum Outcome {
     InDoubt,
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Proposes one log entry. `done` is called exactly once, now or later.
     pub fn propose(&self, commands: Bytes, done: impl FnOnce(Outcome) + 'static) {
         let term = self.term();

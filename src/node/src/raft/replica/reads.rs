@@ -24,9 +24,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, OneshotSender as _};
 use super::Replica;
 use super::lease::Lease;
 use super::status::Leader;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
-use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, OneshotReceiver, Runtime, current, yield_now};
 use crate::raft::types::{LeaderId, LogId, ReplicaId, StoredMembership, Vote};
 use crate::raft::wire::{self, ReadIndexReply};
@@ -64,7 +62,7 @@ pub(crate) struct ReadQuorum {
     pub(crate) needed: usize,
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Waits until the local state includes every write that was acknowledged before this call, and returns the read index. A follower
     /// that does not catch up in time redirects to its leader.
     pub async fn linearize(&self) -> Confirmed {

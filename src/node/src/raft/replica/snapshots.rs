@@ -8,8 +8,6 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::Replica;
 use super::snapshot_receiver::Action;
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::runtime::Runtime;
 use crate::raft::snapshot::{Expected, Incoming};
 use crate::raft::types::{LogId, Vote};
@@ -29,7 +27,7 @@ pub enum SnapshotError {
     Stopped,
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Triggers a snapshot, unless one is being taken.
     pub async fn snapshot(&self) {
         if !self.0.machine.is_building() {
@@ -111,7 +109,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     /// Gives a complete snapshot to openraft, and returns the vote that it answers with.
-    async fn install(&self, incoming: Incoming<D>, vote: Vote) -> Option<Vote> {
+    async fn install(&self, incoming: Incoming, vote: Vote) -> Option<Vote> {
         let file = match incoming.finish().await {
             Ok(file) => file,
             Err(error) => {

@@ -11,8 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::Instant as _;
 
 use super::Replica;
-use crate::env::disk::Disk;
-use crate::raft::network::{MIN_FLIGHT_BYTES, Transport, flight_bytes};
+use crate::raft::network::{MIN_FLIGHT_BYTES, flight_bytes};
 use crate::raft::runtime::{CoreInstant, WatchReceiver};
 use crate::raft::types::{LogId, Place, ReplicaId, StoredMembership, Types, Vote};
 
@@ -82,7 +81,7 @@ impl KnownMembers {
     }
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// A summary of its state.
     pub fn status(&self) -> ReplicaStatus {
         let leader = self.leader();

@@ -10,8 +10,6 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use super::Replica;
 use super::lifecycle::Ended;
 use super::reads::HURRY_FOR;
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::types::{Place, ReplicaId};
 
@@ -21,7 +19,7 @@ const MAX_TARGET_LAG: u64 = 64;
 /// For how long after progress of a long append its follower is no transfer target: one entry may take it seconds to receive.
 const RECEIVING_FOR: Duration = Duration::from_millis(500);
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// The best transfer target: the most advanced of the voters that are nearly up to date and whose node `is_fit`. `None` if there is
     /// none, if this replica does not lead, or in a joint configuration.
     pub fn heir(&self, is_fit: impl Fn(Place) -> bool) -> Option<ReplicaId> {

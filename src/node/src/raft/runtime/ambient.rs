@@ -11,28 +11,29 @@ use std::time::{Duration, Instant};
 use super::scheduler::{Scheduler, Stage, Task};
 use super::turn;
 use crate::env::Env;
+use crate::types::failpoints;
 
-/// What openraft needs of an [`Env`], without its type.
+/// What openraft needs of an [`Env`]. Unit tests implement it alone.
 pub trait Ambient {
-    /// As [`Env::now`].
+    /// As [`Environment::now`](crate::env::Environment::now).
     fn now(&self) -> Instant;
 
-    /// As [`Env::since_boot`].
+    /// As [`Environment::since_boot`](crate::env::Environment::since_boot).
     fn since_boot(&self) -> Duration;
 
     /// A moment of this core's past that does not change.
     fn origin(&self) -> Instant;
 
-    /// As [`Env::fill_random`].
+    /// As [`Environment::fill_random`](crate::env::Environment::fill_random).
     fn fill_random(&self, bytes: &mut [u8]);
 
     /// As [`Env::spawn`].
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()>>>);
 
-    /// As [`Env::sleep_until`].
+    /// As [`Environment::sleep_until`](crate::env::Environment::sleep_until).
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Future<Output = ()>>>;
 
-    /// As [`Env::point`].
+    /// As [`Environment::point`](crate::env::Environment::point).
     fn point(&self, _point: &'static str) {}
 
     /// What runs its tasks, if a core's loop does that and not the environment.
@@ -41,13 +42,13 @@ pub trait Ambient {
     }
 }
 
-struct Of<E> {
-    env: E,
+struct Of {
+    env: Env,
     origin: Instant,
     scheduler: Option<Rc<Scheduler>>,
 }
 
-impl<E: Env + Clone> Ambient for Of<E> {
+impl Ambient for Of {
     fn now(&self) -> Instant {
         self.env.now()
     }
@@ -65,12 +66,11 @@ impl<E: Env + Clone> Ambient for Of<E> {
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()>>>) {
-        self.env.spawn(task);
+        self.env.spawn_task(task);
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Future<Output = ()>>> {
-        let env = self.env.clone();
-        Box::pin(async move { env.sleep_until(deadline).await })
+        self.env.sleep_until(deadline)
     }
 
     fn point(&self, point: &'static str) {
@@ -83,13 +83,13 @@ impl<E: Env + Clone> Ambient for Of<E> {
 }
 
 /// An environment as openraft sees it, for replicas that run without a core's loop. Their tasks are the environment's.
-pub fn ambient<E: Env + Clone>(env: E) -> Rc<dyn Ambient> {
+pub fn ambient(env: Env) -> Rc<dyn Ambient> {
     let (origin, scheduler) = (env.now(), None);
     Rc::new(Of { env, origin, scheduler })
 }
 
 /// An environment whose tasks `scheduler` runs.
-pub(super) fn scheduled<E: Env>(env: E, scheduler: Rc<Scheduler>) -> Rc<dyn Ambient> {
+pub(super) fn scheduled(env: Env, scheduler: Rc<Scheduler>) -> Rc<dyn Ambient> {
     let (origin, scheduler) = (env.now(), Some(scheduler));
     Rc::new(Of { env, origin, scheduler })
 }
@@ -126,8 +126,16 @@ pub fn current() -> Rc<dyn Ambient> {
     current.expect("invariant: what reaches openraft runs within an environment")
 }
 
-/// Passes a point of the environment of the task that runs, if it has one. For disks that have something happen there.
+/// Passes a failpoint of the environment of the task that runs, if it has one.
+#[inline]
 pub fn pass(point: &'static str) {
+    if failpoints::are_armed() {
+        pass_armed(point);
+    }
+}
+
+#[cold]
+fn pass_armed(point: &'static str) {
     if let Some(current) = CURRENT.with_borrow(Clone::clone) {
         current.point(point);
     }

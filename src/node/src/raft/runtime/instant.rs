@@ -30,7 +30,7 @@ impl CoreInstant {
         Self(now)
     }
 
-    /// The same as a moment of [`crate::env::Env::now`].
+    /// The same as a moment of [`crate::env::Environment::now`].
     pub fn get(self) -> Instant {
         self.0
     }

@@ -21,7 +21,7 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    pub(crate) fn new(env: &impl Env) -> Self {
+    pub(crate) fn new(env: &Env) -> Self {
         let scheduler = Scheduler::open();
         Self::over(ambient::scheduled(env.clone(), Rc::clone(&scheduler)), scheduler)
     }
@@ -147,14 +147,13 @@ impl Drop for Tasks {
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
+    use std::pin::{Pin, pin};
+    use std::task::Poll;
     use std::time::Duration;
 
     use futures_util::stream::FuturesUnordered;
     use futures_util::{FutureExt as _, StreamExt as _};
     use openraft_rt::{AsyncRuntime as _, Mpsc as _, MpscReceiver as _, MpscSender as _};
-
-    use std::pin::{Pin, pin};
-    use std::task::Poll;
 
     use super::super::mpsc::MpscReceiver;
     use super::super::scheduler::{DEFERRAL, defer_wakes};

@@ -17,8 +17,6 @@ use openraft_rt::Instant as _;
 
 use super::Shards;
 use super::schedule::{Backlog, Log, Speed};
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::CoreInstant;
 use crate::raft::snapshot::Pacing;
@@ -36,7 +34,7 @@ const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait after a log could not be rewritten.
 const CARRY_RETRY: Duration = Duration::from_secs(1);
 
-type Replicas<D, T> = [(u16, Replica<D, T>)];
+type Replicas = [(u16, Replica)];
 
 /// A log that pins a segment, and that a new snapshot would not release.
 #[derive(Debug, Clone, Copy)]
@@ -76,17 +74,13 @@ impl Compaction {
     }
 
     /// Whether a step would find nothing to do, like the last. Without a disk the entries take memory, which is planned for in every step.
-    pub(super) fn is_settled<D: Disk, T: Transport>(&self, shards: &Shards<D, T>) -> bool {
+    pub(super) fn is_settled(&self, shards: &Shards) -> bool {
         let journal = shards.journal();
         self.settled_at == Some(journal.written_bytes()) && journal.is_durable() && !journal.is_short()
     }
 
     /// One step for the replicas that have not ended, which are sorted by shard. Returns whether the next step should come soon.
-    pub(super) async fn step<D: Disk, T: Transport>(
-        &mut self,
-        shards: &Shards<D, T>,
-        replicas: &Replicas<D, T>,
-    ) -> bool {
+    pub(super) async fn step(&mut self, shards: &Shards, replicas: &Replicas) -> bool {
         let written_bytes = shards.journal().written_bytes();
         let mut is_busy = shards.0.deferring.get();
         if let Some((_, replica)) = replicas.iter().find(|(_, replica)| replica.machine().needs_snapshot()) {
@@ -121,7 +115,7 @@ impl Compaction {
     }
 
     /// Lets the journal's limit follow the data.
-    fn resize<D: Disk, T: Transport>(&mut self, shards: &Shards<D, T>, replicas: &Replicas<D, T>) {
+    fn resize(&mut self, shards: &Shards, replicas: &Replicas) {
         let (mut data, mut unsaved, mut largest, mut written) = (0, 0, 0, 0);
         for (_, replica) in replicas {
             let sizes = replica.machine().sizes();
@@ -145,7 +139,7 @@ impl Compaction {
     }
 
     /// Sets the pauses of snapshots and the rate of writers.
-    fn pace<D: Disk, T: Transport>(&mut self, shards: &Shards<D, T>, backlog: &Backlog, is_running: bool) {
+    fn pace(&mut self, shards: &Shards, backlog: &Backlog, is_running: bool) {
         let (now, work) = (CoreInstant::now().get(), shards.0.pacing.work_bytes());
         let is_behind = backlog.is_behind();
         let (then, before, hurried) = std::mem::replace(&mut self.last, (now, work, is_behind));
@@ -159,12 +153,7 @@ impl Compaction {
     }
 
     /// Deals with blocked logs in the oldest segment, once half of the journal is in use.
-    async fn unblock<D: Disk, T: Transport>(
-        &mut self,
-        shards: &Shards<D, T>,
-        replicas: &Replicas<D, T>,
-        blocked: &[Blocked],
-    ) {
+    async fn unblock(&mut self, shards: &Shards, replicas: &Replicas, blocked: &[Blocked]) {
         let (journal, now) = (shards.journal(), CoreInstant::now().get());
         let is_in_the_way = |shard| journal.forced_snapshot(|other| other != shard).is_some();
         let waiting = std::mem::take(&mut self.unpurged);
@@ -195,7 +184,7 @@ impl Compaction {
 }
 
 /// The snapshots to take, and the logs that no snapshot releases.
-fn backlog<D: Disk, T: Transport>(shards: &Shards<D, T>, replicas: &Replicas<D, T>) -> (Backlog, Vec<Blocked>) {
+fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
     let usage = shards.journal().usage();
     let mut backlog = Backlog {
         capacity_bytes: usage.capacity_bytes,
@@ -245,7 +234,7 @@ fn backlog<D: Disk, T: Transport>(shards: &Shards<D, T>, replicas: &Replicas<D, 
 
 /// Whether a shard's log has outgrown what a restart should have to read, and the shard itself: so these snapshots never cost more
 /// than the log.
-fn is_due<D: Disk, T: Transport>(shards: &Shards<D, T>, shard: u16, replica: &Replica<D, T>) -> bool {
+fn is_due(shards: &Shards, shard: u16, replica: &Replica) -> bool {
     let machine = replica.machine();
     let grown = shards.journal().grown_bytes(shard.into());
     grown > shards.0.snapshot_bytes.max(machine.sizes().data_bytes)
@@ -253,7 +242,7 @@ fn is_due<D: Disk, T: Transport>(shards: &Shards<D, T>, shard: u16, replica: &Re
         && machine.applied().map(|applied| applied.index) > machine.snapshot_index()
 }
 
-fn find<D: Disk, T>(replicas: &Replicas<D, T>, shard: u32) -> Option<&Replica<D, T>> {
+fn find(replicas: &Replicas, shard: u32) -> Option<&Replica> {
     let place = replicas.binary_search_by_key(&shard, |(number, _)| u32::from(*number));
     place.ok().map(|place| &replicas[place].1)
 }

@@ -10,8 +10,6 @@
 use std::cell::Cell;
 
 use super::Shards;
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::replica::Replica;
 
 /// Ticks from one full pass to the next.
@@ -60,13 +58,13 @@ impl Dormancy {
     }
 }
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     pub(crate) fn dormancy(&self) -> &Dormancy {
         &self.0.dormancy
     }
 
     /// The replicas that periodic work has to look at, by shard.
-    pub(crate) fn attended<R>(&self, each: impl Fn(u16, &Replica<D, T>) -> R) -> Vec<R> {
+    pub(crate) fn attended<R>(&self, each: impl Fn(u16, &Replica) -> R) -> Vec<R> {
         let (replicas, is_full_pass) = (self.0.replicas.borrow(), self.0.dormancy.is_full_pass());
         let attended = replicas
             .iter()

@@ -17,9 +17,7 @@ use std::time::{Duration, Instant};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Shards;
-use crate::env::disk::Disk;
 use crate::raft::journal::URGENT_FILL;
-use crate::raft::network::Transport;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Pacing;
@@ -43,7 +41,7 @@ const MAX_RUNNING: usize = 4;
 /// How long a purge may be overdue before another snapshot asks for it again.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Sets the limits. See [`crate::NodeLimits::log_bytes`] and [`crate::NodeLimits::snapshot_copy_bytes`].
     pub(crate) fn limit_memory(&self, log_bytes: usize, snapshot_copy_bytes: usize) {
         self.0.journal.limit_memory(log_bytes);
@@ -77,7 +75,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Waits briefly until a follower has room for more entries. Returns whether it has.
-    pub(super) async fn wait_for_memory(&self, shard: u16, replica: &Replica<D, T>) -> bool {
+    pub(super) async fn wait_for_memory(&self, shard: u16, replica: &Replica) -> bool {
         let journal = &self.0.journal;
         let is_full = || {
             let applied = || replica.machine().applied().map(|applied| applied.index);
@@ -110,11 +108,7 @@ pub(super) struct Reclaimer {
 
 impl Reclaimer {
     /// One step for the replicas that have not ended. Returns whether the next step should come soon.
-    pub(super) async fn step<D: Disk, T: Transport>(
-        &mut self,
-        shards: &Shards<D, T>,
-        replicas: &[(u16, Replica<D, T>)],
-    ) -> bool {
+    pub(super) async fn step(&mut self, shards: &Shards, replicas: &[(u16, Replica)]) -> bool {
         let journal = shards.journal();
         if journal.is_durable() {
             for (shard, replica) in replicas {
@@ -141,12 +135,7 @@ impl Reclaimer {
     }
 
     /// The replica whose snapshot frees the most for its cost.
-    fn next<'r, D: Disk, T: Transport>(
-        &mut self,
-        shards: &Shards<D, T>,
-        replicas: &'r [(u16, Replica<D, T>)],
-        fill: f32,
-    ) -> Option<&'r Replica<D, T>> {
+    fn next<'r>(&mut self, shards: &Shards, replicas: &'r [(u16, Replica)], fill: f32) -> Option<&'r Replica> {
         let now = CoreInstant::now().get();
         // A short log is worth a snapshot only if writes are refused otherwise.
         let least = if fill < BULK_FILL {
@@ -179,7 +168,7 @@ impl Reclaimer {
 }
 
 /// Drops the entries from memory that neither the state machine nor a live follower will ask for.
-fn release<D: Disk, T: Transport>(shards: &Shards<D, T>, shard: u16, replica: &Replica<D, T>) {
+fn release(shards: &Shards, shard: u16, replica: &Replica) {
     let Some(applied) = replica.machine().applied() else {
         return;
     };

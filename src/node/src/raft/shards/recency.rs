@@ -13,9 +13,7 @@ use bytes::Bytes;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Shards;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
-use crate::raft::network::Transport;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::samples;
@@ -33,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// How often an order is asked for.
 pub(super) const ATTEMPTS: u8 = 3;
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Counts entries as used that another replica has served.
     pub(crate) fn used(&self, shard: u16, payload: Bytes) {
         if let (Some(replica), Ok(Uses(hashes))) = (self.replica(shard), wire::read(payload)) {
@@ -82,7 +80,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Asks the leader, or another replica if this one leads already. `None`: it did not answer.
-    async fn fetch_order(&self, shard: u16, replica: &Replica<D, T>) -> Option<()> {
+    async fn fetch_order(&self, shard: u16, replica: &Replica) -> Option<()> {
         let (members, own) = (replica.members(), replica.config().id);
         if members.all.len() < 2 || replica.machine().sizes().data_bytes == 0 {
             return Some(());
@@ -102,7 +100,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 }
 
-fn note_uses<D: Disk, T: Transport>(replica: &Replica<D, T>, hashes: &[u64]) {
+fn note_uses(replica: &Replica, hashes: &[u64]) {
     replica.machine().with(|machine| {
         machine.shard().prefetch_index(hashes);
         machine.shard_mut().note_uses(hashes);
@@ -110,7 +108,7 @@ fn note_uses<D: Disk, T: Transport>(replica: &Replica<D, T>, hashes: &[u64]) {
 }
 
 /// Whether it has applied all that it knows to be committed, including an entry of the current term.
-fn has_caught_up<D: Disk, T: Transport>(replica: &Replica<D, T>) -> bool {
+fn has_caught_up(replica: &Replica) -> bool {
     let (Some(leader), Some(applied)) = (replica.leader(), replica.machine().applied()) else {
         return false;
     };

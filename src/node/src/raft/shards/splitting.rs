@@ -12,8 +12,6 @@ use generation_engine::split::{Attempt, Ownership, Split};
 use openraft::storage::RaftLogReader as _;
 
 use super::Shards;
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::replica::Replica;
 use crate::raft::types::Payload;
 
@@ -29,7 +27,7 @@ pub(in crate::raft) struct Splitting {
     pub(in crate::raft) followed: Option<u16>,
 }
 
-impl<D: Disk, T: Transport> Replica<D, T> {
+impl Replica {
     /// Which slots its applied state has.
     pub(crate) fn ownership(&self) -> Ownership {
         self.machine().with(|machine| *machine.shard().ownership())
@@ -74,7 +72,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 }
 
-impl<D: Disk, T: Transport> Shards<D, T> {
+impl Shards {
     /// Has a child's group started from this state, or with `None` withdraws the state.
     pub(crate) fn offer_seed(&self, child: u16, seed: Option<(Attempt, Box<Machine>)>) {
         let seeds = &mut self.0.splitting.borrow_mut().seeds;

@@ -1,20 +1,19 @@
 //! Reading a snapshot back into a state.
 
 use std::io;
-use std::ops::Deref;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::machine::{Head, Machine};
+use generation_engine::mutants::{Mutant, active, spoils_snapshots};
 use generation_engine::session::SessionTable;
 use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
 use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
 use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
 
 use super::{Pace, SnapshotFile, damaged, meta};
-use crate::env::disk::{Disk, File};
+use crate::env::disk::{File, ReadBytes};
 use crate::raft::types::MachineConfig;
 use crate::raft::types::SnapshotMeta;
-use generation_engine::mutants::{Mutant, active, spoils_snapshots};
 
 /// A state as a snapshot has it.
 #[derive(Debug)]
@@ -33,9 +32,9 @@ struct Parts {
 
 /// Reads a snapshot whole, checking everything that can be checked. `eager`: nobody waits for the core meanwhile. `hurries` says whether
 /// there is no time to leave most of the core to others.
-pub(crate) async fn load<D: Disk>(
+pub(crate) async fn load(
     config: &MachineConfig,
-    snapshot: &SnapshotFile<D>,
+    snapshot: &SnapshotFile,
     eager: bool,
     hurries: &dyn Fn() -> bool,
 ) -> io::Result<Loaded> {
@@ -181,10 +180,10 @@ const EAGER: ReadAhead = ReadAhead {
 };
 
 /// The chunks of a file from its beginning.
-struct Chunks<S, B> {
+struct Chunks<S> {
     pieces: S,
     /// The piece that is being given out, and how much of it was.
-    piece: Option<B>,
+    piece: Option<ReadBytes>,
     taken: usize,
     /// A chunk that lies in several pieces.
     joined: Vec<u8>,
@@ -193,11 +192,7 @@ struct Chunks<S, B> {
 }
 
 /// Reads a file of `len` bytes ahead of whoever takes its chunks.
-fn chunks<F: File>(
-    file: &F,
-    len: u64,
-    ahead: ReadAhead,
-) -> Chunks<impl Stream<Item = io::Result<F::Bytes>> + Unpin, F::Bytes> {
+fn chunks(file: &File, len: u64, ahead: ReadAhead) -> Chunks<impl Stream<Item = io::Result<ReadBytes>> + Unpin> {
     let read = move |offset| file.read_at(offset, ahead.piece_bytes.min((len - offset) as usize));
     let pieces = (0..len).step_by(ahead.piece_bytes).map(read);
     Chunks {
@@ -209,7 +204,7 @@ fn chunks<F: File>(
     }
 }
 
-impl<S: Stream<Item = io::Result<B>> + Unpin, B: Deref<Target = [u8]>> Chunks<S, B> {
+impl<S: Stream<Item = io::Result<ReadBytes>> + Unpin> Chunks<S> {
     fn piece(&self) -> &[u8] {
         self.piece.as_deref().unwrap_or_default()
     }

@@ -3,12 +3,13 @@
 use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::snapshot_file::{Decoder, chunk_len};
 
 use super::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, damaged, meta, path, read_chunk, remove};
 use crate::env::disk::{Disk, File, Open};
+use crate::raft::runtime::pass;
 use crate::types::failpoints;
-use generation_engine::mutants::{Mutant, active};
 
 /// In the name of a file that is being received.
 const RECEIVING: &str = "-incoming-";
@@ -22,7 +23,7 @@ pub(super) fn interrupted(name: &str) -> Option<String> {
 }
 
 /// Makes room for the replica's own snapshot, with which it needs nobody else's.
-pub(crate) async fn remove_interrupted<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+pub(crate) async fn remove_interrupted(disk: &Disk, shard: u32) -> io::Result<()> {
     remove(disk, &format!("{shard:05}{INTERRUPTED}")).await
 }
 
@@ -36,12 +37,12 @@ pub(crate) enum Expected {
 }
 
 /// A snapshot on its way in.
-pub(crate) struct Incoming<D: Disk> {
-    disk: D,
+pub(crate) struct Incoming {
+    disk: Disk,
     cluster: u128,
     shard: u32,
     path: String,
-    file: D::File,
+    file: File,
     decoder: Decoder,
     id: u128,
     offset: u64,
@@ -49,10 +50,10 @@ pub(crate) struct Incoming<D: Disk> {
     synced: u64,
 }
 
-impl<D: Disk> Incoming<D> {
+impl Incoming {
     /// Begins one, or goes on where a restart has interrupted it. `id` tells it from others. What this start has begun and given up is begun
     /// anew in another file: it may be that this one cannot be written.
-    pub(crate) async fn begin(disk: &D, cluster: u128, shard: u32, id: u128) -> io::Result<Self> {
+    pub(crate) async fn begin(disk: &Disk, cluster: u128, shard: u32, id: u128) -> io::Result<Self> {
         disk.create_directory(DIRECTORY).await?;
         let begun = [RECEIVING, INTERRUPTED].map(|state| format!("{shard:05}{state}"));
         let mut names = disk.list(DIRECTORY).await?;
@@ -135,7 +136,7 @@ impl<D: Disk> Incoming<D> {
             rest = after;
         }
         self.file.write_at(offset, chunks).await?;
-        D::point(failpoints::RECEIVED_SLICE);
+        pass(failpoints::RECEIVED_SLICE);
         self.offset += chunks.len() as u64;
         if self.offset - self.synced >= SYNC_BYTES && !active(Mutant::ReceivedUnsynced) {
             self.file.sync_data().await?;
@@ -145,7 +146,7 @@ impl<D: Disk> Incoming<D> {
     }
 
     /// Makes what is complete durable.
-    pub(crate) async fn finish(self) -> io::Result<SnapshotFile<D>> {
+    pub(crate) async fn finish(self) -> io::Result<SnapshotFile> {
         let summary = self.decoder.summary().ok_or_else(|| damaged("it is not complete"))?;
         let meta = meta(&summary.header, self.cluster, self.shard)?;
         if !active(Mutant::ReceivedUnsynced) {
@@ -154,9 +155,9 @@ impl<D: Disk> Incoming<D> {
         self.file.close().await?;
         let index = meta.last_log_id.as_ref().map(|log_id| log_id.index);
         let path = path(self.shard, index, summary.id);
-        D::point(failpoints::RECEIVED_SYNCED);
+        pass(failpoints::RECEIVED_SYNCED);
         self.disk.rename(&self.path, &path).await?;
-        D::point(failpoints::RECEIVED_RENAMED);
+        pass(failpoints::RECEIVED_RENAMED);
         self.disk.sync_directory(DIRECTORY).await?;
         Ok(SnapshotFile {
             disk: self.disk,
@@ -203,7 +204,7 @@ mod tests {
 
     /// Takes chunks and stops then, as a node that is killed does.
     async fn receive(disk: &MemoryDisk, chunks: &[Vec<u8>]) -> u64 {
-        let mut incoming = Incoming::begin(disk, 1, 0, ID).await.unwrap();
+        let mut incoming = Incoming::begin(&disk.handle(), 1, 0, ID).await.unwrap();
         for chunk in chunks {
             incoming.take(incoming.end(), chunk).await.unwrap();
         }
@@ -217,16 +218,16 @@ mod tests {
         let chunks = chunks();
         bench.run(async {
             let received = receive(&disk, &chunks[..5]).await;
-            assert!(find(&disk, 1, 0).await.unwrap().is_none());
-            let incoming = Incoming::begin(&disk, 1, 0, ID).await.unwrap();
+            assert!(find(&disk.handle(), 1, 0).await.unwrap().is_none());
+            let incoming = Incoming::begin(&disk.handle(), 1, 0, ID).await.unwrap();
             assert_eq!(incoming.expected(), Expected::Offset(received));
             drop(incoming);
 
             // What the disk has spoilt is sent again, and what is behind it.
-            assert!(find(&disk, 1, 0).await.unwrap().is_none());
+            assert!(find(&disk.handle(), 1, 0).await.unwrap().is_none());
             let path = disk.paths().pop().unwrap();
             disk.file(&path).borrow_mut()[chunks[0].len() + chunks[1].len() + 100] ^= 1;
-            let mut incoming = Incoming::begin(&disk, 1, 0, ID).await.unwrap();
+            let mut incoming = Incoming::begin(&disk.handle(), 1, 0, ID).await.unwrap();
             assert_eq!(incoming.end(), (chunks[0].len() + chunks[1].len()) as u64);
             for chunk in &chunks[2..] {
                 incoming.take(incoming.end(), chunk).await.unwrap();
@@ -247,19 +248,19 @@ mod tests {
             // With the second start, with another snapshot, and with the replica's own.
             receive(&disk, &chunks[..3]).await;
             for left in [1, 0] {
-                assert!(find(&disk, 1, 0).await.unwrap().is_none());
+                assert!(find(&disk.handle(), 1, 0).await.unwrap().is_none());
                 assert_eq!(disk.paths().len(), left);
             }
             receive(&disk, &chunks[..3]).await;
-            let again = Incoming::begin(&disk, 1, 0, ID).await.unwrap();
+            let again = Incoming::begin(&disk.handle(), 1, 0, ID).await.unwrap();
             assert_eq!(again.end(), 0, "there was no restart");
             drop(again);
-            let other = Incoming::begin(&disk, 1, 0, ID + 1).await.unwrap();
+            let other = Incoming::begin(&disk.handle(), 1, 0, ID + 1).await.unwrap();
             assert_eq!((other.end(), disk.paths().len()), (0, 1));
-            remove_interrupted(&disk, 0).await.unwrap();
+            remove_interrupted(&disk.handle(), 0).await.unwrap();
             assert_eq!(disk.paths().len(), 1, "it is being received");
-            find(&disk, 1, 0).await.unwrap();
-            remove_interrupted(&disk, 0).await.unwrap();
+            find(&disk.handle(), 1, 0).await.unwrap();
+            remove_interrupted(&disk.handle(), 0).await.unwrap();
             assert_eq!(disk.paths().len(), 0);
         });
     }
@@ -269,7 +270,7 @@ mod tests {
         let bench = Bench::new();
         let disk = MemoryDisk::on(&bench);
         bench.run(async {
-            let mut incoming = Incoming::begin(&disk, 1, 0, ID + 1).await.unwrap();
+            let mut incoming = Incoming::begin(&disk.handle(), 1, 0, ID + 1).await.unwrap();
             let refused = incoming.take(0, &chunks()[0]).await.unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::InvalidData);
         });

@@ -6,22 +6,22 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::snapshot_file::{ChunkKind, Decoder};
 
 use super::{SnapshotFile, damaged, read_chunk};
-use crate::env::disk::Disk;
+use crate::env::disk::File;
 use crate::raft::runtime::yield_now;
 
 /// A snapshot on its way out.
-pub(crate) struct Outgoing<D: Disk> {
-    snapshot: SnapshotFile<D>,
-    file: D::File,
+pub(crate) struct Outgoing {
+    snapshot: SnapshotFile,
+    file: File,
     decoder: Decoder,
     /// The bytes checked so far.
     offset: u64,
     complete: bool,
 }
 
-impl<D: Disk> Outgoing<D> {
+impl Outgoing {
     /// Begins to read. After an error here or in [`Outgoing::read`] the snapshot is marked as damaged, and another has to be taken.
-    pub(crate) async fn open(snapshot: &SnapshotFile<D>) -> io::Result<Self> {
+    pub(crate) async fn open(snapshot: &SnapshotFile) -> io::Result<Self> {
         let file = snapshot.open().await.inspect_err(|error| snapshot.spoilt(error))?;
         Ok(Self {
             snapshot: snapshot.clone(),

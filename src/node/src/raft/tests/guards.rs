@@ -7,7 +7,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use super::*;
 
 /// Replica 1, which follows replica 2 in term 1, of voters 1 to 4. Its log ends at index 0.
-async fn follower(bench: &Bench) -> (Journal<MemoryDisk>, Alone) {
+async fn follower(bench: &Bench) -> (Journal, Replica) {
     let mut config = replica_config(&[1]);
     config.beginning = Beginning::Join;
     let (journal, replica) = start_with(bench, &MemoryDisk::on(bench), config).await;
@@ -19,7 +19,7 @@ async fn follower(bench: &Bench) -> (Journal<MemoryDisk>, Alone) {
     (journal, replica)
 }
 
-async fn append(replica: &Alone, vote: Vote, prev_log_id: Option<LogId>, entries: Vec<Entry>) {
+async fn append(replica: &Replica, vote: Vote, prev_log_id: Option<LogId>, entries: Vec<Entry>) {
     let request = AppendEntriesRequest {
         vote,
         prev_log_id,
@@ -32,7 +32,7 @@ async fn append(replica: &Alone, vote: Vote, prev_log_id: Option<LogId>, entries
 }
 
 /// The answer to replica 4 as a candidate in term 2.
-async fn ask(replica: &Alone, kind: u8, is_transfer: bool) -> VoteResponse<Types> {
+async fn ask(replica: &Replica, kind: u8, is_transfer: bool) -> VoteResponse<Types> {
     let request = Campaign {
         vote: Vote::new(2, 4),
         last_log_id: Some(entry(0, Payload::Blank).log_id),
@@ -117,8 +117,14 @@ fn one_refusal_does_not_cancel_a_pre_vote() {
             let response = VoteResponse::<Types>::new(Vote::new_committed(2, 2), None, node == 3);
             Some((Duration::from_millis(node), wire::reply(Some(&response))))
         });
-        let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
-        let starting = Replica::start(bench.ambient(), &journal, disk, peers, replica_config(&[1, 2, 3]));
+        let journal = Journal::open(bench.ambient(), disk.handle(), JOURNAL).await.unwrap();
+        let starting = Replica::start(
+            bench.ambient(),
+            &journal,
+            disk.handle(),
+            Transport::over(peers),
+            replica_config(&[1, 2, 3]),
+        );
         let replica = starting.await.unwrap();
         replica.allow_elections(false);
         let request = VoteRequest::new(Vote::new(2, 2), Some(entry(9, Payload::Blank).log_id));
@@ -218,7 +224,11 @@ fn a_replica_that_stops_while_it_loads_a_snapshot_keeps_its_state() {
         leads(&leader).await;
         leader.take_snapshot().await.unwrap();
         let sent = leader.raft().get_snapshot().await.unwrap().unwrap();
-        let opening = StateMachine::open(bench.ambient(), MemoryDisk::on(&bench), leader.config().machine.clone());
+        let opening = StateMachine::open(
+            bench.ambient(),
+            MemoryDisk::on(&bench).handle(),
+            leader.config().machine.clone(),
+        );
         let machine = opening.await.unwrap();
         let mut installing = machine.clone();
         let stop = async {
@@ -257,8 +267,8 @@ fn long_appends_wait_for_a_state_machine_that_is_behind() {
         let (journal, replica) = follower(&bench).await;
         let hold_up = Duration::from_secs(2);
         let raft = replica.raft();
-        let holding = raft
-            .external_state_machine_request(move |_: &mut StateMachine<MemoryDisk>| Box::pin(Runtime::sleep(hold_up)));
+        let holding =
+            raft.external_state_machine_request(move |_: &mut StateMachine| Box::pin(Runtime::sleep(hold_up)));
         holding.await.unwrap();
         for index in 1..=4 {
             let before = Some(entry(index - 1, Payload::Blank).log_id);

@@ -42,8 +42,8 @@ fn a_leader_goes_by_its_record_only_if_a_member_confirms_that_it_is_the_newest()
         };
         let opening = Shards::open(
             bench.ambient(),
-            MemoryDisk::on(&bench),
-            members(Rc::clone(&theirs)),
+            MemoryDisk::on(&bench).handle(),
+            Transport::over(members(Rc::clone(&theirs))),
             config,
         );
         let shards = opening.await.unwrap();

@@ -12,7 +12,6 @@ use generation_proto::Status;
 use generation_proto::backup::{Backup, Description, MAX_PIECE_LEN, Piece};
 
 use super::images::{Images, Read};
-use crate::env::disk::Disk;
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
 use crate::shard::group::{Group, Refused};
@@ -21,8 +20,8 @@ use crate::types::config::ScheduleReport;
 use crate::types::origin::Origin;
 
 /// What a backup request works with.
-pub(in crate::service) struct BackupContext<'a, D: Disk> {
-    pub(in crate::service) shards: &'a mut LocalShards<D>,
+pub(in crate::service) struct BackupContext<'a> {
+    pub(in crate::service) shards: &'a mut LocalShards,
     pub(in crate::service) replies: &'a mut Replies,
     pub(in crate::service) moment: Moment,
     pub(in crate::service) origin: Origin,
@@ -32,12 +31,12 @@ pub(in crate::service) struct BackupContext<'a, D: Disk> {
 }
 
 /// The open images of a core, and the node's schedule.
-pub(in crate::service) struct Backups<D: Disk> {
-    images: Images<D>,
+pub(in crate::service) struct Backups {
+    images: Images,
     schedule: Option<ScheduleReport>,
 }
 
-impl<D: Disk> Backups<D> {
+impl Backups {
     pub(super) fn new(schedule: Option<ScheduleReport>) -> Self {
         Self {
             images: Images::new(),
@@ -59,7 +58,7 @@ impl<D: Disk> Backups<D> {
     /// Answers a request, or returns the operation for the shard's log that does.
     pub(in crate::service) fn handle(
         &mut self,
-        cx: &mut BackupContext<'_, D>,
+        cx: &mut BackupContext<'_>,
         request: Backup,
     ) -> Option<Operation<'static>> {
         match request {
@@ -95,11 +94,11 @@ impl<D: Disk> Backups<D> {
     }
 
     /// Releases the images whose reader is gone.
-    pub(super) fn expire(&mut self, shards: &mut LocalShards<D>, now: Instant) {
+    pub(super) fn expire(&mut self, shards: &mut LocalShards, now: Instant) {
         self.images.expire(shards.members_mut(), now);
     }
 
-    fn read_image(&mut self, cx: &mut BackupContext<'_, D>, read: Read) {
+    fn read_image(&mut self, cx: &mut BackupContext<'_>, read: Read) {
         let member = cx.shards.member_mut(read.shard);
         let time = member.time(&cx.moment.clock);
         match self.images.read(member, read, cx.moment.now) {
@@ -122,12 +121,12 @@ impl<D: Disk> Backups<D> {
     }
 }
 
-fn can_restore<D: Disk>(shards: &LocalShards<D>) -> bool {
+fn can_restore(shards: &LocalShards) -> bool {
     let context = shards.context();
     context.is_none_or(|context| context.agreement.get().supports(Feature::Restore))
 }
 
-fn describe<D: Disk>(cx: &mut BackupContext<'_, D>, shard: u16) {
+fn describe(cx: &mut BackupContext<'_>, shard: u16) {
     let summary = |machine: &mut Machine| (machine.head(), machine.shard().stats());
     let (now, epoch) = (cx.moment.now, cx.shards.epoch());
     let found = match cx.shards.member_mut(shard) {
@@ -166,7 +165,7 @@ fn describe<D: Disk>(cx: &mut BackupContext<'_, D>, shard: u16) {
     cx.replies.ok(cx.origin, &body);
 }
 
-fn raise_versions<D: Disk>(cx: &mut BackupContext<'_, D>, known_index: u64) -> Option<Operation<'static>> {
+fn raise_versions(cx: &mut BackupContext<'_>, known_index: u64) -> Option<Operation<'static>> {
     let index = Version::recovery_index(cx.moment.clock.wall_ms, known_index);
     let problem = if !can_restore(cx.shards) {
         "a restore needs every node to run this release: finish the upgrade first"

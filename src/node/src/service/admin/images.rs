@@ -22,7 +22,6 @@ use generation_engine::{Progress, Shard};
 use generation_proto::Status;
 use openraft_rt::AsyncRuntime as _;
 
-use crate::env::disk::Disk;
 use crate::raft::replica::SnapshotError;
 use crate::raft::runtime::Runtime;
 use crate::raft::snapshot::Outgoing;
@@ -44,7 +43,7 @@ const SLICE_RECORDS: usize = 256;
 pub(super) type Refusal = (Status, String);
 
 /// A file with its next piece; `None` while a task is preparing them.
-type Ahead<D> = Rc<RefCell<Option<Result<(Outgoing<D>, Bytes), Refusal>>>>;
+type Ahead = Rc<RefCell<Option<Result<(Outgoing, Bytes), Refusal>>>>;
 
 /// One read of an image.
 #[derive(Debug, Clone, Copy)]
@@ -56,18 +55,18 @@ pub(super) struct Read {
 }
 
 /// The open images of a core, by shard and name.
-pub(super) struct Images<D: Disk>(BTreeMap<(u16, u64), Image<D>>);
+pub(super) struct Images(BTreeMap<(u16, u64), Image>);
 
-struct Image<D: Disk> {
+struct Image {
     read_at: Instant,
     /// Where `piece` begins.
     offset: u64,
     piece: Bytes,
-    source: Source<D>,
+    source: Source,
 }
 
-enum Source<D: Disk> {
-    File(Ahead<D>),
+enum Source {
+    File(Ahead),
     Memory(Walk),
     /// A walk has ended.
     Done,
@@ -81,13 +80,13 @@ struct Walk {
     out: Vec<u8>,
 }
 
-impl<D: Disk> Images<D> {
+impl Images {
     pub(super) const fn new() -> Self {
         Self(BTreeMap::new())
     }
 
     /// The bytes at an offset; `None` if they are not ready. After a refusal the image is gone.
-    pub(super) fn read(&mut self, member: &mut Member<D>, read: Read, now: Instant) -> Result<Option<Bytes>, Refusal> {
+    pub(super) fn read(&mut self, member: &mut Member, read: Read, now: Instant) -> Result<Option<Bytes>, Refusal> {
         let name = (read.shard, read.image);
         if !self.0.contains_key(&name) {
             self.start(member, read, now)?;
@@ -103,14 +102,14 @@ impl<D: Disk> Images<D> {
         bytes
     }
 
-    pub(super) fn close(&mut self, member: &mut Member<D>, shard: u16, image: u64) {
+    pub(super) fn close(&mut self, member: &mut Member, shard: u16, image: u64) {
         if self.0.remove(&(shard, image)).is_some_and(|image| image.is_walking()) {
             member.with(Shard::snapshot_abandon);
         }
     }
 
     /// Releases the images whose reader is gone.
-    pub(super) fn expire(&mut self, members: &mut [Member<D>], now: Instant) {
+    pub(super) fn expire(&mut self, members: &mut [Member], now: Instant) {
         let idle = self.0.iter().filter(|(_, image)| image.read_at + IDLE <= now);
         for (shard, image) in idle.map(|(name, _)| *name).collect::<Vec<_>>() {
             self.close(&mut members[usize::from(shard)], shard, image);
@@ -118,7 +117,7 @@ impl<D: Disk> Images<D> {
     }
 
     /// Starts an image, unless it has to wait for another.
-    fn start(&mut self, member: &mut Member<D>, read: Read, now: Instant) -> Result<(), Refusal> {
+    fn start(&mut self, member: &mut Member, read: Read, now: Instant) -> Result<(), Refusal> {
         if read.offset != 0 {
             let message = format!("the image is gone: it was not read for {IDLE:?}, or the shard has restarted");
             return Err((Status::InvalidArgument, message));
@@ -156,12 +155,12 @@ impl<D: Disk> Images<D> {
     }
 }
 
-impl<D: Disk> Image<D> {
+impl Image {
     const fn is_walking(&self) -> bool {
         matches!(self.source, Source::Memory(_))
     }
 
-    fn read(&mut self, member: &mut Member<D>, read: Read) -> Result<Option<Bytes>, Refusal> {
+    fn read(&mut self, member: &mut Member, read: Read) -> Result<Option<Bytes>, Refusal> {
         let end = self.offset + self.piece.len() as u64;
         if !(self.offset..=end).contains(&read.offset) {
             let message = format!("the image is at offset {end}, not {}: read it in order", read.offset);
@@ -177,7 +176,7 @@ impl<D: Disk> Image<D> {
         Ok(Some(self.piece.slice(from..self.piece.len().min(from + read.len))))
     }
 
-    fn next_piece(&mut self, member: &mut Member<D>, read: Read) -> Result<Option<Bytes>, Refusal> {
+    fn next_piece(&mut self, member: &mut Member, read: Read) -> Result<Option<Bytes>, Refusal> {
         match std::mem::replace(&mut self.source, Source::Done) {
             Source::Done => Ok(Some(Bytes::new())),
             Source::File(ahead) => {
@@ -257,12 +256,7 @@ fn no_replica() -> Refusal {
 }
 
 /// Has a task put the piece of `file` at `offset` into `ahead`.
-fn prepare<D: Disk>(
-    ahead: &Ahead<D>,
-    file: impl Future<Output = Result<Outgoing<D>, Refusal>> + 'static,
-    offset: u64,
-    len: usize,
-) {
+fn prepare(ahead: &Ahead, file: impl Future<Output = Result<Outgoing, Refusal>> + 'static, offset: u64, len: usize) {
     let ahead = Rc::clone(ahead);
     let read = async move {
         let mut file = file.await?;
@@ -275,7 +269,7 @@ fn prepare<D: Disk>(
 }
 
 /// Opens a snapshot with every write that was acknowledged before this call.
-async fn open<D: Disk>(replica: Replica<D>) -> Result<Outgoing<D>, Refusal> {
+async fn open(replica: Replica) -> Result<Outgoing, Refusal> {
     let confirmed = replica.linearize().await.map_err(|_| {
         let message = "the replica cannot confirm that it is up to date";
         (Status::NoQuorum, message.to_owned())

@@ -18,7 +18,6 @@ use generation_engine::{DATABASES, Shard};
 use generation_proto::collection::Kind;
 use generation_redis::procedure::Awaited;
 
-use crate::env::disk::Disk;
 use crate::service::lengths;
 use crate::shard::local::Member;
 
@@ -151,9 +150,9 @@ impl Board {
     }
 
     /// Wakes the waiters whose turn it is, if this core leads the shard. Returns whether any are left.
-    pub(super) fn advance<D: Disk>(
+    pub(super) fn advance(
         &mut self,
-        member: &mut Member<D>,
+        member: &mut Member,
         now: Instant,
         is_alive: &dyn Fn(u64) -> bool,
         wake: &mut dyn FnMut(Waiter),

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use generation_engine::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
 use generation_proto::Status;
 
-use crate::env::disk::Disk;
 use crate::service::batcher::Batch;
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
@@ -74,15 +73,15 @@ impl Account {
     }
 
     /// Whether new writes must wait, for a loan or behind others.
-    pub(super) fn must_wait<D: Disk>(&self, member: &mut Member<D>, room: Room, demand: Demand, now: Instant) -> bool {
+    pub(super) fn must_wait(&self, member: &mut Member, room: Room, demand: Demand, now: Instant) -> bool {
         self.waiting.front().is_some() || self.awaits_loan(member, room, demand, now)
     }
 
     /// Refuses the writes of a batch that cannot fit, and copies the rest if they must wait. Returns whether any do.
-    pub(super) fn hold<D: Disk>(
+    pub(super) fn hold(
         &mut self,
         shard: u16,
-        member: &mut Member<D>,
+        member: &mut Member,
         batch: &mut Batch<'_>,
         replies: &mut Replies,
         (now, has_space): (Instant, bool),
@@ -108,10 +107,10 @@ impl Account {
 
     /// Refuses the entries that are larger than any budget that the shard can get. Unless they `may_wait`, those that are larger than
     /// its present budget are answered `Busy`, where others would be evicted to make room for them.
-    pub(super) fn refuse_oversized<D: Disk>(
+    pub(super) fn refuse_oversized(
         &self,
         shard: u16,
-        member: &mut Member<D>,
+        member: &mut Member,
         batch: &mut Batch<'_>,
         replies: &mut Replies,
         may_wait: bool,
@@ -140,7 +139,7 @@ impl Account {
     }
 
     /// Takes the oldest waiting writes, if they fit or have no loan to wait for.
-    pub(super) fn release<D: Disk>(&mut self, member: &mut Member<D>, moment: Moment) -> Option<Held> {
+    pub(super) fn release(&mut self, member: &mut Member, moment: Moment) -> Option<Held> {
         let (since, demand) = self.waiting.front().map(|(since, held)| (*since, held.demand))?;
         let now = moment.now;
         if since + WAIT <= now {
@@ -164,7 +163,7 @@ impl Account {
     }
 
     /// Follows the shard's leadership, and has a new leader confirmed. A failure is retried at the next look.
-    pub(super) fn confirm<D: Disk>(&mut self, member: &mut Member<D>, now: Instant, is_look: bool, nonce: &mut u64) {
+    pub(super) fn confirm(&mut self, member: &mut Member, now: Instant, is_look: bool, nonce: &mut u64) {
         let term = member.leading_term();
         self.reporting.take_if(|reporting| {
             term != Some((reporting.tenure.epoch, reporting.tenure.term)) || reporting.confirmed.get() == Some(false)
@@ -186,7 +185,7 @@ impl Account {
     }
 
     /// Carries out an order, if it is for this leader and newer than the last.
-    pub(super) fn accept<D: Disk>(&mut self, member: &mut Member<D>, order: &Order, now_ms: u64) {
+    pub(super) fn accept(&mut self, member: &mut Member, order: &Order, now_ms: u64) {
         let is_leader = member.leading_term() == Some((order.tenure.epoch, order.tenure.term));
         if let Some(usage) = self.usage(member, now_ms).filter(|_| is_leader)
             && let Some(reporting) = &mut self.reporting
@@ -200,10 +199,10 @@ impl Account {
     }
 
     /// The leader's report if one is due, and whether it has news. Between looks only what the coordinator waits for is news.
-    pub(super) fn report<D: Disk>(
+    pub(super) fn report(
         &mut self,
         shard: u16,
-        member: &mut Member<D>,
+        member: &mut Member,
         (now, now_ms): (Instant, u64),
         is_look: bool,
     ) -> Option<(Report, bool)> {
@@ -246,7 +245,7 @@ impl Account {
         })
     }
 
-    fn usage<D: Disk>(&self, member: &mut Member<D>, now_ms: u64) -> Option<Usage> {
+    fn usage(&self, member: &mut Member, now_ms: u64) -> Option<Usage> {
         let waiting = self.waiting.demand();
         let usage = Usage {
             waiting_bytes: waiting.bytes,
@@ -257,7 +256,7 @@ impl Account {
     }
 
     /// Until the coordinator is heard, a loan is assumed to be possible.
-    fn terms<D: Disk>(&self, member: &Member<D>) -> Terms {
+    fn terms(&self, member: &Member) -> Terms {
         self.terms.unwrap_or_else(|| {
             let can_borrow = member.shares_budgets();
             Terms {
@@ -267,7 +266,7 @@ impl Account {
         })
     }
 
-    fn awaits_loan<D: Disk>(&self, member: &mut Member<D>, room: Room, demand: Demand, now: Instant) -> bool {
+    fn awaits_loan(&self, member: &mut Member, room: Room, demand: Demand, now: Instant) -> bool {
         if room.used_bytes + demand.bytes <= room.budget_bytes
             || demand.bytes == 0
             || self.backoff_until.is_some_and(|until| now < until)
@@ -299,12 +298,7 @@ impl Account {
 }
 
 /// Under `no-evict`, answers `Busy` to the writes that exceed the shard's budget. Those that add nothing, such as overwrites, stay.
-pub(super) fn put_off_excess<D: Disk>(
-    shard: u16,
-    member: &mut Member<D>,
-    batch: &mut Batch<'_>,
-    replies: &mut Replies,
-) {
+pub(super) fn put_off_excess(shard: u16, member: &mut Member, batch: &mut Batch<'_>, replies: &mut Replies) {
     let Some(room) = member.room() else { return };
     let mut free_bytes = room.budget_bytes.saturating_sub(room.used_bytes);
     member.with(|state| {
@@ -332,7 +326,7 @@ pub(super) fn put_off_excess<D: Disk>(
 }
 
 /// Whether a shard evicts, and the bytes that it cannot evict then.
-fn evictable<D: Disk>(member: &mut Member<D>) -> (bool, u64) {
+fn evictable(member: &mut Member) -> (bool, u64) {
     member
         .with(|shard| (shard.evicts(), shard.fixed().0))
         .unwrap_or_default()

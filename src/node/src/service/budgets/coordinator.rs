@@ -15,8 +15,6 @@ use generation_engine::budget::{Order, Report, Round, Tenure, Topology};
 use super::post::{Context, Post, REPEAT};
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::cluster::budgets::{OpenLedger, SharedBudgets};
-use crate::env::disk::Disk;
-
 /// A round takes time in proportion to the shards. With more than this many, only a look begins one.
 const SHARDS_AT_ONCE: usize = 1_024;
 
@@ -78,13 +76,7 @@ impl Coordinator {
     }
 
     /// Takes or leaves office, plans a round if one is due, and sends what has been confirmed.
-    pub(super) fn advance<D: Disk>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        post: &mut Post,
-        is_look: bool,
-        nonce: &mut u64,
-    ) {
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>, post: &mut Post, is_look: bool, nonce: &mut u64) {
         let term = elected(cx);
         let has_failed = |office: &Office| {
             office
@@ -137,7 +129,7 @@ impl Coordinator {
 }
 
 impl Office {
-    fn send_confirmed<D: Disk>(&mut self, cx: &mut Context<'_, D>, post: &mut Post) {
+    fn send_confirmed(&mut self, cx: &mut Context<'_>, post: &mut Post) {
         let Some((_, orders)) = self.confirming.take_if(|(result, _)| result.get() == Some(true)) else {
             return;
         };
@@ -150,7 +142,7 @@ impl Office {
         }
     }
 
-    fn plan<D: Disk>(&mut self, cx: &mut Context<'_, D>, post: &mut Post, open: &mut OpenLedger) {
+    fn plan(&mut self, cx: &mut Context<'_>, post: &mut Post, open: &mut OpenLedger) {
         let now = cx.moment.now;
         let topology = self.topology(cx, post.node, open);
         let is_same = |(at, planned): &(Instant, Option<Topology>)| now < *at + REPEAT && *planned == topology;
@@ -209,7 +201,7 @@ impl Office {
     }
 
     /// `None` while the nodes' budgets are not known.
-    fn topology<D: Disk>(&mut self, cx: &Context<'_, D>, own: u64, open: &OpenLedger) -> Option<Topology> {
+    fn topology(&mut self, cx: &Context<'_>, own: u64, open: &OpenLedger) -> Option<Topology> {
         let shards = cx.router.shards();
         let (nodes, bytes) = match cx.shards.context() {
             None => (vec![own], cx.shards.node_budget()),
@@ -238,7 +230,7 @@ impl Office {
 }
 
 /// The epoch and term in which this core coordinates, if it does.
-fn elected<D: Disk>(cx: &mut Context<'_, D>) -> Option<(u32, u64)> {
+fn elected(cx: &mut Context<'_>) -> Option<(u32, u64)> {
     if cx.router.core() != cx.coordinating_core() || cx.moment.stopping {
         return None;
     }
@@ -259,7 +251,7 @@ fn elected<D: Disk>(cx: &mut Context<'_, D>) -> Option<(u32, u64)> {
 }
 
 /// Starts confirming that no later coordinator has been elected.
-fn confirm<D: Disk>(cx: &mut Context<'_, D>) -> Confirmation {
+fn confirm(cx: &mut Context<'_>) -> Confirmation {
     let Some(context) = cx.shards.context() else {
         return Rc::new(Cell::new(Some(true)));
     };

@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cluster::budgets::message::Message;
-use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerId, Peers};
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
@@ -18,14 +17,14 @@ use crate::types::view::CONTROLLER;
 pub(super) const REPEAT: Duration = Duration::from_secs(1);
 
 /// What a turn's work on budgets borrows.
-pub(in crate::service) struct Context<'a, D: Disk> {
+pub(in crate::service) struct Context<'a> {
     pub(in crate::service) moment: Moment,
-    pub(in crate::service) shards: &'a mut LocalShards<D>,
+    pub(in crate::service) shards: &'a mut LocalShards,
     pub(in crate::service) replies: &'a mut Replies,
     pub(in crate::service) router: &'a Router,
 }
 
-impl<D: Disk> Context<'_, D> {
+impl Context<'_> {
     /// The core on which this node would coordinate: that of shard 0 with a fixed node list, otherwise core 0.
     pub(super) fn coordinating_core(&self) -> u16 {
         let is_fixed = self
@@ -62,7 +61,7 @@ impl Post {
     }
 
     /// Sends a message to a node, which may be this one. One that is not urgent travels with other traffic.
-    pub(super) fn send<D: Disk>(&mut self, cx: &mut Context<'_, D>, to: u64, message: &Message, is_urgent: bool) {
+    pub(super) fn send(&mut self, cx: &mut Context<'_>, to: u64, message: &Message, is_urgent: bool) {
         let payload = message.encode();
         if to == self.node {
             self.deliver(cx, to, payload);
@@ -72,7 +71,7 @@ impl Post {
     }
 
     /// Passes a message for this node to the cores that it concerns.
-    pub(super) fn deliver<D: Disk>(&mut self, cx: &mut Context<'_, D>, from: u64, payload: Bytes) {
+    pub(super) fn deliver(&mut self, cx: &mut Context<'_>, from: u64, payload: Bytes) {
         if !Message::is_notice(&payload) {
             return self.hand(cx, cx.coordinating_core(), BudgetMail::Inbound { from, payload });
         }
@@ -96,7 +95,7 @@ impl Post {
         messages
     }
 
-    fn hand<D: Disk>(&mut self, cx: &mut Context<'_, D>, core: u16, mail: BudgetMail) {
+    fn hand(&mut self, cx: &mut Context<'_>, core: u16, mail: BudgetMail) {
         match mail {
             _ if core != cx.router.core() => cx.replies.post(core, MeshMessage::Budget(mail)),
             BudgetMail::Outbound { to, payload, is_urgent } => self.transmit(to, payload, is_urgent),

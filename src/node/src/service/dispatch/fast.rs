@@ -9,7 +9,6 @@ use generation_proto::{Frame, Opcode, RequestOptions, Session};
 use generation_redis::{Plain, Submission};
 
 use super::Dispatcher;
-use crate::env::disk::Disk;
 use crate::service::admission::{Admission, Pass};
 use crate::service::batcher::Reader;
 use crate::service::inbox::{Incoming, Source};
@@ -23,7 +22,7 @@ struct Simple<'t> {
     session: Option<Session>,
 }
 
-impl<'t, D: Disk> Dispatcher<'_, 't, D> {
+impl<'t> Dispatcher<'_, 't> {
     /// Batches a request, or returns `false` with nothing done. `pass` is that of the channel that last passed admission: requests come in
     /// runs, and the verdict holds while they are dispatched.
     #[inline]

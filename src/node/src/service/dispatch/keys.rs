@@ -7,7 +7,6 @@ use generation_engine::session::keys::Claim;
 use generation_proto::{Idempotency, Operation, Request, ShardSession, Status};
 
 use super::Dispatcher;
-use crate::env::disk::Disk;
 use crate::types::origin::Origin;
 
 const _: () = assert!(
@@ -15,7 +14,7 @@ const _: () = assert!(
     "the engine recognises the sessions that stand for idempotency keys"
 );
 
-impl<D: Disk> Dispatcher<'_, '_, D> {
+impl Dispatcher<'_, '_> {
     /// Whether a request with the option may be executed or forwarded. If not, it has been refused.
     pub(super) fn accepts_key(&mut self, origin: Origin, request: &Request<'_>) -> bool {
         const OLD_FORMAT: &str = "the option `idempotency` starts once every node runs this release";

@@ -5,13 +5,12 @@ use generation_proto::request::Scope;
 use generation_proto::watch::Watch;
 
 use super::{Admitted, Dispatcher};
-use crate::env::disk::Disk;
 use crate::service::clients::Frontend;
 use crate::service::inbox::Source;
 use crate::service::parts::Parts;
 use crate::types::view::View;
 
-impl<D: Disk> Dispatcher<'_, '_, D> {
+impl Dispatcher<'_, '_> {
     /// Whether a request for keys may go on. If not, it has been refused.
     #[inline]
     pub(super) fn is_routed(&mut self, admitted: &Admitted<'_>) -> bool {

@@ -8,14 +8,13 @@ use generation_proto::{Frame, Status};
 use generation_redis::procedure::program_of_load;
 
 use super::{Admitted, Dispatcher};
-use crate::env::disk::Disk;
 use crate::service::access::Caller;
 use crate::service::clients::Frontend;
 use crate::service::inbox::{Incoming, Source};
 use crate::service::procedures::Queued;
 use crate::types::origin::Origin;
 
-impl<D: Disk> Dispatcher<'_, '_, D> {
+impl Dispatcher<'_, '_> {
     /// Queues a procedure here, or sends it on. Unless it `may_forward`, it stays on this node.
     pub(super) fn procedure(&mut self, admitted: &Admitted<'_>, procedure: Procedure<'_>, may_forward: bool) {
         let (origin, payload) = (admitted.origin, admitted.incoming.request.payload());

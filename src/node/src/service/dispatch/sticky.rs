@@ -1,11 +1,10 @@
 //! Finds the requests of a turn that [sticky clients](crate::service::sticky) have sent.
 
 use super::{Admitted, Dispatcher};
-use crate::env::disk::Disk;
 use crate::service::admission::{Pass, Verdict};
 use crate::service::inbox::{Incoming, Source};
 
-impl<D: Disk> Dispatcher<'_, '_, D> {
+impl Dispatcher<'_, '_> {
     /// Counts a request of the fast path. `pass` is that of its channel, unless it comes from another core.
     #[inline]
     pub(super) fn count_fast_if_sticky(&mut self, incoming: &Incoming, pass: Option<&Pass>, shard: u16) {

@@ -10,7 +10,6 @@ use generation_proto::{Consistency, ReplyOptions, Status};
 
 use super::Executor;
 use super::lookups::Freshness;
-use crate::env::disk::Disk;
 use crate::raft::replica::ReadError;
 use crate::raft::runtime::current;
 use crate::raft::samples::AccessSamples;
@@ -39,10 +38,10 @@ const fn is_stale(read: &Read) -> bool {
 
 impl Executor<'_> {
     /// Serves the reads of a batch that need no confirmation, and queues the others in the group.
-    pub(super) fn start_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
+    pub(super) fn start_reads(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>) {
         let now = self.moment.now;
         let replica = group.replica();
-        let is_settled = |replica: &group::Replica<D>| replica.machine().with(|machine| machine.shard().is_settled());
+        let is_settled = |replica: &group::Replica| replica.machine().with(|machine| machine.shard().is_settled());
         if let Some(replica) = replica
             .as_ref()
             .filter(|replica| replica.alone().is_some() && is_settled(replica))
@@ -133,13 +132,7 @@ impl Executor<'_> {
     }
 
     /// Answers a procedure that has taken no entry, once it is certain that this replica led when it ran.
-    pub(super) fn confirm_procedure<D: Disk>(
-        &mut self,
-        shard: u16,
-        group: &mut Group<D>,
-        origin: Origin,
-        procedure: Executed,
-    ) {
+    pub(super) fn confirm_procedure(&mut self, shard: u16, group: &mut Group, origin: Origin, procedure: Executed) {
         let read = Read {
             origin,
             what: What::Executed(Box::new(procedure)),
@@ -155,7 +148,7 @@ impl Executor<'_> {
     }
 
     /// Serves the reads whose confirmation, log index, commit or room for a reply has come.
-    pub(super) fn resume_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+    pub(super) fn resume_reads(&mut self, shard: u16, group: &mut Group) {
         let now = self.moment.now;
         if !group.withheld.is_empty() {
             self.resume_withheld(shard, group);
@@ -200,7 +193,7 @@ impl Executor<'_> {
     }
 
     /// Answers a read whose `ReadIndex` round failed. A stale read may still be served.
-    fn not_confirmed<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, read: Read, error: ReadError) {
+    fn not_confirmed(&mut self, shard: u16, group: &mut Group, read: Read, error: ReadError) {
         let now = self.moment.now;
         let replica = group.replica();
         if let Consistency::Stale { max_age_ms } = read.consistency {
@@ -227,13 +220,7 @@ impl Executor<'_> {
     }
 
     /// Looks up reads for which the replica is fresh enough.
-    pub(super) fn serve<D: Disk>(
-        &mut self,
-        shard: u16,
-        group: &mut Group<D>,
-        mut reads: Vec<Read>,
-        freshness: Freshness,
-    ) {
+    pub(super) fn serve(&mut self, shard: u16, group: &mut Group, mut reads: Vec<Read>, freshness: Freshness) {
         let Some(replica) = group.replica().filter(|replica| !replica.machine().is_emptied()) else {
             for read in reads {
                 let refused = group.not_here(self.moment.now);
@@ -285,10 +272,10 @@ impl Executor<'_> {
     }
 
     /// Takes out the reads that would see what is not final. Only a leader keeps them: it alone learns in good time that a unit has ended.
-    fn withhold<D: Disk>(
+    fn withhold(
         &mut self,
         shard: u16,
-        (group, replica): (&mut Group<D>, &group::Replica<D>),
+        (group, replica): (&mut Group, &group::Replica),
         reads: &mut Vec<Read>,
         freshness: Freshness,
     ) {
@@ -311,7 +298,7 @@ impl Executor<'_> {
         }
     }
 
-    fn resume_withheld<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+    fn resume_withheld(&mut self, shard: u16, group: &mut Group) {
         let Some(replica) = group.replica() else { return };
         let now = self.moment.now;
         if group.withheld.is_overdue(now) {
@@ -417,7 +404,7 @@ impl Executor<'_> {
     }
 
     /// Postpones the pages that exceed this turn's work: they arrived over many turns and were confirmed together. Every shard serves one.
-    fn leave_excess<D: Disk>(&mut self, group: &mut Group<D>, reads: &mut Vec<Read>, freshness: Freshness) {
+    fn leave_excess(&mut self, group: &mut Group, reads: &mut Vec<Read>, freshness: Freshness) {
         let mut is_first = true;
         let is_too_much = |read: &mut Read| {
             let is_page = matches!(read.what, What::Page { .. });
@@ -447,7 +434,7 @@ impl Executor<'_> {
     }
 
     /// Answers a stale read whose entry has expired by this node's clock.
-    fn expired_here<D: Disk>(&mut self, shard: u16, replica: &group::Replica<D>, read: &Read, freshness: Freshness) {
+    fn expired_here(&mut self, shard: u16, replica: &group::Replica, read: &Read, freshness: Freshness) {
         let mut meta = self.replies.meta(Status::NotFound);
         meta.shard = shard;
         meta.index = replica.machine().shard_index();
@@ -460,11 +447,11 @@ impl Executor<'_> {
     }
 
     /// Proposes the expiry of entries that are due by the clock. The reads that met them wait for its commit.
-    fn expire_for<D: Disk>(
+    fn expire_for(
         &mut self,
         shard: u16,
-        group: &mut Group<D>,
-        replica: &group::Replica<D>,
+        group: &mut Group,
+        replica: &group::Replica,
         expired: Vec<(Read, (u64, Version))>,
     ) {
         if replica.leads() {
@@ -484,7 +471,7 @@ impl Executor<'_> {
     }
 
     /// Advances shard time to the clock, after a page met entries that are due.
-    fn expire_what_is_due<D: Disk>(&mut self, group: &mut Group<D>) {
+    fn expire_what_is_due(&mut self, group: &mut Group) {
         let Some(replica) = group.replica().filter(group::Replica::leads) else {
             return;
         };

@@ -11,7 +11,6 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 
 use super::Executor;
-use crate::env::disk::Disk;
 use crate::service::batcher::{Batch, Reader};
 use crate::service::replies::Replies;
 use crate::shard::group::Refused;
@@ -21,7 +20,7 @@ use crate::types::origin::Origin;
 impl Executor<'_> {
     /// Refuses the writes of a batch that may not go to this shard, and the lookups that would be served at once.
     #[inline]
-    pub(super) fn screen<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, batch: &mut Batch<'_>) {
+    pub(super) fn screen(&mut self, shard: u16, member: &mut Member, batch: &mut Batch<'_>) {
         if self.databases.placed() != 0
             || member.with(|state| state.placed_databases() != 0 || state.was_split()) == Some(true)
         {
@@ -30,7 +29,7 @@ impl Executor<'_> {
     }
 
     #[inline(never)]
-    fn screen_each<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, batch: &mut Batch<'_>) {
+    fn screen_each(&mut self, shard: u16, member: &mut Member, batch: &mut Batch<'_>) {
         let (is_behind, is_direct) = member.group().map_or((false, true), |group| {
             let alone = group.replica().is_some_and(|replica| replica.alone().is_some());
             (group.has_unapplied_term(), alone)

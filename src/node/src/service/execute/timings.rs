@@ -8,7 +8,6 @@ use generation_proto::{Opcode, Status};
 use generation_redis::procedure::command_of_operation;
 
 use super::Executor;
-use crate::env::disk::Disk;
 use crate::service::observe::{Subject, Waited};
 use crate::shard::group::{Group, PageKind, Read, Token, What};
 use crate::shard::proposer::Answer;
@@ -16,7 +15,7 @@ use crate::shard::timing::Timeline;
 
 impl Executor<'_> {
     /// Reports the entries of the proposer's last drain, which gave `answers`.
-    pub(super) fn observe_entries<D: Disk>(&mut self, shard: u16, group: &Group<D>, answers: &[(Token, Answer)]) {
+    pub(super) fn observe_entries(&mut self, shard: u16, group: &Group, answers: &[(Token, Answer)]) {
         let now = self.moment.now;
         for landed in group.proposer.landed() {
             let Some((opcode, command, database, key)) =

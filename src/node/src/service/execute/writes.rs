@@ -10,7 +10,6 @@ use generation_proto::{ReplyOptions, Status};
 
 use super::lookups::Freshness;
 use super::{Executor, NOT_A_STRING};
-use crate::env::disk::Disk;
 use crate::raft::replica::SnapshotError;
 use crate::service::batcher::{Batch, recycle};
 use crate::service::replies::Replies;
@@ -23,7 +22,7 @@ pub(in crate::service) const BULK_BYTES: usize = 4 << 10;
 
 impl Executor<'_> {
     /// Proposes the writes of a batch, or refuses them all.
-    pub(super) fn propose<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
+    pub(super) fn propose(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>) {
         let admitted = group.may_propose(self.moment.now).and_then(|replica| {
             let refused = group.refuses_bulk(self.moment.now).filter(|_| is_bulk(batch));
             refused.map_or(Ok(replica), Err)
@@ -71,7 +70,7 @@ impl Executor<'_> {
     }
 
     /// Answers the requests whose log entries have been applied or lost.
-    pub(super) fn settle<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+    pub(super) fn settle(&mut self, shard: u16, group: &mut Group) {
         let mut answers = std::mem::take(&mut self.scratch.answers);
         let (wake, now, now_ms) = (group.wake(), self.moment.now, self.time.now_ms);
         group.throttle(now);
@@ -95,7 +94,7 @@ impl Executor<'_> {
         self.scratch.answers = answers;
     }
 
-    fn settled<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, token: Token, answer: Answer) {
+    fn settled(&mut self, shard: u16, group: &mut Group, token: Token, answer: Answer) {
         if let Answer::Applied { index, reply } = &answer
             && super::room::lacks_room(reply)
             && let Some(replica) = group.replica()
@@ -186,7 +185,7 @@ impl Executor<'_> {
     }
 
     /// Answers the requests for snapshots that have ended.
-    pub(super) fn reply_snapshots<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+    pub(super) fn reply_snapshots(&mut self, shard: u16, group: &mut Group) {
         for (origin, taken) in group.snapshots_taken() {
             self.snapshot_taken(shard, origin, taken);
         }

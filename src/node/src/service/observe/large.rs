@@ -15,7 +15,6 @@ use generation_proto::collection::Kind;
 use generation_proto::collection::stream::{CONSUMER, PENDING};
 use generation_proto::diagnostics::{ConsumerGroup, Detail, Key, LargeKey};
 
-use crate::env::disk::Disk;
 use crate::service::lengths;
 use crate::shard::local::LocalShards;
 
@@ -136,7 +135,7 @@ impl LargeKeys {
     }
 
     /// Turns the suspects into candidates.
-    fn look_up_suspects<D: Disk>(&mut self, checked: Instant, shards: &mut LocalShards<D>) {
+    fn look_up_suspects(&mut self, checked: Instant, shards: &mut LocalShards) {
         let written = std::mem::take(&mut self.written)
             .into_iter()
             .map(|(suspect, len)| (suspect, Some(len)));
@@ -164,7 +163,7 @@ impl LargeKeys {
         }
     }
 
-    pub(super) fn tick<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
+    pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards, active: &[u16]) {
         self.look_up_suspects(now, shards);
         let mut has_shrunk = false;
         for (own, kept) in &mut self.rankings {
@@ -190,7 +189,7 @@ impl LargeKeys {
     ///
     /// The engine hashes and sorts a whole segment of its index, however few of its entries are visited. So a step visits all of them, and
     /// the following ticks are skipped to keep the average rate.
-    fn scan<D: Disk>(&mut self, checked: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
+    fn scan(&mut self, checked: Instant, shards: &mut LocalShards, active: &[u16]) {
         self.ahead = self.ahead.saturating_sub(SCANNED);
         if self.ahead >= SCANNED {
             return;
@@ -222,7 +221,7 @@ impl LargeKeys {
     }
 
     /// Appends the first of each ranking, then the second, and so on.
-    pub(super) fn encode<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, out: &mut BytesMut) {
+    pub(super) fn encode(&mut self, now: Instant, shards: &mut LocalShards, out: &mut BytesMut) {
         self.look_up_suspects(now, shards);
         let at = |place| {
             self.rankings
@@ -252,12 +251,7 @@ impl LargeKeys {
 
 impl Candidate {
     /// Works with its entry, if that is present and still belongs into this ranking.
-    fn with<D: Disk, T>(
-        &self,
-        own: Ranking,
-        shards: &mut LocalShards<D>,
-        work: impl FnOnce(&Surveyed<'_>) -> T,
-    ) -> Option<T> {
+    fn with<T>(&self, own: Ranking, shards: &mut LocalShards, work: impl FnOnce(&Surveyed<'_>) -> T) -> Option<T> {
         let member = shards.member_mut(self.shard);
         member.with(|state| {
             state

@@ -11,8 +11,6 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_proto::diagnostics::{Reason, Unready};
 
-use crate::env::disk::Disk;
-use crate::raft::network::Transport as _;
 use crate::raft::types::ReplicaId;
 use crate::service::router::Router;
 use crate::shard::group::{GroupContext, Replica};
@@ -38,13 +36,7 @@ pub(super) struct Readiness {
 
 impl Readiness {
     /// Appends the reasons why this core is not ready, and starts the probes that are due.
-    pub(super) fn encode<D: Disk>(
-        &mut self,
-        context: &GroupContext<D>,
-        router: &Router,
-        now: Instant,
-        out: &mut BytesMut,
-    ) {
+    pub(super) fn encode(&mut self, context: &GroupContext, router: &Router, now: Instant, out: &mut BytesMut) {
         let view = context.views.get();
         let mut report = |shard, reason: Option<Reason>| {
             reason.inspect(|&reason| Unready { reason, shard }.encode(out));
@@ -77,11 +69,11 @@ impl Readiness {
         }
     }
 
-    fn check<D: Disk, R: Disk>(
+    fn check(
         &mut self,
-        context: &GroupContext<D>,
+        context: &GroupContext,
         (shard, is_wanted): (u16, bool),
-        replica: Option<Replica<R>>,
+        replica: Option<Replica>,
         has_failed: bool,
         now: Instant,
     ) -> Option<Reason> {

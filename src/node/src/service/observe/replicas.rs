@@ -2,13 +2,11 @@
 
 use bytes::BytesMut;
 
-use crate::env::disk::Disk;
-use crate::raft::network::Transport as _;
 use crate::shard::group::GroupContext;
 use crate::types::stats;
 
 /// Appends them to the core's part of `Stats`.
-pub(super) fn encode<D: Disk>(context: &GroupContext<D>, out: &mut BytesMut) {
+pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {
     let is_alive = |node| node == context.node || context.transport.is_alive(node);
     let (mut led, mut leaderless, mut under_replicated) = (0, 0, 0);
     for (shard, replica) in context.shards.replicas() {

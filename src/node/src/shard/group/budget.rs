@@ -9,14 +9,13 @@ use generation_engine::budget::{MIN_SHARE, Usage};
 use generation_engine::settings::Key;
 
 use super::{Group, Replica};
-use crate::env::disk::Disk;
 use crate::raft::types::ReplicaId;
 use crate::shard::allotment::{Allotment, Room};
 
 /// A leader's replica and term.
 type LeaderTerm = (ReplicaId, u64);
 
-fn leader_term<D: Disk>(replica: &Replica<D>) -> LeaderTerm {
+fn leader_term(replica: &Replica) -> LeaderTerm {
     (replica.config().id, replica.term())
 }
 
@@ -48,7 +47,7 @@ impl TermAllotment {
     }
 }
 
-impl<D: Disk> Group<D> {
+impl Group {
     /// Whether the cluster's format lets the budget change.
     pub(crate) fn shares_budgets(&self) -> bool {
         self.context.agreement.shares_budgets()
@@ -60,7 +59,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// The replica if it leads, with an allotment of its present term.
-    pub(crate) fn leading(&mut self) -> Option<Replica<D>> {
+    pub(crate) fn leading(&mut self) -> Option<Replica> {
         let replica = self.replica().filter(Replica::leads)?;
         self.allotment.renew(leader_term(&replica));
         Some(replica)
@@ -68,7 +67,7 @@ impl<D: Disk> Group<D> {
 
     /// Starts confirming that this replica leads. The result becomes `Some` once a majority has agreed and everything that is in the log
     /// now has been applied, or once that has failed.
-    pub(crate) fn confirm_leadership(&self, replica: Replica<D>, now: Instant) -> Rc<Cell<Option<bool>>> {
+    pub(crate) fn confirm_leadership(&self, replica: Replica, now: Instant) -> Rc<Cell<Option<bool>>> {
         self.context.quiescer.asked(self.shard, now);
         let result = Rc::new(Cell::new(None));
         let (outcome, ready, last) = (Rc::clone(&result), Rc::clone(&self.context.ready), replica.last_index());
@@ -106,7 +105,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// The budget that the leader's next configuration must have.
-    pub(super) fn next_budget(&mut self, replica: &Replica<D>) -> u64 {
+    pub(super) fn next_budget(&mut self, replica: &Replica) -> u64 {
         self.allotment.renew(leader_term(replica));
         replica.machine().with(|machine| match machine.shard() {
             shard if shard.shard_time_ms() == 0 => {
@@ -118,7 +117,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// Whether the shard seems unwritten only because its log may not have been applied yet. A first configuration would undo its budget.
-    pub(super) fn may_be_written(&self, replica: &Replica<D>) -> bool {
+    pub(super) fn may_be_written(&self, replica: &Replica) -> bool {
         !self.allotment.has_step_of(leader_term(replica))
             && replica
                 .machine()

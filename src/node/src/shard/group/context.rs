@@ -11,10 +11,9 @@ use crate::cluster::controller::Controller;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
-use crate::env::disk::Disk;
 use crate::raft::history::Histories;
 use crate::raft::shards::Shards;
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::Transport;
 use crate::shard::assignment::Assignment;
 use crate::shard::confirmer::Confirmer;
 use crate::shard::linger::Linger;
@@ -25,33 +24,33 @@ use crate::types::view::Views;
 pub(crate) type Hints = Rc<RefCell<BTreeMap<u16, (u32, u64, u64)>>>;
 
 /// The state shared by the groups of a core.
-pub(crate) struct GroupContext<D: Disk> {
+pub(crate) struct GroupContext {
     pub(crate) node: u64,
     pub(crate) core: u16,
     /// The epoch in which the shards were bootstrapped.
     pub(crate) epoch: u32,
-    pub(crate) shards: Shards<D, PeerTransport>,
-    pub(crate) transport: PeerTransport,
-    pub(crate) quiescer: Rc<Quiescer<D>>,
+    pub(crate) shards: Shards,
+    pub(crate) transport: Transport,
+    pub(crate) quiescer: Rc<Quiescer>,
     pub(crate) leadership: Rc<Leadership>,
     pub(crate) ready: Rc<ReadySet>,
     pub(crate) linger: Linger,
-    pub(crate) confirmer: Rc<RefCell<Confirmer<D>>>,
+    pub(crate) confirmer: Rc<RefCell<Confirmer>>,
     /// How long a request waits for a leader or a log index: twice the maximum election timeout.
     pub(crate) timeout: Duration,
     pub(crate) lease_reads: bool,
     pub(crate) views: Views,
     pub(crate) hints: Hints,
     pub(crate) agreement: Rc<Agreement>,
-    pub(crate) controller: Option<Rc<Controller<D>>>,
+    pub(crate) controller: Option<Rc<Controller>>,
     pub(crate) histories: Rc<Histories>,
     /// The core of each shard.
     pub(crate) assignment: Assignment,
-    pub(crate) relocator: Rc<Relocator<D>>,
-    pub(crate) splitter: Rc<Splitter<D>>,
+    pub(crate) relocator: Rc<Relocator>,
+    pub(crate) splitter: Rc<Splitter>,
 }
 
-impl<D: Disk> GroupContext<D> {
+impl GroupContext {
     /// The core of `node` that has `shard`, or 0 if that is unknown.
     pub(super) fn core_of(&self, node: u64, shard: u16) -> u16 {
         if node == self.node {

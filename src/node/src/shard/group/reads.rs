@@ -10,8 +10,6 @@ use generation_proto::placement::Routing;
 use super::read_queue::{Outcome, Read};
 use super::redirect::Refused;
 use super::{Group, Replica};
-use crate::env::disk::Disk;
-use crate::raft::network::Transport as _;
 use crate::raft::runtime::current;
 use crate::shard::confirmer::Reads;
 use crate::shard::timing::Timeline;
@@ -30,7 +28,7 @@ pub(crate) enum Readiness {
     Never(Origin, Refused),
 }
 
-impl<D: Disk> Group<D> {
+impl Group {
     /// Decides whether an arriving read may be served at once, and queues it otherwise. `since_boot` is read only if needed, once for all
     /// reads.
     pub(crate) fn read_now(&mut self, now: Instant, since_boot: &LazyCell<Duration>, mut read: Read) -> Readiness {
@@ -110,7 +108,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// Whether [`Group::read_now`] would queue so many linearizable reads, at a replica that is not alone.
-    pub(crate) fn takes_reads(&self, replica: &Replica<D>, count: usize) -> bool {
+    pub(crate) fn takes_reads(&self, replica: &Replica, count: usize) -> bool {
         replica.is_sound() && self.reads.has_room(count) && !self.cannot_catch_up(replica)
     }
 
@@ -120,7 +118,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// Queues a read for the next `ReadIndex` round, unless the leader should serve it.
-    fn queue(&mut self, now: Instant, replica: &Replica<D>, read: Read) -> Readiness {
+    fn queue(&mut self, now: Instant, replica: &Replica, read: Read) -> Readiness {
         if self.cannot_catch_up(replica) {
             return Readiness::Never(read.origin, self.not_leading(now, replica));
         }
@@ -129,12 +127,12 @@ impl<D: Disk> Group<D> {
     }
 
     /// Whether this is a follower whose disk would keep a read waiting.
-    fn cannot_catch_up(&self, replica: &Replica<D>) -> bool {
+    fn cannot_catch_up(&self, replica: &Replica) -> bool {
         self.context.leadership.fitness().disk.is_some() && self.redirector.is_led_elsewhere(replica)
     }
 
     /// Whether a majority of the replicas is unreachable, so that no leader can be asked.
-    pub(crate) fn is_cut_off(&self, replica: &Replica<D>) -> bool {
+    pub(crate) fn is_cut_off(&self, replica: &Replica) -> bool {
         !replica.has_quorum(|node| self.context.transport.is_alive(node))
     }
 
@@ -189,7 +187,7 @@ impl<D: Disk> Group<D> {
         reads
     }
 
-    fn wait_for(&mut self, replica: &Replica<D>, now: Instant, index: u64, read: Read) {
+    fn wait_for(&mut self, replica: &Replica, now: Instant, index: u64, read: Read) {
         let reached = replica.machine().reached_token(index);
         let wake = self.wake();
         self.context.shards.spawn(async move {

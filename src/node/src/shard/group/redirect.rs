@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 use generation_proto::options::Moved;
 
 use super::context::GroupContext;
-use crate::env::disk::Disk;
-use crate::raft::network::Transport as _;
-use crate::raft::transport::PeerReplica as Replica;
+use crate::raft::replica::Replica;
 
 /// Why a request cannot be proposed here now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,15 +32,15 @@ pub(crate) enum Refused {
 }
 
 /// Chooses the redirect or refusal for one shard.
-pub(super) struct Redirector<D: Disk> {
+pub(super) struct Redirector {
     shard: u16,
-    context: Rc<GroupContext<D>>,
+    context: Rc<GroupContext>,
     /// Since when no leader has been known.
     leaderless_since: Option<Instant>,
 }
 
-impl<D: Disk> Redirector<D> {
-    pub(super) const fn new(shard: u16, context: Rc<GroupContext<D>>) -> Self {
+impl Redirector {
+    pub(super) const fn new(shard: u16, context: Rc<GroupContext>) -> Self {
         Self {
             shard,
             context,
@@ -51,7 +49,7 @@ impl<D: Disk> Redirector<D> {
     }
 
     /// The refusal when this replica does not lead.
-    pub(super) fn not_leading(&mut self, now: Instant, replica: &Replica<D>) -> Refused {
+    pub(super) fn not_leading(&mut self, now: Instant, replica: &Replica) -> Refused {
         if replica.has_ended() {
             return self.to_other_replicas(replica);
         }
@@ -73,7 +71,7 @@ impl<D: Disk> Redirector<D> {
     }
 
     /// The refusal for a replica that has ended or is about to: a redirect to the other replicas, if there are any.
-    pub(super) fn to_other_replicas(&self, replica: &Replica<D>) -> Refused {
+    pub(super) fn to_other_replicas(&self, replica: &Replica) -> Refused {
         if replica.members().all.len() < 2 {
             return Refused::NoQuorum;
         }
@@ -116,14 +114,14 @@ impl<D: Disk> Redirector<D> {
     }
 
     /// Ends the period without a leader if another node leads, so that it does not count towards the next one. Call it periodically.
-    pub(super) fn observe(&mut self, replica: &Replica<D>) {
+    pub(super) fn observe(&mut self, replica: &Replica) {
         if self.leaderless_since.is_some() && self.is_led_elsewhere(replica) {
             self.leader_found();
         }
     }
 
     /// Whether the leader is known, and on another node that is alive.
-    pub(super) fn is_led_elsewhere(&self, replica: &Replica<D>) -> bool {
+    pub(super) fn is_led_elsewhere(&self, replica: &Replica) -> bool {
         let node = replica.leader().map(|leader| leader.place.node);
         node.is_some_and(|node| node != self.context.node && self.context.transport.is_alive(node))
     }

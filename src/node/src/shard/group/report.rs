@@ -9,7 +9,6 @@ use super::{Group, Replica};
 use crate::cluster::affinity::Role;
 use crate::cluster::controller::led_by;
 use crate::cluster::controller::report::Led;
-use crate::env::disk::Disk;
 use crate::types::fitness::DiskFault;
 use crate::types::stats;
 
@@ -32,13 +31,13 @@ impl QuorumLoss {
     }
 }
 
-impl<D: Disk> Group<D> {
+impl Group {
     /// Measures the shard's load, and whether a majority follows this leader. Call it periodically.
     pub(crate) fn measure(&mut self, now: Instant) {
         let replica = self.replica().filter(Replica::leads);
         self.meter.load(now, replica.is_some());
         // A quiesced group sends no heartbeats, and so renews no lease.
-        let lacks_quorum = |replica: Replica<D>| !replica.is_confirmed() && !self.context.quiescer.is_still(self.shard);
+        let lacks_quorum = |replica: Replica| !replica.is_confirmed() && !self.context.quiescer.is_still(self.shard);
         self.quorum_loss.observe(now, replica.is_some_and(lacks_quorum));
     }
 

@@ -10,7 +10,6 @@ use generation_engine::settings::Key;
 use generation_engine::{Policy, Rule};
 
 use super::{Group, Replica, Token};
-use crate::env::disk::Disk;
 use crate::shard::proposer::{Answer, Write};
 use crate::types::time::{Reading, ShardTime};
 
@@ -18,7 +17,7 @@ use crate::types::time::{Reading, ShardTime};
 /// leadership lasts, so without a pause the core would do nothing else.
 const REFUSED_PAUSE: Duration = Duration::from_millis(2);
 
-impl<D: Disk> Group<D> {
+impl Group {
     /// The shard's time.
     pub(crate) fn time(&mut self, reading: &Reading) -> ShardTime {
         let head = self
@@ -29,14 +28,14 @@ impl<D: Disk> Group<D> {
     }
 
     /// Whether the shard's first write has to wait, because it would fix a configuration that only this node's file vouches for.
-    pub(super) fn awaits_settings(&self, replica: &Replica<D>) -> bool {
+    pub(super) fn awaits_settings(&self, replica: &Replica) -> bool {
         replica.machine().with(|machine| machine.shard().shard_time_ms() == 0)
             && (!self.context.agreement.get().is_informed
                 || (self.context.agreement.shares_budgets() && self.may_be_written(replica)))
     }
 
     /// The operation that must precede this leader's next writes, if any. It is returned once, until [`Group::adjusted`].
-    pub(crate) fn adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Write<'static, Token>> {
+    pub(crate) fn adjustment(&mut self, replica: &Replica, reading: &Reading) -> Option<Write<'static, Token>> {
         let operation = self.next_adjustment(replica, reading)?;
         self.adjusting = Some((replica.config().id, replica.term()));
         Some(Write {
@@ -53,7 +52,7 @@ impl<D: Disk> Group<D> {
 
     /// Proposes an adjustment without waiting for a write. Call it periodically, after [`Group::time`].
     pub(crate) fn adjust(&mut self, now: Instant, reading: &Reading) {
-        let has_data = |replica: &Replica<D>| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
+        let has_data = |replica: &Replica| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
         if self.adjusts_from.is_some_and(|from| now < from) {
             return;
         }
@@ -77,14 +76,14 @@ impl<D: Disk> Group<D> {
         })
     }
 
-    fn next_rule(&self, replica: &Replica<D>) -> Option<(u8, Rule)> {
+    fn next_rule(&self, replica: &Replica) -> Option<(u8, Rule)> {
         let databases = &self.context.agreement.databases;
         replica
             .machine()
             .with(|machine| databases.next_rule(self.shard, machine.shard()))
     }
 
-    fn next_adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Operation<'static>> {
+    fn next_adjustment(&mut self, replica: &Replica, reading: &Reading) -> Option<Operation<'static>> {
         let agreed = self.context.agreement.get();
         let head = replica.machine().with(|machine| machine.head());
         let may_reconfigure = agreed.supports(Feature::ClusterSettings);

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::Group;
-use crate::env::disk::Disk;
 use crate::raft::replica::SnapshotError;
 use crate::types::origin::Origin;
 
@@ -44,7 +43,7 @@ impl SnapshotRequests {
     }
 }
 
-impl<D: Disk> Group<D> {
+impl Group {
     /// Starts a snapshot, and answers `origin` when it is durable. The error says why it cannot start.
     pub(crate) fn take_snapshot(&mut self, origin: Origin) -> Result<(), &'static str> {
         let replica = self.replica().ok_or("this node has no replica of the shard yet")?;

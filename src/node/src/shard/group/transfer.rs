@@ -13,7 +13,6 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::{Group, Replica};
 use crate::cluster::leadership::Ticket;
-use crate::env::disk::Disk;
 use crate::raft::runtime::Runtime;
 use crate::raft::types::ReplicaId;
 
@@ -83,7 +82,7 @@ impl Transfer {
     }
 }
 
-impl<D: Disk> Group<D> {
+impl Group {
     /// Transfers leadership if another node should have it. Call it periodically.
     pub(crate) fn tick_leadership(&mut self, now: Instant) {
         let Some(replica) = self.replica() else {
@@ -109,7 +108,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// Notifies the transfer target once all proposals have completed, and ends the transfer when leadership has moved.
-    pub(crate) fn advance_transfer(&mut self, replica: &Replica<D>) {
+    pub(crate) fn advance_transfer(&mut self, replica: &Replica) {
         match self.transfer.step(self.proposer.on_their_way(), || replica.leads()) {
             Step::Wait => {}
             Step::End => self.end_transfer(replica),
@@ -137,7 +136,7 @@ impl<D: Disk> Group<D> {
         self.transfer.begin(now, transfer_target, ticket);
     }
 
-    fn end_transfer(&mut self, replica: &Replica<D>) {
+    fn end_transfer(&mut self, replica: &Replica) {
         self.transfer.end(self.context.relocator.is_leaving(self.shard));
         self.mark_ready();
         self.update_hold();
@@ -148,7 +147,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// Prepares the replica to move to another core: transfers leadership if possible, and lets pending proposals complete.
-    fn prepare_relocation(&mut self, now: Instant, replica: &Replica<D>) {
+    fn prepare_relocation(&mut self, now: Instant, replica: &Replica) {
         self.transfer.is_relocating = true;
         self.proposer.hold(true);
         if replica.leads() && replica.alone().is_none() {

@@ -9,13 +9,11 @@ use generation_engine::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
 use super::{Group, Replica};
-use crate::env::disk::Disk;
 use crate::peers::Kind;
 use crate::raft::history::History;
 use crate::raft::history::backfill::{Fetched, Gap, Page};
-use crate::raft::network::Transport as _;
 use crate::raft::runtime::{Runtime, current};
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::Transport;
 
 /// How long replicas that are behind or out of reach are asked again, and how long one call may take.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,7 +21,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before they are asked again.
 const FETCH_PAUSE: Duration = Duration::from_millis(50);
 
-impl<D: Disk> Group<D> {
+impl Group {
     /// Announces to the other replicas that this one is watched.
     pub(crate) fn announce_watched(&self) {
         self.notify_replicas(Kind::Watched, &Bytes::new());
@@ -31,7 +29,7 @@ impl<D: Disk> Group<D> {
 
     /// Whether the shard may change without this replica's knowledge, so that its silence would mislead a watcher.
     pub(crate) fn is_uninformed(&self) -> bool {
-        let is_uninformed = |replica: Replica<D>| {
+        let is_uninformed = |replica: Replica| {
             self.is_cut_off(&replica) || !replica.is_sound() || replica.ownership().following.is_some()
         };
         self.replica().is_some_and(is_uninformed) && !active(Mutant::IsolatedWatchKept)
@@ -68,10 +66,10 @@ impl<D: Disk> Group<D> {
 }
 
 /// Asks `nodes` in turn, until one has the end of the gap, all have said that they lack it, or the deadline has passed.
-async fn fetch<D: Disk>(
-    transport: &PeerTransport,
+async fn fetch(
+    transport: &Transport,
     shard: u16,
-    replica: &Replica<D>,
+    replica: &Replica,
     mut nodes: Vec<u64>,
     gap: Gap,
     deadline: Instant,

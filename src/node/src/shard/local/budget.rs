@@ -7,11 +7,10 @@ use std::time::Instant;
 use generation_engine::budget::Usage;
 
 use super::Member;
-use crate::env::disk::Disk;
 use crate::shard::allotment::{Allotment, Room};
 use crate::types::time::Reading;
 
-impl<D: Disk> Member<D> {
+impl Member {
     /// Whether the cluster's format lets its budget change.
     pub(crate) fn shares_budgets(&self) -> bool {
         self.group().is_none_or(super::Group::shares_budgets)

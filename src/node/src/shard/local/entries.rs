@@ -5,12 +5,11 @@ use std::time::Instant;
 use generation_engine::format::{self, Feature};
 
 use super::Member;
-use crate::env::disk::Disk;
 use crate::shard::group::Token;
 use crate::shard::proposer::Proposer;
 use crate::shard::writer::{Landing, Page};
 
-impl<D: Disk> Member<D> {
+impl Member {
     /// Whether all of the shard's replicas know long units, and leave it to their leader to check that a procedure fits.
     pub(crate) fn has_long_units(&self) -> bool {
         self.group()

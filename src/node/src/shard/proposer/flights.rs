@@ -10,9 +10,8 @@ use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 
 use super::{Answer, Context};
-use crate::env::disk::Disk;
-use crate::raft::network::Transport;
 use crate::raft::replica::Outcome;
+use crate::raft::runtime::pass;
 use crate::raft::types::{LeaderId, LogId, Replies};
 use crate::shard::timing::Landed;
 use crate::shard::writer::{Arrival, Gathered, Landing, Open};
@@ -153,12 +152,7 @@ impl<K> Flights<K> {
     }
 
     /// Proposes the entry that has just been closed.
-    pub(super) fn send_executed<D: Disk, T: Transport>(
-        &mut self,
-        cx: &Context<'_, D, T>,
-        leader: LeaderId,
-        mut open: Open<K>,
-    ) {
+    pub(super) fn send_executed(&mut self, cx: &Context<'_>, leader: LeaderId, mut open: Open<K>) {
         let time_ms = if active(Mutant::TimeBackwards) {
             cx.now_ms
         } else {
@@ -177,11 +171,11 @@ impl<K> Flights<K> {
         }
         let len_bytes = bytes.len();
         cx.replica.propose_executed(bytes, leader, self.done(cx));
-        self.add::<D>(cx.now, (Some(index), len_bytes), open.landings, open.arrival);
+        self.add(cx.now, (Some(index), len_bytes), open.landings, open.arrival);
     }
 
     /// Proposes a change of the configuration.
-    pub(super) fn send_control<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, control: Gathered<K>) {
+    pub(super) fn send_control(&mut self, cx: &Context<'_>, control: Gathered<K>) {
         let time_ms = cx.replica.machine().with(|machine| machine.shard().shard_time_ms());
         let bytes = Bytes::from(control.batch.finish(time_ms.max(cx.now_ms)));
         let len_bytes = bytes.len();
@@ -191,7 +185,7 @@ impl<K> Flights<K> {
             ordinal: Some(ordinal),
             reply: Reply::Outdated,
         });
-        self.add::<D>(cx.now, (None, len_bytes), landings.collect(), control.arrival);
+        self.add(cx.now, (None, len_bytes), landings.collect(), control.arrival);
     }
 
     /// Answers the entries whose outcome has arrived. Returns how long the last one that was applied took, and how many tokens all had.
@@ -235,7 +229,7 @@ impl<K> Flights<K> {
     }
 
     /// What gets the outcome of the next entry.
-    fn done<D: Disk, T>(&self, cx: &Context<'_, D, T>) -> impl FnOnce(Outcome) + use<K, D, T> + 'static {
+    fn done(&self, cx: &Context<'_>) -> impl FnOnce(Outcome) + use<K> + 'static {
         let (outcomes, wake, number) = (Rc::clone(&self.outcomes), Rc::clone(cx.wake), self.next);
         move |outcome| {
             outcomes.borrow_mut().push_back((number, outcome));
@@ -243,7 +237,7 @@ impl<K> Flights<K> {
         }
     }
 
-    fn add<D: Disk>(
+    fn add(
         &mut self,
         now: Instant,
         (index, len_bytes): (Option<u64>, usize),
@@ -259,7 +253,7 @@ impl<K> Flights<K> {
             proposed: now,
         });
         self.next += 1;
-        D::point(failpoints::ENTRY_PROPOSED);
+        pass(failpoints::ENTRY_PROPOSED);
     }
 }
 

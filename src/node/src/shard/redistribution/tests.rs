@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use generation_engine::batch::BatchWriter;
 use generation_engine::session::SessionLimits;
@@ -12,12 +13,13 @@ use generation_engine::{Command, Condition, ShardConfig};
 use openraft_rt::AsyncRuntime as _;
 
 use super::*;
+use crate::env::disk::{Directory, File, OpenFile, ReadBytes, Reading};
 use crate::raft::journal::JournalConfig;
 use crate::raft::machine::MachineConfig;
-use crate::raft::network::CallError;
 use crate::raft::replica::{Beginning, Replica, ReplicaConfig, Timing};
 use crate::raft::runtime::Runtime;
 use crate::raft::testing::Bench;
+use crate::raft::transport::{CallError, Carrier, Transport};
 use crate::raft::types::Place;
 
 const SHARDS: u16 = 3;
@@ -71,6 +73,10 @@ impl Tree {
         }
     }
 
+    fn handle(&self) -> Disk {
+        Disk::new(self.clone())
+    }
+
     async fn change(&self) {
         match self.changes_left.get() {
             Some(0) => pending().await,
@@ -79,9 +85,8 @@ impl Tree {
     }
 }
 
-impl Disk for Tree {
-    type File = (Tree, Content);
-
+#[async_trait(?Send)]
+impl Directory for Tree {
     async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         let prefix = if directory.is_empty() {
             String::new()
@@ -105,7 +110,7 @@ impl Disk for Tree {
         Ok(())
     }
 
-    async fn open(&self, path: &str, how: Open) -> io::Result<Self::File> {
+    async fn open(&self, path: &str, how: Open) -> io::Result<File> {
         if how == Open::CreateNew {
             self.change().await;
             if self.files.borrow_mut().insert(path.to_owned(), Rc::default()).is_some() {
@@ -113,7 +118,7 @@ impl Disk for Tree {
             }
         }
         let content = self.files.borrow().get(path).cloned();
-        Ok((self.clone(), content.ok_or(ErrorKind::NotFound)?))
+        Ok(File::new(TreeFile(self.clone(), content.ok_or(ErrorKind::NotFound)?)))
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -157,9 +162,10 @@ impl Disk for Tree {
     }
 }
 
-impl crate::env::disk::File for (Tree, Content) {
-    type Bytes = Vec<u8>;
+struct TreeFile(Tree, Content);
 
+#[async_trait(?Send)]
+impl OpenFile for TreeFile {
     async fn len(&self) -> io::Result<u64> {
         Ok(self.1.borrow().written.len() as u64)
     }
@@ -170,10 +176,12 @@ impl crate::env::disk::File for (Tree, Content) {
         Ok(())
     }
 
-    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let content = &self.1.borrow().written;
-        let rest = content.get(offset as usize..).unwrap_or_default();
-        Ok(rest[..len.min(rest.len())].to_vec())
+    fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
+        Box::pin(async move {
+            let content = &self.1.borrow().written;
+            let rest = content.get(offset as usize..).unwrap_or_default();
+            Ok(ReadBytes::new(rest[..len.min(rest.len())].to_vec()))
+        })
     }
 
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -192,21 +200,18 @@ impl crate::env::disk::File for (Tree, Content) {
         stored.synced.clone_from(&stored.written);
         Ok(())
     }
-
-    async fn close(self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 #[derive(Clone)]
 struct Nobody;
 
-impl Transport for Nobody {
-    async fn call(&self, node: u64, _: u16, _: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
+#[async_trait(?Send)]
+impl Carrier for Nobody {
+    async fn call(self: Rc<Self>, node: u64, _: u16, _: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
         Err(CallError::Unreachable(node))
     }
 
-    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
+    fn tell(self: Rc<Self>, _: u64, _: u16, _: u8, _: Bytes) {}
 
     fn is_alive(&self, _: u64) -> bool {
         false
@@ -238,14 +243,14 @@ fn config(core: CoreId, cores: CoreId) -> ShardsConfig {
 fn serve(
     tree: &Tree,
     (cores, beginning): (CoreId, Beginning),
-    work: &impl AsyncFn(u16, &Replica<Rooted<Tree>, Nobody>),
+    work: &impl AsyncFn(u16, &Replica),
 ) -> BTreeMap<u16, (u64, u128)> {
     let (bench, mut states) = (Bench::new(), BTreeMap::new());
     bench.run(async {
         let (mut opened, mut held) = (Vec::new(), Vec::new());
         for core in 0..cores {
-            let disk = Rooted::open(tree.clone(), &directory(core)).await.unwrap();
-            let shards = Shards::open(bench.ambient(), disk, Nobody, config(core, cores))
+            let disk = tree.handle().below(&directory(core)).await.unwrap();
+            let shards = Shards::open(bench.ambient(), disk, Transport::over(Nobody), config(core, cores))
                 .await
                 .unwrap();
             held.push(shards.held().await.unwrap());
@@ -295,7 +300,8 @@ fn run(tree: &Tree, cores: CoreId) -> bool {
     let bench = Bench::new();
     bench.run(async {
         let (ambient, config) = (bench.ambient(), config(0, cores));
-        let running = Box::pin(redistribute(&ambient, tree, &Nobody, &config));
+        let (disk, transport) = (tree.handle(), Transport::over(Nobody));
+        let running = Box::pin(redistribute(&ambient, &disk, &transport, &config));
         let ended = Runtime::timeout(Duration::from_secs(2), running).await;
         ended.map(Result::unwrap).is_ok()
     })

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use generation_engine::batch::{BatchWriter, Operation};
 use generation_engine::machine::Reply as MachineReply;
 use generation_engine::{Command, Condition, Outcome as EngineOutcome};
-use generation_node::env::Env as _;
+use generation_node::env::Environment as _;
 use generation_node::raft::replica::{Beginning, Outcome};
 use generation_node::raft::runtime::{LocalOneshot, Runtime, ambient, within};
 use generation_sim::check::check;
@@ -183,7 +183,7 @@ impl Client {
                 let _ = sender.send(tried);
             });
         };
-        env.spawn(within(ambient(env.clone()), task));
+        env.spawn(within(ambient(env.handle()), task));
         match Runtime::timeout(PATIENCE, receiver).await {
             Ok(Ok(tried)) => tried,
             Ok(Err(_)) | Err(_) => Tried::InDoubt,
@@ -265,7 +265,7 @@ impl BareReplicas {
         };
         let env = self.envs[node].clone();
         let task = serve(Rc::clone(&self.envs), node, Rc::clone(&self.hub), beginning, noted);
-        self.sim.spawn(node, within(ambient(env), task));
+        self.sim.spawn(node, within(ambient(env.handle()), task));
     }
 
     fn kill(&mut self, node: usize, how: Kill) {
@@ -294,7 +294,7 @@ impl BareReplicas {
             };
             let env = self.envs[NODES].clone();
             let until = env.now() + time;
-            self.sim.spawn(NODES, within(ambient(env), client.run(until)));
+            self.sim.spawn(NODES, within(ambient(env.handle()), client.run(until)));
         }
     }
 
@@ -455,7 +455,7 @@ fn reads_of_one_turn_share_a_confirmation() {
             };
             cluster
                 .sim
-                .spawn(node, within(ambient(cluster.envs[node].clone()), read));
+                .spawn(node, within(ambient(cluster.envs[node].handle()), read));
         }
         while *answered.borrow() < READS {
             cluster.sim.run_for(Duration::from_micros(100));

@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use bytes::Bytes;
-use generation_node::env::Env as _;
+use generation_node::env::Environment as _;
 use generation_node::raft::journal::Journal;
-use generation_node::raft::network::{CallError, Transport};
 use generation_node::raft::replica::{Beginning, Replica, ReplicaConfig, Timing};
 use generation_node::raft::runtime::{LocalOneshot, Runtime, ambient, current, within};
 use generation_node::raft::shards::{Durability, Shards, ShardsConfig};
+use generation_node::raft::transport::{CallError, Carrier, Transport};
 use generation_node::raft::types::Place;
-use generation_sim::{Dice, SimDisk, SimEnv};
+use generation_sim::{Dice, SimEnv};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
 use super::suites::{JOURNAL, machine_config};
@@ -21,12 +22,12 @@ use super::suites::{JOURNAL, machine_config};
 pub(crate) const NODES: usize = 3;
 pub(crate) const SHARDS: u16 = 2;
 
-pub(crate) type Member = Replica<SimDisk, Calls>;
+pub(crate) type Member = Replica;
 
 /// What everybody can reach.
 pub(crate) struct Hub {
     pub(crate) replicas: Vec<BTreeMap<u16, Member>>,
-    pub(crate) journals: Vec<Option<Journal<SimDisk>>>,
+    pub(crate) journals: Vec<Option<Journal>>,
     /// One way each.
     pub(crate) cuts: BTreeSet<(usize, usize)>,
     pub(crate) loss_per_mille: u64,
@@ -64,9 +65,10 @@ pub(crate) struct Calls {
     hub: Rc<RefCell<Hub>>,
 }
 
-impl Transport for Calls {
+#[async_trait(?Send)]
+impl Carrier for Calls {
     async fn call(
-        &self,
+        self: Rc<Self>,
         node: u64,
         shard: u16,
         kind: u8,
@@ -89,7 +91,7 @@ impl Transport for Calls {
             let reply = replica.handle(kind, payload).await;
             let _ = sender.send(reply);
         };
-        other.spawn(within(ambient(other.clone()), handled));
+        other.spawn(within(ambient(other.handle()), handled));
         let answered = Runtime::timeout_at(deadline.into(), receiver).await;
         let reply = match answered {
             Ok(reply) => reply.map_err(|lost| CallError::Failed(lost.to_string()))?,
@@ -104,14 +106,14 @@ impl Transport for Calls {
         Ok(reply)
     }
 
-    fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
+    fn tell(self: Rc<Self>, node: u64, shard: u16, kind: u8, payload: Bytes) {
         let (calls, env) = (self.clone(), self.envs[self.node].clone());
         let deadline = env.now() + Duration::from_secs(1);
         let told = async move {
             // It may be lost.
             let _ = calls.call(node, shard, kind, payload, deadline).await;
         };
-        env.spawn(within(ambient(env.clone()), told));
+        env.spawn(within(ambient(env.handle()), told));
     }
 
     fn is_alive(&self, _: u64) -> bool {
@@ -147,7 +149,9 @@ pub(crate) async fn serve(
         durability: Durability::Sync,
         snapshot_bytes: 512 << 10,
     };
-    let shards = Shards::open(current(), env.disk(), calls, config).await.unwrap();
+    let shards = Shards::open(current(), env.disk(), Transport::over(calls), config)
+        .await
+        .unwrap();
     for shard in 0..SHARDS {
         shards.start(replica(shard)).await.unwrap();
     }

@@ -12,12 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use generation_engine::ShardConfig;
 use generation_engine::session::SessionLimits;
-use generation_node::env::Env as _;
+use generation_node::env::Environment as _;
+use generation_node::env::disk::Disk;
 use generation_node::raft::journal::{Identity, Journal, JournalConfig, LogStore};
 use generation_node::raft::machine::{MachineConfig, StateMachine};
 use generation_node::raft::runtime::{Driver, Runtime, ambient, current, with_driver, within};
 use generation_node::raft::types::{Commands, Entry, LeaderId, LogId, Payload, Types};
-use generation_sim::{Dice, Kill, Sim, SimDisk, SimEnv, Weather};
+use generation_sim::{Dice, Kill, Sim, SimEnv, Weather};
 use openraft::StorageError;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::testing::log::{StoreBuilder, Suite as StoreSuite};
@@ -71,7 +72,7 @@ impl Driver for Simulated {
     fn drive(&self, future: Pin<&mut dyn Future<Output = ()>>) {
         let mut sim = self.0.borrow_mut();
         let env = sim.env(0, 0);
-        let mut future = std::pin::pin!(within(ambient(env), future));
+        let mut future = std::pin::pin!(within(ambient(env.handle()), future));
         let woken = Arc::new(Woken(AtomicBool::new(true)));
         let waker = Waker::from(Arc::clone(&woken));
         // The suite's future is none of the simulation's tasks.
@@ -95,13 +96,13 @@ fn the_runtime_suite_passes() {
 
 thread_local! {
     /// Disks for the suite's stores, one each. The suite wants its builder to be shared between threads, which disks are not.
-    static DISKS: RefCell<Vec<SimDisk>> = const { RefCell::new(Vec::new()) };
+    static DISKS: RefCell<Vec<Disk>> = const { RefCell::new(Vec::new()) };
 }
 
 struct Stores;
 
-impl StoreBuilder<Types, LogStore<SimDisk>, StateMachine<SimDisk>> for Stores {
-    async fn build(&self) -> Result<((), LogStore<SimDisk>, StateMachine<SimDisk>), StorageError<Types>> {
+impl StoreBuilder<Types, LogStore, StateMachine> for Stores {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<Types>> {
         let disk = DISKS.with_borrow_mut(|disks| disks.pop().unwrap());
         let journal = Journal::open(current(), disk.clone(), JOURNAL).await.unwrap();
         let machine = StateMachine::open(current(), disk, machine_config(0)).await.unwrap();
@@ -203,7 +204,7 @@ fn power_cuts_lose_nothing_acknowledged() {
                 Rc::clone(&opened),
                 Dice::new(dice.roll()),
             );
-            sim.spawn(node, within(ambient(env), task));
+            sim.spawn(node, within(ambient(env.handle()), task));
             sim.run_for(Duration::from_micros(2_000 + dice.below(300_000)));
             let how = if dice.chance(800) { Kill::Power } else { Kill::Process };
             sim.kill(node, how);

@@ -17,7 +17,7 @@ use crate::mistakes::setup;
 fn change(sim: &mut Sim, leader: usize, change: ChangeMembers<ReplicaId, Place>) {
     let replica = sim.replicas(leader)[0].replica(0).unwrap();
     let changing = async move { drop(replica.raft().change_membership(change, false).await) };
-    let changing = within(ambient(sim.env(leader, 0)), changing);
+    let changing = within(ambient(sim.env(leader, 0).handle()), changing);
     sim.spawn(leader, changing);
 }
 

@@ -148,7 +148,7 @@ fn a_leadership_that_nobody_takes_is_offered_again() {
         cluster.pass(10);
         let replica = cluster.sim.replicas(leader)[0].replica(0).unwrap();
         let transfer = async move { replica.hand_over(id.unwrap()).await.unwrap() };
-        let transfer = within(ambient(cluster.sim.env(leader, 0)), transfer);
+        let transfer = within(ambient(cluster.sim.env(leader, 0).handle()), transfer);
         cluster.sim.spawn(leader, transfer);
         cluster.pass(5);
         assert!(cluster.stat(leader, "shard.0.term") > term, "nobody was elected");
@@ -261,7 +261,7 @@ fn a_read_does_not_share_a_confirmation_that_began_before_it() {
                     .with(|machine| Some(machine.shard().peek(b"k")?.value.to_vec()));
                 result.set(value);
             };
-            sim.spawn(follower, within(ambient(sim.env(follower, 0)), read));
+            sim.spawn(follower, within(ambient(sim.env(follower, 0).handle()), read));
             seen
         };
         read(sim);
