@@ -38,6 +38,8 @@ pub mod shares;
 pub mod slot;
 pub mod splitmix;
 pub mod status;
+#[doc(hidden)]
+pub mod submission;
 pub mod trace;
 pub mod txn;
 pub mod watch;

@@ -88,6 +88,7 @@
 //! recovery the caller syncs the recovered files: what was read may have been in a volatile cache.
 
 mod frame;
+pub mod identity;
 mod index;
 mod record;
 mod recovery;

@@ -29,8 +29,6 @@ mod service;
 mod shard;
 mod types;
 
-pub use cluster::controller::CONTROLLER_DIRECTORY;
-pub use cluster::controller::persisted::RECORDS_FILE;
 pub use frontend::redis::RedisListener;
 pub use generation_engine::cluster as records;
 pub use generation_engine::session::keys::RECORD_BYTES as KEY_RECORD_BYTES;
@@ -43,7 +41,6 @@ pub use generation_redis::{
 };
 pub use raft::shards::Ambiguous;
 pub use reactor::{Core, StartError, open, run, run_with_peers};
-pub use shard::redistribution::REMOVED_CORE_PREFIX;
 pub use shard::relocator::{RelocationError, Relocator};
 pub use types::clocks::Clocks;
 pub use types::config::{CoreConfig, Durability, Membership, NodeLimits, Replication, ScheduleReport, Timing};
@@ -52,5 +49,6 @@ pub use types::fitness::{DiskFault, DiskState, Fitness};
 pub use types::identity::{Authorize, Credentials, Identity, Role};
 pub use types::memory::MemoryBound;
 pub use types::mesh::{Agreed, Led};
+pub use types::paths::{CONTROLLER_DIRECTORY, RECORDS_FILE, REMOVED_CORE_PREFIX};
 pub use types::splits::SplitSignals;
 pub use types::{access, bridge, failpoints as points, gossip, host, mesh, stats, view};

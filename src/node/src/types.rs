@@ -19,6 +19,7 @@ pub(crate) mod ids;
 pub(crate) mod memory;
 pub mod mesh;
 pub(crate) mod origin;
+pub mod paths;
 pub(crate) mod peers;
 pub(crate) mod queue;
 pub(crate) mod splits;

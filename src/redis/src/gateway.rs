@@ -68,10 +68,11 @@ use self::registry::Topic;
 use self::sequencer::Sequencer;
 use self::shared::Shared;
 pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
+use generation_proto::submission::Submission;
+
 use crate::config::{Config, Node};
 use crate::procedure::Runner;
 use crate::script::{Clock, ScriptOwner};
-use crate::submission::Submission;
 use crate::topology::{Port, Topology};
 
 /// Commands that one turn starts.

@@ -33,7 +33,6 @@ pub mod procedure;
 mod rows;
 mod scan;
 mod script;
-mod submission;
 mod topology;
 mod usage;
 mod value;
@@ -47,10 +46,10 @@ pub use gateway::{
     Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Moment, Scope, State,
 };
 pub use gateway::{Wait, WaitedKey, Wake};
+pub use generation_proto::submission::{Chunks, Plain, Submission};
 pub use notifications::KeyspaceEvents;
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 /// The released name of [`procedure`].
 pub use procedure as job;
 pub use script::{Clock, ScriptCache, Sharing};
-pub use submission::{Chunks, Plain, Submission};
 pub use topology::{Endpoint, Endpoints, Port, Topology};

@@ -25,7 +25,6 @@ mod capacity;
 mod copy;
 mod flush;
 mod format;
-mod identity;
 mod log;
 mod memory;
 mod open;
@@ -59,7 +58,7 @@ use crate::types::histogram::Histogram;
 
 pub(crate) use copy::LogCopy;
 pub use generation_engine::journal::RecoveryError;
-pub use identity::{Identity, IdentityError};
+pub use generation_engine::journal::identity::{Identity, IdentityError};
 pub(crate) use memory::URGENT_FILL;
 pub(super) use open::{has_segments, inspect};
 pub(crate) use paths::IDENTITY;

@@ -31,9 +31,7 @@ use crate::raft::runtime::Ambient;
 use crate::raft::shards::{Durability, Shards, ShardsConfig, ShardsError};
 use crate::raft::transport::Transport;
 use crate::types::ids::home;
-
-/// The beginning of the name of a directory, in the node's, that holds nothing of use any more.
-pub const REMOVED_CORE_PREFIX: &str = "removed-core-";
+use crate::types::paths::REMOVED_CORE_PREFIX;
 
 /// The most cores that a node can have had.
 const MAX_CORES: CoreId = 256;

@@ -204,7 +204,7 @@ pub struct ForwardedRequest {
     /// For a multi-key request: the positions of the keys that the receiver is to answer, ascending.
     pub positions: Box<[u32]>,
     /// The request.
-    pub request: generation_redis::Submission,
+    pub request: generation_proto::submission::Submission,
 }
 
 /// Replies, concatenated in one buffer.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use generation_proto::map::SlotRange;
 use generation_proto::procedure::Procedure;
 use generation_proto::retry::Attempt;
+use generation_proto::submission::{Chunks, Submission};
 use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status};
 use slab::Slab;
 
@@ -17,7 +18,6 @@ use super::frames::frame;
 use super::sessions::{Sessions, Ticket};
 use crate::config::Node;
 use crate::procedure::program::{Asks, ProgramWriter, as_retry};
-use crate::submission::{Chunks, Submission};
 use crate::value::{Error, Protocol};
 
 /// The first and the longest pause between attempts.

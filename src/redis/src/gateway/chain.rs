@@ -3,6 +3,7 @@
 
 use bytes::BytesMut;
 use generation_proto::procedure::{Procedure, ProcedureReply};
+use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Program};
 use generation_proto::{Frame, Operation, Reply, RequestOptions};
 
@@ -11,7 +12,6 @@ use super::pipeline::{Class, NO_SLOT, Pipeline, State};
 use super::shared::{Leaders, Shared};
 use crate::plan::error_of;
 use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
-use crate::submission::Submission;
 use crate::value::Error;
 
 /// Units of a chain, and the bytes after which it takes no more.

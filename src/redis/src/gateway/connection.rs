@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use generation_proto::Reply;
 use generation_proto::diagnostics::NODE_REMOVED;
+use generation_proto::submission::Submission;
 use generation_proto::txn::TxnReply;
 
 use super::backlog::Backlog;
@@ -27,7 +28,6 @@ use super::tasks::Advance;
 use crate::parser::{ParseLimits, Parser};
 use crate::procedure::program::UnitResult;
 use crate::procedure::query::is_long;
-use crate::submission::Submission;
 use crate::value::{Error, Value};
 
 /// What a client may send in one command before it has authenticated.

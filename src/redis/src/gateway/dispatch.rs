@@ -23,6 +23,8 @@ use generation_proto::placement::Placement;
 use generation_proto::txn::{Compare, Test};
 
 pub(super) use self::client::Client;
+use generation_proto::submission::Submission;
+
 use super::barrier::Barrier;
 use super::blocked::Blocked;
 use super::gather::Gather;
@@ -37,7 +39,6 @@ use crate::plan::Plan;
 use crate::procedure::program::Unit;
 use crate::procedure::query::without_keys;
 use crate::procedure::{NEEDS_UPGRADE, is_workers_key};
-use crate::submission::Submission;
 use crate::value::{Error, Value};
 
 /// Arguments of one command, and of all commands of a block.

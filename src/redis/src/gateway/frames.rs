@@ -3,10 +3,10 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_proto::collection::{Query, Resume};
 use generation_proto::placement::Routing;
+use generation_proto::submission::{Chunks, Plain, Submission, Verb};
 use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
 use generation_proto::{Condition, Consistency, Frame, Limits, Operation, Request, RequestOptions};
 
-use crate::submission::{Chunks, Plain, Submission, Verb};
 use crate::value::{Error, PAGE};
 
 /// The length from which a value is not copied out of an input that it has nearly to itself, in bytes.

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use generation_proto::submission::Submission;
 use generation_proto::txn::Step;
 
 use super::frames::Frames;
@@ -9,7 +10,6 @@ use super::pipeline::{Entry, MAX_DEPTH, Pipeline};
 use super::render::Render;
 use crate::number::parse_i64;
 use crate::plan::{Context, Plan, Shape};
-use crate::submission::Submission;
 use crate::value::{Error, Protocol, Value, put_length};
 
 #[derive(Debug)]

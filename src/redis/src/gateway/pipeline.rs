@@ -9,12 +9,13 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use generation_proto::submission::Submission;
+
 use super::parts::Parts;
 use super::render::Render;
 use super::split::Split;
 use crate::plan::Shape;
 use crate::procedure::program::Unit;
-use crate::submission::Submission;
 use crate::value::{Error, Protocol, Value};
 
 /// Entries of one pipeline.

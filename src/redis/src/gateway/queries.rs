@@ -2,6 +2,7 @@
 
 use generation_proto::Operation;
 use generation_proto::collection::Query;
+use generation_proto::submission::Submission;
 
 use super::pipeline::{Class, Entry, Pipeline, State};
 use super::render::Render;
@@ -10,7 +11,6 @@ use crate::command::{Command, Kind};
 use crate::parser::Args;
 use crate::procedure::program::Unit;
 use crate::procedure::{NEEDS_UPGRADE, query};
-use crate::submission::Submission;
 use crate::value::{Error, Protocol};
 
 /// The arguments of a query. Its replica opens all keys in one piece.

@@ -2,6 +2,7 @@
 //!
 //! The same keys in different slots would have run key by key, so a common tag must not make them fail. As there, it is not atomic.
 
+use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Step, StepResult, TxnReply};
 use generation_proto::{Frame, Limits, Operation, Reply, Request};
 
@@ -9,7 +10,6 @@ use super::render::Render;
 use super::shared::Shared;
 use crate::plan::{error_of, is_plain};
 use crate::procedure::calls::without_value;
-use crate::submission::Submission;
 use crate::value::{Error, Value};
 
 /// The length of the reply to a transaction that has aborted.

@@ -34,9 +34,6 @@ use crate::raft::types::{Place, ReplicaId};
 use crate::types::config::{CoreConfig, Replication};
 use crate::types::view::{CONTROLLER, View, Views};
 
-/// The directory of the controller's replica, below that of core 0.
-pub const CONTROLLER_DIRECTORY: &str = "controller";
-
 /// Size and maximum number of its journal's segments.
 const SEGMENT_BYTES: u64 = Replication::MIN_SEGMENT_BYTES;
 const SEGMENTS: usize = 8;

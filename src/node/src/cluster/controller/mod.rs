@@ -67,7 +67,6 @@ use self::addresses::Names;
 use self::admin::Admin;
 pub(crate) use self::admin::Question;
 use self::founding::Founder;
-pub use self::group::CONTROLLER_DIRECTORY;
 use self::group::{LocalNode, RecordGroup, shards_config};
 use self::planning::Planner;
 use self::pulling::Puller;
@@ -92,6 +91,7 @@ use crate::raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};
 use crate::raft::shards::{Durability, Shards, ShardsError};
 use crate::raft::transport::Transport;
 use crate::types::config::{CoreConfig, Replication};
+use crate::types::paths::CONTROLLER_DIRECTORY;
 use crate::types::view::Views;
 
 /// Polling interval while there is no leader.

@@ -7,9 +7,7 @@ use std::io::{self, ErrorKind};
 use generation_engine::cluster::Cluster;
 
 use crate::env::disk::{BLOCK_BYTES, Disk, Open};
-
-/// Where core 0 keeps, below its directory, who belongs to the cluster. A node without it belongs to none.
-pub const RECORDS_FILE: &str = "cluster/records";
+use crate::types::paths::RECORDS_FILE;
 const NEW_FILE: &str = "cluster/records.new";
 const DIRECTORY: &str = "cluster";
 

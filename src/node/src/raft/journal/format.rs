@@ -3,9 +3,9 @@
 use std::io;
 
 use generation_engine::format;
+use generation_engine::journal::identity::{self, Identity};
 
 use super::Journal;
-use super::identity::{self, Identity};
 use super::open::write_identity;
 use super::paths::IDENTITY;
 use crate::env::disk::{BLOCK_BYTES, Open};

@@ -4,7 +4,7 @@
 //! All numbers are little-endian.
 //! ```text
 //!    0  u8×8  magic "GNJOURNL"
-//!    8  u8    format that the cluster uses (`generation_engine::format`)
+//!    8  u8    format that the cluster uses (`crate::format`)
 //!    9  u8×3  reserved, 0
 //!   12  u32   checksum (CRC-32C) of the block with this field as 0
 //!   16  u128  cluster
@@ -16,9 +16,8 @@
 //!   62  zeros to 4096
 //! ```
 
-use generation_engine::format;
-
-use crate::env::disk::BLOCK_BYTES;
+use super::BLOCK_BYTES;
+use crate::format;
 
 const MAGIC: &[u8; 8] = b"GNJOURNL";
 const FIELDS_END: usize = 62;
@@ -77,18 +76,18 @@ impl std::fmt::Display for Identity {
 }
 
 /// The format that a file is marked with, once [`Identity::check`] has accepted it.
-pub(super) fn format_of(bytes: &[u8]) -> u8 {
+pub fn format_of(bytes: &[u8]) -> u8 {
     bytes.get(8).copied().unwrap_or(format::FIRST)
 }
 
 impl Identity {
     /// The bytes of a new journal's file.
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         self.encode_as(format::FIRST)
     }
 
     /// The file's bytes, marked with `format`.
-    pub(super) fn encode_as(&self, format: u8) -> Vec<u8> {
+    pub fn encode_as(&self, format: u8) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         block.extend(MAGIC);
         block.extend([format, 0, 0, 0, 0, 0, 0, 0]);
@@ -131,7 +130,7 @@ impl Identity {
     }
 
     /// Checks that the file of these bytes is this one's; returns the journal's id.
-    pub(super) fn check(&self, bytes: &[u8]) -> Result<u128, IdentityError> {
+    pub fn check(&self, bytes: &[u8]) -> Result<u128, IdentityError> {
         let found = Self::decode(bytes)?;
         let expected = Self {
             journal: found.journal,

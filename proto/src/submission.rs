@@ -2,10 +2,11 @@
 //! a frame only if another node must execute it. Everything else is a native frame.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_proto::frame::HEADER_LEN;
-use generation_proto::placement::{Routing, UNSHARDED, is_marked};
-use generation_proto::request::RequestError;
-use generation_proto::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session};
+
+use crate::frame::HEADER_LEN;
+use crate::placement::{Routing, UNSHARDED, is_marked};
+use crate::request::RequestError;
+use crate::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session};
 
 /// The size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -26,7 +27,7 @@ pub struct Chunks(BytesMut);
 impl Chunks {
     /// The bytes that `fill` appends, which are about `len`.
     #[inline]
-    pub(crate) fn payload(&mut self, len: usize, fill: impl FnOnce(&mut BytesMut)) -> Bytes {
+    pub fn payload(&mut self, len: usize, fill: impl FnOnce(&mut BytesMut)) -> Bytes {
         if len > SHARED_BYTES {
             let mut own = BytesMut::with_capacity(len);
             fill(&mut own);
@@ -40,7 +41,7 @@ impl Chunks {
     }
 
     /// Encodes a request whose body has about `len` bytes.
-    pub(crate) fn frame(&mut self, request: &Request<'_>, len: usize) -> Frame {
+    pub fn frame(&mut self, request: &Request<'_>, len: usize) -> Frame {
         let mut payload = self.payload(HEAD_BYTES + len, |out| request.encode(out));
         let options_len = u16::from_le_bytes([payload[OPTIONS_LEN_AT], payload[OPTIONS_LEN_AT + 1]]);
         payload.advance(HEADER_LEN);
@@ -55,12 +56,18 @@ impl Chunks {
 
 /// What a plain request does with its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub enum Verb {
+    /// Reads it.
     Get,
+    /// Writes it.
     Put,
+    /// Writes it unless it exists.
     PutIfAbsent,
+    /// Deletes it.
     Delete,
+    /// Adds to its number.
     Incr,
+    /// Sets its time to live.
     Touch,
 }
 
@@ -89,7 +96,7 @@ pub struct Plain {
 impl Plain {
     /// `bytes` are the key, `gap` others, and the value. `database` is as in [`RequestOptions::database`].
     #[inline]
-    pub(crate) fn new(
+    pub fn new(
         (verb, argument): (Verb, u64),
         (bytes, key_len, gap): (Bytes, u16, u8),
         (slot, database): (u16, u8),
@@ -300,7 +307,7 @@ impl Submission {
 
     /// A copy for one attempt, with an id and possibly a session. Only a frame in a session has its payload copied.
     #[inline]
-    pub(crate) fn attempt(&self, id: u32, session: Option<&Session>, chunks: &mut Chunks) -> Self {
+    pub fn attempt(&self, id: u32, session: Option<&Session>, chunks: &mut Chunks) -> Self {
         match (self, session) {
             (Self::Plain(plain), None) => Self::Plain(Plain { id, ..plain.clone() }),
             (Self::Plain(plain), Some(session)) => Self::Plain(Plain {
@@ -320,7 +327,7 @@ impl Submission {
 }
 
 const _: () = assert!(
-    generation_proto::limits::SESSION_WINDOW <= 1 << 16,
+    crate::limits::SESSION_WINDOW <= 1 << 16,
     "the distance to the first unacknowledged number has 16 bits"
 );
 
@@ -329,7 +336,7 @@ fn in_session(frame: &Frame, id: u32, session: &Session, chunks: &mut Chunks) ->
     /// The session option with its tag and length.
     const SESSION_BYTES: u8 = 34;
     let payload = chunks.payload(usize::from(SESSION_BYTES) + frame.payload.len(), |out| {
-        out.put_slice(&[generation_proto::options::request_tag::SESSION, SESSION_BYTES - 2]);
+        out.put_slice(&[crate::options::request_tag::SESSION, SESSION_BYTES - 2]);
         out.put_u128_le(session.id);
         out.put_u64_le(session.seq);
         out.put_u64_le(session.first_unacked);
