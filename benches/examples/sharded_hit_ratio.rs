@@ -8,8 +8,8 @@
 use std::io::Read as _;
 
 use generation_benches::trace::{parse, renumber};
-use generation_engine::budget::{Gauge, Ledger, Report, Topology};
 use generation_engine::{Command, Condition, Policy, Shard, ShardConfig, Victim, cost};
+use generation_placement::budget::{Gauge, Ledger, Report, Topology};
 use generation_proto::{SlotTable, map::Map};
 
 const SHARDS: u16 = 16;

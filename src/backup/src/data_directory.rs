@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use futures_util::{StreamExt as _, stream};
 use generation_access::Policy;
 use generation_access::messages::{self, Versioned};
-use generation_engine::cluster::Cluster;
 use generation_engine::databases::Databases;
 use generation_engine::machine::Head;
 use generation_engine::slots::Slots;
 use generation_engine::split::Ownership;
+use generation_placement::cluster::Cluster;
 use tokio::io::AsyncReadExt as _;
 
 use crate::Error;

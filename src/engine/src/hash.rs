@@ -6,7 +6,7 @@
 /// Written for a key that lies in memory as a whole, which is all that is hashed here: a hasher that can be fed piece by piece takes
 /// half as many instructions again.
 #[derive(Debug, Clone)]
-pub(crate) struct KeyHasher {
+pub struct KeyHasher {
     /// The state before the first word.
     initial: State,
     /// All ones, except in tests that want collisions.
@@ -44,7 +44,7 @@ impl State {
 }
 
 impl KeyHasher {
-    pub(crate) fn new([k0, k1]: [u64; 2], mask: u64) -> Self {
+    pub fn new([k0, k1]: [u64; 2], mask: u64) -> Self {
         // "somepseudorandomlygeneratedbytes", as the paper has it.
         let initial = State {
             v0: k0 ^ 0x736f_6d65_7073_6575,
@@ -62,7 +62,7 @@ impl KeyHasher {
     }
 
     #[inline]
-    pub(crate) fn hash(&self, key: &[u8]) -> u64 {
+    pub fn hash(&self, key: &[u8]) -> u64 {
         let mut state = self.initial;
         let (words, rest) = key.as_chunks::<8>();
         for word in words {

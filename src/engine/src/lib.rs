@@ -13,10 +13,9 @@
 //!
 //! Around it stands what replication needs and what is just as pure: the codec of log entries ([`batch`]), client sessions
 //! ([`session`]), the whole replicated state that a replica applies its log to ([`machine`]), the format, recovery and
-//! bookkeeping of the journal that keeps the log ([`journal`]), and the container of snapshots ([`snapshot_file`]). And of the
-//! cluster as a whole, whose records are entries of such a shard: what they say and what follows from them ([`cluster`]).
+//! bookkeeping of the journal that keeps the log ([`journal`]), and the container of snapshots ([`snapshot_file`]).
 //!
-//! Not here: replication itself, disks, clocks.
+//! Not here: replication itself, disks, clocks, and the cluster's records (`generation-placement`).
 
 mod arena;
 mod census;
@@ -29,7 +28,7 @@ mod entries;
 mod entry;
 pub mod format;
 mod ghost;
-mod hash;
+pub mod hash;
 mod index;
 mod list;
 mod memo;
@@ -41,14 +40,12 @@ mod shard;
 mod snapshot;
 mod stats;
 mod store;
-mod units;
+pub mod units;
 mod version;
 
 pub mod atomic;
 pub mod batch;
-pub mod budget;
-pub mod cluster;
-mod codec;
+pub mod codec;
 pub mod collection;
 pub mod databases;
 pub mod journal;

@@ -791,7 +791,7 @@ impl Shard {
     }
 
     /// See [`Store::coldest`].
-    pub(crate) fn coldest(&mut self, may_age: bool) -> crate::store::Coldest {
+    pub fn coldest(&mut self, may_age: bool) -> crate::store::Coldest {
         self.store.coldest(may_age)
     }
 

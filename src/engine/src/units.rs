@@ -16,7 +16,7 @@ const SIZE_UNITS: [(&str, u64); 10] = [
 const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// Reads a whole number of `ms`, `s`, `m` or `h` as milliseconds.
-pub(crate) fn milliseconds(text: &str) -> Option<u64> {
+pub fn milliseconds(text: &str) -> Option<u64> {
     quantity(text, &TIME_UNITS)
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn parse_size(text: &str) -> Option<u64> {
 }
 
 /// A size as [`parse_size`] reads it.
-pub(crate) fn size_text(bytes: u64) -> String {
+pub fn size_text(bytes: u64) -> String {
     with_unit(bytes, &SIZE_UNITS)
 }
 

@@ -1,7 +1,7 @@
 //! What a cluster can hold with its shards, for people and machines.
 
 use bytesize::ByteSize;
-use generation_engine::cluster::growth::advice::Capacity;
+use generation_placement::cluster::growth::advice::Capacity;
 use serde_json::{Value, json};
 
 use crate::survey::Survey;

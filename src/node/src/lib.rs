@@ -30,10 +30,10 @@ mod shard;
 mod types;
 
 pub use frontend::redis::RedisListener;
-pub use generation_engine::cluster as records;
 pub use generation_engine::session::keys::RECORD_BYTES as KEY_RECORD_BYTES;
 pub use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
 pub use generation_engine::{databases, format, settings};
+pub use generation_placement::cluster as records;
 pub use generation_proto::close_code;
 pub use generation_redis::{
     Config as RedisConfig, Endpoint as RedisEndpoint, Endpoints as RedisEndpoints,

@@ -63,9 +63,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_access::{Permission, Policy};
-use generation_engine::cluster::databases as record;
 use generation_engine::databases::Retention;
 use generation_engine::settings::Key;
+use generation_placement::cluster::databases as record;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Operation, Request, Status};
 use generation_redis::procedure::Runner;
@@ -178,7 +178,7 @@ pub(crate) struct Service {
     chunks: Chunks,
     ready: Vec<u16>,
     /// The split that is not published, until this core knows of its commit.
-    awaited_split: Option<generation_engine::cluster::splits::Pending>,
+    awaited_split: Option<generation_placement::cluster::splits::Pending>,
 }
 
 /// For front ends.

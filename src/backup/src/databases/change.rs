@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_client::{Client, Error, NotSent};
-use generation_engine::cluster::databases::setting_name;
 use generation_engine::databases::{Database, Setting};
+use generation_placement::cluster::databases::setting_name;
 use generation_proto::cluster::{Verb, encode_setting};
 use tokio::time::{Instant, sleep};
 

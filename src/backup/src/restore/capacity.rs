@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use generation_client::{Client, Error as ClientError, Rejected};
 use generation_engine::PINNED_SHARE;
-use generation_engine::budget::MIN_SHARE;
 use generation_engine::databases::{Database, Databases, Retention, Shortage};
 use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 use generation_engine::{Policy, cost};
+use generation_placement::budget::MIN_SHARE;
 use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
 use generation_proto::{Map, SlotTable};

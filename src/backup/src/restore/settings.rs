@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use generation_client::Client;
-use generation_engine::cluster::databases::setting_name;
 use generation_engine::databases::{self, Database, Databases, Setting};
 use generation_engine::slots::Slots;
+use generation_placement::cluster::databases::setting_name;
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
 use generation_proto::placement::Placement;

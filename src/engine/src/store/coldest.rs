@@ -17,14 +17,14 @@ const PAGES_PER_LOOK: usize = 128;
 
 /// The next victims.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Coldest {
+pub struct Coldest {
     /// The log index of the newest write among them. `None` if S3-FIFO would spare them all, or there are none.
-    pub(crate) written_index: Option<u64>,
+    pub written_index: Option<u64>,
     /// Under LRU, the stamp of the newest of them, and the latest generation with that stamp. Stamps wrap around.
-    pub(crate) generation: Option<(u8, u64)>,
-    pub(crate) present_generation: u64,
+    pub generation: Option<(u8, u64)>,
+    pub present_generation: u64,
     /// They have the present generation's stamp, and so may have been used a moment ago.
-    pub(crate) is_undated: bool,
+    pub is_undated: bool,
 }
 
 impl Store {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use generation_client::{Client, Error, NotSent};
-use generation_engine::cluster::Cluster;
+use generation_placement::cluster::Cluster;
 use generation_proto::Map;
 use generation_proto::cluster::{Progress, Verb};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use generation_backup::schedule::Report;
-use generation_engine::cluster::Cluster;
-use generation_engine::cluster::records::{self, Cause, Record};
+use generation_placement::cluster::Cluster;
+use generation_placement::cluster::records::{self, Cause, Record};
 use generation_proto::map::{self, Map};
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use generation_engine::cluster::records::NodeState as Membership;
+use generation_placement::cluster::records::NodeState as Membership;
 use generation_proto::map;
 use serde::{Serialize, Serializer};
 

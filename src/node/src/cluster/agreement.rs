@@ -25,11 +25,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::batch::Configuration;
-use generation_engine::cluster::memory;
 use generation_engine::databases::{self, Databases};
 use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, Settings};
+use generation_placement::cluster::memory;
 use generation_proto::peer::Refusal;
 use openraft_rt::AsyncRuntime as _;
 

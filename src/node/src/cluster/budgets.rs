@@ -1,6 +1,6 @@
 //! What a core shares about memory budgets between its service, its peer handler and the controller.
 //!
-//! The allocation rule is in `generation_engine::budget`, and the protocol is driven by `service::budgets`.
+//! The allocation rule is in `generation_placement::budget`, and the protocol is driven by `service::budgets`.
 
 pub(crate) mod message;
 
@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::budget::Ledger;
+use generation_placement::budget::Ledger;
 
 /// Messages that wait for the service. More are dropped; their senders repeat them.
 const MAX_MAIL: usize = 4_096;

@@ -26,8 +26,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use generation_engine::cluster::splits::Pending;
 use generation_engine::split::{Attempt, Pruning, Split};
+use generation_placement::cluster::splits::Pending;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
 use self::message::{Ask, Reply};

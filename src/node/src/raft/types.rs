@@ -16,7 +16,7 @@ use super::runtime::Runtime;
 /// A replica's id within its shard. Drawn from the shard's log and never used twice; not the id of the node it lives on.
 pub type ReplicaId = u64;
 
-/// How often a shard [had been recovered](generation_engine::cluster::records::Recovery) when a replica of this id joined its group: each time
+/// How often a shard [had been recovered](generation_placement::cluster::records::Recovery) when a replica of this id joined its group: each time
 /// begins a range of ids of its own, so that no replica of the group that was lost is ever taken for one of those that came after it.
 pub const fn recoveries_of(id: ReplicaId) -> u16 {
     (id >> ID_RANGE_BITS) as u16

@@ -19,8 +19,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use generation_engine::batch::BatchWriter;
-use generation_engine::cluster::Cluster;
 use generation_engine::mutants::{Mutant, active};
+use generation_placement::cluster::Cluster;
 use openraft::ChangeMembers;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use generation_engine::cluster::Cluster;
+use generation_placement::cluster::Cluster;
 
 use super::yielding::{SharedAssessor, Yielding};
 use crate::cluster::controller::persisted;

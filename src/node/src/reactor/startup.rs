@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_engine::ShardConfig;
-use generation_engine::cluster::Cluster;
+use generation_placement::cluster::Cluster;
 use openraft_rt::AsyncRuntime as _;
 
 use super::control::neighbours;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use generation_engine::cluster::preflight::Setting;
 use generation_engine::settings::Key;
+use generation_placement::cluster::preflight::Setting;
 use generation_proto::Status;
 use generation_proto::cluster::{Verb, decode_setting};
 

@@ -10,7 +10,7 @@
 //!   had its leadership confirmed and its log applied. So no order of an earlier coordinator can raise the budget above the report.
 //! - A write waits at most [`account::WAIT`], and behind the shard's earlier waiting writes. At most [`WAITING_BYTES`] wait on a core.
 //!
-//! Not here: the allocation rule (`generation_engine::budget`).
+//! Not here: the allocation rule (`generation_placement::budget`).
 
 mod account;
 mod coordinator;
@@ -21,8 +21,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::atomic::Effects;
-use generation_engine::budget::Report;
 use generation_engine::session::SessionWrite;
+use generation_placement::budget::Report;
 
 use self::account::Account;
 use self::coordinator::Coordinator;

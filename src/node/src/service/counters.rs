@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use generation_engine::cluster::growth::advice::Capacity;
 use generation_engine::format;
 use generation_engine::session::SessionTable;
+use generation_placement::cluster::growth::advice::Capacity;
 
 use crate::cluster::databases::KnownDatabases;
 use crate::peers::Peers;

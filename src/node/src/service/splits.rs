@@ -3,7 +3,7 @@
 //! The tables take on a child as soon as it is recorded. Keys are routed to it once the node knows that the parent has committed, which
 //! needs no controller. Clients are shown it once it is published.
 
-use generation_engine::cluster::splits::Cut;
+use generation_placement::cluster::splits::Cut;
 
 use super::Service;
 use crate::types::splits::Partition;

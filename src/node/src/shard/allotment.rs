@@ -5,7 +5,7 @@
 //! - One step is under way at a time, and is repeated unchanged until it is applied. So no budget above [`Allotment::ceiling`] can commit.
 
 use generation_engine::Shard;
-use generation_engine::budget::Usage;
+use generation_placement::budget::Usage;
 
 /// See the module. It lasts for one term.
 #[derive(Debug, Default)]

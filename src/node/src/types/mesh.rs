@@ -11,10 +11,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use generation_engine::DATABASES;
-use generation_engine::cluster::Cluster;
 use generation_engine::databases::{Database, Vote};
 use generation_engine::format::{self, Feature};
 use generation_engine::settings::Settings;
+use generation_placement::cluster::Cluster;
 use generation_proto::Frame;
 use generation_proto::map::Shard;
 

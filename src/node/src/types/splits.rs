@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
-use generation_engine::cluster::splits::{self, Cut};
 use generation_engine::split::Attempt;
+use generation_placement::cluster::splits::{self, Cut};
 use generation_proto::map::{SlotRange, SlotTable};
 
 /// Shared by the cores of a node. Clones are the same.

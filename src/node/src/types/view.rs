@@ -11,12 +11,12 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use generation_engine::cluster::records::{Cause, NodeState, RecordKey, Recovery};
-use generation_engine::cluster::splits::{Cut, Pending, Splits};
-use generation_engine::cluster::{Cluster, leaders};
 use generation_engine::format::{self, Feature};
 use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
+use generation_placement::cluster::records::{Cause, NodeState, RecordKey, Recovery};
+use generation_placement::cluster::splits::{Cut, Pending, Splits};
+use generation_placement::cluster::{Cluster, leaders};
 
 use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
@@ -424,7 +424,7 @@ impl Views {
 
 #[cfg(test)]
 mod tests {
-    use generation_engine::cluster::records::{Node, Record, Shard, key_of};
+    use generation_placement::cluster::records::{Node, Record, Shard, key_of};
 
     use super::*;
 

@@ -2,8 +2,8 @@
 //! from.
 #![no_main]
 
-use generation_engine::cluster::Cluster;
-use generation_engine::cluster::records::{Record, RecordKey, key_of, parse_key};
+use generation_placement::cluster::Cluster;
+use generation_placement::cluster::records::{Record, RecordKey, key_of, parse_key};
 use libfuzzer_sys::fuzz_target;
 
 const KEYS: [RecordKey; 4] = [

@@ -15,7 +15,7 @@
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use generation_engine::budget::{Order, Report, Tenure, Terms, Usage};
+use generation_placement::budget::{Order, Report, Tenure, Terms, Usage};
 
 const NOTICE: u8 = 1;
 const REPORTS: u8 = 2;

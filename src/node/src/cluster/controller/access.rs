@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_access::messages::{self, Current, Source, Versioned, Written};
-use generation_engine::cluster::{ACCESS_POLICY_KEY, Cluster, Step};
 use generation_engine::format::Feature;
+use generation_placement::cluster::{ACCESS_POLICY_KEY, Cluster, Step};
 use generation_proto::Status;
 
 use super::group::MAX_RECORD_BYTES;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use generation_engine::cluster::records::NodeState;
-use generation_engine::cluster::{Cluster, Observed, Step, name_key};
 use generation_engine::format::Feature;
+use generation_placement::cluster::records::NodeState;
+use generation_placement::cluster::{Cluster, Observed, Step, name_key};
 use generation_proto::Status;
 use generation_proto::cluster::NodeInfo;
 

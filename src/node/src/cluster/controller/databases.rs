@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use generation_engine::cluster::{Cluster, Step, databases};
+use generation_placement::cluster::{Cluster, Step, databases};
 use generation_proto::Status;
 
 use super::refusal::refused;

@@ -12,10 +12,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use generation_engine::cluster::records::{Config, Node, REPLICATION_FACTORS, Record, key_of};
-use generation_engine::cluster::{Cluster, Step, placement, survivor};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::Settings;
+use generation_placement::cluster::records::{Config, Node, REPLICATION_FACTORS, Record, key_of};
+use generation_placement::cluster::{Cluster, Step, placement, survivor};
 use generation_proto::Status;
 use generation_proto::cluster::{Founding, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};

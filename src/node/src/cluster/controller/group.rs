@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::batch::{BatchWriter, Operation};
-use generation_engine::budget::Topology;
-use generation_engine::cluster::{Cluster, Step, survivor};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Command, Condition, Outcome as Applied, Policy, ShardConfig, Version};
+use generation_placement::budget::Topology;
+use generation_placement::cluster::{Cluster, Step, survivor};
 use generation_proto::cluster::NodeInfo;
 use generation_proto::reply::Stat;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
@@ -214,7 +214,7 @@ impl RecordGroup {
 
     /// The nodes' budgets and the placement, by the newest records.
     pub(crate) fn topology(&self) -> Option<Topology> {
-        generation_engine::cluster::memory::topology(&self.records.get())
+        generation_placement::cluster::memory::topology(&self.records.get())
     }
 
     /// Whether a majority confirms that this node leads. If so, its records are current.

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_engine::budget::MIN_SHARE;
-use generation_engine::cluster::planner::Plan;
-use generation_engine::cluster::records::{Cause, RecordKey, Shard, parse_key};
-use generation_engine::cluster::{Cluster, Observed, Step, memory};
 use generation_engine::settings::Key;
+use generation_placement::budget::MIN_SHARE;
+use generation_placement::cluster::planner::Plan;
+use generation_placement::cluster::records::{Cause, RecordKey, Shard, parse_key};
+use generation_placement::cluster::{Cluster, Observed, Step, memory};
 
 use crate::cluster::budgets::SharedBudgets;
 

@@ -25,7 +25,7 @@
 //! | [`Founder`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
 //!
-//! Not here: what to change (`generation_engine::cluster`), and moving replicas to where the records put them (`raft::joining`).
+//! Not here: what to change (`generation_placement::cluster`), and moving replicas to where the records put them (`raft::joining`).
 
 mod access;
 mod addresses;
@@ -58,8 +58,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_engine::cluster::Cluster;
 use generation_engine::mutants::{Mutant, active};
+use generation_placement::cluster::Cluster;
 use generation_proto::cluster::Verb;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 

@@ -4,7 +4,7 @@
 
 use std::io::{self, ErrorKind};
 
-use generation_engine::cluster::Cluster;
+use generation_placement::cluster::Cluster;
 
 use crate::env::disk::{BLOCK_BYTES, Disk, Open};
 use crate::types::paths::RECORDS_FILE;

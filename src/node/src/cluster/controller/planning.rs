@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::cluster::planner::{Moving, Reason, Stuck, plan};
-use generation_engine::cluster::preflight::Membership;
-use generation_engine::cluster::records::{Node, RecordKey, parse_key};
-use generation_engine::cluster::{Cluster, Observed, Step, preflight};
+use generation_placement::cluster::planner::{Moving, Reason, Stuck, plan};
+use generation_placement::cluster::preflight::Membership;
+use generation_placement::cluster::records::{Node, RecordKey, parse_key};
+use generation_placement::cluster::{Cluster, Observed, Step, preflight};
 use generation_proto::Status;
 use generation_proto::cluster::{
     DRY_RUN, NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::cluster::Cluster;
+use generation_placement::cluster::Cluster;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::records::RecordStore;

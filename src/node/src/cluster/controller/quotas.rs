@@ -1,6 +1,6 @@
 //! Has the shards that are to be split count their entries, so that no split cuts a part of a quota below what it holds.
 //!
-//! Not here: the rule (`generation_engine::cluster::growth::quotas`).
+//! Not here: the rule (`generation_placement::cluster::growth::quotas`).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use generation_engine::Weights;
-use generation_engine::cluster::growth::Wanted;
-use generation_engine::cluster::growth::quotas::{self, Division};
-use generation_engine::cluster::{Cluster, databases};
 use generation_engine::databases::{Databases, Shortage};
+use generation_placement::cluster::growth::Wanted;
+use generation_placement::cluster::growth::quotas::{self, Division};
+use generation_placement::cluster::{Cluster, databases};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::records::RecordStore;

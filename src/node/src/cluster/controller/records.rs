@@ -8,7 +8,7 @@ use std::cell::{Cell, Ref, RefCell};
 use std::time::Duration;
 
 use generation_engine::Cursor;
-use generation_engine::cluster::Cluster;
+use generation_placement::cluster::Cluster;
 use openraft_rt::AsyncRuntime as _;
 
 use super::persisted;
@@ -144,7 +144,7 @@ impl RecordStore {
 
 #[cfg(test)]
 mod tests {
-    use generation_engine::cluster::name_key;
+    use generation_placement::cluster::name_key;
 
     use super::*;
     use crate::raft::testing::{Bench, MemoryDisk};

@@ -17,9 +17,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use generation_engine::cluster::Cluster;
-use generation_engine::cluster::records::{RecordKey, key_of};
 use generation_engine::{Cursor, EntryRef, Version};
+use generation_placement::cluster::Cluster;
+use generation_placement::cluster::records::{RecordKey, key_of};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::TICK_INTERVAL;

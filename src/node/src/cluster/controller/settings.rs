@@ -1,9 +1,9 @@
 //! The controller's part in upgrades and settings that depends on what the nodes have announced.
 
-use generation_engine::cluster::preflight::Setting;
-use generation_engine::cluster::records::{Config, Record};
-use generation_engine::cluster::{Cluster, Step};
 use generation_engine::settings::Key;
+use generation_placement::cluster::preflight::Setting;
+use generation_placement::cluster::records::{Config, Record};
+use generation_placement::cluster::{Cluster, Step};
 use generation_proto::Status;
 
 use super::refusal::refused;

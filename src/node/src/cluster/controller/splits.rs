@@ -1,6 +1,6 @@
 //! The controller's part in splits: it begins the wanted ones one at a time, and publishes or drops each as its parent has decided.
 //!
-//! It remembers nothing that a successor needs. Not here: the choice of a split (`generation_engine::cluster::splits`).
+//! It remembers nothing that a successor needs. Not here: the choice of a split (`generation_placement::cluster::splits`).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use generation_engine::cluster::growth::advice::{self, Capacity};
-use generation_engine::cluster::growth::{self, Request, Wanted, quotas};
-use generation_engine::cluster::planner::plan;
-use generation_engine::cluster::records::NodeState;
-use generation_engine::cluster::splits::{MAX_FAILURES, Pending, Splits};
-use generation_engine::cluster::{Cluster, Observed, Step, databases};
 use generation_engine::format::Feature;
+use generation_placement::cluster::growth::advice::{self, Capacity};
+use generation_placement::cluster::growth::{self, Request, Wanted, quotas};
+use generation_placement::cluster::planner::plan;
+use generation_placement::cluster::records::NodeState;
+use generation_placement::cluster::splits::{MAX_FAILURES, Pending, Splits};
+use generation_placement::cluster::{Cluster, Observed, Step, databases};
 use generation_proto::Status;
 use generation_proto::cluster::decode_setting;
 use openraft_rt::{Instant as _, Mutex as _};

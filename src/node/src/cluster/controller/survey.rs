@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::cluster::{Cluster, GroupSeen, NodeSeen, Observed};
+use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed};
 
 use super::access::PolicyState;
 use super::gossiping::Gossiping;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use generation_engine::batch::{BatchWriter, Operation, PushError};
-use generation_engine::cluster::splits::Pending;
 use generation_engine::machine::Machine;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::Split;
+use generation_placement::cluster::splits::Pending;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply};

@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use generation_engine::Weights;
-use generation_engine::cluster::splits::Pending;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Seal, Split};
+use generation_placement::cluster::splits::Pending;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply};

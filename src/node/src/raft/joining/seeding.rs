@@ -14,7 +14,7 @@
 //!   that it was committed; one that was not acknowledged is in doubt, so applying it is allowed.
 //! - Once the old replica has stopped, its state exists only here, so disk errors are retried rather than returned.
 //!
-//! Not here: deciding that a group is lost (`generation_engine::cluster`).
+//! Not here: deciding that a group is lost (`generation_placement::cluster`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};

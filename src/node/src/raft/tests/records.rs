@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use generation_engine::cluster::records::{Config, Node, RecordKey, key_of};
-use generation_engine::cluster::{Cluster, placement};
+use generation_placement::cluster::records::{Config, Node, RecordKey, key_of};
+use generation_placement::cluster::{Cluster, placement};
 
 use super::*;
 use crate::raft::joining::Placement;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
+use generation_placement::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
 use generation_proto::Status;
 
 use crate::service::batcher::Batch;

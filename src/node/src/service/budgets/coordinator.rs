@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_engine::budget::{Order, Report, Round, Tenure, Topology};
+use generation_placement::budget::{Order, Report, Round, Tenure, Topology};
 
 use super::post::{Context, Post, REPEAT};
 use crate::cluster::budgets::message::{Ballot, Message, Notice};

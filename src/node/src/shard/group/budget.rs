@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::Shard;
-use generation_engine::budget::{MIN_SHARE, Usage};
 use generation_engine::settings::Key;
+use generation_placement::budget::{MIN_SHARE, Usage};
 
 use super::{Group, Replica};
 use crate::raft::types::ReplicaId;

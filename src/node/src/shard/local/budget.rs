@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_engine::budget::Usage;
+use generation_placement::budget::Usage;
 
 use super::Member;
 use crate::shard::allotment::{Allotment, Room};

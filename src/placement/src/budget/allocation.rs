@@ -1,0 +1,190 @@
+//! The budget that each shard should have.
+//!
+//! Budgets are filled in tiers, each as far as the nodes allow before the next begins:
+//!
+//! | tier | up to |
+//! |---|---|
+//! | 1 | what cannot be evicted |
+//! | 2 | the minimum share, and room for more pins |
+//! | 3 | the largest waiting entry; beside a `no-evict` database all of them, and headroom for it |
+//! | 4 | seven eighths of the entries, which bounds what one round evicts |
+//! | 5 | the size at which the shard's victims are as old as those of the others on its nodes |
+//! | 6 | all entries and waiting writes |
+//! | 7 | what an evicting shard is about to add |
+//! | 8 | the headroom that a growing shard has, up to what keeps it from being short |
+//! | 9 | twice the entries of a shard that is short of headroom |
+//! | 10 | the present budget, so that nothing changes without need |
+//! | 11 | all that is left |
+//!
+//! Tier 8 keeps growing shards from taking headroom from each other in turn, round after round.
+
+use generation_engine::settings::SHARD_BYTES;
+
+use super::graph::{Graph, scale};
+use super::{MIN_SHARE, Usage};
+
+/// Added to every age, because they are measured only so often.
+const AGE_RESOLUTION_MS: u64 = 200;
+
+/// The highest age that is told apart: about 35 years.
+const MAX_AGE_MS: u64 = 1 << 40;
+
+/// A shard may pin a quarter of its budget. With this multiple of its pins, they can double before the next round.
+const BUDGET_PER_PINNED: u64 = 8;
+
+/// Others evict for this share of a shard's protected entries beyond its waiting writes, as a divisor, so that few have to wait.
+const PROTECTED_HEADROOM: u64 = 16;
+
+/// What is known of a shard.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Demand {
+    Reported(Usage),
+    /// Its leader cannot be reached, so it keeps this many bytes.
+    Frozen(u64),
+}
+
+/// The sizes of one shard that the tiers are made of.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tiers {
+    fixed: u64,
+    /// What no other shard can take, whatever it needs.
+    pub(super) floor: u64,
+    largest: u64,
+    needed: u64,
+    /// What cannot be lent without causing evictions.
+    pub(super) occupied: u64,
+    /// Its entries and waiting writes, and the budget that an evicting shard is about to fill.
+    pub(super) claimed: u64,
+    wanted: u64,
+    kept: u64,
+    roomy: u64,
+    present: u64,
+    most: u64,
+    least_age_ms: u64,
+    most_age_ms: u64,
+}
+
+impl Tiers {
+    pub(super) fn new(demand: Demand, even_share: u64) -> Self {
+        let usage = match demand {
+            Demand::Reported(usage) => usage,
+            Demand::Frozen(bytes) => {
+                return Self {
+                    fixed: bytes,
+                    floor: bytes,
+                    occupied: bytes,
+                    claimed: bytes,
+                    wanted: bytes,
+                    most: bytes,
+                    ..Self::default()
+                };
+            }
+        };
+        let most = *SHARD_BYTES.end();
+        let [budget, used, waiting, inflow] = [
+            usage.budget_bytes,
+            usage.used_bytes,
+            usage.waiting_bytes,
+            usage.inflow_bytes,
+        ]
+        .map(|bytes| bytes.min(most));
+        // A cut that is under way counts as made. Room for its victims would be taken from other shards, and come too late.
+        let used = if usage.can_evict { used.min(budget) } else { used };
+        let needed = (used + waiting).min(most);
+        let fixed = usage.fixed_bytes().min(most);
+        let for_pins = usage.pinned_bytes.saturating_mul(BUDGET_PER_PINNED).min(even_share);
+        let floor = fixed.max(even_share / MIN_SHARE).max(for_pins).max(1);
+        let urgent = if usage.protected_bytes > 0 && waiting > 0 {
+            waiting + usage.protected_bytes / PROTECTED_HEADROOM
+        } else {
+            usage.largest_bytes
+        };
+        let largest = fixed.saturating_add(urgent).clamp(floor.min(most), most);
+        // A full shard of large entries never quite reaches its budget.
+        let occupied = floor.max(if usage.is_evicting {
+            used.max(budget.min(2 * used))
+        } else {
+            used
+        });
+        // Budget that is reserved for writes which do not come has evicted other shards' entries for nothing.
+        let growth = if usage.is_evicting && inflow > 0 {
+            inflow.max(used / 16)
+        } else {
+            0
+        };
+        let claimed = occupied.min(used + growth).max(needed).max(largest);
+        let is_growing = inflow > 0 || usage.waiting_bytes > 0;
+        let enough = if is_growing { needed + needed / 3 } else { 0 };
+        Self {
+            fixed,
+            floor,
+            largest,
+            needed,
+            occupied,
+            claimed,
+            wanted: claimed.max(needed + growth),
+            kept: budget.min(enough + inflow),
+            roomy: if budget < enough { 2 * needed + inflow } else { 0 },
+            present: budget,
+            most,
+            least_age_ms: usage.least_age_ms.min(MAX_AGE_MS),
+            most_age_ms: usage.most_age_ms.min(MAX_AGE_MS) + AGE_RESOLUTION_MS,
+        }
+    }
+
+    fn least(&self) -> u64 {
+        (self.needed - self.needed / 8).max(self.largest).max(self.floor)
+    }
+
+    /// The next size on the way to victims of this age: half of the way, if size is proportional to age.
+    fn at_age(&self, age_ms: u64) -> u64 {
+        let towards = |own_ms: u64| scale(self.needed, own_ms + age_ms, 2 * own_ms);
+        let bytes = if age_ms > self.most_age_ms {
+            towards(self.most_age_ms).max(self.claimed)
+        } else if age_ms < self.least_age_ms {
+            towards(self.least_age_ms)
+        } else {
+            self.claimed
+        };
+        bytes.min(self.wanted).max(self.least())
+    }
+}
+
+/// The budgets by shard. On each node they add up to at most its budget, unless what cannot be evicted exceeds that.
+pub(super) fn allocate(graph: &Graph, tiers: &[Tiers]) -> Vec<u64> {
+    let ages: Vec<u64> = (0..graph.capacities.len())
+        .map(|node| eviction_age(graph, tiers, node))
+        .collect();
+    let by_age = |shard: usize| tiers[shard].at_age(graph.least(shard, |node| ages[node]));
+    let goals: [&dyn Fn(usize) -> u64; 10] = [
+        &|shard| tiers[shard].floor,
+        &|shard| tiers[shard].largest,
+        &|shard| tiers[shard].least(),
+        &by_age,
+        &|shard| tiers[shard].claimed,
+        &|shard| tiers[shard].wanted,
+        &|shard| tiers[shard].kept,
+        &|shard| tiers[shard].roomy,
+        &|shard| tiers[shard].present,
+        &|shard| tiers[shard].most,
+    ];
+    let mut budgets: Vec<u64> = tiers.iter().map(|tiers| tiers.fixed.max(1)).collect();
+    for goal in goals {
+        graph.fill(&mut budgets, |shard| goal(shard).min(tiers[shard].most));
+    }
+    budgets
+}
+
+/// The highest age of victims at which a node's shards fit it, to within a per cent.
+fn eviction_age(graph: &Graph, tiers: &[Tiers], node: usize) -> u64 {
+    let fits = |age_ms| graph.load(node, |shard| tiers[shard].at_age(age_ms)) <= graph.capacities[node];
+    let (mut low, mut high) = (1, 4 * MAX_AGE_MS);
+    if fits(high) {
+        return high;
+    }
+    while high - low > (low / 128).max(1) {
+        let middle = low.midpoint(high);
+        *(if fits(middle) { &mut low } else { &mut high }) = middle;
+    }
+    low
+}

@@ -1,0 +1,416 @@
+//! The coordinator's account of what each shard may hold, and the orders that move it towards the allocation.
+//!
+//! A shard counts with its reported ceiling, or with the highest order that its leader has not acknowledged. Cuts are ordered at once. A
+//! raise is ordered only as far as every node of the shard has room by that count, so it follows the commit of the cuts that pay for it.
+//!
+//! The caller guarantees that a report is made by a leader that has applied all earlier leaders' entries and accepts no other
+//! coordinator's orders, and that a round's orders are sent only if no later coordinator existed when the round was planned.
+
+use std::collections::BTreeMap;
+
+use generation_engine::settings::SHARD_BYTES;
+
+use super::Usage;
+use super::allocation::{Demand, Tiers, allocate};
+use super::graph::{Graph, Topology};
+
+/// The age at which a report no longer counts, except for its ceiling.
+const SILENT_MS: u64 = 3_000;
+
+/// How long an order may be unacknowledged before the shard gets another.
+const RETRY_MS: u64 = 500;
+
+/// How long room is kept for a replica after it was last asked for.
+const RESERVED_MS: u64 = 2_000;
+
+/// How long a shard that has never reported holds up new replicas. It has no leader, and the others must still be repaired.
+const UNKNOWN_MS: u64 = 10_000;
+
+/// Smaller fractions of a budget, as a divisor, are not worth a log entry or a wait.
+const NEGLIGIBLE: u64 = 64;
+
+/// One leader of a shard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Tenure {
+    /// The shard's epoch.
+    pub epoch: u32,
+    /// The Raft term.
+    pub term: u64,
+    /// Distinguishes the leaders of one term: a sole voter keeps its term when it restarts or changes cores.
+    pub nonce: u64,
+}
+
+/// What a shard's leader tells the coordinator.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The shard.
+    pub shard: u16,
+    /// Its leader.
+    pub tenure: Tenure,
+    /// The number of the last order that this leader accepted. It accepts only higher ones.
+    pub acknowledged: u64,
+    /// The nodes of its voters and learners.
+    pub members: Vec<u64>,
+    /// Its memory.
+    pub usage: Usage,
+}
+
+/// A new budget for a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Order {
+    /// The shard.
+    pub shard: u16,
+    /// The only leader that may carry it out.
+    pub tenure: Tenure,
+    /// Increases with each round of one ledger.
+    pub number: u64,
+    /// The budget.
+    pub budget_bytes: u64,
+    /// If not, the leader cuts no further than to what the shard holds by then.
+    pub may_evict: bool,
+}
+
+/// What a shard can borrow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Terms {
+    /// Whether its nodes have unused budget, so that a write that does not fit should wait for it.
+    pub can_borrow: bool,
+    /// The largest budget that it can get, if the others give up all they can.
+    pub limit_bytes: u64,
+}
+
+/// The result of planning.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Round {
+    /// Each with the node that reported the shard.
+    pub orders: Vec<(u64, Order)>,
+    /// By shard; `None` while another shard on its nodes has never reported.
+    pub terms: Vec<Option<Terms>>,
+}
+
+#[derive(Debug)]
+struct Account {
+    node: u64,
+    report: Report,
+    heard_ms: u64,
+    /// Until it is acknowledged.
+    ordered: Option<Ordered>,
+}
+
+/// The last order to a shard.
+#[derive(Debug, Clone, Copy)]
+struct Ordered {
+    order: Order,
+    at_ms: u64,
+    /// The highest budget of all unacknowledged orders.
+    highest_bytes: u64,
+}
+
+impl Account {
+    fn ceiling(&self) -> u64 {
+        let ordered = self.ordered.map_or(0, |ordered| ordered.highest_bytes);
+        self.report.usage.ceiling_bytes.max(ordered)
+    }
+
+    /// Its usage once an eviction that was ordered has begun. Otherwise shards that answer sooner would evict for the same shortage.
+    fn expected(&self) -> Usage {
+        let usage = self.report.usage;
+        match self.ordered {
+            Some(Ordered { order, .. }) if order.may_evict => Usage {
+                budget_bytes: usage.budget_bytes.min(order.budget_bytes),
+                ..usage
+            },
+            _ => usage,
+        }
+    }
+}
+
+/// Room for a replica that the placement does not show yet.
+#[derive(Debug)]
+struct Reservation {
+    until_ms: u64,
+    is_granted: bool,
+}
+
+/// See the module. Times are milliseconds since the ledger was made.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    accounts: BTreeMap<u16, Account>,
+    /// By shard and node.
+    reservations: BTreeMap<(u16, u64), Reservation>,
+    /// Room for the child of a split that the records do not show yet: the parent, the child's nodes, and until when.
+    planned_copy: Option<((u16, Vec<u64>), u64)>,
+    rounds: u64,
+}
+
+impl Ledger {
+    /// Takes in a report of `node`, unless a newer one is known. Returns whether the next round should not wait.
+    pub fn hear(&mut self, node: u64, report: Report, now_ms: u64) -> bool {
+        let mut is_urgent = report.usage.waiting_bytes > 0;
+        let mut ordered = None;
+        if let Some(known) = self.accounts.get(&report.shard) {
+            let (old, new) = (known.report.tenure, report.tenure);
+            if (new.epoch, new.term) < (old.epoch, old.term)
+                || (new == old && report.acknowledged < known.report.acknowledged)
+            {
+                return false;
+            }
+            ordered = known
+                .ordered
+                .filter(|ordered| new == old && report.acknowledged < ordered.order.number);
+            is_urgent |= ordered.is_none() && report.usage.ceiling_bytes < known.ceiling();
+        } else {
+            is_urgent = true;
+        }
+        let account = Account {
+            node,
+            report,
+            heard_ms: now_ms,
+            ordered,
+        };
+        self.accounts.insert(account.report.shard, account);
+        is_urgent
+    }
+
+    /// A shard's last reported usage.
+    pub fn usage(&self, shard: u16) -> Option<Usage> {
+        self.accounts.get(&shard).map(|account| account.report.usage)
+    }
+
+    /// The sum of the budgets of the first `shards` shards, once all have reported.
+    pub fn total_bytes(&self, shards: u16) -> Option<u64> {
+        (0..shards).try_fold(0_u64, |sum, shard| {
+            Some(sum.saturating_add(self.usage(shard)?.budget_bytes))
+        })
+    }
+
+    /// Whether `node` has room for a replica of `shard`. If not, the next rounds make room, for as long as this is asked again.
+    pub fn admit(&mut self, topology: &Topology, shard: u16, node: u64, now_ms: u64) -> bool {
+        let mut load = 0_u64;
+        for (other, targets) in (0..).zip(&topology.shards) {
+            let account = self.accounts.get(&other);
+            let reservation = self.reservations.get(&(other, node));
+            let is_there = other == shard
+                || targets.contains(&node)
+                || account.is_some_and(|account| account.report.members.contains(&node))
+                || reservation.is_some_and(|reservation| reservation.is_granted);
+            if is_there {
+                load = load.saturating_add(account.map_or(0, Account::ceiling));
+            }
+        }
+        if let Some((parent, _)) = topology.copy.as_ref().filter(|(_, nodes)| nodes.contains(&node)) {
+            load = load.saturating_add(self.accounts.get(parent).map_or(0, Account::ceiling));
+        }
+        let fits = topology.nodes.get(&node).is_some_and(|capacity| load <= *capacity);
+        let reservation = Reservation {
+            until_ms: now_ms + RESERVED_MS,
+            is_granted: fits && !self.is_early(topology, now_ms),
+        };
+        let is_granted = reservation.is_granted;
+        self.reservations.insert((shard, node), reservation);
+        is_granted
+    }
+
+    /// Whether `nodes` have room for a copy of `parent`. If not, the next rounds make room, for as long as this is asked again.
+    pub fn admit_copy(&mut self, topology: &Topology, parent: u16, nodes: &[u64], now_ms: u64) -> bool {
+        self.planned_copy = Some(((parent, nodes.to_vec()), now_ms + RESERVED_MS));
+        let graph = self.graph(topology);
+        let ceiling = |shard: usize| self.accounts.get(&(shard as u16)).map_or(u64::MAX, Account::ceiling);
+        let mut places = topology.nodes.keys().enumerate().filter(|(_, id)| nodes.contains(id));
+        !self.is_early(topology, now_ms) && places.all(|(node, _)| graph.load(node, ceiling) <= graph.capacities[node])
+    }
+
+    /// Plans the next orders, and counts them as given.
+    pub fn round(&mut self, topology: &Topology, now_ms: u64) -> Round {
+        self.rounds += 1;
+        self.planned_copy.take_if(|(_, until_ms)| *until_ms <= now_ms);
+        self.reservations.retain(|_, reservation| reservation.until_ms > now_ms);
+        let graph = self.graph(topology);
+        let accounts: Vec<Option<&Account>> = (0..)
+            .take(topology.shards.len())
+            .map(|shard| self.accounts.get(&shard))
+            .collect();
+        let demand = |(shard, account): (usize, Option<&Account>)| match account {
+            Some(account) if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() => {
+                Demand::Reported(account.expected())
+            }
+            _ => Demand::Frozen(account.map_or(0, Account::ceiling)),
+        };
+        let demands: Vec<Demand> = accounts.iter().copied().enumerate().map(demand).collect();
+        let tier = |(shard, demand): (usize, &Demand)| Tiers::new(*demand, graph.even_share(shard));
+        let tiers: Vec<Tiers> = demands.iter().enumerate().map(tier).collect();
+        let is_early = self.is_early(topology, now_ms);
+        let is_unsure = |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none());
+        let plan = Plan {
+            goals: allocate(&graph, &tiers),
+            is_unsure: graph.held.iter().map(is_unsure).collect(),
+            graph,
+            accounts,
+            demands,
+            tiers,
+        };
+        let round = Round {
+            orders: plan.orders(self.rounds, now_ms),
+            terms: plan.terms(),
+        };
+        for (_, order) in &round.orders {
+            if let Some(account) = self.accounts.get_mut(&order.shard) {
+                let earlier = account.ordered.map_or(0, |ordered| ordered.highest_bytes);
+                account.ordered = Some(Ordered {
+                    order: *order,
+                    at_ms: now_ms,
+                    highest_bytes: earlier.max(order.budget_bytes),
+                });
+            }
+        }
+        round
+    }
+
+    /// Whether a shard is still waited for that has not reported. Any node may hold its budget: one that it is leaving, which only its
+    /// report names, or one with the copy for its split.
+    fn is_early(&self, topology: &Topology, now_ms: u64) -> bool {
+        let mut shards = (0..).take(topology.shards.len());
+        now_ms < UNKNOWN_MS && shards.any(|shard| !self.accounts.contains_key(&shard))
+    }
+
+    /// The placement, with the replicas that are leaving and those that room is kept for.
+    fn graph(&self, topology: &Topology) -> Graph {
+        let mut topology = topology.clone();
+        topology.copy = topology.copy.or_else(|| Some(self.planned_copy.clone()?.0));
+        let members = self.accounts.iter().flat_map(|(shard, account)| {
+            let members = account.report.members.iter();
+            members.map(|node| (*shard, *node))
+        });
+        for (shard, node) in members.chain(self.reservations.keys().copied()) {
+            if let Some(holders) = topology.shards.get_mut(usize::from(shard)) {
+                holders.push(node);
+            }
+        }
+        Graph::new(&topology)
+    }
+}
+
+/// The inputs of one round. Vectors are by shard.
+struct Plan<'a> {
+    graph: Graph,
+    accounts: Vec<Option<&'a Account>>,
+    demands: Vec<Demand>,
+    tiers: Vec<Tiers>,
+    goals: Vec<u64>,
+    /// By node: whether one of its shards has never reported, and so may have any budget.
+    is_unsure: Vec<bool>,
+}
+
+impl Plan<'_> {
+    fn usage(&self, shard: usize) -> Option<Usage> {
+        match self.demands[shard] {
+            Demand::Reported(usage) => Some(usage),
+            Demand::Frozen(_) => None,
+        }
+    }
+
+    fn is_waiting(&self, shard: usize) -> bool {
+        self.usage(shard).is_some_and(|usage| {
+            usage.waiting_bytes > 0 && usage.needed_bytes().min(self.goals[shard]) > usage.budget_bytes
+        })
+    }
+
+    fn orders(&self, number: u64, now_ms: u64) -> Vec<(u64, Order)> {
+        let graph = &self.graph;
+        let ceiling = |shard: usize| self.accounts[shard].map_or(0, Account::ceiling);
+        let budget = |shard: usize| {
+            self.usage(shard)
+                .map_or_else(|| ceiling(shard), |usage| usage.budget_bytes)
+        };
+        // Where writes wait or the node is overcommitted, even small cuts count.
+        let is_tight = |(node, held): (usize, &Vec<usize>)| {
+            graph.load(node, budget) > graph.capacities[node] || held.iter().any(|&shard| self.is_waiting(shard))
+        };
+        let is_tight: Vec<bool> = graph.held.iter().enumerate().map(is_tight).collect();
+        let is_exceeded = |(node, capacity): (usize, &u64)| graph.load(node, ceiling) > *capacity;
+        let is_exceeded: Vec<bool> = graph.capacities.iter().enumerate().map(is_exceeded).collect();
+        let mut free = graph.free(ceiling);
+        let mut shards: Vec<usize> = (0..self.goals.len()).collect();
+        shards.sort_by_key(|&shard| !self.is_waiting(shard));
+        let mut orders = Vec::new();
+        for shard in shards {
+            let (Some(account), Some(usage)) = (self.accounts[shard], self.usage(shard)) else {
+                continue;
+            };
+            if account.ordered.is_some_and(|ordered| now_ms < ordered.at_ms + RETRY_MS) {
+                continue;
+            }
+            let room = graph.least(shard, |node| {
+                if self.is_unsure[node] {
+                    0
+                } else {
+                    free[node] / graph.copies(shard, node)
+                }
+            });
+            let mut budget_bytes = self.goals[shard].min(ceiling(shard).saturating_add(room));
+            // A raise would be its first log entry, and a new cluster would no longer count as empty.
+            let stays_empty = usage.is_unwritten && usage.needed_bytes() == 0;
+            // Its ceiling may be that of an overtaken report, and the room below it lent already.
+            if stays_empty || graph.any(shard, |node| is_exceeded[node]) {
+                budget_bytes = budget_bytes.min(usage.budget_bytes);
+            }
+            let is_needed = if budget_bytes < usage.budget_bytes {
+                graph.any(shard, |node| is_tight[node])
+            } else {
+                self.is_waiting(shard) && budget_bytes > usage.budget_bytes
+            };
+            let is_large = budget_bytes.abs_diff(usage.budget_bytes) > usage.budget_bytes / NEGLIGIBLE;
+            // An order that may be lost counts until another replaces it.
+            if !is_needed && !is_large && account.ordered.is_none() {
+                continue;
+            }
+            for &node in &graph.holders[shard] {
+                free[node] -= budget_bytes.saturating_sub(ceiling(shard)) * graph.copies(shard, node);
+            }
+            let order = Order {
+                shard: account.report.shard,
+                tenure: account.report.tenure,
+                number,
+                budget_bytes,
+                may_evict: budget_bytes < usage.used_bytes,
+            };
+            orders.push((account.node, order));
+        }
+        orders
+    }
+
+    fn terms(&self) -> Vec<Option<Terms>> {
+        let graph = &self.graph;
+        // Under `no-evict` a write is refused for the entries in its way, not for its size.
+        let kept = |shard: usize| match self.usage(shard) {
+            Some(usage) if usage.can_evict => self.tiers[shard].floor,
+            _ => graph.even_share(shard) / super::MIN_SHARE,
+        };
+        let unused = graph.free(|shard| self.tiers[shard].occupied);
+        let unclaimed = graph.free(|shard| self.tiers[shard].claimed.max(self.tiers[shard].occupied));
+        let above_floors = graph.free(kept);
+        let terms = |shard: usize| {
+            let has_spare = |free: &[u64]| !graph.any(shard, |node| free[node] <= graph.capacities[node] / NEGLIGIBLE);
+            let can_borrow = match self.usage(shard) {
+                Some(usage) if usage.waiting_bytes > 0 && usage.needed_bytes() > usage.budget_bytes => {
+                    // Once the nodes fill up, waiting for a little more would only slow writes that can evict instead.
+                    let fraction = if usage.can_evict { 8 } else { NEGLIGIBLE };
+                    let worthwhile = usage.budget_bytes.saturating_add(usage.budget_bytes / fraction + 1);
+                    has_spare(&unused) && self.goals[shard] >= usage.needed_bytes().min(worthwhile)
+                }
+                _ => has_spare(&unclaimed),
+            };
+            let limit_bytes = graph
+                .least(shard, |node| above_floors[node])
+                .saturating_add(kept(shard));
+            Terms {
+                can_borrow,
+                limit_bytes: limit_bytes.min(*SHARD_BYTES.end()),
+            }
+        };
+        let is_sure = |shard: usize| !graph.holders[shard].is_empty() && !graph.any(shard, |node| self.is_unsure[node]);
+        (0..self.goals.len())
+            .map(|shard| is_sure(shard).then(|| terms(shard)))
+            .collect()
+    }
+}

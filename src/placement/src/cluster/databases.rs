@@ -1,0 +1,78 @@
+//! The record of the databases' settings, from format 6: a version byte, and each database as [`generation_engine::databases`] encodes it.
+
+use generation_engine::databases::{self, Database, Databases, Setting};
+use generation_engine::format::Feature;
+
+use super::growth::{Wanted, quotas};
+use super::records::RECORD_VERSION;
+use super::splits::Splits;
+use super::step::Step;
+use super::view::Cluster;
+
+/// The key of the record.
+pub const KEY: &[u8] = super::view::DATABASES_KEY;
+
+/// The name under which a database's setting is configured.
+pub fn setting_name(number: u8, name: &str) -> String {
+    format!("database.{number}.{name}")
+}
+
+/// The database and the setting in a [`setting_name`].
+pub fn parse_name(name: &str) -> Option<(u8, &str)> {
+    let (number, name) = name.strip_prefix("database.")?.split_once('.')?;
+    Some((number.parse().ok()?, name))
+}
+
+/// The recorded settings.
+pub fn of(cluster: &Cluster) -> Databases {
+    cluster.databases()
+}
+
+/// The step that gives a database these settings.
+pub fn step(cluster: &Cluster, number: u8, database: Database, text: String) -> Step {
+    let (mut all, mut value) = (of(cluster), vec![RECORD_VERSION]);
+    all[usize::from(number)] = database;
+    databases::encode_all(&all, &mut value);
+    Step {
+        key: KEY.to_vec(),
+        expected_version: cluster.raw_record(KEY).map_or(0, |(_, version)| version),
+        value,
+        text,
+    }
+}
+
+/// Changes a database's setting, or begins to change its placement. The wall clock keeps revisions growing even if the records are
+/// recovered from an older copy than the shards.
+pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: u64) -> Result<Option<Step>, String> {
+    let config = cluster
+        .config()
+        .filter(|config| config.supports(Feature::DatabaseSettings));
+    let config = config.ok_or("databases can be set once every node runs this release: finish the upgrade first")?;
+    let all = of(cluster);
+    let current = all.get(usize::from(number));
+    let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
+    let setting =
+        Setting::parse(name, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
+    if matches!(setting, Setting::Retention(retention) if retention.format() > config.format) {
+        return Err(format!(
+            "the policy {value} needs every node to run this release: finish the upgrade first"
+        ));
+    }
+    let splits = Splits::of(cluster);
+    let parts = quotas::most_parts(cluster, Wanted::recorded(&splits, cluster.shard_count()));
+    current.with(setting).check_quota(parts)?;
+    if matches!(setting, Setting::Unsharded(wanted) if wanted != current.is_unsharded)
+        && splits.pending(cluster).is_some()
+    {
+        return Err("a shard is being split: change the placement once that is done".to_owned());
+    }
+    let next = databases::set(&all, number, setting, &splits.ranges(cluster), unix_ms);
+    Ok(next.map(|next| {
+        step(
+            cluster,
+            number,
+            next,
+            format!("{name} of database {number} set to {value}"),
+        )
+    }))
+}

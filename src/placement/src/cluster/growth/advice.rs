@@ -1,0 +1,122 @@
+//! How much of the nodes' memory and cores the shards can use, and the count of shards that would use the rest.
+//!
+//! Keys spread evenly over slots, so a shard holds its share of the slots, and the cluster is full when its first node is. Replicas are
+//! placed by number and not by size, so the counts that are advised have equal shards: the founding count times a power of two.
+
+use generation_engine::slots::{SLOTS, Slots};
+
+use crate::cluster::splits::{MAX_SHARDS, Splits};
+use crate::cluster::{Cluster, Observed, memory};
+
+/// The share of the ideal capacity, in per cent, that is good enough. More shards cost CPU time.
+const ENOUGH_PERCENT: u128 = 92;
+
+/// A shard with less than this share of the mean number of slots is a sliver.
+const SLIVER_SHARE: usize = 32;
+
+/// The size above which a shard is slow to copy and to restart.
+pub const LARGE_SHARD_BYTES: u64 = 8 << 30;
+
+/// What the cluster can hold. Sizes count each entry once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Capacity {
+    /// The sum of the nodes' budgets, which all replicas share.
+    pub budget_bytes: u64,
+    /// What fits with the present shards, once their replicas are balanced.
+    pub usable_bytes: u64,
+    /// What would fit with any number of shards.
+    pub ideal_bytes: u64,
+    /// The count of shards that makes use of the nodes' memory and cores, if the present one does not, and what fits then.
+    pub advised: Option<(u16, u64)>,
+}
+
+impl Capacity {
+    /// `None` until the nodes' budgets are recorded.
+    #[must_use]
+    pub fn of(cluster: &Cluster) -> Option<Self> {
+        let config = cluster.config()?;
+        let nodes = || cluster.nodes().filter(|node| node.state.keeps_replicas());
+        let budgets: Vec<u64> = nodes()
+            .map(|node| memory::budget_of(cluster, node.id))
+            .collect::<Option<_>>()?;
+        let copies = budgets.len().min(config.replication.into()) as u64;
+        let budget_bytes = budgets.iter().fold(0_u64, |sum, bytes| sum.saturating_add(*bytes));
+        let ideal_bytes = largest(budget_bytes, |bytes| {
+            let held = budgets.iter().map(|budget| u128::from(bytes.min(*budget)));
+            held.sum::<u128>() >= u128::from(bytes) * u128::from(copies)
+        });
+        let with_equal = |shards: u64| {
+            let fits =
+                |each: u64| budgets.iter().map(|budget| shards.min(budget / each)).sum::<u64>() >= shards * copies;
+            largest(ideal_bytes / shards, fits) * shards
+        };
+        let ranges = Splits::of(cluster).ranges(cluster);
+        // A cut between unsharded databases misses the middle by a little, or leaves a sliver, which says nothing about the others.
+        let is_sliver = |slots: u16| usize::from(slots) * ranges.len() * SLIVER_SHARE < usize::from(SLOTS);
+        let widths = || ranges.iter().map(|slots| slots.count());
+        let narrowest = widths().filter(|slots| !is_sliver(*slots)).min()?;
+        let narrowest = narrowest + narrowest / 16;
+        let level = (0..16).map(|doublings| u32::from(config.shards) << doublings);
+        let mut level = level
+            .skip_while(|shards| u32::from(SLOTS) / shards > u32::from(narrowest))
+            .peekable();
+        let count = u32::from(cluster.shard_count());
+        let usable_bytes = if level.peek() == Some(&count) && !widths().any(is_sliver) {
+            with_equal(count.into())
+        } else {
+            as_placed(cluster, &ranges).min(ideal_bytes)
+        };
+        let is_enough = |bytes: u64| u128::from(bytes) * 100 >= u128::from(ideal_bytes) * ENOUGH_PERCENT;
+        // A core without a shard to lead is worth a split only if there are many of them.
+        let cores: u32 = nodes().map(|node| u32::from(node.cores)).sum();
+        let least = if 2 * cores >= 3 * count && cores > 3 { cores } else { 0 };
+        let advised = level
+            .take_while(|shards| *shards <= MAX_SHARDS.into())
+            .map(|shards| (shards, with_equal(shards.into())))
+            .find(|(shards, bytes)| *shards >= least && is_enough(*bytes))
+            .filter(|(shards, _)| *shards > count && (least > 0 || !is_enough(usable_bytes)));
+        Some(Self {
+            budget_bytes,
+            usable_bytes,
+            ideal_bytes,
+            advised: advised.map(|(shards, bytes)| (shards as u16, bytes)),
+        })
+    }
+}
+
+/// A shard that is larger than `limit_bytes` because the data is, and not because a few of its slots are, which no split would divide.
+#[must_use]
+pub fn oversized(cluster: &Cluster, seen: &Observed, limit_bytes: u64) -> Option<u16> {
+    let sizes = (0..).zip(Splits::of(cluster).ranges(cluster));
+    let sizes = sizes.map(|(shard, slots)| Some((shard, seen.shards.get(&shard)?.bytes, u64::from(slots.count()))));
+    let sizes: Vec<(u16, u64, u64)> = sizes.collect::<Option<_>>()?;
+    let thinnest = sizes.iter().map(|(_, bytes, slots)| bytes / slots).min()?;
+    let large = sizes
+        .iter()
+        .filter(|(_, bytes, slots)| *bytes > limit_bytes && *slots > 1 && bytes / slots <= thinnest + thinnest / 2);
+    large.max_by_key(|(_, bytes, _)| *bytes).map(|(shard, ..)| *shard)
+}
+
+/// What fits with the replicas where they are.
+fn as_placed(cluster: &Cluster, ranges: &[Slots]) -> u64 {
+    let mut slots = std::collections::BTreeMap::<u64, u64>::new();
+    for (shard, range) in cluster.shards().zip(ranges) {
+        for node in &shard.targets {
+            *slots.entry(*node).or_default() += u64::from(range.count());
+        }
+    }
+    let fitting = slots
+        .iter()
+        .filter_map(|(node, slots)| Some((memory::budget_of(cluster, *node)? / slots).saturating_mul(SLOTS.into())));
+    fitting.min().unwrap_or(0)
+}
+
+/// The largest number up to `most` that `fits`, or 0.
+fn largest(most: u64, fits: impl Fn(u64) -> bool) -> u64 {
+    let (mut low, mut high) = (0, most);
+    while low < high {
+        let middle = high - (high - low) / 2;
+        if fits(middle) { low = middle } else { high = middle - 1 }
+    }
+    low
+}

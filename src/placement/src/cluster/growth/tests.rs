@@ -1,0 +1,318 @@
+use generation_engine::databases::{Database, choose_slot};
+use generation_engine::slots::Slots;
+use generation_engine::{Weight, Weights, format};
+
+use super::advice::Capacity;
+use super::*;
+use crate::cluster::Step;
+use crate::cluster::planner::tests::world::World;
+use crate::cluster::preflight::set_config;
+use crate::cluster::records::RecordKey;
+use crate::cluster::splits::*;
+
+const GIB: u64 = 1 << 30;
+
+fn world(nodes: u64, shards: u16, policy: &str) -> World {
+    let mut world = World::of(nodes, &[""], shards, 3);
+    world.set_config(|config| config.format = format::JOBS);
+    world.files = (1..=nodes).map(|node| (node, GIB)).collect();
+    for step in set_config(&world.cluster, "policy", policy).unwrap() {
+        apply(&mut world, &step);
+    }
+    world.settle();
+    world
+}
+
+fn apply(world: &mut World, step: &Step) {
+    world
+        .cluster
+        .apply(&step.key, &step.value, world.cluster.version() + 1)
+        .unwrap();
+}
+
+fn ask(world: &mut World, text: &str) -> Result<String, String> {
+    let (step, text) = request(&world.cluster, &world.observe(), Request::parse(text).unwrap())?;
+    if let Some(step) = &step {
+        apply(world, step);
+    }
+    Ok(text)
+}
+
+fn begin(world: &mut World) -> Pending {
+    let proposal = propose(&world.cluster, &world.observe(), Splits::of(&world.cluster).named).unwrap();
+    apply(world, &proposal.step(&world.cluster));
+    assert_eq!(
+        Splits::of(&world.cluster).unpublished(&world.cluster),
+        Some(&proposal.pending)
+    );
+    proposal.pending
+}
+
+fn end(world: &mut World, failure: Option<&str>) {
+    apply(world, &Splits::of(&world.cluster).end(&world.cluster, failure).unwrap());
+}
+
+fn split(world: &mut World) {
+    let pending = begin(world);
+    apply(world, &pending.publish(&world.cluster).unwrap());
+    assert!(pending.publish(&world.cluster).is_none());
+    world
+        .voters
+        .insert(RecordKey::Shard(pending.child), pending.targets.into_iter().collect());
+    end(world, None);
+}
+
+#[test]
+fn the_advised_splits_make_the_added_nodes_usable() {
+    assert_eq!(Capacity::of(&world(3, 3, "lru").cluster).unwrap().advised, None);
+    let mut world = world(12, 3, "lru");
+    let before = Capacity::of(&world.cluster).unwrap();
+    assert_eq!(
+        (before.usable_bytes, before.ideal_bytes, before.advised),
+        (3 * GIB, 4 * GIB, Some((12, 4 * GIB - 4)))
+    );
+
+    ask(&mut world, "to 12").unwrap();
+    while Splits::of(&world.cluster).goal > world.cluster.shard_count() {
+        split(&mut world);
+    }
+    world.settle();
+    world.check_settled();
+    assert_eq!(Capacity::of(&world.cluster).unwrap().advised, None);
+    let mut ranges = Splits::of(&world.cluster).ranges(&world.cluster);
+    ranges.sort_by_key(|slots| slots.first);
+    assert!(ranges.windows(2).all(|pair| pair[0].end == pair[1].first));
+    assert!(
+        ranges.iter().all(|slots| (1_365..=1_366).contains(&slots.count())),
+        "{ranges:?}"
+    );
+}
+
+#[test]
+fn a_repeated_request_splits_once_and_a_dry_run_never() {
+    let mut world = world(3, 2, "lru");
+    let version = world.cluster.version();
+    assert!(
+        ask(&mut world, "shard 1 2 dry-run")
+            .unwrap()
+            .contains("slots 12288-16383")
+    );
+    assert_eq!(world.cluster.version(), version);
+    ask(&mut world, "shard 1 2").unwrap();
+    assert!(ask(&mut world, "shard 0 2").unwrap_err().contains("under way"));
+    split(&mut world);
+    assert!(ask(&mut world, "shard 1 2").unwrap().contains("already"));
+    assert_eq!((Splits::of(&world.cluster).goal, world.cluster.shard_count()), (3, 3));
+}
+
+#[test]
+fn what_cannot_be_done_is_refused_with_its_reason() {
+    let mut world = world(3, 2, "no-evict");
+    for (text, reason) in [
+        ("to 1", "merged"),
+        ("to 5000", "at most 4096"),
+        ("shard 2 2", "no shard 2"),
+    ] {
+        assert!(ask(&mut world, text).unwrap_err().contains(reason), "{text}");
+    }
+    world.replica_bytes = GIB * 2 / 5;
+    assert!(ask(&mut world, "to 3").unwrap_err().contains("add a node or memory"));
+    world.replica_bytes = 1;
+    world.kill(3);
+    assert!(ask(&mut world, "to 3").unwrap_err().contains("3 nodes that are up"));
+    world.set_config(|config| config.format = format::ATOMIC);
+    assert!(ask(&mut world, "to 3").unwrap_err().contains("upgrade"));
+}
+
+#[test]
+fn a_full_cache_says_what_it_evicts() {
+    let mut world = world(3, 2, "lru");
+    world.replica_bytes = GIB / 2;
+    assert!(
+        ask(&mut world, "to 3")
+            .unwrap()
+            .contains("about 512MiB of entries are evicted")
+    );
+}
+
+#[test]
+fn failed_attempts_reuse_the_shard_number_until_they_are_given_up() {
+    let mut world = world(3, 2, "lru");
+    ask(&mut world, "to 4").unwrap();
+    for attempt in 1..=MAX_FAILURES {
+        assert_eq!(Splits::of(&world.cluster).goal, 4);
+        let pending = begin(&mut world);
+        assert_eq!((pending.attempt, pending.child), (attempt.into(), 2));
+        end(&mut world, Some("it broke"));
+    }
+    let splits = Splits::of(&world.cluster);
+    assert_eq!(
+        (
+            splits.goal,
+            &splits.last_failure[..],
+            splits.ranges(&world.cluster).len()
+        ),
+        (0, "it broke", 2)
+    );
+}
+
+fn set_database(world: &mut World, name: &str, value: &str) -> Result<(), String> {
+    let step = crate::cluster::databases::set(&world.cluster, 2, (name, value), 1)?;
+    apply(world, &step.unwrap());
+    Ok(())
+}
+
+#[test]
+fn the_divisions_are_those_that_the_splits_make() {
+    let mut world = world(3, 3, "lru");
+    ask(&mut world, "shard 1 3").unwrap();
+    split(&mut world);
+    let divisions = quotas::divisions(&world.cluster, Wanted::Count(11));
+    ask(&mut world, "to 11").unwrap();
+    (4..11).for_each(|_| split(&mut world));
+    let mut ranges = Splits::of(&world.cluster).ranges(&world.cluster);
+    ranges.sort_by_key(|slots| slots.first);
+    assert_eq!(
+        divisions.iter().map(|division| division.shard).collect::<Vec<_>>(),
+        [0, 1, 2, 3]
+    );
+    for division in divisions {
+        let within = ranges.iter().filter(|slots| division.slots.contains(slots.first));
+        assert!(within.eq(&division.runs), "{division:?}");
+    }
+}
+
+#[test]
+fn no_shard_gets_less_than_the_smallest_part_of_a_quota() {
+    let mut world = world(3, 2, "lru");
+    set_database(&mut world, "quota", "256KiB").unwrap();
+    // The fifth shard is an eighth.
+    assert!(ask(&mut world, "to 5 force").unwrap_err().contains("at least 512KiB"));
+    ask(&mut world, "to 3").unwrap();
+    for _ in ["wanted", "made"] {
+        let refusal = set_database(&mut world, "quota", "200KiB").unwrap_err();
+        assert!(refusal.contains("at least 256KiB"), "{refusal}");
+        if world.cluster.shard_count() == 2 {
+            split(&mut world);
+        }
+    }
+}
+
+#[test]
+fn each_half_must_fit_its_part_of_a_quota_unless_the_cache_is_full_anyway() {
+    // The policy; the KiB of the two halves, of the first one's pins and of its largest entry; what is advised.
+    for (policy, halves, pinned, largest, advised) in [
+        ("evict", [1_024, 0], 256, 1_024, None),
+        ("evict", [1_100, 0], 0, 1, Some("--quota 3MiB")),
+        ("evict", [1_100, 900], 0, 1, None),
+        ("evict", [1_100, 900], 0, 1_100, Some("--quota 3MiB")),
+        ("evict", [1_900, 100], 0, 1, Some("--quota 5MiB")),
+        ("evict", [500, 0], 500, 1, Some("pinned entries")),
+        ("no-evict", [500, 0], 500, 1, None),
+        ("no-evict", [1_100, 900], 0, 1, Some("--quota 3MiB")),
+    ] {
+        let mut world = world(3, 1, "lru");
+        set_database(&mut world, "quota", "2MiB").unwrap();
+        set_database(&mut world, "policy", policy).unwrap();
+        let division = quotas::divisions(&world.cluster, Wanted::Count(2)).remove(0);
+        let mut weights = Weights::default();
+        for (run, (bytes, pinned, largest)) in division
+            .runs
+            .iter()
+            .zip([(halves[0], pinned, largest), (halves[1], 0, 1)])
+        {
+            let weight = Weight {
+                bytes: bytes << 10,
+                pinned_bytes: pinned << 10,
+                largest_bytes: largest << 10,
+            };
+            weights.add(2, run.first, weight);
+        }
+        let said = division.shortage(&world.cluster, &weights).map(|it| it.to_string());
+        let is_right = said
+            .as_ref()
+            .zip(advised)
+            .is_none_or(|(said, advised)| said.contains(advised));
+        assert!(
+            is_right && said.is_some() == advised.is_some(),
+            "{policy} {halves:?}: {said:?}"
+        );
+    }
+}
+
+#[test]
+fn a_request_says_what_it_does_to_the_splits_that_were_wanted() {
+    let mut world = world(3, 2, "lru");
+    assert_eq!(ask(&mut world, "cancel").unwrap(), "no split is under way");
+    ask(&mut world, "to 8").unwrap();
+    assert!(ask(&mut world, "to 4").unwrap().ends_with("the request for 8 shards"));
+    begin(&mut world);
+    let step = set_auto(&world.cluster, "on").unwrap();
+    apply(&mut world, &step);
+    let said = ask(&mut world, "cancel").unwrap();
+    assert!(
+        said.contains("shard 0 is rolled back") && said.contains("auto_split off"),
+        "{said}"
+    );
+}
+
+/// Splits to `goal`, and returns how many shards have one of these unsharded databases.
+fn shards_of_databases(world: &mut World, goal: u16) -> usize {
+    let divisions = quotas::divisions(&world.cluster, Wanted::Count(goal));
+    ask(world, &format!("to {goal}")).unwrap();
+    (world.cluster.shard_count()..goal).for_each(|_| split(world));
+    let ranges = Splits::of(&world.cluster).ranges(&world.cluster);
+    assert!(
+        divisions
+            .iter()
+            .flat_map(|division| &division.runs)
+            .all(|run| ranges.contains(run))
+    );
+    let homes = world.cluster.databases().map(|database| database.home());
+    let has_one = |slots: &&Slots| homes.iter().flatten().any(|home| slots.contains(*home));
+    ranges.iter().filter(has_one).count()
+}
+
+fn unshard(world: &mut World, number: u8, slot: u16) {
+    let database = Database {
+        revision: 1,
+        slot: Some(slot),
+        is_unsharded: true,
+        ..Database::default()
+    };
+    let step = crate::cluster::databases::step(&world.cluster, number, database, String::new());
+    apply(world, &step);
+}
+
+#[test]
+fn splits_separate_unsharded_databases_with_neighbouring_slots_from_format_7_on() {
+    for (format, databases, separated) in [(format::JOBS, 6, 3), (format::QUEUES, 6, 6), (format::QUEUES, 9, 9)] {
+        let mut world = world(6, 3, "lru");
+        world.set_config(|config| config.format = format);
+        for number in 1..=databases {
+            // As 99556995 chooses them.
+            let slots = Slots::even(number % 3, 3);
+            unshard(&mut world, number as u8, slots.first + slots.count() / 2 + number);
+        }
+        assert_eq!(shards_of_databases(&mut world, databases), separated);
+        if databases == 6 {
+            world.settle();
+            assert_eq!(Capacity::of(&world.cluster).unwrap().advised, None);
+        }
+    }
+}
+
+#[test]
+fn new_unsharded_databases_are_separated_by_even_splits_and_use_new_shards() {
+    let mut world = world(3, 3, "lru");
+    let add = |world: &mut World, number: u8| {
+        let ranges = Splits::of(&world.cluster).ranges(&world.cluster);
+        let slot = choose_slot(&world.cluster.databases(), number, &ranges);
+        unshard(world, number, slot);
+    };
+    (0..12).for_each(|number| add(&mut world, number));
+    assert_eq!(shards_of_databases(&mut world, 12), 12);
+    shards_of_databases(&mut world, 16);
+    (12..16).for_each(|number| add(&mut world, number));
+    assert_eq!(shards_of_databases(&mut world, 16), 16);
+}

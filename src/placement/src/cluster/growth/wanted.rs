@@ -1,0 +1,85 @@
+//! Which shards are to be split, and where.
+
+use std::cmp::Reverse;
+
+use generation_engine::databases::Database;
+use generation_engine::format::Feature;
+use generation_engine::slots::Slots;
+
+use crate::cluster::Cluster;
+use crate::cluster::splits::{Cut, Splits};
+
+/// What an operator wants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wanted {
+    /// That a shard is split. The count of shards that the operator saw makes a repetition harmless.
+    Shard {
+        /// The shard.
+        shard: u16,
+        /// The count.
+        count: u16,
+    },
+    /// That shards are split until there are so many.
+    Count(u16),
+    /// That no further split begins, and the one under way is rolled back if it still can be.
+    Cancel,
+}
+
+impl Wanted {
+    /// What the record asks for, in a cluster of `count` shards.
+    #[must_use]
+    pub const fn recorded(splits: &Splits, count: u16) -> Self {
+        match splits.named {
+            Some(shard) if splits.goal > count => Self::Shard { shard, count },
+            _ => Self::Count(splits.goal),
+        }
+    }
+
+    /// Its first split alone.
+    #[must_use]
+    pub const fn first(self, count: u16) -> Self {
+        match self {
+            Self::Count(goal) if goal > count => Self::Count(count + 1),
+            _ => self,
+        }
+    }
+}
+
+/// The slots of the unsharded databases, ascending, which splits separate from format 7 on.
+pub(super) struct Homes(Vec<u16>);
+
+impl Homes {
+    pub(super) fn of(cluster: &Cluster) -> Self {
+        let separates = cluster.supports(Feature::DatabaseSplits);
+        let databases = cluster.databases();
+        let mut slots: Vec<u16> = databases
+            .iter()
+            .filter_map(Database::home)
+            .filter(|_| separates)
+            .collect();
+        slots.sort_unstable();
+        slots.dedup();
+        Self(slots)
+    }
+
+    /// The next cut: of the `named` shard, or else of the one that the most unsharded databases share, or else of the widest. It is as near
+    /// the middle as it can be with half of the shard's unsharded databases on each side. `None`: there is no such shard.
+    pub(super) fn next_cut(&self, ranges: &[Slots], named: Option<u16>) -> Option<Cut> {
+        // Halves of an odd number differ by a slot, which does not count.
+        let urgency = |slots: Slots| (self.within(slots).len().max(1), slots.count().next_multiple_of(2));
+        let first = || (0..).zip(ranges).min_by_key(|(_, slots)| Reverse(urgency(**slots)));
+        let parent = named.or_else(|| first().map(|(shard, _)| shard))?;
+        let slots = *ranges.get(usize::from(parent))?;
+        let (homes, middle) = (self.within(slots), slots.middle());
+        let slot = match homes.len() {
+            0 | 1 => middle,
+            count => middle.clamp(homes[count / 2 - 1] + 1, homes[count.div_ceil(2)]),
+        };
+        Some(Cut::new(parent, slots, slot))
+    }
+
+    fn within(&self, slots: Slots) -> &[u16] {
+        let below = |slot: u16| self.0.partition_point(|home| *home < slot);
+        &self.0[below(slots.first)..below(slots.end)]
+    }
+}

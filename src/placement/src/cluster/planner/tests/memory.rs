@@ -1,0 +1,127 @@
+//! Placement and removal by the nodes' memory budgets.
+
+use generation_engine::format;
+
+use super::world::World;
+use crate::cluster::memory::budget_of;
+use crate::cluster::preflight::{Refusal, Removal, decommission, node_budget_setting, removal, set_config};
+use crate::cluster::{Step, planner::plan};
+
+const MIB: u64 = 1 << 20;
+
+fn world(files: &[u64], policy: &str) -> World {
+    let mut world = World::of(files.len() as u64, &[""], 16, 3);
+    world.set_config(|config| config.format = format::ATOMIC);
+    world.files = (1..).zip(files.iter().map(|mib| mib * MIB)).collect();
+    set(&mut world, "policy", policy);
+    world.settle();
+    world
+}
+
+fn apply(world: &mut World, steps: Vec<Step>) {
+    for step in steps {
+        world
+            .cluster
+            .apply(&step.key, &step.value, world.cluster.version() + 1)
+            .unwrap();
+    }
+}
+
+fn set(world: &mut World, name: &str, value: &str) {
+    let steps = set_config(&world.cluster, name, value).unwrap();
+    apply(world, steps);
+}
+
+fn held(world: &World) -> Vec<usize> {
+    let held = |node| {
+        world
+            .cluster
+            .shards()
+            .filter(|shard| shard.targets.contains(&node))
+            .count()
+    };
+    world.cluster.nodes().map(|node| held(node.id)).collect()
+}
+
+#[test]
+fn replicas_follow_the_budgets_also_when_a_command_changes_them() {
+    let mut world = world(&[64, 64, 32, 16, 16], "lru");
+    assert_eq!(held(&world), [16, 16, 8, 4, 4]);
+    set(&mut world, "memory_budget", "32MiB");
+    set(&mut world, &node_budget_setting(5), "64MiB");
+    world.settle();
+    assert_eq!(held(&world), [8, 8, 8, 8, 16]);
+    world.check_settled();
+}
+
+#[test]
+fn a_file_raises_a_budget_and_never_lowers_it() {
+    let mut world = world(&[64, 64, 64], "lru");
+    let with_file = |world: &mut World, mib| {
+        world.files.insert(1, mib * MIB);
+        world.settle();
+        budget_of(&world.cluster, 1).unwrap() / MIB
+    };
+    assert_eq!(with_file(&mut world, 6), 64);
+    set(&mut world, &node_budget_setting(1), "32MiB");
+    assert_eq!(with_file(&mut world, 64), 32, "the command stands against the old file");
+    assert_eq!(with_file(&mut world, 128), 128);
+    assert!(matches!(
+        set_config(&world.cluster, &node_budget_setting(9), "1GiB"),
+        Err(Refusal::UnknownNode { .. })
+    ));
+    assert!(matches!(
+        set_config(&world.cluster, &node_budget_setting(1), "1B"),
+        Err(Refusal::Value { .. })
+    ));
+}
+
+#[test]
+fn a_node_gets_no_replica_before_its_budget_is_known() {
+    let mut world = world(&[64, 64, 64], "lru");
+    let node = world.join("", 1);
+    world.settle();
+    assert_eq!(held(&world), [16, 16, 16, 0]);
+    world.files.insert(node, 64 * MIB);
+    world.settle();
+    assert_eq!(held(&world), [12; 4]);
+}
+
+#[test]
+fn a_removal_names_what_it_evicts_and_is_refused_if_nothing_may_be() {
+    let mut world = world(&[12; 4], "lru");
+    world.replica_bytes = MIB;
+    let expected = Removal {
+        stored_bytes: 16 * MIB,
+        evicted_bytes: 4 * MIB,
+    };
+    assert_eq!(removal(&world.cluster, &world.observe(), 4), Ok(expected));
+    assert!(decommission(&world.cluster, &world.observe(), 4).is_ok());
+    set(&mut world, "policy", "no-evict");
+    let refusal = Refusal::DoesNotFit {
+        node: 4,
+        excess: 4 * MIB,
+    };
+    assert_eq!(decommission(&world.cluster, &world.observe(), 4), Err(refusal));
+    world.replica_bytes = 3 * MIB / 4;
+    assert_eq!(removal(&world.cluster, &world.observe(), 4).unwrap().evicted_bytes, 0);
+}
+
+#[test]
+fn a_full_cache_repairs_a_lost_node_and_a_full_store_waits_for_memory() {
+    for (policy, is_repaired) in [("lru", true), ("no-evict", false)] {
+        let mut world = world(&[12; 4], policy);
+        world.kill(4);
+        world.pass(world.config().replace_after_ms);
+        let mut seen = world.observe();
+        for node in seen.nodes.values_mut() {
+            node.used_bytes = 12 * MIB;
+        }
+        let steps = plan(&world.cluster, &seen).steps;
+        assert_eq!(
+            steps.iter().any(|step| step.key.starts_with(b"shard/")),
+            is_repaired,
+            "{steps:?}"
+        );
+    }
+}
