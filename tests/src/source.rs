@@ -76,14 +76,15 @@ pub fn effects_below(directory: &Path) -> (Vec<Finding>, usize) {
     (findings, files)
 }
 
-/// The effects in the code of `text`, with their lines. Modules under `#[cfg(test)]` at the top level may have them: a test of a
+/// The effects in the code of `text`, with their lines. Modules for tests at the top level may have them: a test of a
 /// timer needs some instant to start from.
 pub fn effects(text: &str) -> impl Iterator<Item = (usize, &'static str)> + use<> {
     let mut found = Vec::new();
     let mut previous = String::new();
     let mut in_tests = false;
     for (number, line) in code_of(text).lines().enumerate() {
-        in_tests |= previous == "#[cfg(test)]" && line.starts_with("mod ") && line.ends_with('{');
+        let is_for_tests = previous == "#[cfg(test)]" || previous.starts_with("#[cfg(any(test, feature");
+        in_tests |= is_for_tests && line.starts_with("mod ") && line.ends_with('{');
         line.clone_into(&mut previous);
         if in_tests {
             in_tests = line != "}";

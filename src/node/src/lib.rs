@@ -7,8 +7,6 @@
 //!
 //! | layer | contents |
 //! |---|---|
-//! | `types` | identifiers, configuration, time, counters, messages between cores |
-//! | `env` | the outside world |
 //! | `peers` | transport between nodes, failure detector |
 //! | `raft` | openraft glue, journal, snapshots, membership change |
 //! | `cluster` | controller, agreed settings, leader placement, quiescing |
@@ -20,19 +18,30 @@
 //! Not here: sockets, threads, clocks and files ([`env::Env`] has them), and the interpretation of certificates (the caller's).
 
 mod cluster;
-pub mod env;
 mod frontend;
 pub mod peers;
 pub mod raft;
 mod reactor;
 mod service;
 mod shard;
-mod types;
 
 pub use frontend::redis::RedisListener;
 pub use generation_engine::session::keys::RECORD_BYTES as KEY_RECORD_BYTES;
 pub use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
 pub use generation_engine::{databases, format, settings};
+pub use generation_env as env;
+pub use generation_env::types::clocks::Clocks;
+pub use generation_env::types::config::{
+    CoreConfig, Durability, Membership, NodeLimits, Replication, ScheduleReport, Timing,
+};
+pub use generation_env::types::databases::{DatabasesConfig, Standing};
+pub use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
+pub use generation_env::types::identity::{Authorize, Credentials, Identity, Role};
+pub use generation_env::types::memory::MemoryBound;
+pub use generation_env::types::mesh::{Agreed, Led};
+pub use generation_env::types::paths::{CONTROLLER_DIRECTORY, RECORDS_FILE, REMOVED_CORE_PREFIX};
+pub use generation_env::types::splits::SplitSignals;
+pub use generation_env::types::{access, bridge, failpoints as points, gossip, host, mesh, stats, view};
 pub use generation_placement::cluster as records;
 pub use generation_proto::close_code;
 pub use generation_redis::{
@@ -42,13 +51,3 @@ pub use generation_redis::{
 pub use raft::shards::Ambiguous;
 pub use reactor::{Core, StartError, open, run, run_with_peers};
 pub use shard::relocator::{RelocationError, Relocator};
-pub use types::clocks::Clocks;
-pub use types::config::{CoreConfig, Durability, Membership, NodeLimits, Replication, ScheduleReport, Timing};
-pub use types::databases::{DatabasesConfig, Standing};
-pub use types::fitness::{DiskFault, DiskState, Fitness};
-pub use types::identity::{Authorize, Credentials, Identity, Role};
-pub use types::memory::MemoryBound;
-pub use types::mesh::{Agreed, Led};
-pub use types::paths::{CONTROLLER_DIRECTORY, RECORDS_FILE, REMOVED_CORE_PREFIX};
-pub use types::splits::SplitSignals;
-pub use types::{access, bridge, failpoints as points, gossip, host, mesh, stats, view};

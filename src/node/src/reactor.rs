@@ -27,9 +27,13 @@ use generation_redis::procedure::Runner;
 use self::control::Control;
 use self::socket::Socket;
 pub use self::startup::StartError;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::{Agreed, MeshMessage};
+use generation_env::types::time::{NodeClock, Verdict};
+use generation_env::{CoreId, Env};
+
 use self::startup::{Groups, open_groups};
 use self::stop::Stop;
-use crate::env::{CoreId, Env};
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
 use crate::frontend::redis::{RedisFrontend, RedisListener, SharedListener, draw_seed};
@@ -38,9 +42,6 @@ use crate::raft::runtime::{Tasks, spawn, within};
 use crate::raft::shards::Shards;
 use crate::service::{Moment, Service};
 use crate::shard::relocator::Relocator;
-use crate::types::config::CoreConfig;
-use crate::types::mesh::{Agreed, MeshMessage};
-use crate::types::time::{NodeClock, Verdict};
 
 /// Messages taken from the mesh in one turn.
 const MESSAGES_PER_TURN: usize = 256;

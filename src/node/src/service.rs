@@ -90,6 +90,16 @@ pub(crate) use self::forward::Mailbox;
 use self::inbox::Inbox;
 pub(crate) use self::inbox::{Intake, Moment};
 pub(crate) use self::listener::Listener;
+use generation_env::types::config::{CoreConfig, NodeLimits};
+use generation_env::types::gossip::LeaderHint;
+use generation_env::types::identity::Credentials;
+use generation_env::types::mesh::{Agreed, Led, MeshMessage};
+use generation_env::types::origin::{ChannelRef, Origin};
+use generation_env::types::stats::NodeStats;
+use generation_env::types::time::{Reading, ShardTime, earlier};
+use generation_env::types::view::View;
+use generation_env::{CoreId, Env};
+
 use self::map::ShardMap;
 use self::observe::Observer;
 use self::principal::Principal;
@@ -99,20 +109,11 @@ use self::router::Router;
 use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
 use crate::cluster::databases::KnownDatabases;
-use crate::env::{CoreId, Env};
 use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::history::Histories;
 use crate::shard::assignment::Assignment;
 use crate::shard::group::GroupContext;
 use crate::shard::local::LocalShards;
-use crate::types::config::{CoreConfig, NodeLimits};
-use crate::types::gossip::LeaderHint;
-use crate::types::identity::Credentials;
-use crate::types::mesh::{Agreed, Led, MeshMessage};
-use crate::types::origin::{ChannelRef, Origin};
-use crate::types::stats::NodeStats;
-use crate::types::time::{Reading, ShardTime, earlier};
-use crate::types::view::View;
 
 /// Borrows the executor's fields, and leaves the shards and the batcher free.
 macro_rules! executor {

@@ -29,6 +29,9 @@ use generation_engine::databases::{self, Databases};
 use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, Settings};
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::Agreed;
+use generation_env::types::view::{CONTROLLER, View};
 use generation_placement::cluster::memory;
 use generation_proto::peer::Refusal;
 use openraft_rt::AsyncRuntime as _;
@@ -37,9 +40,6 @@ use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::databases::KnownDatabases;
 use crate::peers::{Kind, PeerError, PeerId, Peers};
 use crate::raft::runtime::Runtime;
-use crate::types::config::CoreConfig;
-use crate::types::mesh::Agreed;
-use crate::types::view::{CONTROLLER, View};
 
 /// How long an exchange of announcements may take.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,11 +17,10 @@ use generation_engine::databases::{self, Database, Databases, Setting, Vote};
 use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
 use generation_engine::{DATABASES, Rule, Shard};
+use generation_env::types::databases::{Answered, DatabasesConfig, Standing};
+use generation_env::types::mesh::Agreed;
+use generation_env::types::splits::Partition;
 use generation_proto::placement::{Placement, Routing};
-
-use crate::types::databases::{Answered, DatabasesConfig, Standing};
-use crate::types::mesh::Agreed;
-use crate::types::splits::Partition;
 
 /// How long a change of placement waits for the shards' votes. Those that have voted refuse the database's requests meanwhile.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -270,9 +269,9 @@ mod tests {
     use generation_engine::format;
     use generation_engine::settings::Settings;
     use generation_engine::{Command, Condition, ShardConfig};
+    use generation_env::types::time::test_origin;
 
     use super::*;
-    use crate::types::time::test_origin;
 
     /// Lets the leaders of a fixed node list follow `files`. `between` runs after each round.
     fn settle(known: &KnownDatabases, shards: &mut [Shard], files: &Databases, mut between: impl FnMut(&mut [Shard])) {

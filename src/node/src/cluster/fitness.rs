@@ -23,16 +23,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
+use generation_env::CoreId;
+use generation_env::types::config::{CoreConfig, Timing};
+use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
+use generation_env::types::view::CONTROLLER;
 
 use self::disk::Slowness;
 use self::flaps::Flaps;
 use self::report::Report;
 use self::silence::Silences;
-use crate::env::CoreId;
 use crate::peers::{Kind, Liveness, PeerId, Peers};
-use crate::types::config::{CoreConfig, Timing};
-use crate::types::fitness::{DiskFault, DiskState, Fitness};
-use crate::types::view::CONTROLLER;
 
 /// How often a report is repeated, and for how long one counts.
 const REPEAT: Duration = Duration::from_millis(500);

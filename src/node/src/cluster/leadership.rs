@@ -1,6 +1,6 @@
 //! Leader placement: which node should lead each shard of this core, and when to transfer leadership.
 //!
-//! Every node computes the same placement from its view ([`crate::types::view::View::leaders`]): leaders are spread evenly over the fit
+//! Every node computes the same placement from its view ([`generation_env::types::view::View::leaders`]): leaders are spread evenly over the fit
 //! nodes, and return when a node does. A node is *fit* if it is alive, its clock is right, and it is neither drained nor leaving.
 //!
 //! A node whose disk is full, hung or slow, or that is shutting down, *yields*: it spreads its shards over the others by the same rule, at
@@ -34,15 +34,15 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::clocks::Clocks;
+use generation_env::types::fitness::Fitness;
+use generation_env::types::view::Views;
 use openraft_rt::AsyncRuntime as _;
 
 use super::affinity::Affinity;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::Runtime;
 use crate::raft::types::ReplicaId;
-use crate::types::clocks::Clocks;
-use crate::types::fitness::Fitness;
-use crate::types::view::Views;
 
 /// How long the set of fit nodes must have been stable.
 const SETTLED: Duration = Duration::from_secs(5);

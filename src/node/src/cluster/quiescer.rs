@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::by_shard::ByShard;
 use generation_proto::peer::{Quiesce, QuiesceVerb};
 use openraft_rt::AsyncRuntime as _;
 
@@ -31,7 +32,6 @@ use crate::raft::replica::Replica;
 use crate::raft::runtime::Runtime;
 use crate::raft::shards::Shards;
 use crate::raft::transport::Transport;
-use crate::types::by_shard::ByShard;
 
 /// Idle time after which a leader proposes to quiesce.
 const IDLE: Duration = Duration::from_secs(1);

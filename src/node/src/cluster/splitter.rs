@@ -27,6 +27,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use generation_engine::split::{Attempt, Pruning, Split};
+use generation_env::types::failpoints;
+use generation_env::types::ids::{CoreId, home};
+use generation_env::types::mesh::MeshMessage;
+use generation_env::types::splits::SplitSignals;
 use generation_placement::cluster::splits::Pending;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
@@ -42,10 +46,6 @@ use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, LocalOneshot, OneshotSender, Runtime};
 use crate::raft::shards::{Shards, Space};
 use crate::raft::transport::Transport;
-use crate::types::failpoints;
-use crate::types::ids::{CoreId, home};
-use crate::types::mesh::MeshMessage;
-use crate::types::splits::SplitSignals;
 
 /// How long a reply may take. It can include a commit and megabytes of entries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use generation_env::types::bridge::{Bridge, Inbound, MAX_PENDING, Outbound, WINDOW_BYTES};
+use generation_env::types::ids::CoreId;
+use generation_env::types::origin::ChannelRef;
 use generation_proto::placement::Routing;
 use generation_proto::{Frame, close_code};
 
 use crate::service::{Channel, ClientId, Closing, Frontend, Intake, Service};
-use crate::types::bridge::{Bridge, Inbound, MAX_PENDING, Outbound, WINDOW_BYTES};
-use crate::types::ids::CoreId;
-use crate::types::origin::ChannelRef;
 
 /// Messages taken from the bridge in one turn.
 const MESSAGES_PER_TURN: usize = 512;

@@ -9,15 +9,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use generation_env::types::config::{CoreConfig, NodeLimits};
+use generation_env::types::identity::Credentials;
+use generation_env::types::memory::Charge;
+use generation_env::types::origin::ChannelRef;
 use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code, shares};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
 use super::unacknowledged::Unacknowledged;
 use crate::service::{Account, Channel, ClientId, Closing, Frontend, Intake, Service};
-use crate::types::config::{CoreConfig, NodeLimits};
-use crate::types::identity::Credentials;
-use crate::types::memory::Charge;
-use crate::types::origin::ChannelRef;
 
 /// Bytes by which an unfinished frame must grow within the time-out.
 const LEAST_PROGRESS: u64 = 1024;

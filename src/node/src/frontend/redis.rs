@@ -18,6 +18,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format::{self, Feature};
+use generation_env::tcp::{Event, SocketId, Tcp};
+use generation_env::types::config::{CoreConfig, Durability};
+use generation_env::types::identity::Credentials;
+use generation_env::types::mesh::BroadcastMail;
+use generation_env::types::origin::ChannelRef;
+use generation_env::types::view::View;
+use generation_env::{CoreId, Env};
 use generation_proto::shares::{Holder, Shares};
 use generation_redis::{
     Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Node, Port, Sharing, State,
@@ -29,15 +36,8 @@ use self::directory::Directory;
 use self::feeds::Feeds;
 use self::sharing::Exchanges;
 use self::socket::Socket;
-use crate::env::tcp::{Event, SocketId, Tcp};
-use crate::env::{CoreId, Env};
 use crate::service::{ClientId, Frontend, Intake, Listener, Moment, Service};
 use crate::shard::group::GroupContext;
-use crate::types::config::{CoreConfig, Durability};
-use crate::types::identity::Credentials;
-use crate::types::mesh::BroadcastMail;
-use crate::types::origin::ChannelRef;
-use crate::types::view::View;
 
 /// For how long the verdict on being cut off is reused.
 const VERDICT_TIME: Duration = Duration::from_millis(100);

@@ -48,6 +48,10 @@ use generation_proto::reply::Stat;
 use generation_quic::{CloseReason, ConnectionKey, Driver, Event};
 
 pub(crate) use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
+use generation_env::CoreId;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::PeerLiveness;
+
 use self::greeting::{Greeter, lane_opened};
 use self::monitor::Monitor;
 use self::pool::Pool;
@@ -55,9 +59,6 @@ use self::relay::{Relays, relayed_greeted};
 use self::renewal::Renewal;
 use super::lane::{BULK, PROMPT};
 use super::{Liveness, PeerId, PeerStats, Routed};
-use crate::env::CoreId;
-use crate::types::config::CoreConfig;
-use crate::types::mesh::PeerLiveness;
 
 /// Where the reply to a request goes.
 #[derive(Debug)]

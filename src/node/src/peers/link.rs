@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use generation_env::types::peers::PeerLimits;
 use generation_proto::peer::Class;
 use generation_quic::ConnectionKey;
 
 use super::lane::{self, LANES};
 use super::{Payload, PeerError, PeerId};
-use crate::types::peers::PeerLimits;
 
 /// A message that waits for the connection being made.
 #[derive(Debug)]

@@ -18,7 +18,7 @@
 //! ```
 //!
 //! Whatever is queued in a turn leaves at its end, as one write a lane; queueing between turns wakes the reactor
-//! ([`wake`](crate::env::Environment::wake)). Every call ends: with its answer, or at its deadline, or when the connection it went out on is lost, or at once
+//! ([`wake`](generation_env::Environment::wake)). Every call ends: with its answer, or at its deadline, or when the connection it went out on is lost, or at once
 //! when nothing can be sent. [`PeerError::may_have_been_received`] says whether the other side may have seen it.
 //!
 //! # Connections
@@ -73,16 +73,16 @@ use bytes::{Bytes, BytesMut};
 use generation_proto::peer::Refusal;
 use generation_quic::{ConnectionKey, Driver, Event};
 
-pub use crate::types::ids::PeerId;
-pub use crate::types::peers::{PeerLimits, PeerNode, PeersConfig};
+pub use generation_env::types::ids::PeerId;
+pub use generation_env::types::peers::{PeerLimits, PeerNode, PeersConfig};
 pub use payload::Payload;
 pub use stats::PeerStats;
 
-use crate::env::{CoreId, Env};
-use crate::types::config::CoreConfig;
-use crate::types::mesh::PeerLiveness;
 pub(crate) use exchange::MAX_DATAGRAM_PAYLOAD_BYTES;
 use exchange::{Delivery, Exchange};
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::PeerLiveness;
+use generation_env::{CoreId, Env};
 pub(crate) use kind::Kind;
 use link::Service;
 

@@ -1,6 +1,6 @@
 //! Counters of what a core and a node have had to do with each other.
 
-use crate::types::stats::counters;
+use generation_env::types::stats::counters;
 
 counters! {
     /// Counters of one core's dealings with one node since the core's start, and a few gauges.

@@ -14,9 +14,8 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_env::types::ids::PeerId;
 use generation_proto::peer::RELAY_HEAD_LEN;
-
-use crate::types::ids::PeerId;
 
 /// The upper half of every relayed address.
 const PREFIX: u64 = 0x0100 << 48;

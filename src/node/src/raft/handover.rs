@@ -33,11 +33,12 @@ use super::replica::Replica;
 use super::runtime::Runtime;
 use super::shards::{Shards, ShardsError};
 pub(crate) use super::snapshot::Incoming;
+use generation_env::disk::Open;
+use generation_env::types::failpoints;
+
 use super::snapshot::{self, Expected, Outgoing};
-use crate::env::disk::Open;
 use crate::raft::runtime::pass;
-use crate::types::failpoints;
-pub(crate) use crate::types::mesh::Held;
+pub(crate) use generation_env::types::mesh::Held;
 
 /// Where the marks of copies lie: a file without content for each, `SHARD.part` or `SHARD.whole`.
 const COPIES: &str = "copies";

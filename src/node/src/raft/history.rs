@@ -19,9 +19,9 @@ use std::rc::Rc;
 
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Change, ChangeKind, Version};
+use generation_env::types::queue::TakeFront as _;
 
 use self::backfill::Backfill;
-use crate::types::queue::TakeFront as _;
 
 /// Approximate bytes per change, beside its key and value.
 const OVERHEAD: usize = 64;

@@ -54,8 +54,9 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender a
 use super::integrity::Health;
 use super::machine::MachineConfig;
 pub use super::placement::Placement;
-use crate::raft::runtime::pass;
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::failpoints;
+use generation_env::types::view::CONTROLLER;
 
 use super::placement::{MARKS, Placed};
 use super::quarantine;
@@ -66,8 +67,7 @@ use super::snapshot;
 use super::types::{LogId, Place, ReplicaId, Replies, is_none, none_since, recoveries_of};
 use super::wire::{self, Join, JoinReply};
 use crate::peers::Kind;
-use crate::types::failpoints;
-use crate::types::view::CONTROLLER;
+use crate::raft::runtime::pass;
 
 /// How long an answer to a request to join may take: an id is drawn and a learner added meanwhile.
 const PATIENCE: Duration = Duration::from_secs(3);

@@ -44,6 +44,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::journal::{EntryKind, ForcedSnapshot, Record, Writer};
+use generation_env::disk::{Disk, File};
+use generation_env::types::by_shard::ByShard;
+use generation_env::types::histogram::Histogram;
 use openraft::storage::IOFlushed;
 use openraft_rt::Oneshot as _;
 
@@ -52,9 +55,6 @@ use self::log::ShardLog;
 use self::write_times::WriteTimes;
 use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
 use super::types::{LogId, Types, to_journal};
-use crate::env::disk::{Disk, File};
-use crate::types::by_shard::ByShard;
-use crate::types::histogram::Histogram;
 
 pub(crate) use copy::LogCopy;
 pub use generation_engine::journal::RecoveryError;

@@ -36,14 +36,14 @@ use super::integrity::{Sample, Samples};
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, defer_wakes, yield_now};
 use super::snapshot::{self, Pacing, SnapshotFile};
 pub use super::types::MachineConfig;
-use crate::raft::runtime::pass;
 use generation_engine::mutants::{Mutant, active};
+use generation_env::disk::Disk;
+use generation_env::types::failpoints;
+use generation_env::types::memory::Charge;
 
 use super::types::{Entry, LeaderId, LogId, Membership, Payload, Replies, SnapshotMeta, StoredMembership, Types};
-use crate::env::disk::Disk;
 use crate::raft::history::History;
-use crate::types::failpoints;
-use crate::types::memory::Charge;
+use crate::raft::runtime::pass;
 
 /// How long to wait before a snapshot that could not be written is tried again.
 const RETRY: Duration = Duration::from_secs(1);

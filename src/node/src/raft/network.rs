@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::failpoints;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -42,7 +43,6 @@ use super::types::{LeaderId, Membership, Place, ReplicaId, Types, Vote};
 use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply, Wire};
 use crate::peers::{Kind, LinkState, Payload};
 use crate::raft::runtime::pass;
-use crate::types::failpoints;
 
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
 pub(super) const MIN_FLIGHT_BYTES: usize = 256 << 10;

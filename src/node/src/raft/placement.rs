@@ -6,11 +6,12 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use generation_env::disk::Disk;
+use generation_env::types::config::{Durability, Timing};
+use generation_env::types::view::{View, Views};
+
 use super::machine::MachineConfig;
 use super::runtime::CoreInstant;
-use crate::env::disk::Disk;
-use crate::types::config::{Durability, Timing};
-use crate::types::view::{View, Views};
 
 /// Holds a marker directory for each shard that this node has had a replica of: `SHARD`, or `SHARD.RECOVERIES` after a recovery.
 pub(crate) const MARKS: &str = "joined";

@@ -2,8 +2,9 @@
 
 use std::io;
 
+use generation_env::disk::Disk;
+
 use super::snapshot;
-use crate::env::disk::Disk;
 
 /// Where they are kept, in the core's directory, until an operator removes them.
 pub(crate) const DIRECTORY: &str = "quarantine";

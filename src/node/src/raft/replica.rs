@@ -65,7 +65,7 @@ use super::runtime::WatchReceiver;
 use super::snapshot::Incoming;
 use super::transport::Transport;
 use super::types::Types;
-pub use crate::types::config::Timing;
+pub use generation_env::types::config::Timing;
 
 /// A handle to a shard's replica. Clones share it.
 pub struct Replica(Rc<Inner>);

@@ -1,4 +1,4 @@
-//! openraft's runtime over [`Env`](crate::env::Env): tasks, timers and randomness of the core, channels of `Rc`s.
+//! openraft's runtime over [`Env`](generation_env::Env): tasks, timers and randomness of the core, channels of `Rc`s.
 //!
 //! openraft calls its runtime through functions without an argument, so they need to know on whose behalf they are called: the
 //! *current* environment ([`Ambient`]). Everything that can reach openraft is polled and dropped inside [`within`], and what it

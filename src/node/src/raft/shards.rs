@@ -37,6 +37,9 @@ use self::dormancy::Dormancy;
 use self::memory::Reclaimer;
 use self::throttle::{Gate, Throttle};
 pub use super::journal::Space;
+use generation_env::disk::Disk;
+use generation_env::types::by_shard::ByShard;
+
 use super::journal::{Journal, JournalConfig, OpenError, has_segments};
 use super::machine::Carried;
 use super::placement::{Placed, marks};
@@ -47,13 +50,11 @@ use super::snapshot::{self, Pacing};
 use super::transport::Transport;
 use super::types::{Place, ReplicaId};
 use super::wire;
-use crate::env::disk::Disk;
 use crate::peers::Kind;
-use crate::types::by_shard::ByShard;
-pub use crate::types::config::Durability;
-use crate::types::ids::CoreId;
-use crate::types::memory::Gauge;
-use crate::types::view::View;
+pub use generation_env::types::config::Durability;
+use generation_env::types::ids::CoreId;
+use generation_env::types::memory::Gauge;
+use generation_env::types::view::View;
 
 /// How often the replicas are seen to.
 const TEND: Duration = Duration::from_millis(50);

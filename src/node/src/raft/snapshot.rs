@@ -33,10 +33,10 @@ use std::rc::Rc;
 use generation_engine::Shard;
 use generation_engine::snapshot_file::payload::ENTRY_BYTES;
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Decoder, SnapshotHeader, chunk_len};
+use generation_env::disk::{Disk, File, Open};
 
 use super::membership;
 use super::types::{LogId, SnapshotMeta, StoredMembership, from_journal, to_journal};
-use crate::env::disk::{Disk, File, Open};
 
 pub(crate) use load::{Loader, load};
 pub(crate) use pace::{Pace, Pacing};
@@ -105,7 +105,7 @@ impl SnapshotFile {
 
 /// Reads the chunk at `offset`, whole. `None`: the file ends there.
 pub(crate) async fn read_chunk(file: &File, offset: u64) -> io::Result<Option<Vec<u8>>> {
-    let mut chunk = file.read_at(offset, crate::env::disk::BLOCK_BYTES).await?.to_vec();
+    let mut chunk = file.read_at(offset, generation_env::disk::BLOCK_BYTES).await?.to_vec();
     if chunk.is_empty() {
         return Ok(None);
     }

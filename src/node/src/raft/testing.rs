@@ -11,7 +11,7 @@ use async_trait::async_trait;
 
 use super::runtime::Ambient as _;
 pub(crate) use super::runtime::testing::Bench;
-use crate::env::disk::{BLOCK_BYTES, Directory, Disk, File, Open, OpenFile, ReadBytes, Reading};
+use generation_env::disk::{BLOCK_BYTES, Directory, Disk, File, Open, OpenFile, ReadBytes, Reading};
 
 /// What is on the disk, and how it fails.
 #[derive(Default)]

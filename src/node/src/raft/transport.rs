@@ -12,9 +12,9 @@ use std::time::Instant;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use generation_env::types::view::Views;
 
 use crate::peers::{Call, LinkState, Payload, PeerError, PeerId, Peers};
-use crate::types::view::Views;
 
 /// Why a call has no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

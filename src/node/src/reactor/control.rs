@@ -7,21 +7,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use generation_env::types::config::CoreConfig;
+use generation_env::types::gossip::LeaderHint;
+use generation_env::types::mesh::{Agreed, MeshMessage};
+use generation_env::types::time::Verdict;
+use generation_env::types::view::View;
+use generation_env::{CoreId, Env};
 use generation_placement::cluster::Cluster;
 
 use super::yielding::{SharedAssessor, Yielding};
 use crate::cluster::controller::persisted;
-use crate::env::{CoreId, Env};
 use crate::peers::{PeerId, Peers};
 use crate::service::Service;
 use crate::shard::balancer::Balancer;
 use crate::shard::group::GroupContext;
 use crate::shard::upkeep::Upkeep;
-use crate::types::config::CoreConfig;
-use crate::types::gossip::LeaderHint;
-use crate::types::mesh::{Agreed, MeshMessage};
-use crate::types::time::Verdict;
-use crate::types::view::View;
 
 /// The nodes that this one monitors itself; `None`: all. Without gossip nobody else would report the others' liveness.
 pub(super) fn neighbours(

@@ -6,6 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_env::Env;
+use generation_env::types::failpoints;
+use generation_env::types::mesh::MeshMessage;
+use generation_env::types::view::{CONTROLLER, Views};
 
 use super::yielding::SharedAssessor;
 use crate::cluster::agreement::Agreement;
@@ -13,7 +17,6 @@ use crate::cluster::controller::Controller;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
-use crate::env::Env;
 use crate::frontend::redis::SharedListener;
 use crate::peers::{Answer, Handler, Kind, Liveness, PeerId, Peers, Request};
 use crate::raft::history::{Histories, backfill};
@@ -24,9 +27,6 @@ use crate::service::Mailbox;
 use crate::shard::assignment::Assignment;
 use crate::shard::confirmer;
 use crate::shard::relocator::Relocator;
-use crate::types::failpoints;
-use crate::types::mesh::MeshMessage;
-use crate::types::view::{CONTROLLER, Views};
 
 /// For how long a replica counts as watched after it has announced that: longer than between two announcements.
 const WATCHED_FOR: Duration = Duration::from_secs(3);

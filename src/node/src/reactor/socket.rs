@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::MeshMessage;
+use generation_env::types::stats::NodeStats;
+use generation_env::{Datagram, Env, Transmit};
 use generation_quic::{Driver, DriverConfig};
 
-use crate::env::{Datagram, Env, Transmit};
 use crate::peers::{Peers, tunnel};
-use crate::types::config::CoreConfig;
-use crate::types::mesh::MeshMessage;
-use crate::types::stats::NodeStats;
 
 /// GSO batches sent in one turn before new input is read.
 const BATCHES_PER_TURN: usize = 256;

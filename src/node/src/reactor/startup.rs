@@ -6,6 +6,10 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_engine::ShardConfig;
+use generation_env::types::config::{CoreConfig, Membership, Replication};
+use generation_env::types::mesh::MeshMessage;
+use generation_env::types::view::{View, Views};
+use generation_env::{CoreId, Env};
 use generation_placement::cluster::Cluster;
 use openraft_rt::AsyncRuntime as _;
 
@@ -18,7 +22,6 @@ use crate::cluster::fitness::Assessor;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::{self, Splitter};
-use crate::env::{CoreId, Env};
 use crate::frontend::redis::SharedListener;
 use crate::peers::Peers;
 use crate::raft::handover::Held;
@@ -38,9 +41,6 @@ use crate::shard::linger::Linger;
 use crate::shard::redistribution::{self, redistribute};
 use crate::shard::relocator::{self, Relocator};
 use crate::shard::upkeep::Upkeep;
-use crate::types::config::{CoreConfig, Membership, Replication};
-use crate::types::mesh::MeshMessage;
-use crate::types::view::{View, Views};
 
 /// The most bytes of a shard's durable log that stay in memory for followers that are a little behind.
 const KEPT_BYTES: usize = 4 << 20;

@@ -9,14 +9,14 @@
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
+use generation_env::CoreId;
+use generation_env::types::mesh::MeshMessage;
 use generation_proto::close_code;
 use generation_quic::Driver;
 
 use super::control::Control;
-use crate::env::CoreId;
 use crate::frontend::redis::farewell::Farewell;
 use crate::service::Service;
-use crate::types::mesh::MeshMessage;
 
 /// How often the hand-overs are advanced.
 const HAND_OVER_STEP: Duration = Duration::from_millis(5);

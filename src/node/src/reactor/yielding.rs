@@ -6,18 +6,18 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::format::Feature;
+use generation_env::CoreId;
+use generation_env::types::fitness::{DiskFault, DiskState};
+use generation_env::types::mesh::MeshMessage;
+use generation_env::types::view::CONTROLLER;
 
 use crate::cluster::fitness::Assessor;
 use crate::cluster::fitness::disk::DiskWatch;
 use crate::cluster::leadership::Leadership;
-use crate::env::CoreId;
 use crate::raft::replica::Replica;
 use crate::raft::transport::Transport;
 use crate::service::Service;
 use crate::shard::group::GroupContext;
-use crate::types::fitness::{DiskFault, DiskState};
-use crate::types::mesh::MeshMessage;
-use crate::types::view::CONTROLLER;
 
 /// The assessor, on core 0.
 pub(super) type SharedAssessor = Option<Rc<RefCell<Assessor>>>;

@@ -29,13 +29,14 @@ pub(super) use self::flush::UNKNOWN_ADDRESS;
 pub(super) use self::requests::Decision;
 use self::review::Reverification;
 pub(super) use self::rules::publishing;
+use generation_env::types::access::AccessConfig;
+use generation_env::types::config::{CoreConfig, Membership};
+use generation_env::types::identity::{Authorize, Credentials, Role};
+use generation_env::types::ids::CoreId;
+use generation_env::types::stats::{self, NodeStats};
+use generation_env::types::view::View;
+
 use super::principal::{Principal, Proof};
-use crate::types::access::AccessConfig;
-use crate::types::config::{CoreConfig, Membership};
-use crate::types::identity::{Authorize, Credentials, Role};
-use crate::types::ids::CoreId;
-use crate::types::stats::{self, NodeStats};
-use crate::types::view::View;
 
 /// Why a core does not know the controller's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

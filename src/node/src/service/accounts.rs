@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_access::Policy;
+use generation_env::types::memory::{Charge, Gauge};
 use generation_proto::shares;
 
 use super::allowance::Allowance;
-use crate::types::memory::{Charge, Gauge};
 
 /// The time in which past script time loses half its weight.
 const HALF_LIFE: Duration = Duration::from_secs(1);

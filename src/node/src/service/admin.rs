@@ -14,13 +14,14 @@ use generation_proto::Status;
 use generation_proto::cluster::{Verb, decode_setting};
 
 pub(super) use self::backup::{BackupContext, Backups};
+use generation_env::types::config::CoreConfig;
+use generation_env::types::ids::CoreId;
+use generation_env::types::origin::Origin;
+
 use super::replies::Replies;
 use crate::cluster::controller::{Answer, Question};
 use crate::shard::local::LocalShards;
 use crate::shard::relocator::RelocationError;
-use crate::types::config::CoreConfig;
-use crate::types::ids::CoreId;
-use crate::types::origin::Origin;
 
 /// Requests that may be pending on a core. More are answered `Busy`.
 const MAX_PENDING: usize = 64;

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_access::{Grants, Permission};
+use generation_env::types::config::CoreConfig;
+use generation_env::types::ids::CoreId;
+use generation_env::types::origin::{ChannelRef, Origin};
+use generation_env::types::stats::NodeStats;
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
 use generation_proto::shares::Holder;
@@ -16,10 +20,6 @@ use super::access::{Access, Decision};
 use super::channels::is_heavy;
 use super::clients::{ClientId, Clients, Frontend};
 use super::replies::Replies;
-use crate::types::config::CoreConfig;
-use crate::types::ids::CoreId;
-use crate::types::origin::{ChannelRef, Origin};
-use crate::types::stats::NodeStats;
 
 /// How long a client waits for its abandoned sessions to expire.
 const SESSIONS_RETRY: Duration = Duration::from_secs(10);

@@ -7,8 +7,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use generation_access::RateLimits;
-
-use crate::types::mesh::Spent;
+use generation_env::types::mesh::Spent;
 
 /// The part of a second's allowance that a core spends before it reports that at once.
 const REPORTED_PART: f64 = 0.01;

@@ -8,11 +8,10 @@ use std::cmp::Ordering;
 
 use generation_engine::atomic::{self, Bounds, DeletePrefix, Program, StepOutcome, Txn};
 use generation_engine::session::MAX_KEPT_ANSWER_BYTES;
+use generation_env::types::time::ShardTime;
 use generation_proto::limits::{MAX_KEPT_REPLY_LEN, MAX_PREFIX_STEP, MAX_TXN_STEPS};
 use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test};
 use generation_proto::{Limits, prefix};
-
-use crate::types::time::ShardTime;
 
 const _: () = assert!(
     MAX_TXN_STEPS == atomic::MAX_STEPS

@@ -2,11 +2,11 @@
 
 use generation_engine::batch::Operation;
 use generation_engine::{Command, Condition};
+use generation_env::types::origin::Origin;
 use generation_proto::request::Scan;
 
 use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::{LocalShards, Member};
-use crate::types::origin::Origin;
 
 /// The requester of a read.
 #[derive(Debug, Clone, Copy)]

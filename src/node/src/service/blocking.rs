@@ -27,6 +27,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_env::types::mesh::MeshMessage;
+use generation_env::types::view::CONTROLLER;
 use generation_proto::diagnostics::{Audience, Key, Waiting};
 use generation_redis::{Wait, Wake};
 
@@ -37,8 +39,6 @@ use super::replies::Replies;
 use super::router::Router;
 use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::local::LocalShards;
-use crate::types::mesh::MeshMessage;
-use crate::types::view::CONTROLLER;
 
 const REPEAT: Duration = Duration::from_secs(1);
 

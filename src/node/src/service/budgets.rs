@@ -27,6 +27,10 @@ use generation_placement::budget::Report;
 use self::account::Account;
 use self::coordinator::Coordinator;
 pub(super) use self::post::Context;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::BudgetMail;
+use generation_env::types::origin::Origin;
+
 use self::post::Post;
 use super::batcher::Batch;
 use super::replies::Replies;
@@ -36,9 +40,6 @@ use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::peers::Peers;
 use crate::shard::entry::of_procedure;
 use crate::shard::local::Member;
-use crate::types::config::CoreConfig;
-use crate::types::mesh::BudgetMail;
-use crate::types::origin::Origin;
 
 /// Bytes of writes that wait on a core, above which more are `Busy`.
 const WAITING_BYTES: u64 = 16 << 20;

@@ -8,6 +8,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
+use generation_env::types::mesh::Spent;
+use generation_env::types::origin::ChannelRef;
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::reply::META_LEN;
 use generation_proto::{Opcode, Reply};
@@ -18,8 +20,6 @@ use super::accounts::Account;
 use super::clients::{ClientId, Frontend};
 use super::listener::Listener;
 use super::tally::{Answered, Tally, Timers};
-use crate::types::mesh::Spent;
-use crate::types::origin::ChannelRef;
 
 /// How many buffers the pool keeps, and the largest.
 const POOL: usize = 256;

@@ -4,6 +4,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use bytes::BytesMut;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::ids::CoreId;
+use generation_env::types::splits::{OldClient, SplitSignals};
+use generation_env::types::stats;
 use generation_proto::close_code;
 use slab::Slab;
 
@@ -11,10 +15,6 @@ use super::accounts::{Account, Accounts};
 use super::openings::Openings;
 use super::principal::Principal;
 use super::sticky::StickyRequests;
-use crate::types::config::CoreConfig;
-use crate::types::ids::CoreId;
-use crate::types::splits::{OldClient, SplitSignals};
-use crate::types::stats;
 
 /// The front end that owns a client and its channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,17 +7,17 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_engine::format;
 use generation_engine::session::SessionTable;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::databases;
+use generation_env::types::gossip::Gossip;
+use generation_env::types::ids::CoreId;
+use generation_env::types::memory::MemoryBound;
+use generation_env::types::stats::{self, NodeStats};
 use generation_placement::cluster::growth::advice::Capacity;
 
 use crate::cluster::databases::KnownDatabases;
 use crate::peers::Peers;
 use crate::shard::local::{LocalShards, Member};
-use crate::types::config::CoreConfig;
-use crate::types::databases;
-use crate::types::gossip::Gossip;
-use crate::types::ids::CoreId;
-use crate::types::memory::MemoryBound;
-use crate::types::stats::{self, NodeStats};
 
 /// The core's counters, and the sources of the others that it reports.
 pub(super) struct Counters {

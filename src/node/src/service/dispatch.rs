@@ -19,6 +19,9 @@ use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::{self, SessionWrite};
 use generation_engine::{Command, Condition, Version, batch};
+use generation_env::types::ids::CoreId;
+use generation_env::types::mesh::{MeshMessage, WatchRequest};
+use generation_env::types::origin::Origin;
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::Backup;
 use generation_proto::diagnostics::Topic;
@@ -53,9 +56,6 @@ use super::watches::{Sink, Watches};
 use crate::cluster::controller::Question;
 use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::LocalShards;
-use crate::types::ids::CoreId;
-use crate::types::mesh::{MeshMessage, WatchRequest};
-use crate::types::origin::Origin;
 
 const _: () = assert!(
     SESSION_WINDOW == session::SESSION_WINDOW,

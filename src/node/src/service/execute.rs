@@ -21,6 +21,10 @@ use generation_engine::Version;
 use generation_proto::Limits;
 
 pub(super) use self::writes::BULK_BYTES;
+use generation_env::types::config::NodeLimits;
+use generation_env::types::stats::NodeStats;
+use generation_env::types::time::ShardTime;
+
 use super::batcher::{Batch, Reader};
 use super::inbox::{Incoming, Moment};
 use super::observe::Observer;
@@ -29,9 +33,6 @@ use crate::cluster::databases::KnownDatabases;
 use crate::shard::group::{Group, Token};
 use crate::shard::local::Member;
 use crate::shard::proposer::{Answer, Write};
-use crate::types::config::NodeLimits;
-use crate::types::stats::NodeStats;
-use crate::types::time::ShardTime;
 
 /// The reason for refusing an operation that has met a collection.
 const NOT_A_STRING: &str = generation_proto::txn::Outcome::WrongType.message();

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use generation_engine::{Progress, Shard};
+use generation_env::types::time::Reading;
 
 use crate::shard::local::{LocalShards, Member};
-use crate::types::time::Reading;
 
 /// Entries of a shard that one step examines, at least.
 const LEAST_SWEPT: u64 = 256;

@@ -28,6 +28,8 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::origin::{ChannelRef, Origin};
+use generation_env::types::stats::NodeStats;
 use generation_proto::{Decoder, Frame, Opcode, OpcodeKind, Reply, Side, Status, reply};
 use slab::Slab;
 
@@ -41,8 +43,6 @@ use super::observe::Observer;
 use super::replies::Replies;
 use crate::peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
 use crate::shard::group::{GroupContext, Refused};
-use crate::types::origin::{ChannelRef, Origin};
-use crate::types::stats::NodeStats;
 
 /// Tickets of a core, and the bytes of their requests. More are answered `Busy`. Those of other cores' clients count there instead.
 const MAX_TICKETS: usize = 1 << 17;

@@ -3,14 +3,14 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use generation_env::types::ids::CoreId;
+use generation_env::types::mesh::ForwardedRequest;
+use generation_env::types::origin::{ChannelRef, Origin};
+use generation_env::types::time::Reading;
 use generation_proto::{Frame, RequestOptions};
 use generation_redis::Submission;
 
 use super::channels::{Channel, Channels, is_heavy};
-use crate::types::ids::CoreId;
-use crate::types::mesh::ForwardedRequest;
-use crate::types::origin::{ChannelRef, Origin};
-use crate::types::time::Reading;
 
 /// Work of one turn, in bytes of requests. Heavy requests count for more: a node whose turn outlasts the failure detector is taken for dead.
 pub(super) const WORK: usize = 4 << 20;

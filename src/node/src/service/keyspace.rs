@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use generation_engine::collection::{self, Elements};
 use generation_engine::{Held as Stored, Opened, Shard, Unit};
+use generation_env::types::time::ShardTime;
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
 use generation_redis::procedure::{Element, Held, Keyspace, Setting, stopped};
 
 use super::atomic;
-use crate::types::time::ShardTime;
 
 const _: () = assert!(
     Kind::List as u8 == collection::LIST

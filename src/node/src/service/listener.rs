@@ -1,9 +1,8 @@
 //! A front end that runs on the core, and takes each reply as a value instead of an encoded frame.
 
 use bytes::BytesMut;
+use generation_env::types::stats::NodeStats;
 use generation_proto::Reply;
-
-use crate::types::stats::NodeStats;
 
 /// The Redis listener, as the service sees it. Its methods are called from within the service, and must not call back into it.
 pub(crate) trait Listener {

@@ -1,17 +1,17 @@
 //! The shard map as this core knows it: its own shards from their groups, the other cores' over the mesh, and the nodes from the view.
 
+use generation_env::types::config::CoreConfig;
+use generation_env::types::databases::Standing;
+use generation_env::types::ids::{CoreId, home};
+use generation_env::types::mesh::{Led, ShardView};
+use generation_env::types::splits::Partition;
+use generation_env::types::view::View;
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard};
 
 use super::announcer::Announcer;
 use super::router::Router;
 use crate::peers::Peers;
 use crate::shard::local::LocalShards;
-use crate::types::config::CoreConfig;
-use crate::types::databases::Standing;
-use crate::types::ids::{CoreId, home};
-use crate::types::mesh::{Led, ShardView};
-use crate::types::splits::Partition;
-use crate::types::view::View;
 
 /// See the module.
 pub(super) struct ShardMap {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use generation_access::Permission;
+use generation_env::types::mesh::Spent;
 use generation_proto::keyspace::databases_in;
 
 use super::Service;
 use super::clients::{ClientId, Frontend};
 use super::principal::Principal;
-use crate::types::mesh::Spent;
 
 impl Service {
     /// Adds the client that follows changes for keyspace notifications and client-side caching. Their clients are authorized one by one.

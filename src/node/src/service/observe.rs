@@ -38,6 +38,12 @@ use self::readiness::Readiness;
 use self::sampler::Sampler;
 use self::slow::SlowLog;
 pub(super) use self::subject::Subject;
+use generation_env::types::config::NodeLimits;
+use generation_env::types::histogram::Histogram;
+use generation_env::types::ids::CoreId;
+use generation_env::types::origin::Origin;
+use generation_env::types::stats;
+
 use self::traces::Traces;
 use super::batcher::Batch;
 use super::channels::Channels;
@@ -49,11 +55,6 @@ use super::tally::{Finished, Timed};
 use crate::raft::runtime::current;
 use crate::shard::local::LocalShards;
 use crate::shard::timing::Timeline;
-use crate::types::config::NodeLimits;
-use crate::types::histogram::Histogram;
-use crate::types::ids::CoreId;
-use crate::types::origin::Origin;
-use crate::types::stats;
 
 /// The keys of a multi-key request whose stages are traced.
 pub(super) const TRACED_PARTS: u32 = 8;

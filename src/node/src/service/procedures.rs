@@ -44,6 +44,9 @@ use self::fairness::{Pace, Slot};
 use self::lines::{Lines, Total};
 use self::long::Long;
 pub(super) use self::long::WAIT_FACTOR;
+use generation_env::types::origin::Origin;
+use generation_env::types::time::ShardTime;
+
 use self::round::{Round, Turn};
 use self::running::{Running, Tools};
 use super::access::{Access, Caller};
@@ -54,8 +57,6 @@ use super::replies::Replies;
 use crate::shard::group::Refused;
 use crate::shard::local::{LocalShards, Member};
 use crate::shard::proposer;
-use crate::types::origin::Origin;
-use crate::types::time::ShardTime;
 
 /// A procedure that has been admitted.
 #[derive(Debug)]

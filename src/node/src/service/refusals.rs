@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use generation_env::types::origin::Origin;
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::{ReplyOptions, Status};
 
 use super::replies::Replies;
 use crate::shard::group::Refused;
-use crate::types::origin::Origin;
 
 /// How long a client waits before it retries a shard without a leader.
 const LEADERLESS_RETRY: Duration = Duration::from_millis(50);

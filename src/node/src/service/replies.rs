@@ -9,6 +9,11 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};
+use generation_env::types::origin::{ChannelRef, Origin};
+use generation_env::types::stats::{self, NodeStats};
+use generation_env::{CoreId, Env};
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{META_LEN, MultiResult, ReplyTemplate, ReplyWriter, status_of};
@@ -20,11 +25,6 @@ use super::accounts::{Account, Claim, Load};
 use super::channels::{Channels, Room, Size};
 use super::outcome;
 use super::tally::Answered;
-use crate::env::{CoreId, Env};
-use crate::types::config::CoreConfig;
-use crate::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};
-use crate::types::origin::{ChannelRef, Origin};
-use crate::types::stats::{self, NodeStats};
 
 /// The results of a multi-key request, until all have arrived.
 #[derive(Debug)]

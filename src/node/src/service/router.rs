@@ -2,13 +2,12 @@
 
 use std::rc::Rc;
 
+use generation_env::types::ids::CoreId;
+use generation_env::types::splits::Partition;
 use generation_proto::SlotTable;
-
 use generation_proto::placement::Routing;
 
 use crate::shard::assignment::Assignment;
-use crate::types::ids::CoreId;
-use crate::types::splits::Partition;
 
 /// A copy of the assignment that stays fixed for a turn.
 #[derive(Debug)]

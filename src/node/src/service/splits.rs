@@ -3,11 +3,11 @@
 //! The tables take on a child as soon as it is recorded. Keys are routed to it once the node knows that the parent has committed, which
 //! needs no controller. Clients are shown it once it is published.
 
+use generation_env::types::splits::Partition;
+use generation_env::types::view::View;
 use generation_placement::cluster::splits::Cut;
 
 use super::Service;
-use crate::types::splits::Partition;
-use crate::types::view::View;
 
 impl Service {
     /// Routes by the splits of a new view.

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use generation_env::types::ids::CoreId;
 use generation_proto::request::Scope;
 use generation_proto::{Operation, Request};
 
 use super::parts::Parts;
 use super::router::Router;
-use crate::types::ids::CoreId;
 
 /// The sticky requests that this core has received since its last tick.
 #[derive(Debug, Default)]

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use generation_env::types::ids::CoreId;
+use generation_env::types::stats;
 use generation_proto::diagnostics::{Stage, operation_name, outcome_name};
 use generation_proto::trace::TraceContext;
-
-use crate::types::ids::CoreId;
-use crate::types::stats;
 
 /// Status codes are below this.
 const STATUSES: usize = 64;

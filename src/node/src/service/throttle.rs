@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use generation_env::types::memory::Charge;
+use generation_env::types::mesh::Spent;
+use generation_env::types::stats::NodeStats;
 use generation_proto::request::Scope;
 use generation_proto::{Limits, Opcode, OpcodeKind, Operation, shares};
 
@@ -18,9 +21,6 @@ use super::accounts::Account;
 use super::channels::is_heavy;
 use super::inbox::{Inbox, Incoming, Moment, Source};
 use super::replies::Replies;
-use crate::types::memory::Charge;
-use crate::types::mesh::Spent;
-use crate::types::stats::NodeStats;
 
 /// The longest delay.
 const MAX_DELAY: Duration = Duration::from_millis(500);

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use generation_engine::batch::{self, BatchWriter, Operation, PushError};
+use generation_env::types::origin::Origin;
 use generation_proto::Status;
 
 use crate::service::batcher::Batch;
 use crate::service::replies::Replies;
-use crate::types::origin::Origin;
 
 /// What writes add to a shard at most.
 #[derive(Debug, Clone, Copy, Default)]

@@ -28,6 +28,12 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::ChangeKind;
+use generation_env::CoreId;
+use generation_env::types::config::NodeLimits;
+use generation_env::types::memory::Charge;
+use generation_env::types::mesh::MeshMessage;
+use generation_env::types::origin::ChannelRef;
+use generation_env::types::stats::NodeStats;
 use generation_proto::limits::{FRAME_OVERHEAD, MIN_FRAME_LIMIT};
 use generation_proto::watch::{Notice, NoticeKind, Watch};
 use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions, shares};
@@ -36,15 +42,9 @@ use self::pacer::Pacer;
 use super::accounts::Account;
 use super::channels::Channels;
 use super::replies::{LONG, Replies};
-use crate::env::CoreId;
 use crate::raft::history::{Histories, History, Remembered, end_of};
 use crate::shard::group::Group;
 use crate::shard::local::{LocalShards, Reached};
-use crate::types::config::NodeLimits;
-use crate::types::memory::Charge;
-use crate::types::mesh::MeshMessage;
-use crate::types::origin::ChannelRef;
-use crate::types::stats::NodeStats;
 
 /// How often a replica announces that it is watched.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
@@ -793,9 +793,9 @@ impl Delivery<'_> {
 #[cfg(test)]
 mod tests {
     use generation_engine::{Change, Version};
+    use generation_env::types::time::ShardTime;
 
     use super::*;
-    use crate::types::time::ShardTime;
 
     #[test]
     fn a_resumed_watch_examines_history_in_bounded_steps() {

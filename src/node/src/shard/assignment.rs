@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use generation_env::types::ids::home;
+use generation_env::types::mesh::MeshMessage;
+use generation_env::{CoreId, Env};
 use openraft_rt::AsyncRuntime as _;
 
-use crate::env::{CoreId, Env};
 use crate::raft::handover::Held;
 use crate::raft::runtime::Runtime;
 use crate::raft::shards::Ambiguous;
-use crate::types::ids::home;
-use crate::types::mesh::MeshMessage;
 
 /// Polling interval while waiting for the other cores' holdings.
 const LOOK: Duration = Duration::from_micros(500);

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::types::ids::CoreId;
+use generation_env::types::ids::CoreId;
 
 /// Operations per second below which a core is not worth relieving: a move costs a snapshot and a leadership transfer.
 const MIN_LOAD: u64 = 2_000;

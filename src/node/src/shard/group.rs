@@ -64,6 +64,9 @@ use self::transfer::Transfer;
 use self::withheld::Withheld;
 use crate::peers::Kind;
 pub(crate) use crate::raft::replica::Replica;
+use generation_env::types::origin::Origin;
+use generation_env::types::time::{Reading, ShardClock, earlier};
+
 use crate::raft::samples::AccessSamples;
 use crate::raft::shards::Space;
 use crate::raft::shards::throttle::{self, Gate};
@@ -71,8 +74,6 @@ use crate::raft::types::ReplicaId;
 use crate::raft::wire;
 use crate::shard::meter::Meter;
 use crate::shard::proposer::{self, Proposer};
-use crate::types::origin::Origin;
-use crate::types::time::{Reading, ShardClock, earlier};
 
 /// Timeout after which a proposal is in doubt. It is far longer than an election, to allow for disk stalls.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,13 +10,13 @@ use std::time::Instant;
 use generation_engine::Shard;
 use generation_engine::session::SessionTable;
 use generation_engine::settings::Key;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::time::{Reading, ShardTime, earlier};
 
 use super::group::{Group, GroupContext};
 use super::standalone::Standalone;
 use crate::cluster::databases::KnownDatabases;
 use crate::raft::history::History;
-use crate::types::config::CoreConfig;
-use crate::types::time::{Reading, ShardTime, earlier};
 
 /// How far a shard has applied its log.
 #[derive(Debug, Clone, Copy)]

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use generation_engine::Version;
 use generation_engine::batch::{Operation, PushError};
 use generation_engine::machine::Reply;
+use generation_env::types::memory::Charge;
 use openraft_rt::AsyncRuntime as _;
 
 use self::flights::{Answers, Flights};
@@ -35,7 +36,6 @@ use super::writer::{Control, Landing, Page, Writer};
 use crate::raft::replica::{Leader, Replica};
 use crate::raft::runtime::Runtime;
 use crate::raft::types::LeaderId;
-use crate::types::memory::Charge;
 
 /// Entries of a shard in flight at once, unless one has left work behind.
 pub const PIPELINE: usize = 1;

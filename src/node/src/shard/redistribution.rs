@@ -20,9 +20,12 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
+use generation_env::CoreId;
+use generation_env::disk::{BLOCK_BYTES, Disk, Open};
+use generation_env::types::ids::home;
+use generation_env::types::paths::REMOVED_CORE_PREFIX;
+
 use super::assignment::Assignment;
-use crate::env::CoreId;
-use crate::env::disk::{BLOCK_BYTES, Disk, Open};
 use crate::raft::journal::{IDENTITY, Identity};
 use crate::raft::placement::MARKS;
 use crate::raft::quarantine;
@@ -30,8 +33,6 @@ use crate::raft::replica::ReplicaError;
 use crate::raft::runtime::Ambient;
 use crate::raft::shards::{Durability, Shards, ShardsConfig, ShardsError};
 use crate::raft::transport::Transport;
-use crate::types::ids::home;
-use crate::types::paths::REMOVED_CORE_PREFIX;
 
 /// The most cores that a node can have had.
 const MAX_CORES: CoreId = 256;

@@ -28,11 +28,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use generation_env::CoreId;
+use generation_env::types::failpoints;
+use generation_env::types::mesh::{MeshMessage, Relocation};
 use openraft_rt::{
     AsyncRuntime as _, Instant as _, Mpsc as _, MpscReceiver as _, MpscSender as _, Oneshot as _, OneshotSender as _,
 };
 
-use crate::env::CoreId;
 use crate::peers::Kind;
 use crate::raft::handover::{Parted, Piece, SnapshotCopy};
 use crate::raft::joining::Placement;
@@ -44,8 +46,6 @@ use crate::raft::runtime::{CoreInstant, LocalMpsc, LocalOneshot, MpscReceiver, M
 use crate::raft::shards::{Shards, Space};
 use crate::raft::transport::Transport;
 use crate::shard::assignment::Assignment;
-use crate::types::failpoints;
-use crate::types::mesh::{MeshMessage, Relocation};
 
 /// Timeout of one step on the other core, whose disk may be busy with a long log.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -10,6 +10,8 @@ use generation_engine::batch::{MAX_OPERATIONS, Operation};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Outcome, Shard, ShardConfig, Version};
+use generation_env::types::origin::Origin;
+use generation_env::types::time::{Reading, ShardClock, ShardTime};
 
 use super::allotment::Allotment;
 use super::entry::{self, Written, expiry};
@@ -17,8 +19,6 @@ use super::group::Token;
 use super::group::withheld::Withheld;
 use super::writer::{LOCK_TIMEOUT, Landing, Page, Writer};
 use crate::raft::history::History;
-use crate::types::origin::Origin;
-use crate::types::time::{Reading, ShardClock, ShardTime};
 
 /// See the module.
 #[derive(Debug)]
@@ -274,9 +274,9 @@ impl Standalone {
 mod tests {
     use generation_engine::session::SessionWrite;
     use generation_engine::{Condition, Policy};
+    use generation_env::types::time::test_origin;
 
     use super::*;
-    use crate::types::time::test_origin;
 
     fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Command<'a> {
         Command::Put {

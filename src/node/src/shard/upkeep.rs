@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format::Feature;
+use generation_env::types::mesh::Agreed;
 
 use crate::peers::Peers;
 use crate::raft::audit::Auditor;
 use crate::shard::group::GroupContext;
-use crate::types::mesh::Agreed;
 
 /// Retry delay for marking the journal.
 const MARK_RETRY: Duration = Duration::from_secs(10);

@@ -1,7 +1,8 @@
 //! Three nodes with one shard, whose requests and reports are delivered by hand.
 
+use generation_env::types::time::test_origin;
+
 use super::*;
-use crate::types::time::test_origin;
 
 const TICK: Duration = Duration::from_millis(100);
 

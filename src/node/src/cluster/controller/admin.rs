@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::view::CONTROLLER;
 use generation_proto::Status;
 use generation_proto::cluster::{Sizing, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
@@ -24,7 +25,6 @@ use super::splits::Splitting;
 use super::{POLL_INTERVAL, access, addresses};
 use crate::peers::{Kind, PeerError, PeerId};
 use crate::raft::runtime::{CoreInstant, Runtime};
-use crate::types::view::CONTROLLER;
 
 /// Timeout of a request to the controller's leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use generation_env::types::view::Views;
 use generation_placement::cluster::{Cluster, Step, databases};
 use generation_proto::Status;
 
@@ -10,7 +11,6 @@ use super::refusal::refused;
 use super::report::Report;
 use super::reporting::PeerReports;
 use crate::cluster::databases::Ballots;
-use crate::types::view::Views;
 
 /// The step that changes a setting, if it is a database's.
 pub(super) fn set(

@@ -7,11 +7,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use generation_env::CoreId;
+use generation_env::types::gossip::{Change, Event, Fact, Gossip, LeaderHint, Update};
+use generation_env::types::view::CONTROLLER;
+
 use super::report::Led;
-use crate::env::CoreId;
 use crate::peers::{PeerId, Peers};
-use crate::types::gossip::{Change, Event, Fact, Gossip, LeaderHint, Update};
-use crate::types::view::CONTROLLER;
 
 /// The shards that each core leads.
 type Leads = BTreeMap<CoreId, Vec<LeaderHint>>;
@@ -156,8 +157,9 @@ impl Gossiping {
 mod tests {
     use std::collections::BTreeSet;
 
+    use generation_env::types::gossip::Board;
+
     use super::*;
-    use crate::types::gossip::Board;
 
     fn led(shard: u16, term: u64) -> Led {
         Led {

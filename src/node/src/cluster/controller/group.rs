@@ -12,6 +12,9 @@ use generation_engine::batch::{BatchWriter, Operation};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Command, Condition, Outcome as Applied, Policy, ShardConfig, Version};
+use generation_env::CoreId;
+use generation_env::types::config::{CoreConfig, Replication};
+use generation_env::types::view::{CONTROLLER, View, Views};
 use generation_placement::budget::Topology;
 use generation_placement::cluster::{Cluster, Step, survivor};
 use generation_proto::cluster::NodeInfo;
@@ -23,7 +26,6 @@ use super::records::RecordStore;
 use super::roster::Roster;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
-use crate::env::CoreId;
 use crate::peers::Peers;
 use crate::raft::journal::{Identity, JournalConfig};
 use crate::raft::machine::{MachineConfig, SessionLimits};
@@ -31,8 +33,6 @@ use crate::raft::replica::{Outcome, Replica};
 use crate::raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime};
 use crate::raft::shards::{Durability, Shards, ShardsConfig};
 use crate::raft::types::{Place, ReplicaId};
-use crate::types::config::{CoreConfig, Replication};
-use crate::types::view::{CONTROLLER, View, Views};
 
 /// Size and maximum number of its journal's segments.
 const SEGMENT_BYTES: u64 = Replication::MIN_SEGMENT_BYTES;

@@ -2,7 +2,7 @@
 //!
 //! Its replicas are on core 0 of up to five nodes, in a directory and a journal of their own that are always `sync`. Its leader plans
 //! changes and answers administrators. Every node, member or not, updates its copy from any member, persists it, and derives its
-//! [`View`](crate::types::view::View) from it.
+//! [`View`](generation_env::types::view::View) from it.
 //!
 //! # Invariants
 //! - A record changes only by compare-and-swap on its version, so two leaders that do not know of each other change nothing twice.
@@ -73,6 +73,12 @@ use self::pulling::Puller;
 use self::records::RecordStore;
 pub(crate) use self::refusal::Answer;
 pub(crate) use self::reporting::led_by;
+use generation_env::CoreId;
+use generation_env::disk::Disk;
+use generation_env::types::config::{CoreConfig, Replication};
+use generation_env::types::paths::CONTROLLER_DIRECTORY;
+use generation_env::types::view::Views;
+
 use self::retry::Retry;
 use self::rollback::Rollback;
 use self::roster::Roster;
@@ -82,17 +88,12 @@ use self::survey::Survey;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
-use crate::env::CoreId;
-use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::raft::joining::Placement;
 use crate::raft::replica::{Replica, Timing};
 use crate::raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};
 use crate::raft::shards::{Durability, Shards, ShardsError};
 use crate::raft::transport::Transport;
-use crate::types::config::{CoreConfig, Replication};
-use crate::types::paths::CONTROLLER_DIRECTORY;
-use crate::types::view::Views;
 
 /// Polling interval while there is no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

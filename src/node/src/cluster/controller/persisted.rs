@@ -4,10 +4,9 @@
 
 use std::io::{self, ErrorKind};
 
+use generation_env::disk::{BLOCK_BYTES, Disk, Open};
+use generation_env::types::paths::RECORDS_FILE;
 use generation_placement::cluster::Cluster;
-
-use crate::env::disk::{BLOCK_BYTES, Disk, Open};
-use crate::types::paths::RECORDS_FILE;
 const NEW_FILE: &str = "cluster/records.new";
 const DIRECTORY: &str = "cluster";
 

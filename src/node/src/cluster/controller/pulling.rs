@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_env::types::peers::PeerNode;
+use generation_env::types::view::{CONTROLLER, Views};
 use generation_placement::cluster::Cluster;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
@@ -12,8 +14,6 @@ use super::roster::Roster;
 use super::{PEER_TIMEOUT, TICK_INTERVAL};
 use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::runtime::{CoreInstant, Runtime};
-use crate::types::peers::PeerNode;
-use crate::types::view::{CONTROLLER, Views};
 
 /// Interval between pulls while no newer records are announced.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -214,8 +214,9 @@ impl Puller {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn a_node_that_is_behind_pulls_at_a_rate_bounded_by_the_cluster_size() {

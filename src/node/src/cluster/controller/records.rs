@@ -8,11 +8,11 @@ use std::cell::{Cell, Ref, RefCell};
 use std::time::Duration;
 
 use generation_engine::Cursor;
+use generation_env::disk::Disk;
 use generation_placement::cluster::Cluster;
 use openraft_rt::AsyncRuntime as _;
 
 use super::persisted;
-use crate::env::disk::Disk;
 use crate::raft::machine::StateMachine;
 use crate::raft::runtime::Runtime;
 

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_engine::databases::Vote;
 
-pub(crate) use crate::types::mesh::Led;
+pub(crate) use generation_env::types::mesh::Led;
 
 /// What a vote begins with.
 const VOTE: u8 = 0xdb;
@@ -178,7 +178,7 @@ mod tests {
                     votes: Vec::new(),
                 },
                 Led {
-                    shard: crate::types::view::CONTROLLER,
+                    shard: generation_env::types::view::CONTROLLER,
                     core: 0,
                     epoch: 1,
                     term: 1,

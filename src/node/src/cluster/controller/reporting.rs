@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_env::CoreId;
+use generation_env::types::gossip::LeaderHint;
+use generation_env::types::view::CONTROLLER;
 
 use super::report::{Led, Report};
-use crate::env::CoreId;
 use crate::peers::PeerId;
 use crate::raft::joining::LAG;
 use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;
-use crate::types::gossip::LeaderHint;
-use crate::types::view::CONTROLLER;
 
 /// Interval at which an unchanged report is repeated.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -157,8 +157,9 @@ fn rounded_lag(lag: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     fn report(records: u64) -> Report {
         Report {

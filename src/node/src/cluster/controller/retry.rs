@@ -39,8 +39,9 @@ impl Retry {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn attempts_are_spaced_and_do_not_overlap() {

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use generation_engine::{Cursor, EntryRef, Version};
+use generation_env::types::view::CONTROLLER;
 use generation_placement::cluster::Cluster;
 use generation_placement::cluster::records::{RecordKey, key_of};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
@@ -29,7 +30,6 @@ use crate::raft::joining::deferral;
 use crate::raft::machine::MachineConfig;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::{CoreInstant, Runtime};
-use crate::types::view::CONTROLLER;
 
 /// How far the first id of a restarted group is above the log index of the newest record, to clear the ids that the lost group drew.
 const ID_MARGIN: u64 = 1 << 16;

@@ -1,6 +1,6 @@
 //! The other nodes of the cluster and of the controller, by the newest view.
 
-use crate::types::view::Views;
+use generation_env::types::view::Views;
 
 /// See the module.
 #[derive(Debug, Clone)]

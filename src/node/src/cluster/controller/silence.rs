@@ -40,8 +40,9 @@ impl Silence {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn silence_lasts_until_a_node_answers_or_leaves() {

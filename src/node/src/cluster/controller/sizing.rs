@@ -7,12 +7,12 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::host::{Layout, Restarter};
 use generation_proto::Status;
 use generation_proto::cluster::{Sizing, SizingReply};
 
 use super::refusal::{Answer, refused};
-use crate::types::config::CoreConfig;
-use crate::types::host::{Layout, Restarter};
 
 /// What a controller needs to change its node's layout.
 pub(super) struct Resizer {

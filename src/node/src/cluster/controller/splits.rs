@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use generation_engine::format::Feature;
+use generation_env::types::failpoints;
+use generation_env::types::view::CONTROLLER;
 use generation_placement::cluster::growth::advice::{self, Capacity};
 use generation_placement::cluster::growth::{self, Request, Wanted, quotas};
 use generation_placement::cluster::planner::plan;
@@ -28,8 +30,6 @@ use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
 use crate::raft::runtime::CoreInstant;
 use crate::raft::runtime::pass;
-use crate::types::failpoints;
-use crate::types::view::CONTROLLER;
 
 /// How long a node of the child may be down before the attempt is cancelled.
 const DOWN_MS: u64 = 5_000;

@@ -31,8 +31,9 @@ impl<K: Ord, S: Copy + PartialEq> Stalls<K, S> {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn progress_or_resolution_starts_the_time_again() {

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_env::types::clocks::Clocks;
+use generation_env::types::gossip::{Gossip, LeaderHint};
+use generation_env::types::view::CONTROLLER;
 use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed};
 
 use super::access::PolicyState;
@@ -20,9 +23,6 @@ use super::silence::Silence;
 use super::stalls::Stalls;
 use crate::peers::{Kind, PeerId};
 use crate::raft::replica::Replica;
-use crate::types::clocks::Clocks;
-use crate::types::gossip::{Gossip, LeaderHint};
-use crate::types::view::CONTROLLER;
 
 /// How long a live node may report the same outdated records before that is shown as a problem.
 const STALLED: Duration = Duration::from_secs(5);

@@ -9,9 +9,9 @@
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::fitness::{DiskFault, DiskState};
 
 use crate::raft::shards::DiskSample;
-use crate::types::fitness::{DiskFault, DiskState};
 
 /// How long a journal may wait for its disk without any write completing.
 const HUNG_AFTER: Duration = Duration::from_secs(2);
@@ -91,8 +91,9 @@ impl Slowness {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     const TICK: Duration = Duration::from_millis(100);
 

@@ -94,8 +94,9 @@ fn hold_after(failures: usize) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     /// Node 2 goes down and returns at `now`. Returns for how many seconds it is then held.
     fn flap(flaps: &mut Flaps, now: Instant) -> Option<u64> {

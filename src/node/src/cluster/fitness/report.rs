@@ -5,8 +5,7 @@
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-
-use crate::types::fitness::DiskFault;
+use generation_env::types::fitness::DiskFault;
 
 /// The most silent nodes that a report names. The others are found by the failure detector alone.
 const MAX_SILENT: usize = 256;

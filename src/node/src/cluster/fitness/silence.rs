@@ -140,8 +140,9 @@ impl Silences {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     /// Calls `find` every 10 ms, about one peer.
     struct Bench {

@@ -8,6 +8,7 @@ use generation_engine::batch::{BatchWriter, Operation, PushError};
 use generation_engine::machine::Machine;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::Split;
+use generation_env::types::failpoints;
 use generation_placement::cluster::splits::Pending;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
@@ -17,7 +18,6 @@ use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Loader;
 use crate::raft::types::recoveries_of;
-use crate::types::failpoints;
 
 /// The size above which further replays go into the next entry, since an entry is applied without a pause.
 const ENTRY_BYTES: usize = 128 << 10;

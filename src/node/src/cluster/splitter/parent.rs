@@ -7,6 +7,7 @@ use generation_engine::Weights;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Seal, Split};
+use generation_env::types::failpoints;
 use generation_placement::cluster::splits::Pending;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
@@ -15,7 +16,6 @@ use super::{PAUSE, Replica, Splitter};
 use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
 use crate::raft::snapshot::Outgoing;
-use crate::types::failpoints;
 
 /// Bytes of a piece of the snapshot, and of the entries in one reply.
 const PIECE_BYTES: usize = 1 << 20;

@@ -16,16 +16,16 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
 use generation_engine::format::Feature;
+use generation_env::CoreId;
+use generation_env::types::mesh::{BroadcastMail, MeshMessage};
+use generation_env::types::view::CONTROLLER;
 use generation_redis::{Board, Broadcast, Gateway, Scope};
 
 use super::envelope::Envelope;
 use super::farewell::Departures;
-use crate::env::CoreId;
 use crate::peers::{Answer, Kind, Liveness, PeerId, Peers};
 use crate::service::Service;
 use crate::shard::group::GroupContext;
-use crate::types::mesh::{BroadcastMail, MeshMessage};
-use crate::types::view::CONTROLLER;
 
 /// How long the answer of a node that is up is awaited.
 const TIMEOUT: Duration = Duration::from_secs(5);

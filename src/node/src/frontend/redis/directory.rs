@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::format::Feature;
+use generation_env::types::view::CONTROLLER;
 use generation_proto::Map;
 use generation_redis::{Endpoint, Endpoints, Topology};
 
 use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
-use crate::types::view::CONTROLLER;
 
 /// How long an answer is awaited, and after how long a question without one is repeated.
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,12 +7,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format::Feature;
+use generation_env::CoreId;
+use generation_env::types::view::CONTROLLER;
 
 use super::envelope::Envelope;
-use crate::env::CoreId;
 use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::shard::group::GroupContext;
-use crate::types::view::CONTROLLER;
 
 /// How long a stop waits for a node to confirm.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -139,8 +139,9 @@ impl Departures {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn a_farewell_of_all_cores_excuses_one_process() {

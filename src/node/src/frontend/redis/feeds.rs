@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use generation_env::types::origin::ChannelRef;
 use generation_proto::frame::{Decoder, Side};
 use generation_proto::watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 use generation_proto::{Frame, Operation, Reply, Request, RequestOptions, Status};
 use generation_redis::{Feed, Gateway};
 
 use crate::service::{ClientId, Frontend, Intake, Service};
-use crate::types::origin::ChannelRef;
 
 /// For how long a watch outlasts the last demand for it, and the pause between attempts at the shards that it lacks.
 const LINGER: Duration = Duration::from_secs(1);

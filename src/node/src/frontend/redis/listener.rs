@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 
+use generation_env::types::stats::NodeStats;
 use generation_proto::Reply;
 use generation_redis::Gateway;
 
 use crate::service::Listener;
-use crate::types::stats::NodeStats;
 
 /// The front end has the gateway borrowed only while it reads, writes or ticks, and none of those makes the service reply.
 impl Listener for RefCell<Gateway> {

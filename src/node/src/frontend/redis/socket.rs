@@ -3,11 +3,10 @@
 use std::io::{self, BufRead as _, Write as _};
 use std::net::SocketAddr;
 
+use generation_env::tcp::{SocketId, Tcp};
+use generation_env::types::identity::Credentials;
 use generation_redis::{ConnectionId, Gateway};
 use rustls::ServerConnection;
-
-use crate::env::tcp::{SocketId, Tcp};
-use crate::types::identity::Credentials;
 
 pub(super) struct Socket {
     pub(super) id: SocketId,

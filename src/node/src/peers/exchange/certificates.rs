@@ -4,11 +4,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use generation_access::Policy;
+use generation_env::types::access::CertificateCheck;
+use generation_env::types::identity::{Authorize, Role};
 use generation_quic::{ConnectionKey, Driver};
 use rustls::pki_types::CertificateDer;
-
-use crate::types::access::CertificateCheck;
-use crate::types::identity::{Authorize, Role};
 
 /// What peers' certificates are judged by.
 pub(super) struct Certificates {

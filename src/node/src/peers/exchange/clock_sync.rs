@@ -72,8 +72,9 @@ impl ClockSync {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn the_offset_is_taken_at_the_midpoint_of_a_short_round_trip() {

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 use generation_access::Policy;
+use generation_env::types::config::CoreConfig;
 use generation_proto::close_code;
 use generation_proto::peer::{PEER_VERSION, PeerHello};
 use generation_quic::{ConnectionKey, Driver, StreamId};
@@ -16,7 +17,6 @@ use super::pool::Pool;
 use super::strangers::{self, Strangers};
 use crate::peers::Routed;
 use crate::peers::lane::{LANES, Lane, PROMPT};
-use crate::types::config::CoreConfig;
 
 /// Limit on the accepted connections of one node that have sent no hello, beyond one for each of its cores.
 const MAX_UNGREETED: usize = 16;

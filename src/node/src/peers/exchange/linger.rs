@@ -42,8 +42,9 @@ impl<K> Linger<K> {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn a_later_message_does_not_delay_an_earlier_one() {

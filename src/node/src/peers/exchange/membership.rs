@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use generation_env::types::peers::PeerNode;
+
 use super::{Delivery, Exchange};
 use crate::peers::link::Link;
 use crate::peers::{Liveness, PeerId};
-use crate::types::peers::PeerNode;
 
 impl Exchange {
     /// Sets the list of the other nodes. Connections to nodes that are no longer listed are closed in the next flush.

@@ -8,11 +8,12 @@ mod measuring;
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use generation_env::CoreId;
+use generation_env::types::mesh::PeerLiveness;
+use generation_env::types::peers::PeerLimits;
+
 use super::clock_sync::ClockSync;
-use crate::env::CoreId;
 use crate::peers::detector::Detector;
-use crate::types::mesh::PeerLiveness;
-use crate::types::peers::PeerLimits;
 
 /// See the module.
 pub(in crate::peers) struct Monitor {
@@ -116,8 +117,9 @@ impl Monitor {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn only_core_0_publishes_and_in_order() {

@@ -9,10 +9,11 @@ use std::net::SocketAddr;
 use std::ops::{Index, IndexMut, Range};
 use std::time::Instant;
 
-use crate::env::CoreId;
+use generation_env::CoreId;
+use generation_env::types::mesh::PeerLiveness;
+use generation_env::types::peers::PeerNode;
+
 use crate::peers::{PeerError, PeerId, PeerStats};
-use crate::types::mesh::PeerLiveness;
-use crate::types::peers::PeerNode;
 
 /// Whether a node's round trip is too long for the heartbeat interval.
 #[derive(Debug, Clone, Copy, Default)]

@@ -7,6 +7,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use generation_env::CoreId;
+use generation_env::types::config::{CoreConfig, Timing};
+use generation_env::types::peers::PeersConfig;
+use generation_env::types::time::earlier;
 use generation_proto::peer::{Class, Refusal};
 use generation_quic::{ConnectionKey, Driver};
 
@@ -17,13 +21,9 @@ use super::links::LinkTable;
 use super::nodes::NodeTable;
 use super::timers::Timers;
 use super::{Delivery, ReplyTo};
-use crate::env::CoreId;
 use crate::peers::calls::{Calls, Placed};
 use crate::peers::link::{Pending, Service};
 use crate::peers::{Payload, PeerError, PeerId};
-use crate::types::config::{CoreConfig, Timing};
-use crate::types::peers::PeersConfig;
-use crate::types::time::earlier;
 
 /// This core and its node.
 pub(super) struct Local {

@@ -74,8 +74,9 @@ impl Routes {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn a_route_is_silent_from_an_overdue_response_until_the_next() {

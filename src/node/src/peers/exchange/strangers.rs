@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use generation_env::types::config::CoreConfig;
+use generation_env::types::peers::PeerNode;
 use generation_proto::close_code;
 use generation_proto::peer::{Class, HEADER_LEN, PeerDecoder, PeerHello, control};
 use generation_quic::{ConnectionKey, Driver, Event};
@@ -17,8 +19,6 @@ use generation_quic::{ConnectionKey, Driver, Event};
 use super::expulsion::{self, JOINING};
 use super::nodes::NodeTable;
 use crate::peers::Routed;
-use crate::types::config::CoreConfig;
-use crate::types::peers::PeerNode;
 
 /// Connections of strangers whose hello is awaited, and strangers that are reported and not yet taken.
 const MAX_STRANGERS: usize = 8;

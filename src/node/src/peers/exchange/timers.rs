@@ -62,8 +62,9 @@ impl Timers {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn the_earliest_tick_fires_once() {

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
+use generation_env::types::view::CONTROLLER;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
@@ -39,7 +40,6 @@ use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::shards::Shards;
 use crate::raft::types::{ReplicaId, recoveries_of};
 use crate::raft::wire::{self, Wire};
-use crate::types::view::CONTROLLER;
 
 /// Timeout of that request.
 const TIMEOUT: Duration = Duration::from_secs(1);

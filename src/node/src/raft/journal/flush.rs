@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use generation_engine::journal::{BLOCK_BYTES, EntryKind, FRAME_HEADER_BYTES, FrameBuilder, Record, SealError};
 use generation_engine::mutants::{Mutant, active};
+use generation_env::disk::{Blocks, File, Open};
+use generation_env::types::failpoints;
 use openraft_rt::AsyncRuntime;
 
 use super::log::{is_commands, record_of};
 use super::paths::{DIRECTORY, segment_path};
 use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiters};
-use crate::env::disk::{Blocks, File, Open};
 use crate::raft::runtime::pass;
 use crate::raft::runtime::{CoreInstant, Runtime, Sleep, spawn};
-use crate::types::failpoints;
 
 /// After this long without anything to write, a frame without records covers the last one.
 const IDLE: Duration = Duration::from_millis(200);

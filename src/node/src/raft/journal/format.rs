@@ -4,11 +4,11 @@ use std::io;
 
 use generation_engine::format;
 use generation_engine::journal::identity::{self, Identity};
+use generation_env::disk::{BLOCK_BYTES, Open};
 
 use super::Journal;
 use super::open::write_identity;
 use super::paths::IDENTITY;
-use crate::env::disk::{BLOCK_BYTES, Open};
 
 impl Journal {
     /// The format that it is marked with; the first for a journal in memory.

@@ -11,11 +11,11 @@ use generation_engine::journal::{
     Writer,
 };
 use generation_engine::mutants::{Mutant, active};
+use generation_env::disk::{Disk, Open};
 
 use super::log::{ShardLog, from_record};
 use super::paths::{DIRECTORY, IDENTITY, NEW_IDENTITY, SEGMENT_PREFIX};
 use super::{Identity, IdentityError, Inner, Journal, JournalConfig, OpenError, Segment, State, flush};
-use crate::env::disk::{Disk, Open};
 use crate::raft::runtime::{Ambient, Stage, spawn_in};
 
 pub(super) async fn open(

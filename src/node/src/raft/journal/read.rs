@@ -4,10 +4,10 @@ use std::io;
 use std::rc::Rc;
 
 use generation_engine::journal::{Frame, Placement, Record};
+use generation_env::disk::File;
 
 use super::log::{bytes_of, from_record};
 use super::{Journal, State};
-use crate::env::disk::File;
 use crate::raft::types::Entry;
 
 /// Where the next entries are to be had.

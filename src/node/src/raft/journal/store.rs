@@ -8,6 +8,7 @@ use std::rc::Rc;
 use futures_util::{Stream, stream};
 use generation_engine::journal::Record;
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::failpoints;
 use openraft::OptionalSend;
 use openraft::errors::LeaderChanged;
 use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogReader, RaftLogStorage};
@@ -17,7 +18,6 @@ use super::{Journal, Owned, Waiting, disk_vote, log, read};
 use crate::raft::runtime::LocalOneshot;
 use crate::raft::runtime::pass;
 use crate::raft::types::{Commands, Entry, LeaderId, LogId, Payload, Types, Vote, from_journal, to_journal};
-use crate::types::failpoints;
 
 /// Entries read at once, in bytes; one at least. What a follower that catches up is sent in one message, and takes in between two turns
 /// of everybody else.

@@ -4,11 +4,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use generation_env::disk::Open;
 use openraft::storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _};
 
 use super::*;
-use crate::env::disk::Open;
 use crate::raft::runtime::{LocalOneshot, Runtime};
 use crate::raft::testing::{Bench, MemoryDisk};
 use crate::raft::types::{Commands, Entry, LeaderId, LogId, Payload, Vote};

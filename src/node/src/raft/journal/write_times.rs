@@ -36,8 +36,9 @@ impl WriteTimes {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn the_median_needs_several_recent_writes_and_ignores_a_stall() {

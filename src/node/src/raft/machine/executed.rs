@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 use generation_engine::machine::Machine;
+use generation_env::types::queue::TakeFront as _;
 
 use super::{State, StateMachine};
 use crate::raft::history::History;
 use crate::raft::types::{Entry, Payload};
-use crate::types::queue::TakeFront as _;
 
 impl StateMachine {
     /// Works with the state's open entry. A closed one must be [noted](Self::note_executed) next.

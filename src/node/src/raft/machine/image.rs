@@ -8,13 +8,13 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::snapshot_file::payload::{encode_entry, encode_state};
 use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 use generation_engine::{LongImage, Progress};
+use generation_env::disk::Open;
+use generation_env::types::failpoints;
 
 use super::Shared;
-use crate::env::disk::Open;
 use crate::raft::runtime::pass;
 use crate::raft::snapshot::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, encode_membership, path};
 use crate::raft::types::{SnapshotMeta, to_journal};
-use crate::types::failpoints;
 
 /// Bytes of a chunk of entries or sessions, roughly: a page of large values makes it longer.
 const CHUNK_BYTES: usize = 128 << 10;

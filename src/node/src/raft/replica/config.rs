@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use generation_env::types::config::Timing;
 use openraft::{Config, SnapshotPolicy};
 
 use crate::raft::machine::MachineConfig;
 use crate::raft::types::{Place, ReplicaId};
-use crate::types::config::Timing;
 
 /// How a replica starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

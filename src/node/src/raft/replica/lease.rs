@@ -60,8 +60,9 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     /// Asks one lease about times in milliseconds: now, total suspension, acknowledgement. The election timeout is 300 ms.
     fn lease() -> impl Fn(u64, u64, u64) -> bool {

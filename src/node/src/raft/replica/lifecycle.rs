@@ -10,6 +10,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
+use generation_env::disk::Disk;
+use generation_env::types::failpoints;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use openraft::metrics::RaftServerMetrics;
@@ -26,7 +28,6 @@ use super::snapshot_receiver::SnapshotReceiver;
 use super::sole_voter::SoleVoter;
 use super::status::KnownMembers;
 use super::{Inner, Replica};
-use crate::env::disk::Disk;
 use crate::raft::journal::Journal;
 use crate::raft::machine::{Carried, Hurry, StateMachine};
 use crate::raft::network::Network;
@@ -34,7 +35,6 @@ use crate::raft::runtime::pass;
 use crate::raft::runtime::{Ambient, CoreInstant, WatchReceiver};
 use crate::raft::transport::Transport;
 use crate::raft::types::{ReplicaId, Types};
-use crate::types::failpoints;
 
 /// Why a replica could not start.
 #[derive(Debug, thiserror::Error)]

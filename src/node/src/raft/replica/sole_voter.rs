@@ -83,8 +83,9 @@ impl SoleVoter {
 mod tests {
     use std::time::Duration;
 
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn rounds_do_not_overlap_and_a_new_view_starts_one_early() {

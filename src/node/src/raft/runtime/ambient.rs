@@ -8,32 +8,33 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use generation_env::Env;
+use generation_env::types::failpoints;
+
 use super::scheduler::{Scheduler, Stage, Task};
 use super::turn;
-use crate::env::Env;
-use crate::types::failpoints;
 
 /// What openraft needs of an [`Env`]. Unit tests implement it alone.
 pub trait Ambient {
-    /// As [`Environment::now`](crate::env::Environment::now).
+    /// As [`Environment::now`](generation_env::Environment::now).
     fn now(&self) -> Instant;
 
-    /// As [`Environment::since_boot`](crate::env::Environment::since_boot).
+    /// As [`Environment::since_boot`](generation_env::Environment::since_boot).
     fn since_boot(&self) -> Duration;
 
     /// A moment of this core's past that does not change.
     fn origin(&self) -> Instant;
 
-    /// As [`Environment::fill_random`](crate::env::Environment::fill_random).
+    /// As [`Environment::fill_random`](generation_env::Environment::fill_random).
     fn fill_random(&self, bytes: &mut [u8]);
 
     /// As [`Env::spawn`].
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()>>>);
 
-    /// As [`Environment::sleep_until`](crate::env::Environment::sleep_until).
+    /// As [`Environment::sleep_until`](generation_env::Environment::sleep_until).
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Future<Output = ()>>>;
 
-    /// As [`Environment::point`](crate::env::Environment::point).
+    /// As [`Environment::point`](generation_env::Environment::point).
     fn point(&self, _point: &'static str) {}
 
     /// What runs its tasks, if a core's loop does that and not the environment.

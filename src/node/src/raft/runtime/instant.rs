@@ -30,7 +30,7 @@ impl CoreInstant {
         Self(now)
     }
 
-    /// The same as a moment of [`crate::env::Environment::now`].
+    /// The same as a moment of [`generation_env::Environment::now`].
     pub fn get(self) -> Instant {
         self.0
     }

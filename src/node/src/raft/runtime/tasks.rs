@@ -7,10 +7,11 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Instant;
 
+use generation_env::Env;
+
 use super::ambient::{self, Ambient, Entered, within};
 use super::scheduler::{Scheduler, Stage, Task};
 use super::turn;
-use crate::env::Env;
 
 /// The tasks of a core. They end when this is dropped.
 pub(crate) struct Tasks {

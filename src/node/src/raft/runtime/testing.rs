@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
+use generation_env::types::time::test_origin;
+
 use super::{Ambient, Driver, Scheduler, Tasks, within};
-use crate::types::time::test_origin;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use generation_env::types::config::Replication;
 use openraft_rt::Instant as _;
 
 use super::Shards;
@@ -20,7 +21,6 @@ use super::schedule::{Backlog, Log, Speed};
 use crate::raft::replica::Replica;
 use crate::raft::runtime::CoreInstant;
 use crate::raft::snapshot::Pacing;
-use crate::types::config::Replication;
 
 /// The most snapshots that the journal has running at once.
 const MAX_RUNNING: usize = 4;

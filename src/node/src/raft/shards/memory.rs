@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use generation_env::types::memory::Charge;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Shards;
@@ -21,7 +22,6 @@ use crate::raft::journal::URGENT_FILL;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Pacing;
-use crate::types::memory::Charge;
 
 /// The fill from which a log without a disk is shortened by snapshots.
 const SNAPSHOT_FILL: f32 = 0.4;

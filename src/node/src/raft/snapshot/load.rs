@@ -9,9 +9,9 @@ use generation_engine::session::SessionTable;
 use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
 use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
 use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
+use generation_env::disk::{File, ReadBytes};
 
 use super::{Pace, SnapshotFile, damaged, meta};
-use crate::env::disk::{File, ReadBytes};
 use crate::raft::types::MachineConfig;
 use crate::raft::types::SnapshotMeta;
 

@@ -11,9 +11,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
-use crate::types::memory::Gauge;
+use generation_env::types::memory::Gauge;
 use openraft_rt::AsyncRuntime as _;
+
+use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
 
 /// How many times as long as it has worked the image rests: it takes a quarter of the core at most.
 const REST: u32 = 3;

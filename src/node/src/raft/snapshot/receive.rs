@@ -5,11 +5,11 @@ use std::rc::Rc;
 
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::snapshot_file::{Decoder, chunk_len};
+use generation_env::disk::{Disk, File, Open};
+use generation_env::types::failpoints;
 
 use super::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, damaged, meta, path, read_chunk, remove};
-use crate::env::disk::{Disk, File, Open};
 use crate::raft::runtime::pass;
-use crate::types::failpoints;
 
 /// In the name of a file that is being received.
 const RECEIVING: &str = "-incoming-";

@@ -4,9 +4,9 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::snapshot_file::{ChunkKind, Decoder};
+use generation_env::disk::File;
 
 use super::{SnapshotFile, damaged, read_chunk};
-use crate::env::disk::File;
 use crate::raft::runtime::yield_now;
 
 /// A snapshot on its way out.

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use generation_env::types::view::{View, Views};
 use generation_placement::cluster::records::{Config, Node, RecordKey, key_of};
 use generation_placement::cluster::{Cluster, placement};
 
 use super::*;
 use crate::raft::joining::Placement;
-use crate::types::view::{View, Views};
 
 /// The other members of the controller, which have these records. Without any they do not answer.
 fn members(records: Rc<RefCell<Option<Cluster>>>) -> Others {

@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use generation_access::messages::Source;
-
-use crate::types::stats::NodeStats;
+use generation_env::types::stats::NodeStats;
 
 /// Events of each kind that one core logs in a window.
 const WINDOW: Duration = Duration::from_secs(1);

@@ -5,9 +5,9 @@
 use std::net::SocketAddr;
 
 use generation_access::Denial;
+use generation_env::types::stats::NodeStats;
 
 use super::Access;
-use crate::types::stats::NodeStats;
 
 /// The address in the log for a client of another node.
 pub(in crate::service) const UNKNOWN_ADDRESS: SocketAddr =

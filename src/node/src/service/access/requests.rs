@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use generation_access::Permission;
 use generation_access::messages::{self, Versioned, Whoami};
+use generation_env::types::stats::NodeStats;
 use generation_proto::access::Verb;
 use generation_proto::{Operation, Request, Status};
 
 use super::rules::{self, Lack};
 use super::{Access, Principal, Proof};
-use crate::types::stats::NodeStats;
 
 /// What access control makes of a request.
 pub(in crate::service) enum Decision {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use generation_env::types::stats::NodeStats;
 use generation_proto::close_code;
 
 use super::{Access, Proof};
 use crate::service::clients::{ClientId, Clients};
 use crate::service::principal::Watched;
-use crate::types::stats::NodeStats;
 
 /// Different certificate chains that are verified in one tick. Each takes a signature check or more.
 const VERIFIED_PER_TICK: usize = 256;

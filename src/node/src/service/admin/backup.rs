@@ -8,6 +8,8 @@ use generation_engine::batch::{MAX_RAISED_INDEX, Operation};
 use generation_engine::format::Feature;
 use generation_engine::machine::Machine;
 use generation_engine::settings::{Key, Settings};
+use generation_env::types::config::ScheduleReport;
+use generation_env::types::origin::Origin;
 use generation_proto::Status;
 use generation_proto::backup::{Backup, Description, MAX_PIECE_LEN, Piece};
 
@@ -16,8 +18,6 @@ use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
 use crate::shard::group::{Group, Refused};
 use crate::shard::local::{LocalShards, Member};
-use crate::types::config::ScheduleReport;
-use crate::types::origin::Origin;
 
 /// What a backup request works with.
 pub(in crate::service) struct BackupContext<'a> {

@@ -321,8 +321,9 @@ pub(super) fn parts(name: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     fn waiter(number: u64) -> Waiter {
         Waiter { home: (1, 0), number }

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_env::types::mesh::{BudgetMail, MeshMessage};
+use generation_env::types::view::CONTROLLER;
 
 use crate::cluster::budgets::message::Message;
 use crate::peers::{Kind, PeerId, Peers};
@@ -10,8 +12,6 @@ use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
 use crate::service::router::Router;
 use crate::shard::local::LocalShards;
-use crate::types::mesh::{BudgetMail, MeshMessage};
-use crate::types::view::CONTROLLER;
 
 /// How often an unchanged notice is repeated.
 pub(super) const REPEAT: Duration = Duration::from_secs(1);

@@ -4,10 +4,10 @@ use generation_engine::batch;
 use generation_engine::format::Feature;
 use generation_engine::session::KeyShare;
 use generation_engine::session::keys::Claim;
+use generation_env::types::origin::Origin;
 use generation_proto::{Idempotency, Operation, Request, ShardSession, Status};
 
 use super::Dispatcher;
-use crate::types::origin::Origin;
 
 const _: () = assert!(
     ShardSession::LOW_PRIORITY == generation_engine::session::KEY_SESSIONS,

@@ -1,5 +1,6 @@
 //! Refuses a request that was routed otherwise than its database is placed on this node.
 
+use generation_env::types::view::View;
 use generation_proto::Status;
 use generation_proto::request::Scope;
 use generation_proto::watch::Watch;
@@ -8,7 +9,6 @@ use super::{Admitted, Dispatcher};
 use crate::service::clients::Frontend;
 use crate::service::inbox::Source;
 use crate::service::parts::Parts;
-use crate::types::view::View;
 
 impl Dispatcher<'_, '_> {
     /// Whether a request for keys may go on. If not, it has been refused.

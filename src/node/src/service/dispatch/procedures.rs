@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use generation_engine::format::Feature;
+use generation_env::types::origin::Origin;
 use generation_proto::collection::Load;
 use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
@@ -12,7 +13,6 @@ use crate::service::access::Caller;
 use crate::service::clients::Frontend;
 use crate::service::inbox::{Incoming, Source};
 use crate::service::procedures::Queued;
-use crate::types::origin::Origin;
 
 impl Dispatcher<'_, '_> {
     /// Queues a procedure here, or sends it on. Unless it `may_forward`, it stays on this node.

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Cursor, EntryRef, Shard, Version};
+use generation_env::types::origin::Origin;
 use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{Page, PageEntry, ReplyTemplate};
@@ -12,7 +13,6 @@ use generation_proto::{Consistency, ReplyOptions, Status};
 use super::{Executor, NOT_A_STRING};
 use crate::service::batcher::Reader;
 use crate::shard::group::PageKind;
-use crate::types::origin::Origin;
 
 /// How fresh the state is that reads are served from.
 #[derive(Debug, Clone, Copy)]

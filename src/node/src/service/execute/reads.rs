@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Shard, Version};
+use generation_env::types::origin::Origin;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, ReplyOptions, Status};
 
@@ -17,7 +18,6 @@ use crate::service::batcher::{Batch, Reader, recycle};
 use crate::service::inbox::{Incoming, PAGE_WORK, WORK};
 use crate::shard::group::withheld;
 use crate::shard::group::{self, Executed, Group, Read, Readiness, Refused, Token, What};
-use crate::types::origin::Origin;
 
 /// The reads that a state could not answer.
 #[derive(Default)]

@@ -2,10 +2,10 @@
 
 use generation_engine::machine::Reply;
 use generation_engine::{Outcome, Shard};
+use generation_env::types::origin::Origin;
 use generation_proto::{ReplyOptions, Status};
 
 use super::Executor;
-use crate::types::origin::Origin;
 
 /// Whether a write's result says that it did not fit.
 #[inline]

@@ -9,13 +9,13 @@ use generation_engine::atomic::{Atomic, Request};
 use generation_engine::batch::Operation;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
+use generation_env::types::origin::Origin;
 
 use super::Executor;
 use crate::service::batcher::{Batch, Reader};
 use crate::service::replies::Replies;
 use crate::shard::group::Refused;
 use crate::shard::local::Member;
-use crate::types::origin::Origin;
 
 impl Executor<'_> {
     /// Refuses the writes of a batch that may not go to this shard, and the lookups that would be served at once.

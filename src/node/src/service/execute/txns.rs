@@ -2,6 +2,7 @@
 
 use generation_engine::atomic::Answer;
 use generation_engine::{Shard, Victim};
+use generation_env::types::origin::Origin;
 use generation_proto::{ReplyMeta, ReplyOptions, Status};
 
 use super::lookups::Freshness;
@@ -9,7 +10,6 @@ use super::{Executor, NOT_A_STRING};
 use crate::service::atomic;
 use crate::service::batcher::Reader;
 use crate::shard::group::What;
-use crate::types::origin::Origin;
 
 /// Bytes of answers to read-only transactions in one turn, after which more are refused: a short request can name long values.
 const TURN_BYTES: usize = 64 << 20;

@@ -6,6 +6,7 @@ use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::keys::Receipt;
 use generation_engine::{Command, Outcome};
+use generation_env::types::origin::Origin;
 use generation_proto::{ReplyOptions, Status};
 
 use super::lookups::Freshness;
@@ -15,7 +16,6 @@ use crate::service::batcher::{Batch, recycle};
 use crate::service::replies::Replies;
 use crate::shard::group::{Executed, Group, Refused, Token};
 use crate::shard::proposer::{Answer, Write};
-use crate::types::origin::Origin;
 
 /// A turn's writes to one shard are bulk writes if their keys and values are longer than this: the smallest frame of the journal.
 pub(in crate::service) const BULK_BYTES: usize = 4 << 10;

@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use generation_env::types::origin::Origin;
 use generation_proto::Opcode;
 use generation_proto::collection::Query;
 use generation_proto::diagnostics::SlowRequest;
@@ -10,7 +11,6 @@ use generation_redis::procedure::{commands_in, units_in, visit_some_uses, visit_
 
 use super::{Observer, Subject, micros};
 use crate::raft::runtime::current;
-use crate::types::origin::Origin;
 
 /// The units of a sampled procedure that are read, and the keys of those that are counted. They stand for all.
 const SAMPLED_KEYS: usize = 8;

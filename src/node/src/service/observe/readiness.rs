@@ -9,13 +9,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use generation_env::types::fitness::DiskFault;
+use generation_env::types::view::CONTROLLER;
 use generation_proto::diagnostics::{Reason, Unready};
 
 use crate::raft::types::ReplicaId;
 use crate::service::router::Router;
 use crate::shard::group::{GroupContext, Replica};
-use crate::types::fitness::DiskFault;
-use crate::types::view::CONTROLLER;
 
 /// The age of a successful probe at which the next begins, and at which it no longer counts. The difference covers an election.
 const REFRESH: Duration = Duration::from_millis(500);

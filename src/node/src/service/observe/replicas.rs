@@ -1,9 +1,9 @@
 //! The counters and gauges of one core's replicas and journal.
 
 use bytes::BytesMut;
+use generation_env::types::stats;
 
 use crate::shard::group::GroupContext;
-use crate::types::stats;
 
 /// Appends them to the core's part of `Stats`.
 pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {

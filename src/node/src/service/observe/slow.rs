@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use generation_env::types::ids::CoreId;
+use generation_env::types::origin::Origin;
 use generation_proto::diagnostics::{Detail, SlowRequest};
 
 use super::Subject;
-use crate::types::ids::CoreId;
-use crate::types::origin::Origin;
 
 /// Entries that a core keeps.
 const KEPT: usize = 64;

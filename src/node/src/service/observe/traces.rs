@@ -8,6 +8,8 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use generation_env::types::ids::CoreId;
+use generation_env::types::origin::Origin;
 use generation_proto::Frame;
 use generation_proto::diagnostics::{Span, Stage};
 use generation_proto::trace::TraceContext;
@@ -20,8 +22,6 @@ use crate::service::clients::Frontend;
 use crate::service::inbox::{Incoming, Moment, Source};
 use crate::service::tally::OpenSpan;
 use crate::shard::timing::Timeline;
-use crate::types::ids::CoreId;
-use crate::types::origin::Origin;
 
 /// Requests traced in one tick. One counts again for every [`COPIED_BYTES`], because its frame is copied.
 const PER_TICK: usize = 50;

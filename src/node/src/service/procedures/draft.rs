@@ -3,6 +3,8 @@
 use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Claim, Cursor, DATABASES, Misfit, Need, Shard, Unit};
+use generation_env::types::stats::NodeStats;
+use generation_env::types::time::ShardTime;
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
 use generation_redis::procedure::{
@@ -17,8 +19,6 @@ use crate::service::keyspace::Keys;
 use crate::service::refusals::MISPLACED;
 use crate::shard::entry::Entry;
 use crate::shard::writer::ENTRY_BYTES;
-use crate::types::stats::NodeStats;
-use crate::types::time::ShardTime;
 
 /// Entries that a command may look at to list a page of keys.
 const PAGE_WORK: usize = 16 << 10;

@@ -5,11 +5,12 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use generation_env::types::config::NodeLimits;
+use generation_env::types::queue::TakeFront as _;
+
 use super::Queued;
 use crate::service::accounts::{Account, Claim, Load};
 use crate::shard::writer::LOCK_TIMEOUT;
-use crate::types::config::NodeLimits;
-use crate::types::queue::TakeFront as _;
 
 /// Procedures that wait on a core. Beyond its share of them, an identity is answered `Busy`.
 const MAX_QUEUED: Load = Load {

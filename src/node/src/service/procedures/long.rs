@@ -18,6 +18,7 @@ use std::time::Duration;
 use generation_engine::Misfit;
 use generation_engine::atomic::{Effects, Scope, Stage};
 use generation_engine::machine::Reply;
+use generation_env::types::config::NodeLimits;
 use generation_redis::procedure::{Finished, Runner, out_of_memory, stopped};
 
 use super::draft::Fate;
@@ -25,7 +26,6 @@ use super::running::{Running, Tools, kept_results, session_of};
 use crate::shard::entry::{Entry, of_procedure};
 use crate::shard::group::Token;
 use crate::shard::writer::Landing;
-use crate::types::config::NodeLimits;
 
 /// How many times its running time a procedure may take with its waits for the log and for other work.
 pub(in crate::service) const WAIT_FACTOR: u32 = 3;

@@ -12,6 +12,7 @@ use generation_engine::Need;
 use generation_engine::atomic::Answer;
 use generation_engine::machine::{Reply, Standing};
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::origin::Origin;
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
 use generation_redis::procedure::{Finished, is_retry, statuses, stopped, visit_uses};
@@ -27,7 +28,6 @@ use crate::shard::entry::Entry;
 use crate::shard::group::{Refused, Token};
 use crate::shard::timing::Described;
 use crate::shard::writer::{Landing, Page};
-use crate::types::origin::Origin;
 
 /// Procedures of a round, and the bytes of their results after which it takes no more.
 const MAX_PROCEDURES: usize = 1_024;

@@ -7,6 +7,7 @@ use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Mark, Need, Unit, Version};
+use generation_env::types::time::ShardTime;
 use generation_redis::procedure::{Finished, Run, Runner};
 
 use super::Queued;
@@ -18,7 +19,6 @@ use crate::service::observe::EndedProcedure;
 use crate::shard::entry::{Entry, of_procedure};
 use crate::shard::group::Token;
 use crate::shard::writer::Landing;
-use crate::types::time::ShardTime;
 
 /// The longest results that are logged for a procedure that wrote, and for one that did not. The latter can run again if they are lost.
 const KEPT_RESULT_BYTES: usize = 4 << 20;

@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use generation_env::types::memory::{Charge, Gauge};
 use generation_proto::shares;
 
 use crate::service::accounts::Account;
 use crate::service::channels::Channels;
-use crate::types::memory::{Charge, Gauge};
 
 /// How long an identity's watchers wait without progress before one goes regardless.
 const PATIENCE: Duration = Duration::from_secs(1);

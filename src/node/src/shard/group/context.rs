@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use generation_env::types::view::Views;
+
 use super::ready::ReadySet;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::controller::Controller;
@@ -18,7 +20,6 @@ use crate::shard::assignment::Assignment;
 use crate::shard::confirmer::Confirmer;
 use crate::shard::linger::Linger;
 use crate::shard::relocator::Relocator;
-use crate::types::view::Views;
 
 /// Leader hints from other nodes, by shard: epoch, term and node.
 pub(crate) type Hints = Rc<RefCell<BTreeMap<u16, (u32, u64, u64)>>>;

@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::machine::Reply;
+use generation_env::types::origin::Origin;
 use generation_proto::Consistency;
 use generation_proto::request::Scan;
 
 use crate::raft::replica::ReadError;
 use crate::shard::confirmer::Confirmed;
 use crate::shard::timing::Timeline;
-use crate::types::origin::Origin;
 
 /// Waiting reads of a shard, above which more are `Busy`.
 const READS_WAITING: usize = 16_384;
@@ -261,9 +261,10 @@ impl PostponedReads {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
     use crate::raft::types::{LogId, Vote};
-    use crate::types::time::test_origin;
 
     const SECOND: Duration = Duration::from_secs(1);
 

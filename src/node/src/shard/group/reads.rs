@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::origin::Origin;
 use generation_proto::Consistency;
 use generation_proto::placement::Routing;
 
@@ -13,7 +14,6 @@ use super::{Group, Replica};
 use crate::raft::runtime::current;
 use crate::shard::confirmer::Reads;
 use crate::shard::timing::Timeline;
-use crate::types::origin::Origin;
 
 /// For how long after a `ReadIndex` round the reads in the session of a whole node need none.
 const NODE_SESSION_AGE: Duration = Duration::from_secs(1);

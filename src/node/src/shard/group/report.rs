@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use generation_env::types::fitness::DiskFault;
+use generation_env::types::stats;
 use generation_proto::map::{Replica as MapReplica, Shard as MapShard};
 
 use super::{Group, Replica};
 use crate::cluster::affinity::Role;
 use crate::cluster::controller::led_by;
 use crate::cluster::controller::report::Led;
-use crate::types::fitness::DiskFault;
-use crate::types::stats;
 
 /// For how long a leader has had no acknowledgement from a majority.
 #[derive(Debug, Default)]
@@ -171,8 +171,9 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn only_an_uninterrupted_loss_of_the_quorum_counts() {

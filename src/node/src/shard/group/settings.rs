@@ -8,10 +8,10 @@ use generation_engine::batch::Operation;
 use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 use generation_engine::{Policy, Rule};
+use generation_env::types::time::{Reading, ShardTime};
 
 use super::{Group, Replica, Token};
 use crate::shard::proposer::{Answer, Write};
-use crate::types::time::{Reading, ShardTime};
 
 /// The least time between an adjustment that openraft has refused and the next. It refuses at once, for as long as a transfer of the
 /// leadership lasts, so without a pause the core would do nothing else.

@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use generation_env::types::origin::Origin;
+
 use super::Group;
 use crate::raft::replica::SnapshotError;
-use crate::types::origin::Origin;
 
 /// Waiting snapshot requests of a shard, above which more are `Busy`.
 const SNAPSHOTS_WAITING: usize = 64;

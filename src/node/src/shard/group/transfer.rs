@@ -169,8 +169,9 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
+    use generation_env::types::time::test_origin;
+
     use super::*;
-    use crate::types::time::test_origin;
 
     #[test]
     fn the_target_is_notified_once_after_proposals_have_drained() {

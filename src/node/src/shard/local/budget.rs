@@ -4,11 +4,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
+use generation_env::types::time::Reading;
 use generation_placement::budget::Usage;
 
 use super::Member;
 use crate::shard::allotment::{Allotment, Room};
-use crate::types::time::Reading;
 
 impl Member {
     /// Whether the cluster's format lets its budget change.

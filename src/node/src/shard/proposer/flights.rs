@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::failpoints;
+use generation_env::types::queue::TakeFront as _;
 
 use super::{Answer, Context};
 use crate::raft::replica::Outcome;
@@ -15,8 +17,6 @@ use crate::raft::runtime::pass;
 use crate::raft::types::{LeaderId, LogId, Replies};
 use crate::shard::timing::Landed;
 use crate::shard::writer::{Arrival, Gathered, Landing, Open};
-use crate::types::failpoints;
-use crate::types::queue::TakeFront as _;
 
 /// An entry that was proposed.
 #[derive(Debug)]

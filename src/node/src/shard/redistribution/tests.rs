@@ -10,10 +10,10 @@ use bytes::Bytes;
 use generation_engine::batch::BatchWriter;
 use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Condition, ShardConfig};
+use generation_env::disk::{Directory, File, OpenFile, ReadBytes, Reading};
 use openraft_rt::AsyncRuntime as _;
 
 use super::*;
-use crate::env::disk::{Directory, File, OpenFile, ReadBytes, Reading};
 use crate::raft::journal::JournalConfig;
 use crate::raft::machine::MachineConfig;
 use crate::raft::replica::{Beginning, Replica, ReplicaConfig, Timing};

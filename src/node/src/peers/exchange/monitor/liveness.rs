@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use generation_env::types::mesh::PeerLiveness;
 use generation_proto::close_code;
 use generation_proto::peer::{Ping, control};
 use generation_quic::{ConnectionKey, Driver};
@@ -12,7 +13,6 @@ use crate::peers::Liveness;
 use crate::peers::detector::Finding;
 use crate::peers::exchange::Delivery;
 use crate::peers::exchange::pool::Pool;
-use crate::types::mesh::PeerLiveness;
 
 impl Monitor {
     /// Queues what gossip reports of a node. It is ignored for a node that is monitored directly.

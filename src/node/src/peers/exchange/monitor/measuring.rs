@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use generation_env::types::config::Timing;
 use generation_proto::close_code;
 use generation_proto::peer::control;
 use generation_quic::Driver;
@@ -13,7 +14,6 @@ use generation_quic::Driver;
 use super::Monitor;
 use crate::peers::exchange::nodes::Distance;
 use crate::peers::exchange::pool::Pool;
-use crate::types::config::Timing;
 
 /// How long a round trip must stay too long before it is logged: a burst of traffic lengthens it for a moment.
 const TOO_DISTANT_FOR: Duration = Duration::from_secs(10);

@@ -231,21 +231,21 @@ pub struct ForwardedReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Agreed {
     /// The newest format that may be used.
-    pub(crate) format: u8,
+    pub format: u8,
     /// The values that the cluster has decided. For the other keys each shard keeps what it has.
-    pub(crate) decided: Settings,
+    pub decided: Settings,
     /// A value for every key: for this node's limits, and for shards that have had no write yet.
-    pub(crate) effective: Settings,
+    pub effective: Settings,
     /// Whether `effective` rests on the cluster's records, or on the files of a majority of the nodes.
-    pub(crate) is_informed: bool,
+    pub is_informed: bool,
     /// With a fixed node list: the settings of each database that a majority of the files has.
-    pub(crate) databases: [Option<Database>; DATABASES as usize],
+    pub databases: [Option<Database>; DATABASES as usize],
 }
 
 impl Agreed {
     /// Whether all nodes understand `feature`.
     #[inline]
-    pub(crate) const fn supports(&self, feature: Feature) -> bool {
+    pub const fn supports(&self, feature: Feature) -> bool {
         format::supports(self.format, feature)
     }
 }
@@ -279,7 +279,7 @@ pub struct Led {
 
 impl Led {
     /// The hint that is announced to other nodes.
-    pub(crate) const fn hint(&self) -> LeaderHint {
+    pub const fn hint(&self) -> LeaderHint {
         LeaderHint {
             shard: self.shard,
             epoch: self.epoch,
@@ -299,4 +299,4 @@ pub struct Held {
 
 /// A step in moving a replica between two cores. Only the relocator knows its content.
 #[derive(Debug)]
-pub struct Relocation(pub(crate) Box<dyn Any + Send>);
+pub struct Relocation(pub Box<dyn Any + Send>);

@@ -254,7 +254,7 @@ pub enum Membership {
 
 impl NodeLimits {
     /// The limits of a shard's table of sessions.
-    pub(crate) fn sessions(&self) -> SessionLimits {
+    pub fn sessions(&self) -> SessionLimits {
         SessionLimits {
             idle_ms: u64::try_from(self.session_idle.as_millis()).unwrap_or(u64::MAX),
             max_bytes: self.session_bytes,

@@ -45,6 +45,8 @@ use generation_quic::DriverStats;
 
 use crate::types::gossip::Gossip;
 
+/// Defines a struct of counters, with their names.
+#[macro_export]
 macro_rules! counters {
     ($(#[doc = $about:literal])+ $type:ident { $($(#[doc = $doc:literal])+ $name:ident,)+ }) => {
         $(#[doc = $about])+
@@ -64,7 +66,7 @@ macro_rules! counters {
         }
     };
 }
-pub(crate) use counters;
+pub use crate::counters;
 
 counters! {
 /// Counters of one core since its start, and a few gauges.
@@ -208,11 +210,11 @@ NodeStats {
 
 impl NodeStats {
     /// Reads plus writes.
-    pub(crate) fn operations(&self) -> u64 {
+    pub fn operations(&self) -> u64 {
         self.reads + self.writes
     }
 
-    pub(crate) fn add_driver(&mut self, driver: &DriverStats, connections: usize) {
+    pub fn add_driver(&mut self, driver: &DriverStats, connections: usize) {
         self.connections = connections as u64;
         self.connections_accepted = driver.accepted;
         self.connections_established = driver.connected;
@@ -248,7 +250,7 @@ fn of_shard(shard: &Shard, core: u16, (index, hash): (u64, u128)) -> [(&'static 
 }
 
 /// Appends the counters of one core.
-pub(crate) fn encode_core(core: u16, stats: &NodeStats, out: &mut BytesMut) {
+pub fn encode_core(core: u16, stats: &NodeStats, out: &mut BytesMut) {
     for (name, value) in NodeStats::NAMES.iter().zip(stats.values()) {
         Stat {
             name: &format!("core.{core}.{name}"),
@@ -259,7 +261,7 @@ pub(crate) fn encode_core(core: u16, stats: &NodeStats, out: &mut BytesMut) {
 }
 
 /// Appends the counters of a shard; `state` is the log index that it has applied, and its digest.
-pub(crate) fn encode_shard(number: u16, shard: &Shard, core: u16, state: (u64, u128), out: &mut BytesMut) {
+pub fn encode_shard(number: u16, shard: &Shard, core: u16, state: (u64, u128), out: &mut BytesMut) {
     for (name, value) in of_shard(shard, core, state) {
         let name = &format!("shard.{number}.{name}");
         Stat { name, value }.encode(out);
@@ -267,7 +269,7 @@ pub(crate) fn encode_shard(number: u16, shard: &Shard, core: u16, state: (u64, u
 }
 
 /// Appends more counters of a shard.
-pub(crate) fn encode_of_shard(number: u16, counters: &[(&str, u64)], out: &mut BytesMut) {
+pub fn encode_of_shard(number: u16, counters: &[(&str, u64)], out: &mut BytesMut) {
     for &(name, value) in counters {
         let name = &format!("shard.{number}.{name}");
         Stat { name, value }.encode(out);
@@ -308,29 +310,29 @@ const SUMMED: &[&str] = &[
 ];
 
 /// Values in the order of [`FLAGS`].
-pub(crate) type Flags = [u64; FLAGS.len()];
+pub type Flags = [u64; FLAGS.len()];
 
 /// Appends a core's [`FLAGS`].
-pub(crate) fn encode_flags(core: u16, flags: Flags, out: &mut BytesMut) {
+pub fn encode_flags(core: u16, flags: Flags, out: &mut BytesMut) {
     for (name, value) in FLAGS.iter().zip(flags) {
         encode_of_core(core, name, value, out);
     }
 }
 
 /// Appends one more counter of a core.
-pub(crate) fn encode_of_core(core: u16, name: &str, value: u64, out: &mut BytesMut) {
+pub fn encode_of_core(core: u16, name: &str, value: u64, out: &mut BytesMut) {
     let name = &format!("core.{core}.{name}");
     Stat { name, value }.encode(out);
 }
 
 /// Appends a counter of the whole node.
-pub(crate) fn encode_of_node(name: &str, value: u64, out: &mut BytesMut) {
+pub fn encode_of_node(name: &str, value: u64, out: &mut BytesMut) {
     let name = &format!("node.{name}");
     Stat { name, value }.encode(out);
 }
 
 /// Appends the gossip counters.
-pub(crate) fn encode_gossip(gossip: &dyn Gossip, out: &mut BytesMut) {
+pub fn encode_gossip(gossip: &dyn Gossip, out: &mut BytesMut) {
     gossip.count(&mut |name, value| {
         let name = &format!("node.gossip_{name}");
         Stat { name, value }.encode(out);
@@ -338,7 +340,7 @@ pub(crate) fn encode_gossip(gossip: &dyn Gossip, out: &mut BytesMut) {
 }
 
 /// Appends the node's totals over the cores' counters in `parts`.
-pub(crate) fn encode_totals(parts: &[u8], out: &mut BytesMut) {
+pub fn encode_totals(parts: &[u8], out: &mut BytesMut) {
     let mut flags = [None; FLAGS.len()];
     let mut totals = vec![0_u64; NodeStats::NAMES.len()];
     let mut sums: BTreeMap<&str, u64> = BTreeMap::new();

@@ -26,7 +26,7 @@ const UNCONVERTED_MS: i64 = 100;
 
 /// How this node's wall clock compares with the other nodes'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// A majority of the nodes, this one included, has the same time.
     Agreed,
     /// It is far from the median.
@@ -45,9 +45,9 @@ enum Trust {
 
 /// The node's clocks at one moment.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reading {
+pub struct Reading {
     /// The wall clock as it is, in Unix milliseconds.
-    pub(crate) wall_ms: u64,
+    pub wall_ms: u64,
     uptime_ms: i64,
     /// Filtered wall time minus uptime.
     base_ms: i64,
@@ -67,7 +67,7 @@ struct Step {
 
 /// One core's filter of the wall clock.
 #[derive(Debug, Default)]
-pub(crate) struct NodeClock {
+pub struct NodeClock {
     base_ms: i64,
     accepted_ms: i64,
     is_confirmed: bool,
@@ -77,7 +77,7 @@ pub(crate) struct NodeClock {
 }
 
 impl NodeClock {
-    pub(crate) fn new(logs: bool) -> Self {
+    pub fn new(logs: bool) -> Self {
         Self {
             logs,
             ..Self::default()
@@ -85,7 +85,7 @@ impl NodeClock {
     }
 
     /// Filters a reading of the wall clock, given the time since boot including suspensions.
-    pub(crate) fn read(&mut self, wall_ms: u64, uptime_ms: u64) -> Reading {
+    pub fn read(&mut self, wall_ms: u64, uptime_ms: u64) -> Reading {
         let uptime_ms = uptime_ms.cast_signed();
         let observed_ms = wall_ms.cast_signed().saturating_sub(uptime_ms);
         let by_ms = observed_ms.saturating_sub(self.base_ms);
@@ -116,7 +116,7 @@ impl NodeClock {
     }
 
     /// Applies a comparison with the other nodes' clocks. Call it several times a second.
-    pub(crate) fn judge(&mut self, verdict: Verdict, reading: &Reading) {
+    pub fn judge(&mut self, verdict: Verdict, reading: &Reading) {
         let Some(step) = &mut self.held else {
             if verdict != Verdict::Unknown {
                 self.is_confirmed = verdict == Verdict::Agreed;
@@ -149,7 +149,7 @@ impl NodeClock {
     }
 
     /// The size of the step that is being held back, or 0.
-    pub(crate) fn held_ms(&self) -> u64 {
+    pub fn held_ms(&self) -> u64 {
         let reported = self.held.filter(|step| step.is_reported);
         reported.map_or(0, |step| step.by_ms.unsigned_abs())
     }
@@ -157,26 +157,26 @@ impl NodeClock {
 
 /// A shard's clock at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ShardTime {
+pub struct ShardTime {
     /// What writes are stamped with, and what reads and sweeps compare expiry times with.
-    pub(crate) now_ms: u64,
+    pub now_ms: u64,
     /// How far that is ahead of the wall clock.
     lead_ms: i64,
 }
 
 impl ShardTime {
     /// The time of something that concerns no shard.
-    pub(crate) const fn of_wall_clock(now_ms: u64) -> Self {
+    pub const fn of_wall_clock(now_ms: u64) -> Self {
         Self { now_ms, lead_ms: 0 }
     }
 
     /// How far shard time is ahead of the wall clock.
-    pub(crate) const fn lead_ms(self) -> i64 {
+    pub const fn lead_ms(self) -> i64 {
         self.lead_ms
     }
 
     /// An expiry time on this node's wall clock. 0 means never on both clocks.
-    pub(crate) fn to_wall(self, expires_at_ms: u64) -> u64 {
+    pub fn to_wall(self, expires_at_ms: u64) -> u64 {
         if expires_at_ms == 0 {
             return 0;
         }
@@ -186,7 +186,7 @@ impl ShardTime {
 
 /// One replica's clock.
 #[derive(Debug, Default)]
-pub(crate) struct ShardClock {
+pub struct ShardClock {
     /// The highest base that it has had.
     floor_ms: i64,
     /// The logged offset, and [`Reading::accepted_ms`] when it was first seen: steps accepted later do not move the shard's clock.
@@ -199,7 +199,7 @@ pub(crate) struct ShardClock {
 impl ShardClock {
     /// The shard's time. `applied_ms` and `offset_ms` are the time and the clock offset of its replicated state. The offset carries a lead
     /// over the wall clock across restarts.
-    pub(crate) fn read(&mut self, reading: &Reading, applied_ms: u64, offset_ms: u64) -> ShardTime {
+    pub fn read(&mut self, reading: &Reading, applied_ms: u64, offset_ms: u64) -> ShardTime {
         self.floor_ms = self.floor_ms.max(applied_ms.cast_signed() - reading.uptime_ms);
         if reading.trust != Trust::Unconfirmed {
             self.floor_ms = self.floor_ms.max(reading.base_ms);
@@ -227,12 +227,12 @@ impl ShardClock {
     }
 
     /// The result of the last [`ShardClock::read`].
-    pub(crate) fn last(&self) -> ShardTime {
+    pub fn last(&self) -> ShardTime {
         self.last
     }
 
     /// The offset that a leader should log in place of `logged_ms`, as of the last [`ShardClock::read`].
-    pub(crate) fn offset_to_log(&self, reading: &Reading, logged_ms: u64) -> Option<u64> {
+    pub fn offset_to_log(&self, reading: &Reading, logged_ms: u64) -> Option<u64> {
         let offset_ms = if self.ahead_ms > LOGGED_OFFSET_MS {
             self.ahead_ms
         } else {
@@ -242,23 +242,23 @@ impl ShardClock {
     }
 }
 
-#[cfg(test)]
-pub(crate) use self::testing::test_origin;
+#[cfg(any(test, feature = "testing"))]
+pub use self::testing::test_origin;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod testing {
     use std::time::Instant;
 
     /// An arbitrary instant for a test to count from.
     #[expect(clippy::disallowed_methods, reason = "an Instant has no other constructor")]
-    pub(crate) fn test_origin() -> Instant {
+    pub fn test_origin() -> Instant {
         Instant::now()
     }
 }
 
 /// The earlier of two deadlines.
 #[inline]
-pub(crate) fn earlier<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
+pub fn earlier<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),
         (deadline, None) | (None, deadline) => deadline,

@@ -27,7 +27,7 @@ use crate::types::peers::PeerNode;
 pub const CONTROLLER: u16 = u16::MAX;
 
 /// The key of the placement record of a shard, or of [the controller](CONTROLLER).
-pub(crate) const fn record_key(shard: u16) -> RecordKey {
+pub const fn record_key(shard: u16) -> RecordKey {
     if shard == CONTROLLER {
         RecordKey::Controller
     } else {
@@ -302,7 +302,7 @@ impl View {
     }
 
     /// [`View::leaders`] by the rule of a cluster's format, which all its nodes follow.
-    pub(crate) fn leaders_in(&self, format: u8, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
+    pub fn leaders_in(&self, format: u8, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
         if let Some(cluster) = &self.cluster {
             return leaders(cluster, fit);
         }
@@ -392,12 +392,12 @@ impl Views {
     }
 
     /// The wall clock at the core's last turn, which dates a recovery. `None` before the first turn.
-    pub(crate) fn unix_ms(&self) -> Option<u64> {
+    pub fn unix_ms(&self) -> Option<u64> {
         self.0.unix_ms.get()
     }
 
     /// Records the wall clock of this turn.
-    pub(crate) fn set_unix_ms(&self, unix_ms: u64) {
+    pub fn set_unix_ms(&self, unix_ms: u64) {
         self.0.unix_ms.set(Some(unix_ms));
     }
 
@@ -412,7 +412,7 @@ impl Views {
     }
 
     /// Records a node's announcement of a shard's core. Returns `false` if it was already known, or is invalid.
-    pub(crate) fn learn(&self, node: u64, shard: u16, core: CoreId) -> bool {
+    pub fn learn(&self, node: u64, shard: u16, core: CoreId) -> bool {
         let has_core = self.with(|view| view.members.get(&node).is_some_and(|member| core < member.cores));
         if !has_core || self.core(node, shard) == Some(core) {
             return false;

@@ -1,7 +1,7 @@
 //! The one seam between a node and the world: time, randomness, tasks, datagrams, disk, and the mesh between the cores of a node.
 //!
 //! Production implements it over glommio and io_uring (`generation-runtime`), tests over a deterministic simulator
-//! (`generation-sim`). Nothing else in this crate reads a clock, opens a socket, spawns a thread or draws a random number.
+//! (`generation-sim`). Nothing else in a node reads a clock, opens a socket, spawns a thread or draws a random number.
 //!
 //! [`Env`] is a handle over a trait object, and so are [`Disk`] and its files: the node is compiled once, and the server and the
 //! simulator link the same code. What every turn calls allocates nothing, so a park is a method to poll and not a boxed future.
@@ -27,6 +27,7 @@ use crate::types::mesh::MeshMessage;
 
 pub mod disk;
 pub mod tcp;
+pub mod types;
 
 /// Where and how a buffer of outgoing datagrams goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +53,7 @@ pub trait Environment: 'static {
     /// How many cores the node has, at least 1.
     fn cores(&self) -> CoreId;
 
-    /// Monotonic time. All deadlines in this crate are on this clock.
+    /// Monotonic time. All deadlines of a node are on this clock.
     fn now(&self) -> Instant;
 
     /// Time since the machine was started, what it was suspended for included: while [`now`](Self::now) may stand still, this goes on.

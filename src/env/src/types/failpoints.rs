@@ -1,7 +1,7 @@
 //! Failpoints: named places where the simulator injects faults, around steps that must be persisted, sent, applied or removed in order.
 //!
 //! Until a simulation has called [`arm`], passing a failpoint costs the test of one flag. After that it reaches
-//! [`Environment::point`](crate::env::Environment::point).
+//! [`Environment::point`](crate::Environment::point).
 //!
 //! Not here: what happens at a failpoint, which the simulator decides.
 

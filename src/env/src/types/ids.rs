@@ -21,6 +21,6 @@ impl fmt::Display for PeerId {
 }
 
 /// The initial core of a shard.
-pub(crate) const fn home(shard: u16, cores: CoreId) -> CoreId {
+pub const fn home(shard: u16, cores: CoreId) -> CoreId {
     shard % cores
 }

@@ -19,32 +19,32 @@ pub enum DiskFault {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskState {
     /// Never [`DiskFault::Slow`], which takes a comparison between nodes.
-    pub(crate) fault: Option<DiskFault>,
+    pub fault: Option<DiskFault>,
     /// The median time of recent journal writes; 0 if it is unknown, or too short to matter.
-    pub(crate) write_ms: u32,
+    pub write_ms: u32,
 }
 
 /// What core 0 knows about the fitness of this node and the nodes that it monitors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fitness {
     /// What is wrong with this node's disk.
-    pub(crate) disk: Option<DiskFault>,
+    pub disk: Option<DiskFault>,
     /// Other nodes with a disk fault.
-    pub(crate) impaired: BTreeSet<u64>,
+    pub impaired: BTreeSet<u64>,
     /// Other nodes that are shutting down.
-    pub(crate) stopping: BTreeSet<u64>,
+    pub stopping: BTreeSet<u64>,
     /// Other nodes that have failed repeatedly, and not stayed up for long enough since.
-    pub(crate) flapping: BTreeSet<u64>,
+    pub flapping: BTreeSet<u64>,
 }
 
 impl Fitness {
     /// Whether another node could lead, as far as it has reported.
-    pub(crate) fn is_able(&self, node: u64) -> bool {
+    pub fn is_able(&self, node: u64) -> bool {
         !self.impaired.contains(&node) && !self.stopping.contains(&node)
     }
 
     /// Whether another node may be given a leadership that could stay where it is.
-    pub(crate) fn is_trusted(&self, node: u64) -> bool {
+    pub fn is_trusted(&self, node: u64) -> bool {
         self.is_able(node) && !self.flapping.contains(&node)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// See the module.
-pub(crate) trait TakeFront<T> {
+pub trait TakeFront<T> {
     /// Removes the first item if `is_wanted` holds for it.
     fn take_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T>;
 }

@@ -9,21 +9,21 @@ use super::stats;
 
 /// Counts per bucket, not cumulative, and the sum of the durations.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Histogram {
+pub struct Histogram {
     counts: [u64; BUCKETS_US.len() + 1],
     sum_us: u64,
 }
 
 impl Histogram {
     /// Records a sample that stands for `weight` events.
-    pub(crate) fn record(&mut self, duration: Duration, weight: u64) {
+    pub fn record(&mut self, duration: Duration, weight: u64) {
         let us = duration.as_micros() as u64;
         self.counts[BUCKETS_US.partition_point(|bound| *bound < us)] += weight;
         self.sum_us = self.sum_us.wrapping_add(us.wrapping_mul(weight));
     }
 
     /// Appends `core.N.NAME.le_BOUND` for the buckets that are not empty, and `core.N.NAME.sum_us`.
-    pub(crate) fn encode(&self, core: u16, name: &str, out: &mut BytesMut) {
+    pub fn encode(&self, core: u16, name: &str, out: &mut BytesMut) {
         for (bucket, &count) in self.counts.iter().enumerate().filter(|(_, count)| **count > 0) {
             let bound = BUCKETS_US.get(bucket).map_or_else(|| "inf".to_owned(), u64::to_string);
             stats::encode_of_core(core, &format!("{name}.le_{bound}"), count, out);

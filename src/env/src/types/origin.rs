@@ -4,14 +4,14 @@ use crate::types::ids::CoreId;
 
 /// Identifies a channel. Indexes are reused; serials are not, before 2^32 channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ChannelRef {
-    pub(crate) index: u32,
-    pub(crate) serial: u32,
+pub struct ChannelRef {
+    pub index: u32,
+    pub serial: u32,
 }
 
 /// The recipient of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// A request on a channel of this core.
     Channel { channel: ChannelRef, id: u64, opcode: u8 },
     /// One key of a multi-key request of this core.

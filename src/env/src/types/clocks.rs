@@ -30,7 +30,7 @@ pub struct Clocks {
 
 impl Clocks {
     /// Finds the wrong clocks. `offsets` is how far each other node's clock is ahead of that of node `own`, in milliseconds.
-    pub(crate) fn judge(&mut self, own: u64, offsets: &[(u64, i64)]) {
+    pub fn judge(&mut self, own: u64, offsets: &[(u64, i64)]) {
         let mut all: Vec<(u64, i64)> = offsets.to_vec();
         all.push((own, 0));
         let mut sorted: Vec<i64> = all.iter().map(|(_, offset)| *offset).collect();
@@ -49,7 +49,7 @@ impl Clocks {
     }
 
     /// Records whether a majority of `nodes` agrees with this node's clock, given the same offsets.
-    pub(crate) fn count(&mut self, nodes: usize, offsets: &[(u64, i64)]) {
+    pub fn count(&mut self, nodes: usize, offsets: &[(u64, i64)]) {
         let close = offsets
             .iter()
             .filter(|(_, offset)| offset.unsigned_abs() <= TOLERATED_MS);
@@ -57,7 +57,7 @@ impl Clocks {
     }
 
     /// The verdict on the clock of node `own`.
-    pub(crate) fn verdict(&self, own: u64) -> Verdict {
+    pub fn verdict(&self, own: u64) -> Verdict {
         match (self.is_agreed, self.wrong.contains(&own)) {
             (_, true) => Verdict::Wrong,
             (true, false) => Verdict::Agreed,

@@ -16,7 +16,7 @@ pub struct DatabasesConfig {
     /// The settings in its file. They count only without a controller.
     pub file: Databases,
     /// Shared by all clones.
-    pub(crate) answered: Answered,
+    pub answered: Answered,
 }
 
 impl DatabasesConfig {
@@ -31,7 +31,7 @@ impl DatabasesConfig {
 
 /// By shard: the newest state that a reply has shown which this node passed on from another. Only forwarding writes it.
 #[derive(Clone)]
-pub(crate) struct Answered(Arc<[AtomicU64]>);
+pub struct Answered(Arc<[AtomicU64]>);
 
 impl Default for Answered {
     fn default() -> Self {
@@ -47,14 +47,14 @@ impl std::fmt::Debug for Answered {
 
 impl Answered {
     /// Notes a reply, before its client can see it. Indexes grow across a shard's epochs too.
-    pub(crate) fn note(&self, shard: u16, index: u64) {
+    pub fn note(&self, shard: u16, index: u64) {
         let newest = &self.0[usize::from(shard)];
         if index <= Version::MAX_INDEX && newest.load(Ordering::Relaxed) < index {
             newest.fetch_max(index, Ordering::SeqCst);
         }
     }
 
-    pub(crate) fn index(&self, shard: u16) -> u64 {
+    pub fn index(&self, shard: u16) -> u64 {
         self.0[usize::from(shard)].load(Ordering::SeqCst)
     }
 }
@@ -63,14 +63,14 @@ impl Answered {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Standing {
     /// `None`: no database was ever set.
-    pub(crate) databases: Option<Box<Databases>>,
-    pub(crate) votes: Vec<Vote>,
+    pub databases: Option<Box<Databases>>,
+    pub votes: Vec<Vote>,
     /// The databases that it holds keys of, a bit for each.
-    pub(crate) occupied: u16,
+    pub occupied: u16,
 }
 
 impl Standing {
-    pub(crate) fn of(shard: &Shard) -> Self {
+    pub fn of(shard: &Shard) -> Self {
         let is_set = shard.rules().iter().any(|rule| rule.database.revision > 0);
         Self {
             databases: is_set.then(|| Box::new(shard.rules().map(|rule| rule.database))),
@@ -81,7 +81,7 @@ impl Standing {
 }
 
 /// Appends `shard.S.database.N.NAME` for the databases that are set or used.
-pub(crate) fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
+pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
     for (database, rule) in (0..).zip(shard.rules()) {
         let held = shard.database_stats(database);
         if held == DatabaseStats::default() && rule.database.revision == 0 {
@@ -102,7 +102,7 @@ pub(crate) fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
 }
 
 /// Appends the revision that a core knows of each database that is set, and from core 0 its settings as `node.database.N.NAME`.
-pub(crate) fn encode_of_core(core: u16, databases: &Databases, out: &mut BytesMut) {
+pub fn encode_of_core(core: u16, databases: &Databases, out: &mut BytesMut) {
     for (number, database) in databases
         .iter()
         .enumerate()

@@ -13,28 +13,28 @@ pub struct SplitSignals(Arc<(AtomicU16, AtomicU64)>);
 
 impl SplitSignals {
     /// Records that a parent has committed this attempt. That is final, so the node routes by it before the records show it.
-    pub(crate) fn note_committed(&self, attempt: Attempt) {
+    pub fn note_committed(&self, attempt: Attempt) {
         self.0.0.fetch_max(attempt, Ordering::SeqCst);
     }
 
-    pub(crate) fn is_committed(&self, attempt: Attempt) -> bool {
+    pub fn is_committed(&self, attempt: Attempt) -> bool {
         self.0.0.load(Ordering::SeqCst) == attempt
     }
 
     /// Counts a connection of a client that does not follow splits, for as long as the result lives.
-    pub(crate) fn count_old_client(&self) -> OldClient {
+    pub fn count_old_client(&self) -> OldClient {
         self.0.1.fetch_add(1, Ordering::Relaxed);
         OldClient(self.clone())
     }
 
-    pub(crate) fn old_clients(&self) -> u64 {
+    pub fn old_clients(&self) -> u64 {
         self.0.1.load(Ordering::Relaxed)
     }
 }
 
 /// See [`SplitSignals::count_old_client`].
 #[derive(Debug)]
-pub(crate) struct OldClient(SplitSignals);
+pub struct OldClient(SplitSignals);
 
 impl Drop for OldClient {
     fn drop(&mut self) {
@@ -44,18 +44,18 @@ impl Drop for OldClient {
 
 /// The slots of the shards that requests are routed to.
 #[derive(Debug, Clone)]
-pub(crate) struct Partition {
+pub struct Partition {
     /// The count that the cluster was founded with.
-    pub(crate) founding: u16,
+    pub founding: u16,
     /// The origin of each further shard.
-    pub(crate) cuts: Vec<Cut>,
+    pub cuts: Vec<Cut>,
     /// By ascending slot.
-    pub(crate) ranges: Vec<SlotRange>,
-    pub(crate) table: SlotTable,
+    pub ranges: Vec<SlotRange>,
+    pub table: SlotTable,
 }
 
 impl Partition {
-    pub(crate) fn new(founding: u16, cuts: &[Cut]) -> Self {
+    pub fn new(founding: u16, cuts: &[Cut]) -> Self {
         let slots =
             splits::ranges(founding, cuts).expect("invariant: the record of splits was checked when it was read");
         let range = |(shard, slots): (u16, generation_engine::slots::Slots)| SlotRange {
@@ -75,7 +75,7 @@ impl Partition {
     }
 
     /// Whether `shard` has a slot, or had it before a split.
-    pub(crate) fn has_or_had(&self, shard: u16, slot: u16) -> bool {
+    pub fn has_or_had(&self, shard: u16, slot: u16) -> bool {
         let parent = |child: &u16| {
             self.cuts
                 .get(usize::from(child.checked_sub(self.founding)?))

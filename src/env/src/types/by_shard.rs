@@ -2,7 +2,7 @@
 
 /// See the module. Insertions and removals take time in proportion to its size.
 #[derive(Debug)]
-pub(crate) struct ByShard<K, V> {
+pub struct ByShard<K, V> {
     /// Ascending by shard.
     entries: Vec<(K, V)>,
     /// By [`slot`]: the place of a shard's entry, if it has one.
@@ -26,19 +26,19 @@ impl<K, V> Default for ByShard<K, V> {
 
 impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
     #[inline]
-    pub(crate) fn get(&self, shard: K) -> Option<&V> {
+    pub fn get(&self, shard: K) -> Option<&V> {
         let (own, value) = self.entries.get(*self.places.get(slot(shard))? as usize)?;
         (*own == shard).then_some(value)
     }
 
     #[inline]
-    pub(crate) fn get_mut(&mut self, shard: K) -> Option<&mut V> {
+    pub fn get_mut(&mut self, shard: K) -> Option<&mut V> {
         let (own, value) = self.entries.get_mut(*self.places.get(slot(shard))? as usize)?;
         (*own == shard).then_some(value)
     }
 
     /// Adds or replaces a shard's value, and returns it.
-    pub(crate) fn insert(&mut self, shard: K, value: V) -> &mut V {
+    pub fn insert(&mut self, shard: K, value: V) -> &mut V {
         let place = self.entries.partition_point(|(own, _)| *own < shard);
         if let Some(entry) = self.entries.get_mut(place).filter(|(own, _)| *own == shard) {
             entry.1 = value;
@@ -50,23 +50,23 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
         &mut self.entries[place].1
     }
 
-    pub(crate) fn remove(&mut self, shard: K) -> Option<V> {
+    pub fn remove(&mut self, shard: K) -> Option<V> {
         let place = self.entries.binary_search_by_key(&shard, |(own, _)| *own).ok()?;
         let (_, value) = self.entries.remove(place);
         self.renumber(place);
         Some(value)
     }
 
-    pub(crate) const fn len(&self) -> usize {
+    pub const fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Ascending by shard.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (K, &V)> {
+    pub fn iter(&self) -> impl Iterator<Item = (K, &V)> {
         self.entries.iter().map(|(shard, value)| (*shard, value))
     }
 
-    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.entries.iter_mut().map(|(_, value)| value)
     }
 

@@ -5,16 +5,16 @@ use std::rc::Rc;
 
 /// The sum of the [`Charge`]s on it. Clones are the same gauge.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Gauge(Rc<Cell<usize>>);
+pub struct Gauge(Rc<Cell<usize>>);
 
 impl Gauge {
     #[inline]
-    pub(crate) fn get(&self) -> usize {
+    pub fn get(&self) -> usize {
         self.0.get()
     }
 
     /// A new charge of no bytes.
-    pub(crate) fn charge(&self) -> Charge {
+    pub fn charge(&self) -> Charge {
         Charge {
             gauge: self.clone(),
             bytes: 0,
@@ -22,7 +22,7 @@ impl Gauge {
     }
 
     /// A new charge of so many bytes.
-    pub(crate) fn charged(&self, bytes: usize) -> Charge {
+    pub fn charged(&self, bytes: usize) -> Charge {
         let mut charge = self.charge();
         charge.set(bytes);
         charge
@@ -31,19 +31,19 @@ impl Gauge {
 
 /// Bytes that count on a [`Gauge`] until this is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct Charge {
+pub struct Charge {
     gauge: Gauge,
     bytes: usize,
 }
 
 impl Charge {
     #[inline]
-    pub(crate) fn get(&self) -> usize {
+    pub fn get(&self) -> usize {
         self.bytes
     }
 
     #[inline]
-    pub(crate) fn set(&mut self, bytes: usize) {
+    pub fn set(&mut self, bytes: usize) {
         self.gauge.0.update(|sum| sum - self.bytes + bytes);
         self.bytes = bytes;
     }
