@@ -7,7 +7,6 @@
 //!
 //! | layer | contents |
 //! |---|---|
-//! | `peers` | transport between nodes, failure detector |
 //! | `raft` | openraft glue, journal, snapshots, membership change |
 //! | `cluster` | controller, agreed settings, leader placement, quiescing |
 //! | `shard` | one shard on this core: entry planning, proposing, relocation |
@@ -19,7 +18,6 @@
 
 mod cluster;
 mod frontend;
-pub mod peers;
 pub mod raft;
 mod reactor;
 mod service;
@@ -42,6 +40,7 @@ pub use generation_env::types::mesh::{Agreed, Led};
 pub use generation_env::types::paths::{CONTROLLER_DIRECTORY, RECORDS_FILE, REMOVED_CORE_PREFIX};
 pub use generation_env::types::splits::SplitSignals;
 pub use generation_env::types::{access, bridge, failpoints as points, gossip, host, mesh, stats, view};
+pub use generation_peers as peers;
 pub use generation_placement::cluster as records;
 pub use generation_proto::close_code;
 pub use generation_redis::{

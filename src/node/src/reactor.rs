@@ -31,13 +31,13 @@ use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::{Agreed, MeshMessage};
 use generation_env::types::time::{NodeClock, Verdict};
 use generation_env::{CoreId, Env};
+use generation_peers::{Peers, Routed};
 
 use self::startup::{Groups, open_groups};
 use self::stop::Stop;
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
 use crate::frontend::redis::{RedisFrontend, RedisListener, SharedListener, draw_seed};
-use crate::peers::{Peers, Routed};
 use crate::raft::runtime::{Tasks, spawn, within};
 use crate::raft::shards::Shards;
 use crate::service::{Moment, Service};

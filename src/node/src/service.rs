@@ -99,6 +99,7 @@ use generation_env::types::stats::NodeStats;
 use generation_env::types::time::{Reading, ShardTime, earlier};
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
+use generation_peers::{Kind, PeerId, Peers};
 
 use self::map::ShardMap;
 use self::observe::Observer;
@@ -109,7 +110,6 @@ use self::router::Router;
 use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
 use crate::cluster::databases::KnownDatabases;
-use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::history::Histories;
 use crate::shard::assignment::Assignment;
 use crate::shard::group::GroupContext;

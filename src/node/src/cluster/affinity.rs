@@ -18,7 +18,7 @@
 //! (`service::sticky`).
 //!
 //! # Peer message
-//! [`Kind::Affinity`](crate::peers::Kind::Affinity), one-way, from a follower to the shard's leader. Older releases ignore it.
+//! [`Kind::Affinity`](generation_peers::Kind::Affinity), one-way, from a follower to the shard's leader. Older releases ignore it.
 //! Further bytes are ignored.
 //! ```text
 //! u64 sticky requests a second, little-endian

@@ -32,13 +32,13 @@ use generation_engine::settings::{Key, Settings};
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::Agreed;
 use generation_env::types::view::{CONTROLLER, View};
+use generation_peers::{Kind, PeerError, PeerId, Peers};
 use generation_placement::cluster::memory;
 use generation_proto::peer::Refusal;
 use openraft_rt::AsyncRuntime as _;
 
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::databases::KnownDatabases;
-use crate::peers::{Kind, PeerError, PeerId, Peers};
 use crate::raft::runtime::Runtime;
 
 /// How long an exchange of announcements may take.

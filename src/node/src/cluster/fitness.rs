@@ -27,12 +27,12 @@ use generation_env::CoreId;
 use generation_env::types::config::{CoreConfig, Timing};
 use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, Liveness, PeerId, Peers};
 
 use self::disk::Slowness;
 use self::flaps::Flaps;
 use self::report::Report;
 use self::silence::Silences;
-use crate::peers::{Kind, Liveness, PeerId, Peers};
 
 /// How often a report is repeated, and for how long one counts.
 const REPEAT: Duration = Duration::from_millis(500);

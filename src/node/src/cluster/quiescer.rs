@@ -1,5 +1,5 @@
 //! Quiescing: stops and restarts the timers of idle replicas, and makes a follower campaign when its leader's node dies. It applies the
-//! protocol of [`crate::peers::quiesce`] to the groups of one core.
+//! protocol of [`generation_peers::quiesce`] to the groups of one core.
 //!
 //! # Invariants
 //! - A follower that wakes does not campaign for the maximum election timeout, as if it had just heard from its leader, which it has asked
@@ -23,11 +23,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::by_shard::ByShard;
+use generation_peers::quiesce::{Action, Follower, Local, Quiescence, first_in_line};
+use generation_peers::{Kind, Liveness, PeerId, Peers};
 use generation_proto::peer::{Quiesce, QuiesceVerb};
 use openraft_rt::AsyncRuntime as _;
 
-use crate::peers::quiesce::{Action, Follower, Local, Quiescence, first_in_line};
-use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::raft::replica::Replica;
 use crate::raft::runtime::Runtime;
 use crate::raft::shards::Shards;

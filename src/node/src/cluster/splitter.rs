@@ -31,13 +31,13 @@ use generation_env::types::failpoints;
 use generation_env::types::ids::{CoreId, home};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::splits::SplitSignals;
+use generation_peers::Kind;
 use generation_placement::cluster::splits::Pending;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
 use self::message::{Ask, Reply};
 use self::parent::Source;
 use super::quiescer::Quiescer;
-use crate::peers::Kind;
 use crate::raft::history::Histories;
 use crate::raft::machine::MachineConfig;
 use crate::raft::placement::Placement;

@@ -113,7 +113,7 @@ impl RedisFrontend {
         listener: RedisListener,
         env: &Env,
         config: &CoreConfig,
-        nodes: crate::peers::Peers,
+        nodes: generation_peers::Peers,
         arrivals: Rc<Arrivals>,
     ) -> Self {
         let replication = config.replication.as_ref();

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
 use generation_engine::mutants::{Mutant, active};
+use generation_peers::Kind;
 use openraft_rt::Instant as _;
 
 use super::integrity::{Health, Sample, contradict};
@@ -30,7 +31,6 @@ use super::runtime::{CoreInstant, current};
 use super::shards::Shards;
 use super::types::{LogId, ReplicaId, Vote};
 use super::wire::{self, Wire};
-use crate::peers::Kind;
 
 /// How often a replica whose state changes is compared.
 const INTERVAL: Duration = Duration::from_secs(1);

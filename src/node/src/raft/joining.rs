@@ -57,6 +57,7 @@ pub use super::placement::Placement;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
 use generation_env::types::view::CONTROLLER;
+use generation_peers::Kind;
 
 use super::placement::{MARKS, Placed};
 use super::quarantine;
@@ -66,7 +67,6 @@ use super::shards::{Durability, Shards, ShardsError};
 use super::snapshot;
 use super::types::{LogId, Place, ReplicaId, Replies, is_none, none_since, recoveries_of};
 use super::wire::{self, Join, JoinReply};
-use crate::peers::Kind;
 use crate::raft::runtime::pass;
 
 /// How long an answer to a request to join may take: an id is drawn and a learner added meanwhile.

@@ -21,6 +21,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
+use generation_peers::{Kind, LinkState, Payload};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -41,7 +42,6 @@ use super::snapshot::{Outgoing, Pace, SnapshotFile};
 use super::transport::{CallError, Transport};
 use super::types::{LeaderId, Membership, Place, ReplicaId, Types, Vote};
 use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply, Wire};
-use crate::peers::{Kind, LinkState, Payload};
 use crate::raft::runtime::pass;
 
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.

@@ -39,6 +39,7 @@ use self::throttle::{Gate, Throttle};
 pub use super::journal::Space;
 use generation_env::disk::Disk;
 use generation_env::types::by_shard::ByShard;
+use generation_peers::Kind;
 
 use super::journal::{Journal, JournalConfig, OpenError, has_segments};
 use super::machine::Carried;
@@ -50,7 +51,6 @@ use super::snapshot::{self, Pacing};
 use super::transport::Transport;
 use super::types::{Place, ReplicaId};
 use super::wire;
-use crate::peers::Kind;
 pub use generation_env::types::config::Durability;
 use generation_env::types::ids::CoreId;
 use generation_env::types::memory::Gauge;

@@ -15,6 +15,7 @@ use generation_engine::batch::{BatchWriter, Operation, PushError};
 use generation_engine::machine::Reply;
 use generation_engine::session::{SessionLimits, SessionWrite};
 use generation_engine::{Command, Condition, Outcome as EngineOutcome, Policy, ShardConfig, Version};
+use generation_peers::Kind;
 use openraft::network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _};
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftStateMachine as _;
@@ -35,7 +36,6 @@ use super::testing::{Bench, MemoryDisk};
 use super::transport::{CallError, Carrier, Transport};
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, Types, Vote};
 use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply};
-use crate::peers::Kind;
 
 /// A script's answer to a call, by node, kind and payload, and the time that it takes. `None`: the node cannot be reached.
 type Script = dyn Fn(u64, u8, Bytes) -> Option<(Duration, Bytes)>;

@@ -13,8 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use generation_env::types::view::Views;
-
-use crate::peers::{Call, LinkState, Payload, PeerError, PeerId, Peers};
+use generation_peers::{Call, LinkState, Payload, PeerError, PeerId, Peers};
 
 /// Why a call has no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

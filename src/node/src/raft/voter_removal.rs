@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use generation_engine::batch::BatchWriter;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::view::{CONTROLLER, View, record_key};
+use generation_peers::Kind;
 use generation_placement::cluster::Cluster;
 use openraft::ChangeMembers;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
@@ -30,7 +31,6 @@ use super::replica::{Members, Replica};
 use super::runtime::{CoreInstant, Runtime};
 use super::shards::Shards;
 use super::types::ReplicaId;
-use crate::peers::Kind;
 
 /// How long a group may be in joint consensus before its leader assumes that the change was abandoned.
 const BETWEEN: Duration = Duration::from_secs(1);

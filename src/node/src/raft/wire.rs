@@ -36,6 +36,7 @@
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_peers::Payload as Pieces;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -43,7 +44,6 @@ use openraft::raft::{
 
 use super::membership;
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, ReplicaId, Types, Vote};
-use crate::peers::Payload as Pieces;
 
 /// Bytes that are no message of this protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

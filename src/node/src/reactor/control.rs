@@ -13,11 +13,11 @@ use generation_env::types::mesh::{Agreed, MeshMessage};
 use generation_env::types::time::Verdict;
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
+use generation_peers::{PeerId, Peers};
 use generation_placement::cluster::Cluster;
 
 use super::yielding::{SharedAssessor, Yielding};
 use crate::cluster::controller::persisted;
-use crate::peers::{PeerId, Peers};
 use crate::service::Service;
 use crate::shard::balancer::Balancer;
 use crate::shard::group::GroupContext;

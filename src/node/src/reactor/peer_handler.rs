@@ -10,6 +10,7 @@ use generation_env::Env;
 use generation_env::types::failpoints;
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::view::{CONTROLLER, Views};
+use generation_peers::{Answer, Handler, Kind, Liveness, PeerId, Peers, Request};
 
 use super::yielding::SharedAssessor;
 use crate::cluster::agreement::Agreement;
@@ -18,7 +19,6 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
 use crate::frontend::redis::SharedListener;
-use crate::peers::{Answer, Handler, Kind, Liveness, PeerId, Peers, Request};
 use crate::raft::history::{Histories, backfill};
 use crate::raft::replica::Replica;
 use crate::raft::runtime::pass;

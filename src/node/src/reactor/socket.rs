@@ -6,9 +6,8 @@ use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::stats::NodeStats;
 use generation_env::{Datagram, Env, Transmit};
+use generation_peers::{Peers, tunnel};
 use generation_quic::{Driver, DriverConfig};
-
-use crate::peers::{Peers, tunnel};
 
 /// GSO batches sent in one turn before new input is read.
 const BATCHES_PER_TURN: usize = 256;

@@ -10,6 +10,7 @@ use generation_env::types::config::{CoreConfig, Membership, Replication};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::view::{View, Views};
 use generation_env::{CoreId, Env};
+use generation_peers::Peers;
 use generation_placement::cluster::Cluster;
 use openraft_rt::AsyncRuntime as _;
 
@@ -23,7 +24,6 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::{self, Splitter};
 use crate::frontend::redis::SharedListener;
-use crate::peers::Peers;
 use crate::raft::handover::Held;
 use crate::raft::history::Histories;
 use crate::raft::joining::Placement;

@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, PeerId, Peers};
 use generation_proto::diagnostics::{Audience, Key, Waiting};
 use generation_redis::{Wait, Wake};
 
@@ -37,7 +38,6 @@ use super::forward::Mailbox;
 use super::map::ShardMap;
 use super::replies::Replies;
 use super::router::Router;
-use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::local::LocalShards;
 
 const REPEAT: Duration = Duration::from_secs(1);

@@ -30,6 +30,7 @@ pub(super) use self::post::Context;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::BudgetMail;
 use generation_env::types::origin::Origin;
+use generation_peers::Peers;
 
 use self::post::Post;
 use super::batcher::Batch;
@@ -37,7 +38,6 @@ use super::replies::Replies;
 use super::waiting::{self, Demand, Held};
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
-use crate::peers::Peers;
 use crate::shard::entry::of_procedure;
 use crate::shard::local::Member;
 

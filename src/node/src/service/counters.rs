@@ -13,10 +13,10 @@ use generation_env::types::gossip::Gossip;
 use generation_env::types::ids::CoreId;
 use generation_env::types::memory::MemoryBound;
 use generation_env::types::stats::{self, NodeStats};
+use generation_peers::Peers;
 use generation_placement::cluster::growth::advice::Capacity;
 
 use crate::cluster::databases::KnownDatabases;
-use crate::peers::Peers;
 use crate::shard::local::{LocalShards, Member};
 
 /// The core's counters, and the sources of the others that it reports.

@@ -30,6 +30,7 @@ use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
+use generation_peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
 use generation_proto::{Decoder, Frame, Opcode, OpcodeKind, Reply, Side, Status, reply};
 use slab::Slab;
 
@@ -41,7 +42,6 @@ use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
 use super::observe::Observer;
 use super::replies::Replies;
-use crate::peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
 use crate::shard::group::{GroupContext, Refused};
 
 /// Tickets of a core, and the bytes of their requests. More are answered `Busy`. Those of other cores' clients count there instead.

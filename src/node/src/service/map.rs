@@ -6,11 +6,11 @@ use generation_env::types::ids::{CoreId, home};
 use generation_env::types::mesh::{Led, ShardView};
 use generation_env::types::splits::Partition;
 use generation_env::types::view::View;
+use generation_peers::Peers;
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard};
 
 use super::announcer::Announcer;
 use super::router::Router;
-use crate::peers::Peers;
 use crate::shard::local::LocalShards;
 
 /// See the module.

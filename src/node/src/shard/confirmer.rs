@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
+use generation_peers::{Call, Kind, PeerId, Peers};
 use smallvec::SmallVec;
 
-use crate::peers::{Call, Kind, PeerId, Peers};
 use crate::raft::replica::Replica;
 use crate::raft::replica::{ReadError, ReadQuorum};
 use crate::raft::runtime::current;

@@ -58,11 +58,12 @@ pub(crate) use self::reads::Readiness;
 pub(crate) use self::ready::ReadySet;
 use self::redirect::Redirector;
 pub(crate) use self::redirect::Refused;
+use generation_peers::Kind;
+
 use self::report::QuorumLoss;
 use self::snapshots::SnapshotRequests;
 use self::transfer::Transfer;
 use self::withheld::Withheld;
-use crate::peers::Kind;
 pub(crate) use crate::raft::replica::Replica;
 use generation_env::types::origin::Origin;
 use generation_env::types::time::{Reading, ShardClock, earlier};

@@ -31,11 +31,11 @@ use futures_util::FutureExt as _;
 use generation_env::CoreId;
 use generation_env::types::failpoints;
 use generation_env::types::mesh::{MeshMessage, Relocation};
+use generation_peers::Kind;
 use openraft_rt::{
     AsyncRuntime as _, Instant as _, Mpsc as _, MpscReceiver as _, MpscSender as _, Oneshot as _, OneshotSender as _,
 };
 
-use crate::peers::Kind;
 use crate::raft::handover::{Parted, Piece, SnapshotCopy};
 use crate::raft::joining::Placement;
 use crate::raft::journal::LogCopy;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use generation_engine::format::Feature;
 use generation_env::types::mesh::Agreed;
+use generation_peers::Peers;
 
-use crate::peers::Peers;
 use crate::raft::audit::Auditor;
 use crate::shard::group::GroupContext;
 

@@ -10,6 +10,7 @@ use std::time::Instant;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_engine::format::Feature;
 use generation_env::types::host::AddressBook;
+use generation_peers::Peers;
 use generation_placement::cluster::records::NodeState;
 use generation_placement::cluster::{Cluster, Observed, Step, name_key};
 use generation_proto::Status;
@@ -17,7 +18,6 @@ use generation_proto::cluster::NodeInfo;
 
 use super::refusal::refused;
 use super::retry::Retry;
-use crate::peers::Peers;
 
 /// Longest name: 253 bytes, a final dot, a colon and a port.
 const MAX_NAME_BYTES: usize = 260;

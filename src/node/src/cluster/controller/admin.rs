@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, PeerError, PeerId};
 use generation_proto::Status;
 use generation_proto::cluster::{Sizing, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
@@ -23,7 +24,6 @@ use super::refusal::{Answer, refused, write_failure};
 use super::sizing::Resizer;
 use super::splits::Splitting;
 use super::{POLL_INTERVAL, access, addresses};
-use crate::peers::{Kind, PeerError, PeerId};
 use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Timeout of a request to the controller's leader.

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use generation_env::CoreId;
 use generation_env::types::gossip::{Change, Event, Fact, Gossip, LeaderHint, Update};
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{PeerId, Peers};
 
 use super::report::Led;
-use crate::peers::{PeerId, Peers};
 
 /// The shards that each core leads.
 type Leads = BTreeMap<CoreId, Vec<LeaderHint>>;

@@ -15,6 +15,7 @@ use generation_engine::{Command, Condition, Outcome as Applied, Policy, ShardCon
 use generation_env::CoreId;
 use generation_env::types::config::{CoreConfig, Replication};
 use generation_env::types::view::{CONTROLLER, View, Views};
+use generation_peers::Peers;
 use generation_placement::budget::Topology;
 use generation_placement::cluster::{Cluster, Step, survivor};
 use generation_proto::cluster::NodeInfo;
@@ -26,7 +27,6 @@ use super::records::RecordStore;
 use super::roster::Roster;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
-use crate::peers::Peers;
 use crate::raft::journal::{Identity, JournalConfig};
 use crate::raft::machine::{MachineConfig, SessionLimits};
 use crate::raft::replica::{Outcome, Replica};

@@ -78,6 +78,7 @@ use generation_env::disk::Disk;
 use generation_env::types::config::{CoreConfig, Replication};
 use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use generation_env::types::view::Views;
+use generation_peers::Peers;
 
 use self::retry::Retry;
 use self::rollback::Rollback;
@@ -88,7 +89,6 @@ use self::survey::Survey;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
-use crate::peers::Peers;
 use crate::raft::joining::Placement;
 use crate::raft::replica::{Replica, Timing};
 use crate::raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_env::types::peers::PeerNode;
 use generation_env::types::view::{CONTROLLER, Views};
+use generation_peers::{Kind, PeerId, Peers};
 use generation_placement::cluster::Cluster;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::records::RecordStore;
 use super::roster::Roster;
 use super::{PEER_TIMEOUT, TICK_INTERVAL};
-use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Interval between pulls while no newer records are announced.

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use generation_env::CoreId;
 use generation_env::types::gossip::LeaderHint;
 use generation_env::types::view::CONTROLLER;
+use generation_peers::PeerId;
 
 use super::report::{Led, Report};
-use crate::peers::PeerId;
 use crate::raft::joining::LAG;
 use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;

@@ -2,6 +2,7 @@
 
 use generation_engine::settings::Key;
 use generation_env::types::view::View;
+use generation_peers::Peers;
 use generation_placement::cluster::preflight::Setting;
 use generation_placement::cluster::records::{Config, Record};
 use generation_placement::cluster::{Cluster, Step};
@@ -9,7 +10,6 @@ use generation_proto::Status;
 
 use super::refusal::refused;
 use crate::cluster::agreement::Agreement;
-use crate::peers::Peers;
 
 /// The change that raises the cluster's format, once every node supports a newer one.
 pub(super) fn upgrade(cluster: &Cluster, view: &View, agreement: &Agreement, peers: &Peers) -> Option<Step> {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use generation_env::types::clocks::Clocks;
 use generation_env::types::gossip::{Gossip, LeaderHint};
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, PeerId};
 use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed};
 
 use super::access::PolicyState;
@@ -21,7 +22,6 @@ use super::report::{Led, Report};
 use super::reporting::{PeerReports, Reporter, led_by};
 use super::silence::Silence;
 use super::stalls::Stalls;
-use crate::peers::{Kind, PeerId};
 use crate::raft::replica::Replica;
 
 /// How long a live node may report the same outdated records before that is shown as a problem.

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::peers::Contact;
+use generation_peers::Contact;
 
 /// The tolerated silence grows by this multiple of a delay.
 const MARGIN: u32 = 4;

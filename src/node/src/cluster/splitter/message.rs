@@ -1,4 +1,4 @@
-//! The messages of a split. They go to a shard's core, under [`Kind::Split`](crate::peers::Kind::Split), from format 6 on.
+//! The messages of a split. They go to a shard's core, under [`Kind::Split`](generation_peers::Kind::Split), from format 6 on.
 //!
 //! Little-endian. *Text* is UTF-8 to the end.
 //! ```text

@@ -19,11 +19,11 @@ use generation_engine::format::Feature;
 use generation_env::CoreId;
 use generation_env::types::mesh::{BroadcastMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Answer, Kind, Liveness, PeerId, Peers};
 use generation_redis::{Board, Broadcast, Gateway, Scope};
 
 use super::envelope::Envelope;
 use super::farewell::Departures;
-use crate::peers::{Answer, Kind, Liveness, PeerId, Peers};
 use crate::service::Service;
 use crate::shard::group::GroupContext;
 

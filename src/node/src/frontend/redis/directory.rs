@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, PeerId, Peers};
 use generation_proto::Map;
 use generation_redis::{Endpoint, Endpoints, Topology};
 
-use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
 
 /// How long an answer is awaited, and after how long a question without one is repeated.

@@ -1,6 +1,6 @@
 //! The peer message that carries a broadcast.
 //!
-//! A request of [`Kind::Broadcast`](crate::peers::Kind::Broadcast) under the controller's shard number, from format 6 on. Numbers are
+//! A request of [`Kind::Broadcast`](generation_peers::Kind::Broadcast) under the controller's shard number, from format 6 on. Numbers are
 //! little-endian. A node without a listener answers with nothing.
 //! ```text
 //! u8 flags, u64 random number of the sending core's run, u64 number of the batch (0: no messages), the request

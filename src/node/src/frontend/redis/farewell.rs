@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use generation_engine::format::Feature;
 use generation_env::CoreId;
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, Liveness, PeerId, Peers};
 
 use super::envelope::Envelope;
-use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::shard::group::GroupContext;
 
 /// How long a stop waits for a node to confirm.

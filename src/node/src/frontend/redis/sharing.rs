@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, PeerId, Peers};
 use generation_redis::{ConnectionId, Sharing};
 
-use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
 
 /// How long a client waits for a node that does not answer. That node asks for the script when it needs it.

@@ -4,7 +4,7 @@
 //! while the missing changes are fetched, newest first, a page at a time.
 //!
 //! # Peer message
-//! [`Kind::Backfill`](crate::peers::Kind::Backfill), from format 6 on. Numbers are little-endian.
+//! [`Kind::Backfill`](generation_peers::Kind::Backfill), from format 6 on. Numbers are little-endian.
 //! ```text
 //! request:  u32 epoch, u64 after, u64 until
 //! reply:    u8 0: the changes after `after` are not retained; 1: `until` is not applied yet; 2: a page follows

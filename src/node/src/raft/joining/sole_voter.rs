@@ -27,11 +27,11 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
 use generation_env::types::view::CONTROLLER;
+use generation_peers::Kind;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{PAUSE, deferral};
-use crate::peers::Kind;
 use crate::raft::integrity::Health;
 use crate::raft::machine::MachineConfig;
 use crate::raft::placement::{Placed, Placement};

@@ -18,6 +18,7 @@ use futures_util::future::{Either, select};
 use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _};
 use generation_engine::mutants::{Mutant, active};
+use generation_peers::MAX_DATAGRAM_PAYLOAD_BYTES;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
@@ -26,7 +27,6 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::quorum_first::{MAX_PAUSE, MIN_LATE, Sent, pause};
 use super::{Delivery, MAX_DURATION, MIN_FLIGHT_BYTES, Route, Target};
-use crate::peers::MAX_DATAGRAM_PAYLOAD_BYTES;
 use crate::raft::followers::Awaited;
 use crate::raft::runtime::{CoreInstant, DEFERRAL, Runtime};
 use crate::raft::types::{LogId, Payload, Types};

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
+use generation_peers::Kind;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Replica;
-use crate::peers::Kind;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Pace;
 use crate::raft::types::{LogId, Types};

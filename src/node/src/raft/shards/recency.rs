@@ -10,10 +10,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_peers::Kind;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Shards;
-use crate::peers::Kind;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::samples;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use generation_env::types::mesh::{BudgetMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
+use generation_peers::{Kind, PeerId, Peers};
 
 use crate::cluster::budgets::message::Message;
-use crate::peers::{Kind, PeerId, Peers};
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
 use crate::service::router::Router;

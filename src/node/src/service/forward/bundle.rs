@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_engine::format::{self, Feature};
+use generation_peers::Answer;
 use generation_proto::{Frame, Opcode};
 
 use super::wire::{self, REPLY_HEAD_BYTES, REQUEST_HEAD_BYTES};
-use crate::peers::Answer;
 
 const MARK: [u8; 5] = [0; 5];
 

@@ -8,8 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-
-use crate::peers::{Call, PeerError};
+use generation_peers::{Call, PeerError};
 
 /// What a call was made for, and its result.
 type Ended<T> = (T, Result<Bytes, PeerError>);

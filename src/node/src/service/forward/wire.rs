@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_peers::Payload;
 use generation_proto::{Frame, Opcode};
 
 use super::is_forwardable;
-use crate::peers::Payload;
 
 /// Bytes of a request and of a reply before the frame's payload.
 pub(super) const REQUEST_HEAD_BYTES: usize = 7;

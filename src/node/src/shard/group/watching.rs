@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
+use generation_peers::Kind;
 use openraft_rt::AsyncRuntime as _;
 
 use super::{Group, Replica};
-use crate::peers::Kind;
 use crate::raft::history::History;
 use crate::raft::history::backfill::{Fetched, Gap, Page};
 use crate::raft::runtime::{Runtime, current};

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use super::clock_sync;
 use super::nodes::Node;
 use super::pool::Pool;
-use crate::peers::lane::BULK;
-use crate::peers::{Contact, LinkState, PeerId, bulk};
+use crate::lane::BULK;
+use crate::{Contact, LinkState, PeerId, bulk};
 
 impl Pool {
-    pub(in crate::peers) fn is_alive(&self, node: u64) -> bool {
+    pub(crate) fn is_alive(&self, node: u64) -> bool {
         self.nodes.get(node).is_some_and(Node::is_alive)
     }
 
-    pub(in crate::peers) fn has_exited(&self, node: u64) -> bool {
+    pub(crate) fn has_exited(&self, node: u64) -> bool {
         self.nodes.get(node).is_some_and(|node| node.has_exited)
     }
 
-    pub(in crate::peers) fn contacts(&self) -> Vec<Contact> {
+    pub(crate) fn contacts(&self) -> Vec<Contact> {
         let monitored = self.nodes.iter().enumerate();
         let monitored = monitored.filter(|(_, node)| node.is_near() && node.is_alive() && !node.is_removed());
         let contacts = monitored.filter_map(|(index, node)| {
@@ -32,20 +32,20 @@ impl Pool {
     }
 
     /// Grows whenever the result of [`Pool::is_alive`] may change for some node.
-    pub(in crate::peers) fn liveness_version(&self) -> u64 {
+    pub(crate) fn liveness_version(&self) -> u64 {
         self.nodes.version()
     }
 
     /// The source address of a live node's connections, on core 0.
-    pub(in crate::peers) fn answers_at(&self, node: u64) -> Option<SocketAddr> {
+    pub(crate) fn answers_at(&self, node: u64) -> Option<SocketAddr> {
         self.nodes
             .get(node)
             .filter(|node| node.is_alive() && !node.is_relayed)?
             .answers_at
     }
 
-    /// See [`crate::peers::Peers::link_state`].
-    pub(in crate::peers) fn link_state(&self, to: PeerId, shard: u16) -> Option<LinkState> {
+    /// See [`crate::Peers::link_state`].
+    pub(crate) fn link_state(&self, to: PeerId, shard: u16) -> Option<LinkState> {
         let key = self.preferred(self.nodes.link_of(to).ok()?)?;
         let connection = &self.connections[self.connections.index_of(key)?];
         let output = &connection.lanes[BULK].as_ref()?.output;
@@ -57,12 +57,12 @@ impl Pool {
         })
     }
 
-    pub(in crate::peers) fn clock_offset_ms(&self, node: u64) -> Option<i64> {
+    pub(crate) fn clock_offset_ms(&self, node: u64) -> Option<i64> {
         self.nodes.get(node)?.clock_offset.map(|(offset_ms, _)| offset_ms)
     }
 
     /// The live nodes with a recent estimate of how far their clocks are ahead of this one, in milliseconds.
-    pub(in crate::peers) fn clock_offsets(&self, now: Instant) -> Vec<(u64, i64)> {
+    pub(crate) fn clock_offsets(&self, now: Instant) -> Vec<(u64, i64)> {
         let fresh = self.nodes.iter().filter(|node| node.is_alive()).filter_map(|node| {
             let (offset_ms, at) = node.clock_offset?;
             (now.saturating_duration_since(at) < clock_sync::MAX_AGE).then_some((node.id, offset_ms))
@@ -81,7 +81,7 @@ impl Pool {
     }
 
     /// The identity of a node's data directory, once a hello has named it.
-    pub(in crate::peers) fn directory(&self, node: u64) -> Option<u128> {
+    pub(crate) fn directory(&self, node: u64) -> Option<u128> {
         self.nodes.get(node)?.directory
     }
 }

@@ -21,9 +21,9 @@ use super::links::LinkTable;
 use super::nodes::NodeTable;
 use super::timers::Timers;
 use super::{Delivery, ReplyTo};
-use crate::peers::calls::{Calls, Placed};
-use crate::peers::link::{Pending, Service};
-use crate::peers::{Payload, PeerError, PeerId};
+use crate::calls::{Calls, Placed};
+use crate::link::{Pending, Service};
+use crate::{Payload, PeerError, PeerId};
 
 /// This core and its node.
 pub(super) struct Local {
@@ -44,15 +44,15 @@ pub(super) struct Retired {
 }
 
 /// See the module.
-pub(in crate::peers) struct Pool {
+pub(crate) struct Pool {
     pub(super) local: Local,
     pub(super) config: PeersConfig,
     pub(super) nodes: NodeTable,
     pub(super) links: LinkTable,
     pub(super) connections: ConnectionTable,
     pub(super) retired: Vec<Retired>,
-    pub(in crate::peers) calls: Calls,
-    pub(in crate::peers) deliveries: Vec<Delivery>,
+    pub(crate) calls: Calls,
+    pub(crate) deliveries: Vec<Delivery>,
     pub(super) linger: Linger<ConnectionKey>,
     pub(super) datagrams: Datagrams,
     pub(super) timers: Timers,
@@ -61,7 +61,7 @@ pub(in crate::peers) struct Pool {
     /// The time of the reactor's latest call.
     pub(super) now: Instant,
     /// Every node understands relayed messages.
-    pub(in crate::peers) may_relay: bool,
+    pub(crate) may_relay: bool,
     pub(super) stopped: bool,
 }
 
@@ -109,7 +109,7 @@ impl Pool {
         index.is_some_and(|index| self.connections[index].is_relayed && self.connections[index].greeted)
     }
 
-    pub(in crate::peers) fn call(
+    pub(crate) fn call(
         &mut self,
         to: PeerId,
         (shard, kind): (u16, u8),
@@ -142,7 +142,7 @@ impl Pool {
         Ok(id)
     }
 
-    pub(in crate::peers) fn send(
+    pub(crate) fn send(
         &mut self,
         to: PeerId,
         shard: u16,
@@ -164,13 +164,13 @@ impl Pool {
     }
 
     /// Abandons a call.
-    pub(in crate::peers) fn forget(&mut self, id: u64) {
+    pub(crate) fn forget(&mut self, id: u64) {
         if let Some(link) = self.calls.forget(id) {
             self.links[link].calls -= 1;
         }
     }
 
-    pub(in crate::peers) fn answer(&mut self, reply_to: &ReplyTo, outcome: Result<Bytes, Refusal>) {
+    pub(crate) fn answer(&mut self, reply_to: &ReplyTo, outcome: Result<Bytes, Refusal>) {
         let limit = self.config.limits.message_bytes;
         let Some(connection) = self.connections.get_mut(reply_to.key) else {
             return;
@@ -204,12 +204,12 @@ impl Pool {
     }
 
     /// The time of the turn that is under way, or about to begin.
-    pub(in crate::peers) fn turn_time(&self) -> Option<Instant> {
+    pub(crate) fn turn_time(&self) -> Option<Instant> {
         self.timers.is_awake().then_some(self.now)
     }
 
     /// Hands the queued output to the transport. Returns whether there was any.
-    pub(in crate::peers) fn write_queued(&mut self, now: Instant, driver: &mut Driver) -> bool {
+    pub(crate) fn write_queued(&mut self, now: Instant, driver: &mut Driver) -> bool {
         let has_datagrams = !self.datagrams.is_empty();
         if has_datagrams {
             self.write_datagrams(driver);
@@ -226,13 +226,13 @@ impl Pool {
         true
     }
 
-    pub(in crate::peers) fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let timers = earlier(self.timers.next_tick(), self.linger.deadline());
         earlier(timers, self.calls.next_deadline())
     }
 
     /// Takes back the emptied buffer of deliveries.
-    pub(in crate::peers) fn recycle(&mut self, deliveries: Vec<Delivery>) {
+    pub(crate) fn recycle(&mut self, deliveries: Vec<Delivery>) {
         if self.deliveries.is_empty() {
             self.deliveries = deliveries;
         }

@@ -8,10 +8,10 @@ use bytes::{BufMut as _, Bytes};
 use generation_proto::peer::HEADER_LEN;
 use generation_quic::ConnectionKey;
 
-use crate::peers::Payload;
+use crate::Payload;
 
 /// The longest payload of a datagram. With its headers it fits the smallest packet that QUIC allows.
-pub(crate) const MAX_DATAGRAM_PAYLOAD_BYTES: usize = 1_100;
+pub const MAX_DATAGRAM_PAYLOAD_BYTES: usize = 1_100;
 
 /// Datagrams that may wait for the end of a turn. More take their lanes, which have the bounds for a peer that floods.
 const MAX_QUEUED: usize = 1_024;

@@ -10,9 +10,9 @@ use std::time::Instant;
 use generation_quic::{ConnectionKey, Path, StreamId};
 use slab::Slab;
 
-use crate::peers::bulk::{Backlog, Reassembly};
-use crate::peers::calls::Placed;
-use crate::peers::lane::{BULK, LANES, Lane};
+use crate::bulk::{Backlog, Reassembly};
+use crate::calls::Placed;
+use crate::lane::{BULK, LANES, Lane};
 
 /// A connection with a core of another node.
 #[allow(clippy::struct_excessive_bools, reason = "independent facts about one connection")]

@@ -2,7 +2,7 @@
 
 use std::ops::{Index, IndexMut};
 
-use crate::peers::link::Link;
+use crate::link::Link;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ mod tests {
     use generation_env::types::time::test_origin;
 
     use super::*;
-    use crate::peers::PeerId;
+    use crate::PeerId;
 
     #[test]
     fn a_link_is_dialled_once_per_flush() {

@@ -6,12 +6,12 @@ use std::time::Instant;
 use generation_env::types::peers::PeerNode;
 
 use super::{Delivery, Exchange};
-use crate::peers::link::Link;
-use crate::peers::{Liveness, PeerId};
+use crate::link::Link;
+use crate::{Liveness, PeerId};
 
 impl Exchange {
     /// Sets the list of the other nodes. Connections to nodes that are no longer listed are closed in the next flush.
-    pub(in crate::peers) fn set_nodes(&mut self, nodes: &[PeerNode], now: Instant) {
+    pub(crate) fn set_nodes(&mut self, nodes: &[PeerNode], now: Instant) {
         self.pool.now = now;
         let mut listed = BTreeMap::new();
         for node in nodes {
@@ -47,7 +47,7 @@ impl Exchange {
     }
 
     /// Sets the nodes that this one monitors directly; `None`: all. The liveness of the others comes from gossip.
-    pub(in crate::peers) fn set_near(&mut self, near: Option<BTreeSet<u64>>, now: Instant) {
+    pub(crate) fn set_near(&mut self, near: Option<BTreeSet<u64>>, now: Instant) {
         let Some(changed) = self.pool.nodes.set_near(near) else {
             return;
         };

@@ -8,10 +8,10 @@ use generation_proto::peer::{Class, HEADER_LEN, Message, Ping, control};
 use generation_quic::{ConnectionKey, Driver};
 
 use super::pool::Pool;
-use crate::peers::calls::Placed;
-use crate::peers::lane::{self, BULK, PROMPT};
-use crate::peers::link::{Pending, Service};
-use crate::peers::{Payload, PeerError, bulk};
+use crate::calls::Placed;
+use crate::lane::{self, BULK, PROMPT};
+use crate::link::{Pending, Service};
+use crate::{Payload, PeerError, bulk};
 
 impl Pool {
     /// The peer reports how much of the second lane it has read.

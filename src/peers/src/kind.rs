@@ -8,14 +8,14 @@ macro_rules! kinds {
         /// The meaning of a peer message's payload.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[repr(u8)]
-        pub(crate) enum Kind {
+        pub enum Kind {
             $($(#[doc = $doc])+ $name = $code,)+
         }
 
         impl Kind {
             /// The kind with this number; `None` for one of a later release.
             #[inline]
-            pub(crate) const fn from_code(code: u8) -> Option<Self> {
+            pub const fn from_code(code: u8) -> Option<Self> {
                 match code {
                     $($code => Some(Self::$name),)+
                     _ => None,
@@ -24,7 +24,7 @@ macro_rules! kinds {
 
             /// The number on the wire.
             #[inline]
-            pub(crate) const fn code(self) -> u8 {
+            pub const fn code(self) -> u8 {
                 self as u8
             }
         }
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_protocol_lists_every_kind() {
-        let (_, section) = include_str!("../../../../proto/PROTOCOL.md")
+        let (_, section) = include_str!("../../../proto/PROTOCOL.md")
             .split_once("\n### Kinds of message\n")
             .unwrap();
         let listed: Vec<(u8, String)> = section

@@ -18,7 +18,7 @@ use generation_quic::{ConnectionKey, Driver, Event};
 
 use super::expulsion::{self, JOINING};
 use super::nodes::NodeTable;
-use crate::peers::Routed;
+use crate::Routed;
 
 /// Connections of strangers whose hello is awaited, and strangers that are reported and not yet taken.
 const MAX_STRANGERS: usize = 8;
@@ -44,7 +44,7 @@ struct Waiting {
 
 /// See the module.
 #[derive(Debug)]
-pub(in crate::peers) struct Strangers {
+pub(crate) struct Strangers {
     own: u64,
     cluster: String,
     directory: u128,
@@ -89,12 +89,12 @@ impl Strangers {
     }
 
     /// Sets whether the hellos of strangers are read.
-    pub(in crate::peers) const fn set_enabled(&mut self, is_enabled: bool) {
+    pub(crate) const fn set_enabled(&mut self, is_enabled: bool) {
         self.is_enabled = is_enabled;
     }
 
     /// Takes the next stranger that knows this node's data directory.
-    pub(in crate::peers) fn take_reported(&mut self) -> Option<PeerNode> {
+    pub(crate) fn take_reported(&mut self) -> Option<PeerNode> {
         self.reported.pop()
     }
 

@@ -7,8 +7,8 @@ use generation_quic::{Driver, Read, StreamError};
 
 use super::greeting::read_hello;
 use super::{Delivery, Exchange, ReplyTo, RequestHead};
-use crate::peers::PeerError;
-use crate::peers::lane::{BULK, PROMPT};
+use crate::PeerError;
+use crate::lane::{BULK, PROMPT};
 
 /// The maximum size of a hello, which bounds what a lane may buffer before it has sent one.
 const HELLO_BYTES: usize = HEADER_LEN + PeerHello::MAX_LEN;

@@ -15,17 +15,17 @@ use super::certificates::Certificates;
 use super::expulsion::Expulsion;
 use super::pool::Pool;
 use super::strangers::{self, Strangers};
-use crate::peers::Routed;
-use crate::peers::lane::{LANES, Lane, PROMPT};
+use crate::Routed;
+use crate::lane::{LANES, Lane, PROMPT};
 
 /// Limit on the accepted connections of one node that have sent no hello, beyond one for each of its cores.
 const MAX_UNGREETED: usize = 16;
 
 /// See the module.
-pub(in crate::peers) struct Greeter {
+pub(crate) struct Greeter {
     certificates: Certificates,
-    pub(in crate::peers) strangers: Strangers,
-    pub(in crate::peers) expulsion: Expulsion,
+    pub(crate) strangers: Strangers,
+    pub(crate) expulsion: Expulsion,
 }
 
 impl Greeter {

@@ -32,7 +32,7 @@ impl Pool {
     }
 
     /// The present address of a node that is listed by name.
-    pub(in crate::peers) fn locate(&self, node: u64) -> Option<SocketAddr> {
+    pub(crate) fn locate(&self, node: u64) -> Option<SocketAddr> {
         let node = self.nodes.get(node).filter(|node| node.addr.ip().is_unspecified())?;
         let located = self.config.addresses.as_ref()?.locate(node.id);
         let mut proven = node.answers_at.into_iter().chain(node.reached);

@@ -12,7 +12,7 @@ use generation_proto::close_code;
 use generation_quic::{ConnectionKey, Driver};
 
 use super::pool::{Pool, Retired};
-use crate::peers::lane::{BULK, PROMPT};
+use crate::lane::{BULK, PROMPT};
 
 /// For how long a retired connection must have been unused.
 const QUIET: Duration = Duration::from_secs(1);

@@ -24,10 +24,10 @@ use generation_quic::{ConnectionKey, Driver};
 
 use super::pool::Pool;
 use super::routes::{PROBE_AFTER, Routes};
-use crate::peers::PeerId;
-use crate::peers::lane::PROMPT;
-use crate::peers::link::{Pending, Service};
-use crate::peers::tunnel::{self, Envelope, Verb};
+use crate::PeerId;
+use crate::lane::PROMPT;
+use crate::link::{Pending, Service};
+use crate::tunnel::{self, Envelope, Verb};
 
 /// Failed dials after which a node is probably down, and each further dial gets only one round of probes.
 const HOPEFUL_DIALS: u32 = 3;
@@ -40,7 +40,7 @@ const QUEUE_BYTES: usize = 1 << 20;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(in crate::peers) struct Relays {
+pub(crate) struct Relays {
     routes: Routes,
 }
 
@@ -72,7 +72,7 @@ impl Relays {
     }
 
     /// Sends a datagram of a relayed connection. It may be lost.
-    pub(in crate::peers) fn send_relayed(&mut self, pool: &mut Pool, now: Instant, to: PeerId, datagram: &[u8]) {
+    pub(crate) fn send_relayed(&mut self, pool: &mut Pool, now: Instant, to: PeerId, datagram: &[u8]) {
         pool.now = now;
         let Ok(link) = pool.nodes.link_of(to) else { return };
         let via = self.routes.via(link);

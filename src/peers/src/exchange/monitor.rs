@@ -13,10 +13,10 @@ use generation_env::types::mesh::PeerLiveness;
 use generation_env::types::peers::PeerLimits;
 
 use super::clock_sync::ClockSync;
-use crate::peers::detector::Detector;
+use crate::detector::Detector;
 
 /// See the module.
-pub(in crate::peers) struct Monitor {
+pub(crate) struct Monitor {
     detector: Option<Detector>,
     clock_sync: ClockSync,
     /// Whether nodes that are not monitored are alive according to gossip, by index.
@@ -78,11 +78,11 @@ impl Monitor {
         self.probes.push((node, addr));
     }
 
-    pub(in crate::peers) fn next_probe(&mut self) -> Option<(u64, SocketAddr)> {
+    pub(crate) fn next_probe(&mut self) -> Option<(u64, SocketAddr)> {
         self.probes.pop()
     }
 
-    pub(in crate::peers) fn port_closed(&mut self, node: u64) {
+    pub(crate) fn port_closed(&mut self, node: u64) {
         self.closed_ports.push(node);
     }
 
@@ -90,7 +90,7 @@ impl Monitor {
         self.closed_ports.pop()
     }
 
-    pub(in crate::peers) fn confirm_down(&mut self, node: u64) {
+    pub(crate) fn confirm_down(&mut self, node: u64) {
         self.confirmed_down.push(node);
     }
 

@@ -9,8 +9,8 @@ use generation_quic::{ConnectTarget, ConnectionKey, Driver};
 use super::connections::Connection;
 use super::pool::Pool;
 use super::routes::PROBE_AFTER;
-use crate::peers::lane::{BULK, PROMPT};
-use crate::peers::{PeerError, SERVER_NAME, tunnel};
+use crate::lane::{BULK, PROMPT};
+use crate::{PeerError, SERVER_NAME, tunnel};
 
 /// Round trips that a handshake and the hellos may take: two or three, and one retransmission.
 const DIAL_ROUND_TRIPS: u32 = 6;

@@ -28,7 +28,7 @@ pub(super) fn address(peer: PeerId) -> SocketAddr {
 
 /// The core that an address stands for, if it is that of a relayed connection.
 #[inline]
-pub(crate) fn peer_at(address: SocketAddr) -> Option<PeerId> {
+pub fn peer_at(address: SocketAddr) -> Option<PeerId> {
     let IpAddr::V6(ip) = address.ip() else { return None };
     ((ip.to_bits() >> 64) as u64 == PREFIX).then(|| PeerId {
         node: ip.to_bits() as u64,

@@ -42,7 +42,7 @@
 //! `Busy` and touches no other. A peer that floods is refused, one that takes no answers or breaks the protocol is disconnected.
 //!
 //! # Identity
-//! TLS verifies both certificates against the cluster's authority, [`crate::Authorize`] reads who they name: a dialled node must
+//! TLS verifies both certificates against the cluster's authority, [`generation_env::types::identity::Authorize`] reads who they name: a dialled node must
 //! be exactly the one dialled, a dialling one a known node. The hello on each lane must agree with it. Two processes may have one identity, as
 //! when a data directory was copied: the first stays as long as it answers, and the other is refused unless it comes from the same address.
 //!
@@ -58,7 +58,7 @@ mod link;
 mod payload;
 pub mod quiesce;
 pub(crate) mod stats;
-pub(crate) mod tunnel;
+pub mod tunnel;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -78,12 +78,12 @@ pub use generation_env::types::peers::{PeerLimits, PeerNode, PeersConfig};
 pub use payload::Payload;
 pub use stats::PeerStats;
 
-pub(crate) use exchange::MAX_DATAGRAM_PAYLOAD_BYTES;
+pub use exchange::MAX_DATAGRAM_PAYLOAD_BYTES;
 use exchange::{Delivery, Exchange};
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::PeerLiveness;
 use generation_env::{CoreId, Env};
-pub(crate) use kind::Kind;
+pub use kind::Kind;
 use link::Service;
 
 /// The name a dialled node's certificate is asked about. Nodes are known by the URI in their certificates and verifiers pay no
@@ -162,12 +162,12 @@ pub struct LinkState {
 
 /// A live node that this one monitors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Contact {
-    pub(crate) node: u64,
+pub struct Contact {
+    pub node: u64,
     /// When its last message reached this core.
-    pub(crate) heard_at: Instant,
+    pub heard_at: Instant,
     /// The smoothed round trip to it.
-    pub(crate) rtt: Duration,
+    pub rtt: Duration,
 }
 
 /// Who answers a core's peers. Methods are called within the reactor's turn, one at a time.
@@ -249,7 +249,7 @@ impl fmt::Debug for Answer {
 
 /// Whose an event is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Routed {
+pub enum Routed {
     /// A peer's.
     Peer,
     /// Somebody's who asked for the peer protocol and was turned away, with its address and the reason.
@@ -321,7 +321,7 @@ impl Peers {
     }
 
     /// As [`Peers::call`], for a payload in pieces.
-    pub(crate) fn call_in_pieces(&self, to: PeerId, shard: u16, kind: u8, payload: Payload, deadline: Instant) -> Call {
+    pub fn call_in_pieces(&self, to: PeerId, shard: u16, kind: u8, payload: Payload, deadline: Instant) -> Call {
         self.call_by(Service::Prompt, to, (shard, kind), payload, deadline)
     }
 
@@ -395,7 +395,7 @@ impl Peers {
     }
 
     /// Sets whether unlisted nodes that know this node's data directory are reported by [`Peers::take_stranger`]. They are refused either way.
-    pub(crate) fn note_strangers(&self, is_enabled: bool) {
+    pub fn note_strangers(&self, is_enabled: bool) {
         self.shared
             .exchange
             .borrow_mut()
@@ -405,32 +405,32 @@ impl Peers {
     }
 
     /// Sets the nodes that have been removed from the cluster for good. They are told so when they dial.
-    pub(crate) fn set_gone(&self, nodes: BTreeSet<u64>) {
+    pub fn set_gone(&self, nodes: BTreeSet<u64>) {
         self.shared.exchange.borrow_mut().greeter.expulsion.set_gone(nodes);
     }
 
     /// Whether the peers say that this node was removed from the cluster. Only core 0 knows.
-    pub(crate) fn is_expelled(&self) -> bool {
+    pub fn is_expelled(&self) -> bool {
         self.shared.exchange.borrow().is_expelled()
     }
 
     /// Takes the next unlisted node that is reported, among those that have dialled this core.
-    pub(crate) fn take_stranger(&self) -> Option<PeerNode> {
+    pub fn take_stranger(&self) -> Option<PeerNode> {
         self.shared.exchange.borrow_mut().greeter.strangers.take_reported()
     }
 
     /// Sets whether a node that does not respond is sought through other nodes.
-    pub(crate) fn set_relaying(&self, is_enabled: bool) {
+    pub fn set_relaying(&self, is_enabled: bool) {
         self.shared.exchange.borrow_mut().pool.may_relay = is_enabled;
     }
 
     /// Takes a datagram that the driver has addressed to a [`tunnel`] address. It leaves with the next flush.
-    pub(crate) fn send_relayed(&self, now: Instant, to: PeerId, datagram: &[u8]) {
+    pub fn send_relayed(&self, now: Instant, to: PeerId, datagram: &[u8]) {
         self.with(|exchange| exchange.relays.send_relayed(&mut exchange.pool, now, to, datagram));
     }
 
     /// Grows whenever [`Peers::is_alive`] may say something else of some node.
-    pub(crate) fn liveness_version(&self) -> u64 {
+    pub fn liveness_version(&self) -> u64 {
         self.shared.exchange.borrow().pool.liveness_version()
     }
 
@@ -446,17 +446,17 @@ impl Peers {
     }
 
     /// The same of all nodes that live and have said it lately, as core 0 sees them.
-    pub(crate) fn clock_offsets(&self, now: Instant) -> Vec<(u64, i64)> {
+    pub fn clock_offsets(&self, now: Instant) -> Vec<(u64, i64)> {
         self.shared.exchange.borrow().pool.clock_offsets(now)
     }
 
     /// The source address of a live node's connections, on core 0.
-    pub(crate) fn answers_at(&self, node: u64) -> Option<std::net::SocketAddr> {
+    pub fn answers_at(&self, node: u64) -> Option<std::net::SocketAddr> {
         self.shared.exchange.borrow().pool.answers_at(node)
     }
 
     /// The present address of a node that is listed by name.
-    pub(crate) fn locate(&self, node: u64) -> Option<std::net::SocketAddr> {
+    pub fn locate(&self, node: u64) -> Option<std::net::SocketAddr> {
         self.shared.exchange.borrow().pool.locate(node)
     }
 
@@ -471,12 +471,12 @@ impl Peers {
     }
 
     /// Takes in an event of the driver's, if it is of a peer's connection.
-    pub(crate) fn event(&self, now: Instant, driver: &mut Driver, key: ConnectionKey, event: &Event) -> Routed {
+    pub fn event(&self, now: Instant, driver: &mut Driver, key: ConnectionKey, event: &Event) -> Routed {
         self.with(|exchange| exchange.event(now, driver, key, event))
     }
 
     /// Closes the connections of nodes whose certificate `policy` revokes, has expired, or has lost its authority.
-    pub(crate) fn review(
+    pub fn review(
         &self,
         now: Instant,
         now_ms: u64,
@@ -487,32 +487,32 @@ impl Peers {
     }
 
     /// The next silent node whose port is to be probed, with its address.
-    pub(crate) fn next_probe(&self) -> Option<(u64, std::net::SocketAddr)> {
+    pub fn next_probe(&self) -> Option<(u64, std::net::SocketAddr)> {
         self.shared.exchange.borrow_mut().monitor.next_probe()
     }
 
     /// Reports that a probe found a node's port closed. It takes effect with the next flush.
-    pub(crate) fn port_closed(&self, node: u64) {
+    pub fn port_closed(&self, node: u64) {
         self.shared.exchange.borrow_mut().monitor.port_closed(node);
     }
 
     /// The live nodes that are monitored. Only core 0 hears from all of them regularly.
-    pub(crate) fn contacts(&self) -> Vec<Contact> {
+    pub fn contacts(&self) -> Vec<Contact> {
         self.shared.exchange.borrow().pool.contacts()
     }
 
     /// Reports, on core 0, that a silent node is silent for another node too. It is down from the next flush on.
-    pub(crate) fn confirm_down(&self, node: u64) {
+    pub fn confirm_down(&self, node: u64) {
         self.shared.exchange.borrow_mut().monitor.confirm_down(node);
     }
 
     /// Whether a node is down and that is confirmed: see [`PeerLiveness::has_exited`].
-    pub(crate) fn has_exited(&self, node: u64) -> bool {
+    pub fn has_exited(&self, node: u64) -> bool {
         self.shared.exchange.borrow().pool.has_exited(node)
     }
 
     /// Takes in what core 0 says of a node.
-    pub(crate) fn liveness(&self, now: Instant, driver: &mut Driver, liveness: PeerLiveness) {
+    pub fn liveness(&self, now: Instant, driver: &mut Driver, liveness: PeerLiveness) {
         self.with(|exchange| {
             exchange
                 .monitor
@@ -521,7 +521,7 @@ impl Peers {
     }
 
     /// Reads what has arrived, bounded, and has it handled. `true`: there is more.
-    pub(crate) fn receive(&self, now: Instant, now_ms: u64, driver: &mut Driver) -> bool {
+    pub fn receive(&self, now: Instant, now_ms: u64, driver: &mut Driver) -> bool {
         let (more, deliveries) = self.with(|exchange| {
             let more = exchange.receive(now, now_ms, driver);
             let has_any = !exchange.pool.deliveries.is_empty();
@@ -555,28 +555,28 @@ impl Peers {
 
     /// Does what is due, and hands everything queued to the transport. What the other cores are to be told goes to `tell`. `true`:
     /// there is more to do at once.
-    pub(crate) fn flush(&self, now: Instant, now_ms: u64, driver: &mut Driver, tell: impl FnMut(PeerLiveness)) -> bool {
+    pub fn flush(&self, now: Instant, now_ms: u64, driver: &mut Driver, tell: impl FnMut(PeerLiveness)) -> bool {
         self.with(|exchange| exchange.flush(now, now_ms, driver, tell))
     }
 
     /// Hands what is queued to the transport, ahead of the turn's [`flush`](Self::flush). Returns whether there was anything.
-    pub(crate) fn write_queued(&self, now: Instant, driver: &mut Driver) -> bool {
+    pub fn write_queued(&self, now: Instant, driver: &mut Driver) -> bool {
         self.with(|exchange| exchange.pool.write_queued(now, driver))
     }
 
     /// When [`flush`](Self::flush) is due, at the latest.
-    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         self.shared.exchange.borrow().pool.next_deadline()
     }
 
     /// Ends every call and closes every connection. No new ones are made.
-    pub(crate) fn shut_down(&self, now: Instant, driver: &mut Driver) {
+    pub fn shut_down(&self, now: Instant, driver: &mut Driver) {
         self.with(|exchange| exchange.shut_down(now, driver));
         self.remove_handler();
     }
 
     /// Appends the counters of every node.
-    pub(crate) fn encode_stats(&self, core: CoreId, out: &mut BytesMut) {
+    pub fn encode_stats(&self, core: CoreId, out: &mut BytesMut) {
         self.shared.exchange.borrow().encode_stats(core, out);
     }
 

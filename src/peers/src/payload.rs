@@ -15,10 +15,10 @@ pub struct Payload {
 
 impl Payload {
     /// Pieces from this length on are worth keeping apart. A shorter one is cheaper to copy.
-    pub(crate) const LONG_BYTES: usize = 1 << 10;
+    pub const LONG_BYTES: usize = 1 << 10;
 
     /// Appends a piece.
-    pub(crate) fn push(&mut self, piece: Bytes) {
+    pub fn push(&mut self, piece: Bytes) {
         self.len += piece.len();
         if self.first.is_empty() {
             self.first = piece;
@@ -27,7 +27,7 @@ impl Payload {
         }
     }
 
-    pub(crate) const fn len(&self) -> usize {
+    pub const fn len(&self) -> usize {
         self.len
     }
 
@@ -35,7 +35,7 @@ impl Payload {
         std::iter::once(&self.first).chain(&self.rest)
     }
 
-    pub(crate) fn into_pieces(self) -> impl Iterator<Item = Bytes> {
+    pub fn into_pieces(self) -> impl Iterator<Item = Bytes> {
         std::iter::once(self.first).chain(self.rest)
     }
 
@@ -51,7 +51,7 @@ impl Payload {
     }
 
     /// All of it in one buffer.
-    pub(crate) fn into_bytes(self) -> Bytes {
+    pub fn into_bytes(self) -> Bytes {
         if self.rest.is_empty() {
             return self.first;
         }

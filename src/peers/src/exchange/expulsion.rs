@@ -21,7 +21,7 @@ pub(super) fn reason(node: u64) -> String {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(in crate::peers) struct Expulsion {
+pub(crate) struct Expulsion {
     own: u64,
     /// When each peer first refused this node.
     refused_at: BTreeMap<u64, Instant>,
@@ -37,7 +37,7 @@ impl Expulsion {
     }
 
     /// Sets the nodes that have been removed from the cluster for good.
-    pub(in crate::peers) fn set_gone(&mut self, nodes: BTreeSet<u64>) {
+    pub(crate) fn set_gone(&mut self, nodes: BTreeSet<u64>) {
         self.gone = nodes;
     }
 

@@ -47,7 +47,7 @@ use generation_proto::peer::{ALPN_PEER, Message};
 use generation_proto::reply::Stat;
 use generation_quic::{CloseReason, ConnectionKey, Driver, Event};
 
-pub(crate) use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
+pub use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
 use generation_env::CoreId;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::PeerLiveness;

@@ -13,7 +13,7 @@ use generation_env::CoreId;
 use generation_env::types::mesh::PeerLiveness;
 use generation_env::types::peers::PeerNode;
 
-use crate::peers::{PeerError, PeerId, PeerStats};
+use crate::{PeerError, PeerId, PeerStats};
 
 /// Whether a node's round trip is too long for the heartbeat interval.
 #[derive(Debug, Clone, Copy, Default)]

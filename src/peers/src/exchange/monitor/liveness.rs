@@ -9,21 +9,21 @@ use generation_proto::peer::{Ping, control};
 use generation_quic::{ConnectionKey, Driver};
 
 use super::Monitor;
-use crate::peers::Liveness;
-use crate::peers::detector::Finding;
-use crate::peers::exchange::Delivery;
-use crate::peers::exchange::pool::Pool;
+use crate::Liveness;
+use crate::detector::Finding;
+use crate::exchange::Delivery;
+use crate::exchange::pool::Pool;
 
 impl Monitor {
     /// Queues what gossip reports of a node. It is ignored for a node that is monitored directly.
-    pub(in crate::peers) fn hear_say(&mut self, pool: &Pool, node: u64, alive: bool) {
+    pub(crate) fn hear_say(&mut self, pool: &Pool, node: u64, alive: bool) {
         if let Some(index) = pool.nodes.index_of(node).filter(|index| !pool.nodes[*index].is_near()) {
             self.push_gossip(index, alive);
         }
     }
 
     /// Adopts a node's state from core 0.
-    pub(in crate::peers) fn adopt_liveness(
+    pub(crate) fn adopt_liveness(
         &mut self,
         pool: &mut Pool,
         now: Instant,
@@ -42,7 +42,7 @@ impl Monitor {
     }
 
     /// Applies the queued reports of gossip and of port probes.
-    pub(in crate::peers::exchange) fn apply_liveness_reports(&mut self, pool: &mut Pool, driver: &mut Driver) {
+    pub(in crate::exchange) fn apply_liveness_reports(&mut self, pool: &mut Pool, driver: &mut Driver) {
         for (index, alive) in self.take_gossip() {
             if !pool.nodes[index].is_near() && !pool.nodes[index].is_removed() {
                 self.set_alive(pool, driver, index, alive);
@@ -64,7 +64,7 @@ impl Monitor {
     }
 
     /// Declares a node down without waiting for the detector's timeout.
-    pub(in crate::peers::exchange) fn set_exited(&mut self, pool: &mut Pool, driver: &mut Driver, index: usize) {
+    pub(in crate::exchange) fn set_exited(&mut self, pool: &mut Pool, driver: &mut Driver, index: usize) {
         if self.detector().is_some_and(|detector| detector.gone(index)) {
             pool.nodes[index].has_exited = true;
             self.set_alive(pool, driver, index, false);
@@ -72,7 +72,7 @@ impl Monitor {
     }
 
     /// Steps the failure detector, and sends the pings that are due.
-    pub(in crate::peers::exchange) fn detect(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+    pub(in crate::exchange) fn detect(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
         let Some(detector) = self.detector() else {
             return;
         };
@@ -116,13 +116,7 @@ impl Monitor {
     }
 
     /// Records a message from a node. `is_traffic`: it is not a control message.
-    pub(in crate::peers::exchange) fn heard(
-        &mut self,
-        pool: &mut Pool,
-        driver: &mut Driver,
-        node: usize,
-        is_traffic: bool,
-    ) {
+    pub(in crate::exchange) fn heard(&mut self, pool: &mut Pool, driver: &mut Driver, node: usize, is_traffic: bool) {
         if pool.nodes[node].is_removed() {
             return;
         }
@@ -133,7 +127,7 @@ impl Monitor {
     }
 
     /// Records a node's incarnation. If the node has restarted, the connections with its previous process are closed.
-    pub(in crate::peers::exchange) fn set_incarnation(
+    pub(in crate::exchange) fn set_incarnation(
         &mut self,
         pool: &mut Pool,
         driver: &mut Driver,
@@ -160,13 +154,7 @@ impl Monitor {
         self.publish(pool.nodes[index].liveness());
     }
 
-    pub(in crate::peers::exchange) fn set_alive(
-        &mut self,
-        pool: &mut Pool,
-        driver: &mut Driver,
-        index: usize,
-        alive: bool,
-    ) {
+    pub(in crate::exchange) fn set_alive(&mut self, pool: &mut Pool, driver: &mut Driver, index: usize, alive: bool) {
         if !pool.nodes.set_alive(index, alive) {
             return;
         }
@@ -183,7 +171,7 @@ impl Monitor {
         self.publish(pool.nodes[index].liveness());
     }
 
-    pub(in crate::peers::exchange) fn control(
+    pub(in crate::exchange) fn control(
         &mut self,
         pool: &mut Pool,
         now_ms: u64,
@@ -216,14 +204,14 @@ impl Monitor {
     }
 
     /// Notes whether the connection of the failure detectors is relayed, if this is its link.
-    pub(in crate::peers::exchange) fn note_relayed(&mut self, pool: &mut Pool, driver: &mut Driver, link: usize) {
+    pub(in crate::exchange) fn note_relayed(&mut self, pool: &mut Pool, driver: &mut Driver, link: usize) {
         if pool.is_monitoring(link) {
             self.set_relayed(pool, driver, pool.links[link].node, pool.is_relayed(link));
         }
     }
 
     /// Records whether core 0 reaches a node through a relay. No direct connection to such a node works.
-    pub(in crate::peers::exchange) fn set_relayed(
+    pub(in crate::exchange) fn set_relayed(
         &mut self,
         pool: &mut Pool,
         driver: &mut Driver,

@@ -12,15 +12,15 @@ use generation_proto::peer::control;
 use generation_quic::Driver;
 
 use super::Monitor;
-use crate::peers::exchange::nodes::Distance;
-use crate::peers::exchange::pool::Pool;
+use crate::exchange::nodes::Distance;
+use crate::exchange::pool::Pool;
 
 /// How long a round trip must stay too long before it is logged: a burst of traffic lengthens it for a moment.
 const TOO_DISTANT_FOR: Duration = Duration::from_secs(10);
 
 impl Monitor {
     /// Reads every connection's path. Stream data counts as a sign of life even while a lost packet keeps it from being read.
-    pub(in crate::peers::exchange) fn measure(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+    pub(in crate::exchange) fn measure(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
         pool.timers.measured(pool.now);
         let mut heard = Vec::new();
         for connection in pool.connections.values_mut() {
@@ -78,7 +78,7 @@ impl Monitor {
     }
 
     /// Call it after the connections were measured.
-    pub(in crate::peers::exchange) fn check_unmonitored(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+    pub(in crate::exchange) fn check_unmonitored(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
         let suspects: Vec<usize> = pool
             .connections
             .iter()
