@@ -7,7 +7,6 @@
 //!
 //! | layer | contents |
 //! |---|---|
-//! | `raft` | openraft glue, journal, snapshots, membership change |
 //! | `cluster` | controller, agreed settings, leader placement, quiescing |
 //! | `shard` | one shard on this core: entry planning, proposing, relocation |
 //! | `service` | requests of any protocol |
@@ -18,7 +17,6 @@
 
 mod cluster;
 mod frontend;
-pub mod raft;
 mod reactor;
 mod service;
 mod shard;
@@ -43,10 +41,17 @@ pub use generation_env::types::{access, bridge, failpoints as points, gossip, ho
 pub use generation_peers as peers;
 pub use generation_placement::cluster as records;
 pub use generation_proto::close_code;
+pub use generation_raft::shards::Ambiguous;
 pub use generation_redis::{
     Config as RedisConfig, Endpoint as RedisEndpoint, Endpoints as RedisEndpoints,
     KeyspaceEvents as RedisKeyspaceEvents,
 };
-pub use raft::shards::Ambiguous;
 pub use reactor::{Core, StartError, open, run, run_with_peers};
 pub use shard::relocator::{RelocationError, Relocator};
+
+/// `generation-raft`, and two modules of this crate at their released paths.
+pub mod raft {
+    pub use generation_raft::*;
+
+    pub use crate::shard::{linger as company, proposer};
+}

@@ -32,14 +32,14 @@ use generation_env::types::mesh::{Agreed, MeshMessage};
 use generation_env::types::time::{NodeClock, Verdict};
 use generation_env::{CoreId, Env};
 use generation_peers::{Peers, Routed};
+use generation_raft::runtime::{Tasks, spawn, within};
+use generation_raft::shards::Shards;
 
 use self::startup::{Groups, open_groups};
 use self::stop::Stop;
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
 use crate::frontend::redis::{RedisFrontend, RedisListener, SharedListener, draw_seed};
-use crate::raft::runtime::{Tasks, spawn, within};
-use crate::raft::shards::Shards;
 use crate::service::{Moment, Service};
 use crate::shard::relocator::Relocator;
 

@@ -100,6 +100,7 @@ use generation_env::types::time::{Reading, ShardTime, earlier};
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_peers::{Kind, PeerId, Peers};
+use generation_raft::history::Histories;
 
 use self::map::ShardMap;
 use self::observe::Observer;
@@ -110,7 +111,6 @@ use self::router::Router;
 use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
 use crate::cluster::databases::KnownDatabases;
-use crate::raft::history::Histories;
 use crate::shard::assignment::Assignment;
 use crate::shard::group::GroupContext;
 use crate::shard::local::LocalShards;

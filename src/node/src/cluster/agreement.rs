@@ -35,11 +35,11 @@ use generation_env::types::view::{CONTROLLER, View};
 use generation_peers::{Kind, PeerError, PeerId, Peers};
 use generation_placement::cluster::memory;
 use generation_proto::peer::Refusal;
+use generation_raft::runtime::Runtime;
 use openraft_rt::AsyncRuntime as _;
 
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::databases::KnownDatabases;
-use crate::raft::runtime::Runtime;
 
 /// How long an exchange of announcements may take.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -37,12 +37,12 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::types::clocks::Clocks;
 use generation_env::types::fitness::Fitness;
 use generation_env::types::view::Views;
+use generation_raft::replica::Replica;
+use generation_raft::runtime::Runtime;
+use generation_raft::types::ReplicaId;
 use openraft_rt::AsyncRuntime as _;
 
 use super::affinity::Affinity;
-use crate::raft::replica::Replica;
-use crate::raft::runtime::Runtime;
-use crate::raft::types::ReplicaId;
 
 /// How long the set of fit nodes must have been stable.
 const SETTLED: Duration = Duration::from_secs(5);

@@ -26,12 +26,11 @@ use generation_env::types::by_shard::ByShard;
 use generation_peers::quiesce::{Action, Follower, Local, Quiescence, first_in_line};
 use generation_peers::{Kind, Liveness, PeerId, Peers};
 use generation_proto::peer::{Quiesce, QuiesceVerb};
+use generation_raft::replica::Replica;
+use generation_raft::runtime::Runtime;
+use generation_raft::shards::Shards;
+use generation_raft::transport::Transport;
 use openraft_rt::AsyncRuntime as _;
-
-use crate::raft::replica::Replica;
-use crate::raft::runtime::Runtime;
-use crate::raft::shards::Shards;
-use crate::raft::transport::Transport;
 
 /// Idle time after which a leader proposes to quiesce.
 const IDLE: Duration = Duration::from_secs(1);

@@ -33,19 +33,19 @@ use generation_env::types::mesh::MeshMessage;
 use generation_env::types::splits::SplitSignals;
 use generation_peers::Kind;
 use generation_placement::cluster::splits::Pending;
+use generation_raft::history::Histories;
+use generation_raft::machine::MachineConfig;
+use generation_raft::placement::Placement;
+use generation_raft::replica::Replica;
+use generation_raft::runtime::pass;
+use generation_raft::runtime::{CoreInstant, LocalOneshot, OneshotSender, Runtime};
+use generation_raft::shards::{Shards, Space};
+use generation_raft::transport::Transport;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
 use self::message::{Ask, Reply};
 use self::parent::Source;
 use super::quiescer::Quiescer;
-use crate::raft::history::Histories;
-use crate::raft::machine::MachineConfig;
-use crate::raft::placement::Placement;
-use crate::raft::replica::Replica;
-use crate::raft::runtime::pass;
-use crate::raft::runtime::{CoreInstant, LocalOneshot, OneshotSender, Runtime};
-use crate::raft::shards::{Shards, Space};
-use crate::raft::transport::Transport;
 
 /// How long a reply may take. It can include a commit and megabytes of entries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

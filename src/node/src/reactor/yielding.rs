@@ -10,12 +10,12 @@ use generation_env::CoreId;
 use generation_env::types::fitness::{DiskFault, DiskState};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::view::CONTROLLER;
+use generation_raft::replica::Replica;
+use generation_raft::transport::Transport;
 
 use crate::cluster::fitness::Assessor;
 use crate::cluster::fitness::disk::DiskWatch;
 use crate::cluster::leadership::Leadership;
-use crate::raft::replica::Replica;
-use crate::raft::transport::Transport;
 use crate::service::Service;
 use crate::shard::group::GroupContext;
 

@@ -43,6 +43,7 @@ use generation_env::types::histogram::Histogram;
 use generation_env::types::ids::CoreId;
 use generation_env::types::origin::Origin;
 use generation_env::types::stats;
+use generation_raft::runtime::current;
 
 use self::traces::Traces;
 use super::batcher::Batch;
@@ -52,7 +53,6 @@ use super::inbox::{Incoming, Moment, Source};
 use super::parts::Parts;
 use super::router::Router;
 use super::tally::{Finished, Timed};
-use crate::raft::runtime::current;
 use crate::shard::local::LocalShards;
 use crate::shard::timing::Timeline;
 

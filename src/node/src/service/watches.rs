@@ -18,7 +18,7 @@
 //!   start of this history waits while the other replicas are asked for the rest.
 //! - A replica that cannot know of new changes has no watchers: they are told that it is gone.
 //!
-//! Not here: what history is retained ([`crate::raft::history`]), and where requests come from.
+//! Not here: what history is retained ([`generation_raft::history`]), and where requests come from.
 
 mod pacer;
 
@@ -37,12 +37,12 @@ use generation_env::types::stats::NodeStats;
 use generation_proto::limits::{FRAME_OVERHEAD, MIN_FRAME_LIMIT};
 use generation_proto::watch::{Notice, NoticeKind, Watch};
 use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions, shares};
+use generation_raft::history::{Histories, History, Remembered, end_of};
 
 use self::pacer::Pacer;
 use super::accounts::Account;
 use super::channels::Channels;
 use super::replies::{LONG, Replies};
-use crate::raft::history::{Histories, History, Remembered, end_of};
 use crate::shard::group::Group;
 use crate::shard::local::{LocalShards, Reached};
 

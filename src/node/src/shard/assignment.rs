@@ -1,7 +1,7 @@
 //! The assignment of shards to this node's cores.
 //!
 //! A shard starts on its [home] core (its number modulo the cores), and the balancer or an administrator may move it. The assignment is derived from the
-//! journals at every start: a shard belongs to the core that has its replica ([`crate::raft::handover`]), or else to its home. The cores
+//! journals at every start: a shard belongs to the core that has its replica ([`generation_raft::handover`]), or else to its home. The cores
 //! exchange what they hold before any of them starts a replica.
 //!
 //! Other nodes assume that a shard is at its home, or where this node last announced it. They are notified when it moves, when they become
@@ -17,11 +17,10 @@ use std::time::Duration;
 use generation_env::types::ids::home;
 use generation_env::types::mesh::MeshMessage;
 use generation_env::{CoreId, Env};
+use generation_raft::handover::Held;
+use generation_raft::runtime::Runtime;
+use generation_raft::shards::Ambiguous;
 use openraft_rt::AsyncRuntime as _;
-
-use crate::raft::handover::Held;
-use crate::raft::runtime::Runtime;
-use crate::raft::shards::Ambiguous;
 
 /// Polling interval while waiting for the other cores' holdings.
 const LOOK: Duration = Duration::from_micros(500);

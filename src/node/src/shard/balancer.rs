@@ -90,8 +90,9 @@ impl Balancer {
 
 #[cfg(test)]
 mod tests {
+    use generation_raft::testing::Bench;
+
     use super::*;
-    use crate::raft::testing::Bench;
 
     /// The seconds at which core 0 of three proposes a move within a minute, with the moves.
     fn moves(loads: &[Load]) -> Vec<(u64, u16, CoreId)> {

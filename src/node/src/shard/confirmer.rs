@@ -28,14 +28,14 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_peers::{Call, Kind, PeerId, Peers};
+use generation_raft::replica::Replica;
+use generation_raft::replica::{ReadError, ReadQuorum};
+use generation_raft::runtime::current;
+use generation_raft::shards::Shards;
+use generation_raft::transport::Transport;
+use generation_raft::types::{LeaderId, LogId, ReplicaId, Vote};
 use smallvec::SmallVec;
 
-use crate::raft::replica::Replica;
-use crate::raft::replica::{ReadError, ReadQuorum};
-use crate::raft::runtime::current;
-use crate::raft::shards::Shards;
-use crate::raft::transport::Transport;
-use crate::raft::types::{LeaderId, LogId, ReplicaId, Vote};
 use crate::shard::timing::Timeline;
 
 const ROUND_BYTES: usize = 26;

@@ -11,8 +11,7 @@ use generation_engine::machine::{Machine, Reply};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Change, Command, Need, Shard, Tell, Version, Victim};
-
-use crate::raft::history::History;
+use generation_raft::history::History;
 
 /// Parts of a long unit that one entry takes back.
 const ABORTED_PARTS: usize = 4;

@@ -9,7 +9,7 @@
 //! - Whatever happens to the group, a read is answered within the replica's timeout (twice its maximum election timeout), and a write within
 //!   [`WRITE_TIMEOUT`].
 //! - Nothing is acknowledged until a majority of the group's intended replicas are voters.
-//! - While writers outrun snapshots, entries are held back briefly before they are proposed ([`crate::raft::shards::throttle`]).
+//! - While writers outrun snapshots, entries are held back briefly before they are proposed ([`generation_raft::shards::throttle`]).
 //! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` mean that nothing was proposed.
 //! - A replica that has ended redirects requests to the others, if there are any. One that leaves answers all waiting requests: proposals are
 //!   in doubt, and the rest is redirected.
@@ -64,15 +64,15 @@ use self::report::QuorumLoss;
 use self::snapshots::SnapshotRequests;
 use self::transfer::Transfer;
 use self::withheld::Withheld;
-pub(crate) use crate::raft::replica::Replica;
 use generation_env::types::origin::Origin;
 use generation_env::types::time::{Reading, ShardClock, earlier};
+pub(crate) use generation_raft::replica::Replica;
+use generation_raft::samples::AccessSamples;
+use generation_raft::shards::Space;
+use generation_raft::shards::throttle::{self, Gate};
+use generation_raft::types::ReplicaId;
+use generation_raft::wire;
 
-use crate::raft::samples::AccessSamples;
-use crate::raft::shards::Space;
-use crate::raft::shards::throttle::{self, Gate};
-use crate::raft::types::ReplicaId;
-use crate::raft::wire;
 use crate::shard::meter::Meter;
 use crate::shard::proposer::{self, Proposer};
 

@@ -76,8 +76,9 @@ impl Linger {
 
 #[cfg(test)]
 mod tests {
+    use generation_raft::testing::Bench;
+
     use super::*;
-    use crate::raft::testing::Bench;
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -12,11 +12,11 @@ use generation_engine::session::SessionTable;
 use generation_engine::settings::Key;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::time::{Reading, ShardTime, earlier};
+use generation_raft::history::History;
 
 use super::group::{Group, GroupContext};
 use super::standalone::Standalone;
 use crate::cluster::databases::KnownDatabases;
-use crate::raft::history::History;
 
 /// How far a shard has applied its log.
 #[derive(Debug, Clone, Copy)]

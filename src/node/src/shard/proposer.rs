@@ -17,6 +17,8 @@
 //! Not here: who sent a write, what a token means, and whether this replica should get writes at all.
 
 mod flights;
+#[cfg(test)]
+mod tests;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -26,6 +28,9 @@ use generation_engine::Version;
 use generation_engine::batch::{Operation, PushError};
 use generation_engine::machine::Reply;
 use generation_env::types::memory::Charge;
+use generation_raft::replica::{Leader, Replica};
+use generation_raft::runtime::Runtime;
+use generation_raft::types::LeaderId;
 use openraft_rt::AsyncRuntime as _;
 
 use self::flights::{Answers, Flights};
@@ -33,9 +38,6 @@ use super::entry::{self, expiry};
 use super::linger::{Linger, Wait};
 use super::timing::Landed;
 use super::writer::{Control, Landing, Page, Writer};
-use crate::raft::replica::{Leader, Replica};
-use crate::raft::runtime::Runtime;
-use crate::raft::types::LeaderId;
 
 /// Entries of a shard in flight at once, unless one has left work behind.
 pub const PIPELINE: usize = 1;

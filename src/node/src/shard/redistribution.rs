@@ -1,7 +1,7 @@
 //! Redistributes a node's data directory over another number of cores, before any replica starts.
 //!
 //! 1. Every core's journal is opened, whatever number of cores it names, and interrupted moves are settled.
-//! 2. Each replica moves to its home core, in the steps of [`crate::raft::handover`]. Quarantined files follow.
+//! 2. Each replica moves to its home core, in the steps of [`generation_raft::handover`]. Quarantined files follow.
 //! 3. The journals are marked with the new number.
 //! 4. Each shard's home core gets the marks that any core has of it.
 //! 5. The directories of surplus cores are renamed, for the server to delete.
@@ -24,15 +24,15 @@ use generation_env::CoreId;
 use generation_env::disk::{BLOCK_BYTES, Disk, Open};
 use generation_env::types::ids::home;
 use generation_env::types::paths::REMOVED_CORE_PREFIX;
+use generation_raft::journal::{IDENTITY, Identity};
+use generation_raft::placement::MARKS;
+use generation_raft::quarantine;
+use generation_raft::replica::ReplicaError;
+use generation_raft::runtime::Ambient;
+use generation_raft::shards::{Durability, Shards, ShardsConfig, ShardsError};
+use generation_raft::transport::Transport;
 
 use super::assignment::Assignment;
-use crate::raft::journal::{IDENTITY, Identity};
-use crate::raft::placement::MARKS;
-use crate::raft::quarantine;
-use crate::raft::replica::ReplicaError;
-use crate::raft::runtime::Ambient;
-use crate::raft::shards::{Durability, Shards, ShardsConfig, ShardsError};
-use crate::raft::transport::Transport;
 
 /// The most cores that a node can have had.
 const MAX_CORES: CoreId = 256;

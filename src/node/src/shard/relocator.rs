@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //! - **Never two instances**: the replica keeps its id, votes and log, and runs on at most one core. After a crash the disks alone decide
-//!   which ([`crate::raft::handover`]).
+//!   which ([`generation_raft::handover`]).
 //! - The source core decides. If anything fails before it has removed its replica, it has the copy dropped, waits for that, and resumes.
 //! - Requests during the move are refused as not executed, and retried. Other nodes see a replica that is briefly unavailable.
 //!
@@ -32,19 +32,21 @@ use generation_env::CoreId;
 use generation_env::types::failpoints;
 use generation_env::types::mesh::{MeshMessage, Relocation};
 use generation_peers::Kind;
+use generation_raft::handover::{Parted, Piece, SnapshotCopy};
+use generation_raft::joining::Placement;
+use generation_raft::journal::LogCopy;
+use generation_raft::machine::{Carried, MachineConfig};
+use generation_raft::replica::Replica;
+use generation_raft::runtime::pass;
+use generation_raft::runtime::{
+    CoreInstant, LocalMpsc, LocalOneshot, MpscReceiver, MpscSender, OneshotSender, Runtime,
+};
+use generation_raft::shards::{Shards, Space};
+use generation_raft::transport::Transport;
 use openraft_rt::{
     AsyncRuntime as _, Instant as _, Mpsc as _, MpscReceiver as _, MpscSender as _, Oneshot as _, OneshotSender as _,
 };
 
-use crate::raft::handover::{Parted, Piece, SnapshotCopy};
-use crate::raft::joining::Placement;
-use crate::raft::journal::LogCopy;
-use crate::raft::machine::{Carried, MachineConfig};
-use crate::raft::replica::Replica;
-use crate::raft::runtime::pass;
-use crate::raft::runtime::{CoreInstant, LocalMpsc, LocalOneshot, MpscReceiver, MpscSender, OneshotSender, Runtime};
-use crate::raft::shards::{Shards, Space};
-use crate::raft::transport::Transport;
 use crate::shard::assignment::Assignment;
 
 /// Timeout of one step on the other core, whose disk may be busy with a long log.
@@ -459,7 +461,7 @@ impl Relocator {
         &self,
         shard: u16,
         step: Step,
-        incoming: &mut Option<crate::raft::handover::Incoming>,
+        incoming: &mut Option<generation_raft::handover::Incoming>,
     ) -> std::io::Result<()> {
         let shards = &self.parts.shards;
         match step {

@@ -12,13 +12,13 @@ use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Outcome, Shard, ShardConfig, Version};
 use generation_env::types::origin::Origin;
 use generation_env::types::time::{Reading, ShardClock, ShardTime};
+use generation_raft::history::History;
 
 use super::allotment::Allotment;
 use super::entry::{self, Written, expiry};
 use super::group::Token;
 use super::group::withheld::Withheld;
 use super::writer::{LOCK_TIMEOUT, Landing, Page, Writer};
-use crate::raft::history::History;
 
 /// See the module.
 #[derive(Debug)]

@@ -100,8 +100,9 @@ pub(crate) fn describe(operation: &Operation<'_>) -> Option<Described> {
 mod tests {
     use std::time::Duration;
 
+    use generation_raft::testing::Bench;
+
     use super::*;
-    use crate::raft::testing::Bench;
 
     #[test]
     fn the_time_of_a_failed_entry_goes_to_the_stage_that_did_not_end() {

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use generation_engine::format::Feature;
 use generation_env::types::mesh::Agreed;
 use generation_peers::Peers;
+use generation_raft::audit::Auditor;
 
-use crate::raft::audit::Auditor;
 use crate::shard::group::GroupContext;
 
 /// Retry delay for marking the journal.

@@ -21,10 +21,10 @@ use generation_engine::machine::{Machine, Reply};
 use generation_engine::{Outcome, Victim};
 use generation_env::types::memory::Charge;
 use generation_env::types::queue::TakeFront as _;
+use generation_raft::history::History;
 
 use super::entry::{Entry, Growth, Written, growth, has_orphan, sum};
 use super::timing::{Described, describe};
-use crate::raft::history::History;
 
 /// The size above which further writes go into the next entry, because an entry is written and sent as a whole.
 pub(crate) const ENTRY_BYTES: usize = 512 << 10;

@@ -15,6 +15,7 @@ use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerError, PeerId};
 use generation_proto::Status;
 use generation_proto::cluster::{Sizing, Survivor, Verb};
+use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
 use super::founding::Founder;
@@ -24,7 +25,6 @@ use super::refusal::{Answer, refused, write_failure};
 use super::sizing::Resizer;
 use super::splits::Splitting;
 use super::{POLL_INTERVAL, access, addresses};
-use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Timeout of a request to the controller's leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);

@@ -18,6 +18,7 @@ use generation_placement::cluster::records::{Config, Node, REPLICATION_FACTORS, 
 use generation_placement::cluster::{Cluster, Step, placement, survivor};
 use generation_proto::Status;
 use generation_proto::cluster::{Founding, Survivor, Verb};
+use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
 use super::POLL_INTERVAL;
@@ -25,7 +26,6 @@ use super::group::RecordGroup;
 use super::refusal::{Answer, malformed, refused, write_failure};
 use super::splits::Splitting;
 use super::survey::Survey;
-use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Timeout for the controller's first election.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);

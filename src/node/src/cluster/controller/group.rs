@@ -20,6 +20,12 @@ use generation_placement::budget::Topology;
 use generation_placement::cluster::{Cluster, Step, survivor};
 use generation_proto::cluster::NodeInfo;
 use generation_proto::reply::Stat;
+use generation_raft::journal::{Identity, JournalConfig};
+use generation_raft::machine::{MachineConfig, SessionLimits};
+use generation_raft::replica::{Outcome, Replica};
+use generation_raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime};
+use generation_raft::shards::{Durability, Shards, ShardsConfig};
+use generation_raft::types::{Place, ReplicaId};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
 use super::PEER_TIMEOUT;
@@ -27,12 +33,6 @@ use super::records::RecordStore;
 use super::roster::Roster;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
-use crate::raft::journal::{Identity, JournalConfig};
-use crate::raft::machine::{MachineConfig, SessionLimits};
-use crate::raft::replica::{Outcome, Replica};
-use crate::raft::runtime::{CoreInstant, LocalMutex, LocalOneshot, Runtime};
-use crate::raft::shards::{Durability, Shards, ShardsConfig};
-use crate::raft::types::{Place, ReplicaId};
 
 /// Size and maximum number of its journal's segments.
 const SEGMENT_BYTES: u64 = Replication::MIN_SEGMENT_BYTES;

@@ -79,6 +79,11 @@ use generation_env::types::config::{CoreConfig, Replication};
 use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use generation_env::types::view::Views;
 use generation_peers::Peers;
+use generation_raft::joining::Placement;
+use generation_raft::replica::{Replica, Timing};
+use generation_raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};
+use generation_raft::shards::{Durability, Shards, ShardsError};
+use generation_raft::transport::Transport;
 
 use self::retry::Retry;
 use self::rollback::Rollback;
@@ -89,11 +94,6 @@ use self::survey::Survey;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
-use crate::raft::joining::Placement;
-use crate::raft::replica::{Replica, Timing};
-use crate::raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};
-use crate::raft::shards::{Durability, Shards, ShardsError};
-use crate::raft::transport::Transport;
 
 /// Polling interval while there is no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

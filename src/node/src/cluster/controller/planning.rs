@@ -14,6 +14,7 @@ use generation_proto::Status;
 use generation_proto::cluster::{
     DRY_RUN, NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
 };
+use generation_raft::runtime::CoreInstant;
 use openraft_rt::Instant as _;
 
 use super::databases::Placements;
@@ -22,7 +23,6 @@ use super::refusal::{malformed, refused};
 use super::splits::Splitting;
 use super::survey::Survey;
 use super::{addresses, databases, memory, settings};
-use crate::raft::runtime::CoreInstant;
 
 /// Interval between planning rounds.
 const PLAN_INTERVAL: Duration = Duration::from_millis(250);

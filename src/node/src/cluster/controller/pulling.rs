@@ -8,12 +8,12 @@ use generation_env::types::peers::PeerNode;
 use generation_env::types::view::{CONTROLLER, Views};
 use generation_peers::{Kind, PeerId, Peers};
 use generation_placement::cluster::Cluster;
+use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::records::RecordStore;
 use super::roster::Roster;
 use super::{PEER_TIMEOUT, TICK_INTERVAL};
-use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Interval between pulls while no newer records are announced.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -12,12 +12,12 @@ use generation_engine::databases::{Databases, Shortage};
 use generation_placement::cluster::growth::Wanted;
 use generation_placement::cluster::growth::quotas::{self, Division};
 use generation_placement::cluster::{Cluster, databases};
+use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::records::RecordStore;
 use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
-use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// Shards that count at a time.
 const AT_ONCE: usize = 16;

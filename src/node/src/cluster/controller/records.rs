@@ -10,11 +10,11 @@ use std::time::Duration;
 use generation_engine::Cursor;
 use generation_env::disk::Disk;
 use generation_placement::cluster::Cluster;
+use generation_raft::machine::StateMachine;
+use generation_raft::runtime::Runtime;
 use openraft_rt::AsyncRuntime as _;
 
 use super::persisted;
-use crate::raft::machine::StateMachine;
-use crate::raft::runtime::Runtime;
 
 /// Polling interval while another task writes the file.
 const SAVE_POLL: Duration = Duration::from_millis(2);
@@ -145,9 +145,9 @@ impl RecordStore {
 #[cfg(test)]
 mod tests {
     use generation_placement::cluster::name_key;
+    use generation_raft::testing::{Bench, MemoryDisk};
 
     use super::*;
-    use crate::raft::testing::{Bench, MemoryDisk};
 
     fn at_version(version: u64) -> Cluster {
         let mut cluster = Cluster::new();

@@ -9,11 +9,11 @@ use generation_env::CoreId;
 use generation_env::types::gossip::LeaderHint;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::PeerId;
+use generation_raft::joining::LAG;
+use generation_raft::replica::Replica;
+use generation_raft::shards::Shards;
 
 use super::report::{Led, Report};
-use crate::raft::joining::LAG;
-use crate::raft::replica::Replica;
-use crate::raft::shards::Shards;
 
 /// Interval at which an unchanged report is repeated.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);

@@ -21,15 +21,15 @@ use generation_engine::{Cursor, EntryRef, Version};
 use generation_env::types::view::CONTROLLER;
 use generation_placement::cluster::Cluster;
 use generation_placement::cluster::records::{RecordKey, key_of};
+use generation_raft::joining::deferral;
+use generation_raft::machine::MachineConfig;
+use generation_raft::replica::Replica;
+use generation_raft::runtime::{CoreInstant, Runtime};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::TICK_INTERVAL;
 use super::group::{RecordGroup, state_of};
 use super::pulling::Puller;
-use crate::raft::joining::deferral;
-use crate::raft::machine::MachineConfig;
-use crate::raft::replica::Replica;
-use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// How far the first id of a restarted group is above the log index of the newest record, to clear the ids that the lost group drew.
 const ID_MARGIN: u64 = 1 << 16;

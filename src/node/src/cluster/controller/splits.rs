@@ -19,6 +19,8 @@ use generation_placement::cluster::splits::{MAX_FAILURES, Pending, Splits};
 use generation_placement::cluster::{Cluster, Observed, Step, databases};
 use generation_proto::Status;
 use generation_proto::cluster::decode_setting;
+use generation_raft::runtime::CoreInstant;
+use generation_raft::runtime::pass;
 use openraft_rt::{Instant as _, Mutex as _};
 
 use super::group::RecordGroup;
@@ -28,8 +30,6 @@ use super::stalls::Stalls;
 use super::survey::Survey;
 use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
-use crate::raft::runtime::CoreInstant;
-use crate::raft::runtime::pass;
 
 /// How long a node of the child may be down before the attempt is cancelled.
 const DOWN_MS: u64 = 5_000;

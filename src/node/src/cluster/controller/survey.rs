@@ -12,6 +12,7 @@ use generation_env::types::gossip::{Gossip, LeaderHint};
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerId};
 use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed};
+use generation_raft::replica::Replica;
 
 use super::access::PolicyState;
 use super::gossiping::Gossiping;
@@ -22,7 +23,6 @@ use super::report::{Led, Report};
 use super::reporting::{PeerReports, Reporter, led_by};
 use super::silence::Silence;
 use super::stalls::Stalls;
-use crate::raft::replica::Replica;
 
 /// How long a live node may report the same outdated records before that is shown as a problem.
 const STALLED: Duration = Duration::from_secs(5);

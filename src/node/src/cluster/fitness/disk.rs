@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::fitness::{DiskFault, DiskState};
-
-use crate::raft::shards::DiskSample;
+use generation_raft::shards::DiskSample;
 
 /// How long a journal may wait for its disk without any write completing.
 const HUNG_AFTER: Duration = Duration::from_secs(2);

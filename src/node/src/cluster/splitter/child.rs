@@ -10,14 +10,14 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::split::Split;
 use generation_env::types::failpoints;
 use generation_placement::cluster::splits::Pending;
+use generation_raft::runtime::pass;
+use generation_raft::runtime::{CoreInstant, Runtime};
+use generation_raft::snapshot::Loader;
+use generation_raft::types::recoveries_of;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply};
 use super::{PAUSE, Replica, Splitter};
-use crate::raft::runtime::pass;
-use crate::raft::runtime::{CoreInstant, Runtime};
-use crate::raft::snapshot::Loader;
-use crate::raft::types::recoveries_of;
 
 /// The size above which further replays go into the next entry, since an entry is applied without a pause.
 const ENTRY_BYTES: usize = 128 << 10;

@@ -9,13 +9,13 @@ use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Seal, Split};
 use generation_env::types::failpoints;
 use generation_placement::cluster::splits::Pending;
+use generation_raft::runtime::pass;
+use generation_raft::runtime::{CoreInstant, Runtime, yield_now};
+use generation_raft::snapshot::Outgoing;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply};
 use super::{PAUSE, Replica, Splitter};
-use crate::raft::runtime::pass;
-use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
-use crate::raft::snapshot::Outgoing;
 
 /// Bytes of a piece of the snapshot, and of the entries in one reply.
 const PIECE_BYTES: usize = 1 << 20;

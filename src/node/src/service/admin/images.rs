@@ -20,11 +20,11 @@ use generation_engine::snapshot_file::payload::{encode_entry, encode_state};
 use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 use generation_engine::{Progress, Shard};
 use generation_proto::Status;
+use generation_raft::replica::SnapshotError;
+use generation_raft::runtime::Runtime;
+use generation_raft::snapshot::Outgoing;
 use openraft_rt::AsyncRuntime as _;
 
-use crate::raft::replica::SnapshotError;
-use crate::raft::runtime::Runtime;
-use crate::raft::snapshot::Outgoing;
 use crate::shard::group::Replica;
 use crate::shard::local::Member;
 

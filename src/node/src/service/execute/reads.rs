@@ -8,12 +8,12 @@ use generation_engine::{Shard, Version};
 use generation_env::types::origin::Origin;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, ReplyOptions, Status};
+use generation_raft::replica::ReadError;
+use generation_raft::runtime::current;
+use generation_raft::samples::AccessSamples;
 
 use super::Executor;
 use super::lookups::Freshness;
-use crate::raft::replica::ReadError;
-use crate::raft::runtime::current;
-use crate::raft::samples::AccessSamples;
 use crate::service::batcher::{Batch, Reader, recycle};
 use crate::service::inbox::{Incoming, PAGE_WORK, WORK};
 use crate::shard::group::withheld;

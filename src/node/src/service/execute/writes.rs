@@ -8,10 +8,10 @@ use generation_engine::session::keys::Receipt;
 use generation_engine::{Command, Outcome};
 use generation_env::types::origin::Origin;
 use generation_proto::{ReplyOptions, Status};
+use generation_raft::replica::SnapshotError;
 
 use super::lookups::Freshness;
 use super::{Executor, NOT_A_STRING};
-use crate::raft::replica::SnapshotError;
 use crate::service::batcher::{Batch, recycle};
 use crate::service::replies::Replies;
 use crate::shard::group::{Executed, Group, Refused, Token};

@@ -114,9 +114,9 @@ fn fingerprint(key: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use generation_proto::diagnostics::Report;
+    use generation_raft::testing::Bench;
 
     use super::*;
-    use crate::raft::testing::Bench;
 
     #[test]
     fn a_hot_key_stands_out_of_a_scan_and_fades_when_it_is_left_alone() {

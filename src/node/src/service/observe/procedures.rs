@@ -7,10 +7,10 @@ use generation_env::types::origin::Origin;
 use generation_proto::Opcode;
 use generation_proto::collection::Query;
 use generation_proto::diagnostics::SlowRequest;
+use generation_raft::runtime::current;
 use generation_redis::procedure::{commands_in, units_in, visit_some_uses, visit_uses};
 
 use super::{Observer, Subject, micros};
-use crate::raft::runtime::current;
 
 /// The units of a sampled procedure that are read, and the keys of those that are counted. They stand for all.
 const SAMPLED_KEYS: usize = 8;

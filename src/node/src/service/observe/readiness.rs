@@ -12,8 +12,8 @@ use bytes::BytesMut;
 use generation_env::types::fitness::DiskFault;
 use generation_env::types::view::CONTROLLER;
 use generation_proto::diagnostics::{Reason, Unready};
+use generation_raft::types::ReplicaId;
 
-use crate::raft::types::ReplicaId;
 use crate::service::router::Router;
 use crate::shard::group::{GroupContext, Replica};
 

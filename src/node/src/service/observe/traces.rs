@@ -13,10 +13,10 @@ use generation_env::types::origin::Origin;
 use generation_proto::Frame;
 use generation_proto::diagnostics::{Span, Stage};
 use generation_proto::trace::TraceContext;
+use generation_raft::runtime::current;
 use generation_redis::Submission;
 
 use super::{micros, stages};
-use crate::raft::runtime::current;
 use crate::service::channels::Channels;
 use crate::service::clients::Frontend;
 use crate::service::inbox::{Incoming, Moment, Source};

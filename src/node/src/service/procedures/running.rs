@@ -8,11 +8,11 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Mark, Need, Unit, Version};
 use generation_env::types::time::ShardTime;
+use generation_raft::runtime::current;
 use generation_redis::procedure::{Finished, Run, Runner};
 
 use super::Queued;
 use super::draft::{Fate, ProcedureDraft, Terms, Work};
-use crate::raft::runtime::current;
 use crate::service::access::Access;
 use crate::service::execute::Executor;
 use crate::service::observe::EndedProcedure;

@@ -7,9 +7,9 @@ use std::time::Instant;
 use generation_engine::Shard;
 use generation_engine::settings::Key;
 use generation_placement::budget::{MIN_SHARE, Usage};
+use generation_raft::types::ReplicaId;
 
 use super::{Group, Replica};
-use crate::raft::types::ReplicaId;
 use crate::shard::allotment::{Allotment, Room};
 
 /// A leader's replica and term.

@@ -6,6 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use generation_env::types::view::Views;
+use generation_raft::history::Histories;
+use generation_raft::shards::Shards;
+use generation_raft::transport::Transport;
 
 use super::ready::ReadySet;
 use crate::cluster::agreement::Agreement;
@@ -13,9 +16,6 @@ use crate::cluster::controller::Controller;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
-use crate::raft::history::Histories;
-use crate::raft::shards::Shards;
-use crate::raft::transport::Transport;
 use crate::shard::assignment::Assignment;
 use crate::shard::confirmer::Confirmer;
 use crate::shard::linger::Linger;

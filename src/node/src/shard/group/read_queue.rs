@@ -16,8 +16,8 @@ use generation_engine::machine::Reply;
 use generation_env::types::origin::Origin;
 use generation_proto::Consistency;
 use generation_proto::request::Scan;
+use generation_raft::replica::ReadError;
 
-use crate::raft::replica::ReadError;
 use crate::shard::confirmer::Confirmed;
 use crate::shard::timing::Timeline;
 
@@ -262,9 +262,9 @@ impl PostponedReads {
 #[cfg(test)]
 mod tests {
     use generation_env::types::time::test_origin;
+    use generation_raft::types::{LogId, Vote};
 
     use super::*;
-    use crate::raft::types::{LogId, Vote};
 
     const SECOND: Duration = Duration::from_secs(1);
 

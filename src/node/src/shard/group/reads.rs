@@ -7,11 +7,11 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
 use generation_proto::Consistency;
 use generation_proto::placement::Routing;
+use generation_raft::runtime::current;
 
 use super::read_queue::{Outcome, Read};
 use super::redirect::Refused;
 use super::{Group, Replica};
-use crate::raft::runtime::current;
 use crate::shard::confirmer::Reads;
 use crate::shard::timing::Timeline;
 

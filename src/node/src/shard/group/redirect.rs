@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_proto::options::Moved;
+use generation_raft::replica::Replica;
 
 use super::context::GroupContext;
-use crate::raft::replica::Replica;
 
 /// Why a request cannot be proposed here now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use generation_env::types::origin::Origin;
+use generation_raft::replica::SnapshotError;
 
 use super::Group;
-use crate::raft::replica::SnapshotError;
 
 /// Waiting snapshot requests of a shard, above which more are `Busy`.
 const SNAPSHOTS_WAITING: usize = 64;

@@ -9,12 +9,12 @@
 
 use std::time::{Duration, Instant};
 
+use generation_raft::runtime::Runtime;
+use generation_raft::types::ReplicaId;
 use openraft_rt::AsyncRuntime as _;
 
 use super::{Group, Replica};
 use crate::cluster::leadership::Ticket;
-use crate::raft::runtime::Runtime;
-use crate::raft::types::ReplicaId;
 
 /// Timeout of a leadership transfer.
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_peers::Kind;
+use generation_raft::history::History;
+use generation_raft::history::backfill::{Fetched, Gap, Page};
+use generation_raft::runtime::{Runtime, current};
+use generation_raft::transport::Transport;
 use openraft_rt::AsyncRuntime as _;
 
 use super::{Group, Replica};
-use crate::raft::history::History;
-use crate::raft::history::backfill::{Fetched, Gap, Page};
-use crate::raft::runtime::{Runtime, current};
-use crate::raft::transport::Transport;
 
 /// How long replicas that are behind or out of reach are asked again, and how long one call may take.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,11 +10,11 @@ use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
 use generation_env::types::queue::TakeFront as _;
+use generation_raft::replica::Outcome;
+use generation_raft::runtime::pass;
+use generation_raft::types::{LeaderId, LogId, Replies};
 
 use super::{Answer, Context};
-use crate::raft::replica::Outcome;
-use crate::raft::runtime::pass;
-use crate::raft::types::{LeaderId, LogId, Replies};
 use crate::shard::timing::Landed;
 use crate::shard::writer::{Arrival, Gathered, Landing, Open};
 

@@ -11,16 +11,16 @@ use generation_engine::batch::BatchWriter;
 use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Condition, ShardConfig};
 use generation_env::disk::{Directory, File, OpenFile, ReadBytes, Reading};
+use generation_raft::journal::JournalConfig;
+use generation_raft::machine::MachineConfig;
+use generation_raft::replica::{Beginning, Replica, ReplicaConfig, Timing};
+use generation_raft::runtime::Runtime;
+use generation_raft::testing::Bench;
+use generation_raft::transport::{CallError, Carrier, Transport};
+use generation_raft::types::Place;
 use openraft_rt::AsyncRuntime as _;
 
 use super::*;
-use crate::raft::journal::JournalConfig;
-use crate::raft::machine::MachineConfig;
-use crate::raft::replica::{Beginning, Replica, ReplicaConfig, Timing};
-use crate::raft::runtime::Runtime;
-use crate::raft::testing::Bench;
-use crate::raft::transport::{CallError, Carrier, Transport};
-use crate::raft::types::Place;
 
 const SHARDS: u16 = 3;
 

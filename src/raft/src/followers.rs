@@ -1,0 +1,354 @@
+//! What a leader knows of its followers beyond openraft's metrics: when each last acknowledged it, and whether a long append to it is
+//! making progress. The network layer writes it; the replica reads it.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use super::journal::LogObserver;
+use super::runtime::CoreInstant;
+use super::types::{LogId, Place, ReplicaId, Vote};
+
+/// Appends that may fail in a row before their progress stops counting: sending the same entry again and again commits nothing.
+const MAX_FAILURES: u32 = 2;
+
+/// One follower.
+pub(crate) struct Follower {
+    pub(crate) place: Place,
+    /// The newest message that it has acknowledged: the leader's vote, and when the message was sent.
+    acknowledged: Cell<Option<(Vote, CoreInstant)>>,
+    progressed: Cell<Option<CoreInstant>>,
+    failures: Cell<u32>,
+    /// The snapshot for whose purge its stream was last ended.
+    released: Cell<Option<u64>>,
+    /// The end of its last append that succeeded, and since when the next one is in flight.
+    matched: Cell<Option<LogId>>,
+    sending_since: Cell<Option<CoreInstant>>,
+    /// It has answered since its last append failed.
+    has_answered: Cell<bool>,
+    /// The highest commit index that its stream has passed on, and the highest that reads at it wait for.
+    told_commit: Cell<u64>,
+    awaited_commit: Cell<u64>,
+    is_paused: Cell<bool>,
+    /// What its stream waits for, and that stream's waker.
+    awaited: Cell<Option<Awaited>>,
+    waker: RefCell<Waker>,
+}
+
+/// What ends the wait of a follower's stream, beside its being [hurried](Followers::is_hurried).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    /// Nothing else.
+    Hurry,
+    /// A new entry in the leader's log.
+    Entry,
+    /// A [review of the pauses](Followers::review_pauses).
+    Review,
+}
+
+/// Ends a wait when it is dropped.
+struct Waiting<'f>(&'f Follower);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.awaited.set(None);
+    }
+}
+
+/// Marks a follower as paused until it is dropped.
+pub(crate) struct Paused<'f>(&'f Follower);
+
+impl Drop for Paused<'_> {
+    fn drop(&mut self) {
+        self.0.is_paused.set(false);
+    }
+}
+
+impl Follower {
+    /// It has accepted a message of the leader of `vote` that was sent at `sent`.
+    pub(crate) fn acknowledge(&self, vote: Vote, sent: CoreInstant) {
+        self.note_answered();
+        let known = self.acknowledged.get();
+        if known.is_none_or(|known| known < (vote, sent)) {
+            self.acknowledged.set(Some((vote, sent)));
+        }
+    }
+
+    pub(crate) fn note_answered(&self) {
+        self.has_answered.set(true);
+    }
+
+    /// Whether it has answered since its last append failed, and since this was last asked.
+    pub(crate) fn take_answered(&self) -> bool {
+        self.has_answered.take()
+    }
+
+    /// Its stream has passed on that its log is committed up to `index`.
+    pub(crate) fn note_told(&self, index: u64) {
+        self.told_commit.update(|told| told.max(index));
+    }
+
+    /// Whether reads at it wait for entries or a commit that it has not been sent.
+    pub(crate) fn has_waiting_reads(&self) -> bool {
+        self.told_commit.get() < self.awaited_commit.get()
+    }
+
+    fn end_wait(&self) {
+        if self.awaited.take().is_some() {
+            self.waker.borrow().wake_by_ref();
+        }
+    }
+
+    /// More of a long append has reached it.
+    pub(crate) fn progress(&self, now: CoreInstant) {
+        if self.failures.get() < MAX_FAILURES {
+            self.progressed.set(Some(now));
+        }
+    }
+
+    pub(crate) fn pause(&self) -> Paused<'_> {
+        self.is_paused.set(true);
+        Paused(self)
+    }
+
+    /// Completes when this follower is next hurried, or at the next event of that kind.
+    pub(crate) fn wait(&self, awaited: Awaited) -> impl Future<Output = ()> + Unpin {
+        self.awaited.set(Some(awaited));
+        let waiting = Waiting(self);
+        poll_fn(move |context| {
+            let Waiting(follower) = &waiting;
+            if follower.awaited.get().is_none() {
+                return Poll::Ready(());
+            }
+            follower.waker.borrow_mut().clone_from(context.waker());
+            Poll::Pending
+        })
+    }
+
+    pub(crate) fn append_started(&self, now: CoreInstant) {
+        self.sending_since.set(Some(now));
+    }
+
+    /// An append to it has ended. `matched` is its last entry, if it was accepted.
+    pub(crate) fn append_ended(&self, succeeded: bool, matched: Option<LogId>) {
+        self.sending_since.set(None);
+        self.matched.set(matched);
+        self.has_answered.set(succeeded);
+        self.failures
+            .update(|failures| if succeeded { 0 } else { failures.saturating_add(1) });
+    }
+}
+
+/// Gives the last index of the newest snapshot while the log up to there must be purged soon.
+type UrgentPurge = Box<dyn Fn() -> Option<u64>>;
+
+/// Whether the leader and the followers for which a predicate holds are a majority. Never in a joint configuration.
+type IsQuorum = Box<dyn Fn(&dyn Fn(ReplicaId) -> bool) -> bool>;
+
+/// The followers of one replica.
+#[derive(Default)]
+pub(crate) struct Followers {
+    all: RefCell<BTreeMap<ReplicaId, Rc<Follower>>>,
+    urgent_purge: OnceCell<UrgentPurge>,
+    is_quorum: OnceCell<IsQuorum>,
+    hurried_until: Cell<Option<CoreInstant>>,
+    /// The last entry that this replica has appended as a leader.
+    last: Cell<Option<LogId>>,
+}
+
+impl LogObserver for Followers {
+    fn appended(&self, last: LogId) {
+        self.last.set(Some(last));
+        self.end_waits(Awaited::Entry);
+    }
+
+    fn awaits_followers(&self, last: LogId) -> bool {
+        let lacks = |follower: &Rc<Follower>| follower.matched.get() < Some(last);
+        self.all.borrow().values().all(lacks) && self.is_quorum.get().is_some_and(|is_quorum| !is_quorum(&|_| false))
+    }
+}
+
+impl Followers {
+    /// The record of a follower. Those that no connection uses any more are dropped.
+    pub(crate) fn get(&self, id: ReplicaId, place: Place) -> Rc<Follower> {
+        let mut all = self.all.borrow_mut();
+        all.retain(|other, follower| *other == id || Rc::strong_count(follower) > 1);
+        let new = || Follower {
+            place,
+            acknowledged: Cell::new(None),
+            progressed: Cell::new(None),
+            failures: Cell::new(0),
+            released: Cell::new(None),
+            matched: Cell::new(None),
+            sending_since: Cell::new(None),
+            has_answered: Cell::new(false),
+            told_commit: Cell::new(0),
+            awaited_commit: Cell::new(0),
+            is_paused: Cell::new(false),
+            awaited: Cell::new(None),
+            waker: RefCell::new(Waker::noop().clone()),
+        };
+        Rc::clone(all.entry(id).or_insert_with(|| Rc::new(new())))
+    }
+
+    /// The greatest value of `of` over the followers' places.
+    pub(crate) fn max_of(&self, of: impl Fn(Place) -> usize) -> Option<usize> {
+        self.all.borrow().values().map(|follower| of(follower.place)).max()
+    }
+
+    /// When a long append to a follower last made progress.
+    pub(crate) fn progressed(&self, id: ReplicaId) -> Option<CoreInstant> {
+        self.all.borrow().get(&id)?.progressed.get()
+    }
+
+    /// The latest time such that a majority of every voter set has acknowledged a message sent then or later under `vote`. The leader
+    /// itself counts with `now`.
+    pub(crate) fn quorum_acknowledged(
+        &self,
+        vote: Vote,
+        voter_sets: &[BTreeSet<ReplicaId>],
+        now: CoreInstant,
+    ) -> Option<CoreInstant> {
+        let all = self.all.borrow();
+        let acknowledged = |id: &ReplicaId| {
+            if *id == vote.leader_id.node_id {
+                return Some(now);
+            }
+            let (of, sent) = all.get(id)?.acknowledged.get()?;
+            (of == vote).then_some(sent)
+        };
+        let of_majority = |voters: &BTreeSet<ReplicaId>| {
+            let times = || voters.iter().filter_map(acknowledged);
+            let is_reached = |time: &CoreInstant| times().filter(|other| other >= time).count() * 2 > voters.len();
+            times().filter(is_reached).max()
+        };
+        voter_sets.iter().map(of_majority).min().flatten()
+    }
+
+    /// Sets how majorities are counted. Only the first call counts.
+    pub(crate) fn count_quorum_by(&self, is_quorum: impl Fn(&dyn Fn(ReplicaId) -> bool) -> bool + 'static) {
+        self.is_quorum.get_or_init(|| Box::new(is_quorum));
+    }
+
+    /// Whether a majority without `follower` has all its entries, is not paused, and has no append in flight for as long as `late`.
+    pub(crate) fn is_spare(&self, follower: &Follower, now: CoreInstant, late: Duration) -> bool {
+        let all = self.all.borrow();
+        let is_prompt = |other: &Rc<Follower>| {
+            !std::ptr::eq(&raw const **other, follower)
+                && !other.is_paused.get()
+                && other.matched.get() >= follower.matched.get()
+                && other.sending_since.get().is_none_or(|since| now < since + late)
+        };
+        let is_quorum = self.is_quorum.get();
+        is_quorum.is_some_and(|is_quorum| is_quorum(&|id| all.get(&id).is_some_and(is_prompt)))
+    }
+
+    /// When the next append that has been in flight for `slow` will have been so for `late`.
+    pub(crate) fn next_late(&self, now: CoreInstant, slow: Duration, late: Duration) -> Option<CoreInstant> {
+        let all = self.all.borrow();
+        let started = all.values().filter_map(|follower| follower.sending_since.get());
+        let times = started.filter(|since| *since + slow <= now).map(|since| since + late);
+        times.filter(|at| *at > now).min()
+    }
+
+    /// Has the paused followers check whether they are still spare.
+    pub(crate) fn review_pauses(&self) {
+        self.end_waits(Awaited::Review);
+    }
+
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.last.get()
+    }
+
+    fn end_waits(&self, awaited: Awaited) {
+        for follower in self.all.borrow().values() {
+            if follower.awaited.get() == Some(awaited) {
+                follower.end_wait();
+            }
+        }
+    }
+
+    /// Sends every follower its entries and commit notifications without delay, from now until `until`.
+    pub(crate) fn hurry(&self, until: CoreInstant) {
+        self.hurried_until.set(self.hurried_until.get().max(Some(until)));
+        self.all.borrow().values().for_each(|follower| follower.end_wait());
+    }
+
+    /// Sends one follower its entries and commit notifications without delay, until it has been told that `index` is committed.
+    pub(crate) fn hurry_up_to(&self, id: ReplicaId, index: u64) {
+        if let Some(follower) = self.all.borrow().get(&id) {
+            follower.awaited_commit.update(|awaited| awaited.max(index));
+            if follower.has_waiting_reads() {
+                follower.end_wait();
+            }
+        }
+    }
+
+    pub(crate) fn is_hurried(&self, follower: &Follower, now: CoreInstant) -> bool {
+        follower.has_waiting_reads() || self.hurried_until.get().is_some_and(|until| now < until)
+    }
+
+    /// Sets what says when a purge must not wait for followers. Only the first call counts.
+    pub(crate) fn purge_urgently_when(&self, urgent: impl Fn() -> Option<u64> + 'static) {
+        self.urgent_purge.get_or_init(|| Box::new(urgent));
+    }
+
+    /// Whether the entry at `index` must be purged soon.
+    pub(crate) fn is_purge_urgent(&self, index: u64) -> bool {
+        self.urgent_purge.get().and_then(|urgent| urgent()) >= Some(index)
+    }
+
+    /// Whether the stream to a follower that needs the log from `next_index` on must end, because it holds up an urgent purge.
+    ///
+    /// It says so once for each snapshot. If openraft streams from below it again, no purge was waiting, and the follower may be needed.
+    pub(crate) fn must_release(&self, follower: &Follower, next_index: u64) -> bool {
+        let snapshot = self.urgent_purge.get().and_then(|urgent| urgent());
+        snapshot.is_some_and(|index| next_index <= index) && follower.released.replace(snapshot) != snapshot
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Bench;
+
+    #[test]
+    fn a_quorum_is_as_recent_as_the_slowest_majority_under_this_vote() {
+        let origin = CoreInstant::from(Bench::new().ambient().now());
+        let at = |ms| origin + Duration::from_millis(ms);
+        let (old, vote) = (Vote::new_committed(1, 1), Vote::new_committed(2, 1));
+        let followers = Followers::default();
+        let [two, three, four] = [2, 3, 4].map(|id| followers.get(id, Place { node: id }));
+        let quorum = |sets: &[&[ReplicaId]]| {
+            let sets: Vec<_> = sets.iter().map(|set| set.iter().copied().collect()).collect();
+            followers.quorum_acknowledged(vote, &sets, at(100))
+        };
+        two.acknowledge(old, at(90));
+        assert_eq!(quorum(&[&[1, 2, 3]]), None);
+        three.acknowledge(vote, at(30));
+        three.acknowledge(vote, at(20));
+        four.acknowledge(vote, at(50));
+        assert_eq!(quorum(&[&[1, 2, 3]]), Some(at(30)));
+        assert_eq!(quorum(&[&[1, 3, 4]]), Some(at(50)));
+        assert_eq!(quorum(&[&[1, 3, 4], &[2, 3, 4]]), Some(at(30)));
+        assert_eq!(quorum(&[&[1, 3, 4], &[1, 2]]), None);
+    }
+
+    #[test]
+    fn a_stream_is_ended_once_for_each_snapshot_that_it_holds_up() {
+        let (followers, snapshot) = (Followers::default(), Rc::new(Cell::new(None)));
+        let urgent = Rc::clone(&snapshot);
+        followers.purge_urgently_when(move || urgent.get());
+        let follower = followers.get(2, Place { node: 2 });
+        assert!(!followers.must_release(&follower, 5));
+        snapshot.set(Some(9));
+        assert!(!followers.must_release(&follower, 10));
+        assert!(followers.must_release(&follower, 9));
+        assert!(!followers.must_release(&follower, 9));
+        snapshot.set(Some(20));
+        assert!(followers.must_release(&follower, 9));
+    }
+}

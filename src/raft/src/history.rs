@@ -1,0 +1,422 @@
+//! The recent changes of a shard, for watchers.
+//!
+//! A history is filled as the log is applied, so every replica that keeps one has the same changes under the same versions, and a watcher
+//! can resume at another replica. One that began too late for that is extended with another replica's changes ([`backfill`]).
+//!
+//! # Invariants
+//! - A history knows the version since which it is complete, and returns nothing older.
+//! - A change is held until its entry is committed and no long unit is open, because such a unit tells its changes only at its end.
+//! - The histories of a core share a byte limit ([`Histories`]). One that exceeds it drops its own oldest changes, so no shard is ever
+//!   slowed.
+//!
+//! Not here: the watchers, and when a history is created and dropped (`service::watches`).
+
+pub mod backfill;
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Change, ChangeKind, Version};
+use generation_env::types::queue::TakeFront as _;
+
+use self::backfill::Backfill;
+
+/// Approximate bytes per change, beside its key and value.
+const OVERHEAD: usize = 64;
+
+/// The state shared by the histories of a core.
+pub struct Histories {
+    limit: usize,
+    used: Cell<usize>,
+    count: Cell<usize>,
+    /// Shards with a history that have applied new entries.
+    news: RefCell<Vec<u16>>,
+    /// Shards that another replica has announced as watched.
+    elsewhere: RefCell<Vec<u16>>,
+    /// Shards whose watchers wait for changes from before the start of their history.
+    gaps: RefCell<Vec<u16>>,
+    wake: Box<dyn Fn()>,
+}
+
+impl Histories {
+    /// Retains at most `limit` bytes. `wake` wakes the reactor.
+    pub fn new(limit: usize, wake: impl Fn() + 'static) -> Rc<Self> {
+        Rc::new(Self {
+            limit,
+            used: Cell::new(0),
+            count: Cell::new(0),
+            news: RefCell::default(),
+            elsewhere: RefCell::default(),
+            gaps: RefCell::default(),
+            wake: Box::new(wake),
+        })
+    }
+
+    /// Bytes retained.
+    pub fn used(&self) -> usize {
+        self.used.get()
+    }
+
+    /// Each history's equal share of the limit; `None` while there is room.
+    pub fn share(&self) -> Option<usize> {
+        let is_short = self.used.get() > self.limit - self.limit / 8;
+        is_short.then(|| self.limit / 2 / self.count.get().max(1))
+    }
+
+    pub fn has_news(&self) -> bool {
+        !self.news.borrow().is_empty()
+    }
+
+    /// Takes the shards that have applied entries since the last call.
+    pub fn take_news(&self) -> Vec<u16> {
+        self.news.take()
+    }
+
+    /// Takes the shards for which a backfill is to be started.
+    pub fn take_gaps(&self) -> Vec<u16> {
+        self.gaps.take()
+    }
+
+    /// Records another replica's announcement that it is watched.
+    pub fn watched_elsewhere(&self, shard: u16) {
+        let mut shards = self.elsewhere.borrow_mut();
+        if !shards.contains(&shard) {
+            shards.push(shard);
+        }
+    }
+
+    /// Takes the shards that other replicas have announced as watched.
+    pub fn take_watched_elsewhere(&self) -> Vec<u16> {
+        self.elsewhere.take()
+    }
+}
+
+/// A retained change.
+#[derive(Debug)]
+pub struct Remembered {
+    pub kind: ChangeKind,
+    pub database: u8,
+    pub version: u64,
+    pub expires_at_ms: u64,
+    /// The next change belongs to the same transaction.
+    pub continues: bool,
+    key_len: u32,
+    /// Key and value.
+    bytes: Box<[u8]>,
+}
+
+impl Remembered {
+    pub fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_len as usize]
+    }
+
+    pub fn value(&self) -> &[u8] {
+        &self.bytes[self.key_len as usize..]
+    }
+
+    fn of(change: &Change<'_>) -> Self {
+        Self {
+            kind: change.kind,
+            database: change.database,
+            version: change.version.get(),
+            expires_at_ms: change.expires_at_ms,
+            continues: change.continues,
+            key_len: change.key.len() as u32,
+            bytes: [change.key, change.value].concat().into(),
+        }
+    }
+
+    fn cost(&self) -> usize {
+        OVERHEAD + self.bytes.len()
+    }
+}
+
+/// The recent changes of one shard.
+pub struct History {
+    shard: u16,
+    histories: Rc<Histories>,
+    changes: VecDeque<Remembered>,
+    bytes: usize,
+    /// The history has every change after this version.
+    since: u64,
+    /// It has those of the entries up to this index.
+    shown: u64,
+    /// The changes of later entries, each with the index of the one that told it.
+    held: VecDeque<(u64, Remembered)>,
+    /// The last such entry of which a change is missing.
+    lost: Option<u64>,
+    is_news: bool,
+    backfill: Backfill,
+}
+
+impl std::fmt::Debug for History {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("History")
+            .field("shard", &self.shard)
+            .field("since", &self.since)
+            .field("changes", &self.changes.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The highest version that a log entry can assign.
+pub fn end_of(index: u64) -> u64 {
+    Version::new(index, u16::MAX).get()
+}
+
+impl History {
+    /// Starts after the last applied log entry.
+    pub fn new(shard: u16, applied: u64, histories: &Rc<Histories>) -> Self {
+        histories.count.set(histories.count.get() + 1);
+        Self {
+            shard,
+            histories: Rc::clone(histories),
+            changes: VecDeque::new(),
+            bytes: 0,
+            since: end_of(applied),
+            shown: applied,
+            held: VecDeque::new(),
+            lost: None,
+            is_news: false,
+            backfill: Backfill::default(),
+        }
+    }
+
+    /// The changes after a version, if none of them was dropped.
+    pub fn after(&self, version: u64) -> Option<impl Iterator<Item = &Remembered> + Clone> {
+        if version < self.since {
+            return None;
+        }
+        let mut first = self.changes.partition_point(|change| change.version <= version);
+        if active(Mutant::WatchRepeats) {
+            first = first.saturating_sub(1);
+        }
+        Some(self.changes.range(first..))
+    }
+
+    /// The last log entry whose changes it has.
+    pub const fn shown(&self) -> u64 {
+        self.shown
+    }
+
+    /// Records a change that the entry at `index` has made.
+    pub fn hold(&mut self, index: u64, change: &Change<'_>) {
+        let change = Remembered::of(change);
+        self.count(change.cost(), 0);
+        self.held.push_back((index, change));
+        while self.histories.used.get() > self.histories.limit && self.forget_one() {}
+    }
+
+    /// Records that the entry at `index` has made changes which nobody was told.
+    pub fn lose(&mut self, index: u64) {
+        self.lost = self.lost.max(Some(index));
+    }
+
+    /// Forgets the newest changes, down to the first for which `is_undone` does not hold. That gets its entry's index and its version.
+    pub fn take_back(&mut self, is_undone: impl Fn(u64, u64) -> bool) {
+        while let Some((index, change)) = self.held.back()
+            && is_undone(*index, change.version)
+        {
+            self.count(0, change.cost());
+            self.held.pop_back();
+        }
+    }
+
+    /// Lets watchers have the changes of the entries up to `index`.
+    pub fn show(&mut self, index: u64) {
+        if index <= self.shown {
+            return;
+        }
+        let first = self.changes.len();
+        while let Some((_, change)) = self.held.take_front_if(|(told, _)| *told <= index) {
+            self.changes.push_back(change);
+        }
+        if !self.changes.range(first..).map(|change| change.version).is_sorted() {
+            // Other writes have come between those of a long unit. Nobody may stop among them.
+            let new = &mut self.changes.make_contiguous()[first..];
+            new.sort_by_key(|change| change.version);
+            let last = new.len() - 1;
+            (0..)
+                .zip(new)
+                .for_each(|(place, change)| change.continues = place < last);
+        }
+        // A long unit that began before this history.
+        let is_late = self
+            .changes
+            .get(first)
+            .is_some_and(|change| change.version <= end_of(self.shown));
+        if self.lost.take_if(|lost| *lost <= index).is_some() || self.lost.is_some() || is_late {
+            self.restart(index);
+        }
+        self.shown = index;
+        self.wake();
+    }
+
+    fn wake(&mut self) {
+        if !std::mem::replace(&mut self.is_news, true) {
+            self.histories.news.borrow_mut().push(self.shard);
+            (self.histories.wake)();
+        }
+    }
+
+    /// Records that watchers were notified, so that the next entry marks the shard ready again.
+    pub const fn told(&mut self) {
+        self.is_news = false;
+    }
+
+    /// Restarts the history after a snapshot has replaced the state, because the changes in between are unknown.
+    pub(crate) fn replaced(&mut self, applied: u64) {
+        self.take_back(|_, _| true);
+        if !active(Mutant::SnapshotUntold) {
+            self.restart(applied);
+            self.backfill.is_trimmed = false;
+        }
+        (self.shown, self.lost) = (applied, None);
+        self.wake();
+    }
+
+    fn restart(&mut self, index: u64) {
+        let bytes = self.changes.drain(..).map(|change| change.cost()).sum();
+        self.count(0, bytes);
+        (self.since, self.backfill.is_trimmed) = (end_of(index), true);
+    }
+
+    /// Drops the oldest changes until at most `bytes` are left.
+    pub fn shrink(&mut self, bytes: usize) {
+        while self.bytes > bytes && self.forget_one() {}
+    }
+
+    fn forget_one(&mut self) -> bool {
+        let oldest = if let Some(oldest) = self.changes.pop_front() {
+            self.since = oldest.version;
+            oldest
+        } else if let Some((index, oldest)) = self.held.pop_front() {
+            self.lose(index);
+            oldest
+        } else {
+            return false;
+        };
+        self.backfill.is_trimmed = true;
+        self.count(0, oldest.cost());
+        true
+    }
+
+    fn count(&mut self, more: usize, less: usize) {
+        self.bytes = self.bytes + more - less;
+        let used = &self.histories.used;
+        used.set(used.get() + more - less);
+    }
+}
+
+impl Drop for History {
+    fn drop(&mut self) {
+        self.count(0, self.bytes);
+        self.histories.count.set(self.histories.count.get() - 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(history: &mut History, index: u64, value: &[u8]) {
+        history.hold(
+            index,
+            &Change {
+                kind: ChangeKind::Put,
+                database: 0,
+                key: b"key",
+                value,
+                version: Version::new(index, 0),
+                expires_at_ms: 0,
+                continues: false,
+            },
+        );
+        history.show(index);
+    }
+
+    fn after(history: &History, version: u64) -> Option<Vec<u64>> {
+        Some(history.after(version)?.map(|change| change.version >> 16).collect())
+    }
+
+    #[test]
+    fn what_was_forgotten_is_known_to_be_missing() {
+        let histories = Histories::new(1000, || ());
+        let mut history = History::new(3, 7, &histories);
+        assert_eq!(after(&history, end_of(7)), Some(vec![]));
+        assert_eq!(after(&history, end_of(6)), None);
+        for index in 8..12 {
+            put(&mut history, index, b"value");
+        }
+        assert_eq!(after(&history, end_of(7)), Some(vec![8, 9, 10, 11]));
+        assert_eq!(after(&history, end_of(9)), Some(vec![10, 11]));
+        // Also in the middle of a log entry.
+        assert_eq!(after(&history, Version::new(10, 0).get()), Some(vec![11]));
+        put(&mut history, 12, &[0; 800]);
+        assert!(histories.used() <= 1000);
+        assert_eq!(after(&history, end_of(7)), None);
+        assert_eq!(after(&history, end_of(11)), Some(vec![12]));
+        // A change that exceeds the limit by itself is dropped at once.
+        put(&mut history, 13, &[0; 1000]);
+        assert_eq!((after(&history, end_of(12)), histories.used()), (None, 0));
+        assert_eq!(after(&history, end_of(13)), Some(vec![]));
+        assert_eq!(histories.take_news(), [3], "once until it was told");
+    }
+
+    #[test]
+    fn changes_are_shown_in_the_order_of_their_versions_and_only_once_they_are_final() {
+        let histories = Histories::new(1000, || ());
+        let (mut history, mut late) = (History::new(3, 7, &histories), History::new(3, 8, &histories));
+        let change = |index| Change {
+            kind: ChangeKind::Put,
+            database: 0,
+            key: b"key",
+            value: b"",
+            version: Version::new(index, 0),
+            expires_at_ms: 0,
+            continues: false,
+        };
+        // A long unit spans the entries 8 to 10, and entry 11 is taken back.
+        for history in [&mut history, &mut late] {
+            for (told, index) in [(9, 9), (10, 8), (11, 11)] {
+                history.hold(told, &change(index));
+            }
+            assert_eq!(after(history, end_of(8)), Some(vec![]));
+            history.take_back(|index, _| index > 10);
+            history.show(11);
+        }
+        let shown = history.after(end_of(7)).unwrap();
+        let shown: Vec<_> = shown.map(|change| (change.version >> 16, change.continues)).collect();
+        assert_eq!(shown, [(8, true), (9, false)]);
+        assert_eq!(after(&late, end_of(8)), None, "its watchers would miss the unit");
+    }
+
+    #[test]
+    fn a_snapshot_leaves_nothing_that_could_be_told() {
+        let histories = Histories::new(1000, || ());
+        let mut history = History::new(3, 7, &histories);
+        put(&mut history, 8, b"value");
+        history.replaced(20);
+        assert_eq!(after(&history, end_of(8)), None);
+        assert_eq!(after(&history, end_of(20)), Some(vec![]));
+        drop(history);
+        assert_eq!((histories.used(), histories.count.get()), (0, 0));
+    }
+
+    #[test]
+    fn who_needs_room_gets_it_from_those_that_have_more() {
+        let histories = Histories::new(1000, || ());
+        let mut one = History::new(1, 0, &histories);
+        let mut other = History::new(2, 0, &histories);
+        put(&mut one, 1, &[0; 400]);
+        put(&mut one, 2, &[0; 400]);
+        put(&mut other, 1, &[0; 400]);
+        assert_eq!(after(&other, end_of(0)), None, "one has it all");
+        let share = histories.share().expect("there is no room");
+        one.shrink(share);
+        put(&mut other, 2, &[0; 400]);
+        assert_eq!(after(&other, end_of(1)), Some(vec![2]));
+    }
+}

@@ -1,0 +1,289 @@
+//! Restarting a group that has lost its majority, from a *seed*: a snapshot whose only member is one new replica.
+//!
+//! The seed is at a [high log index](Version::recovery_index), so the new group's versions are above the lost group's. Its term is 0,
+//! like that of a group's first entry. Other nodes join as usual and are sent the snapshot.
+//!
+//! ```text
+//! mark on disk ─▶ stop the old replica ─▶ apply the rest of its log ─▶ write the seed ─▶ the journal replaces the replica
+//! ```
+//!
+//! # What holds
+//! - **A crash at any point loses nothing.** Until the seed is durable, the old replica is intact and everything is repeated. From then
+//!   on, the next start finds the seed and continues with it. The journal is never without a replica of the shard.
+//! - The old replica's whole log is applied, committed or not. An entry may have been acknowledged although this replica never learned
+//!   that it was committed; one that was not acknowledged is in doubt, so applying it is allowed.
+//! - Once the old replica has stopped, its state exists only here, so disk errors are retried rather than returned.
+//!
+//! Not here: deciding that a group is lost (`generation_placement::cluster`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::stream;
+use generation_engine::Version;
+use generation_engine::batch::Batch;
+use generation_engine::machine::Machine;
+use generation_engine::slots::Slots;
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftSnapshotBuilder as _, RaftStateMachine as _};
+use openraft_rt::AsyncRuntime as _;
+
+use super::{PAUSE, Placement};
+use crate::machine::{Carried, MachineConfig, StateMachine};
+use crate::replica::{Beginning, Replica, ReplicaError};
+use crate::runtime::{Runtime, yield_now};
+use crate::shards::Shards;
+use crate::snapshot;
+use crate::types::{Entry, LeaderId, LogId, Membership, Payload, Place, ReplicaId, recoveries_of};
+
+/// How long to wait before a step that the disk has failed is tried again.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The log index of a child's seed. Its versions follow the parent's by an offset.
+const CHILD_INDEX: u64 = 1 << 10;
+
+impl Shards {
+    /// Restarts a shard's group empty. `known_index` is the highest index of the lost group that this node has seen.
+    pub(super) async fn recreate(&self, placement: &Placement, config: &MachineConfig, known_index: u64) {
+        let index = recovery_index(placement, known_index).await;
+        let mut state = empty(config);
+        adopt_slots(&mut state, placement, config);
+        self.seed(placement, config, state, index).await;
+    }
+
+    /// Starts the group of a split's child from the copy of its parent, if one is offered. Returns whether it was.
+    pub(super) async fn start_child(&self, placement: &Placement, config: &MachineConfig) -> io::Result<bool> {
+        let (shard, id) = (config.shard as u16, first_id(config));
+        let seed = self.0.splitting.borrow_mut().seeds.remove(&shard);
+        let Some((_, state)) =
+            seed.filter(|(attempt, _)| *attempt == recoveries_of(id) && !self.is_marked(shard, *attempt))
+        else {
+            return Ok(false);
+        };
+        // The group is formed once: whatever happens from here on, a second copy needs another attempt.
+        self.mark(shard, id).await?;
+        self.seed(placement, config, state, CHILD_INDEX).await;
+        Ok(true)
+    }
+
+    /// Restarts a shard's group from `old`, this node's replica in the lost one.
+    pub(super) async fn restore(
+        &self,
+        placement: &Placement,
+        config: &MachineConfig,
+        old: &Replica,
+    ) -> Result<(), ReplicaError> {
+        let shard = config.shard;
+        let marked = self.mark(shard as u16, first_id(config)).await;
+        marked.map_err(|error| ReplicaError::Snapshots { shard, error })?;
+        self.take(shard as u16);
+        old.stop().await;
+        while old.machine().is_building() {
+            Runtime::sleep(PAUSE).await;
+        }
+        let mut state = empty(config);
+        old.machine().with(|machine| std::mem::swap(machine, &mut state));
+        if let Err(error) = self.apply_log(shard, old.config().id, &mut state).await {
+            tracing::error!(shard, %error, "cannot read the end of the log; recovering without it");
+        }
+        let known_index = state
+            .shard()
+            .applied_index()
+            .max(old.last_index() + state.index_offset());
+        let index = recovery_index(placement, known_index).await;
+        state.shard_mut().abort_long();
+        let records = state.shard().stats().records;
+        adopt_slots(&mut state, placement, config);
+        self.seed(placement, config, state, index).await;
+        tracing::warn!(
+            shard,
+            records,
+            known_index,
+            index,
+            "recovered the shard from this node's replica; the latest writes may be missing"
+        );
+        Ok(())
+    }
+
+    /// Discards the replica of a group, if there is one, and restarts the group from `state`, with this node as its only member.
+    ///
+    /// Unlike [`Shards::restore`] this is not atomic: the caller must be able to make `state` again after a crash.
+    pub async fn restart_from(&self, config: &MachineConfig, state: Box<Machine>) -> io::Result<()> {
+        let shard = config.shard as u16;
+        let Some(placement) = self.placement(shard) else {
+            return Ok(());
+        };
+        self.retire(shard).await?;
+        snapshot::remove_of(&self.0.disk, config.shard).await?;
+        let index = state.shard().applied_index() + 1;
+        self.seed(&placement, config, state, index).await;
+        Ok(())
+    }
+
+    /// The replica of a seed that was written just before a crash, while the journal still has the replica `old`.
+    pub(super) async fn seeded(
+        &self,
+        placement: &Placement,
+        config: &MachineConfig,
+        old: ReplicaId,
+    ) -> Result<Option<ReplicaId>, ReplicaError> {
+        let shard = config.shard;
+        let later = recoveries_of(old).checked_add(1);
+        if !later.is_some_and(|recoveries| self.is_marked(shard as u16, recoveries)) {
+            return Ok(None);
+        }
+        let failed = |error| ReplicaError::Snapshots { shard, error };
+        let newest = snapshot::find(&self.0.disk, config.cluster, shard).await;
+        let seeded = newest.map_err(failed)?.and_then(|newest| {
+            let LeaderId { term, node_id: id } = newest.meta.last_log_id?.leader_id;
+            let is_here = newest.meta.last_membership.get_node(&id)?.node == placement.node;
+            (term == 0 && id > old && is_here).then_some(id)
+        });
+        if let Some(id) = seeded {
+            self.release_log(shard, id).await.map_err(failed)?;
+        }
+        Ok(seeded)
+    }
+
+    /// Applies the entries of a stopped replica's log that `state` lacks.
+    async fn apply_log(&self, shard: u32, id: ReplicaId, state: &mut Machine) -> io::Result<()> {
+        let mut log = self.journal().shard(shard, id);
+        loop {
+            let next = state.log_index() + 1;
+            let entries = log.limited_get_log_entries(next, u64::MAX).await?;
+            if entries.is_empty() {
+                return Ok(());
+            }
+            for Entry { log_id, payload } in entries {
+                match payload {
+                    Payload::Normal(commands) => {
+                        let batch = Batch::parse(&commands.0).map_err(|error| io::Error::other(error.to_string()))?;
+                        state.apply(log_id.index, &batch, |_, _| ());
+                    }
+                    Payload::Blank | Payload::Membership(_) => state.skip(log_id.index),
+                }
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Writes `state` as a seed at `index`, and starts its replica. Gives up only when the journal has stopped.
+    async fn seed(&self, placement: &Placement, config: &MachineConfig, mut state: Box<Machine>, index: u64) {
+        let (shard, id) = (config.shard, first_id(config));
+        // The lost group did exist. With its mark, a seed that a crash leaves without a replica is not taken for restored data.
+        self.retry(shard, async || self.mark(shard as u16, 1).await).await;
+        state.renumber(config.next_replica_id);
+        // A child goes on with its parent's log.
+        if state.replayed_index().is_none() {
+            state.shard_mut().abort_long();
+        }
+        let Some(staging) = self.retry(shard, async || self.open_staging(config).await).await else {
+            return;
+        };
+        staging.with(|machine| std::mem::swap(machine, &mut state));
+        drop(state);
+        let place = Place { node: placement.node };
+        let carried = write_seed(staging, id, place, index).await;
+        self.0.carried.borrow_mut().insert(shard as u16, carried);
+        self.retry(shard, async || self.release_log(shard, id).await).await;
+        // It is large, and so would be every future that holds it.
+        let begin = async || Box::pin(self.begin(placement, config, id, Beginning::Join)).await;
+        self.retry(shard, begin).await;
+    }
+
+    /// A state machine that no replica drives, for writing a seed.
+    async fn open_staging(&self, config: &MachineConfig) -> io::Result<StateMachine> {
+        let opened = StateMachine::open(Rc::clone(&self.0.ambient), self.0.disk.clone(), config.clone()).await;
+        if matches!(&opened, Err(error) if error.kind() == ErrorKind::InvalidData) {
+            // The old snapshot is corrupt, and the seed is about to replace it.
+            snapshot::remove_of(&self.0.disk, config.shard).await?;
+        }
+        opened
+    }
+
+    /// Drops the log of the replica that `id` replaces. A full journal needs the room to record the new replica, and a commit mark that
+    /// is still waiting for a frame would be taken for the new replica's.
+    async fn release_log(&self, shard: u32, id: ReplicaId) -> io::Result<()> {
+        let mut resident = self.resident().into_iter();
+        let Some((_, old)) = resident.find(|(of, old)| *of == shard && *old != id) else {
+            return Ok(());
+        };
+        let mut log = self.journal().shard(shard, old);
+        log.save_committed(None).await?;
+        let state = log.get_log_state().await?;
+        match state.last_log_id {
+            Some(last) if state.last_purged_log_id != Some(last) => log.purge(last).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Repeats a step until it succeeds. `None`: the journal has stopped.
+    async fn retry<R, E: std::fmt::Display>(&self, shard: u32, step: impl AsyncFn() -> Result<R, E>) -> Option<R> {
+        while !self.journal().is_stopped() {
+            match step().await {
+                Ok(done) => return Some(done),
+                Err(error) => tracing::error!(shard, %error, "cannot restart the shard's group; retrying"),
+            }
+            Runtime::sleep(RETRY).await;
+        }
+        None
+    }
+}
+
+/// The id of a group's first replica.
+const fn first_id(config: &MachineConfig) -> ReplicaId {
+    config.next_replica_id - 1
+}
+
+fn empty(config: &MachineConfig) -> Box<Machine> {
+    Box::new(Machine::new(
+        config.shard_config,
+        config.sessions,
+        config.next_replica_id,
+    ))
+}
+
+async fn recovery_index(placement: &Placement, known_index: u64) -> u64 {
+    loop {
+        if let Some(unix_ms) = placement.views.unix_ms() {
+            return Version::recovery_index(unix_ms, known_index);
+        }
+        Runtime::sleep(PAUSE).await;
+    }
+}
+
+/// Gives the state that a lost group restarts from the slots that the records name, if shards were ever split.
+fn adopt_slots(state: &mut Machine, placement: &Placement, config: &MachineConfig) {
+    let recorded = placement
+        .views
+        .with(|view| view.splits.ranges.get(config.shard as usize).copied());
+    // A survivor's records may know nothing of a split that its replica has applied.
+    let founded = || {
+        placement
+            .views
+            .with(|view| Slots::even(config.shard as u16, view.targets.len() as u16))
+    };
+    if let Some(slots) = recorded.or_else(|| state.shard().was_split().then(founded)) {
+        state.adopt_slots(slots);
+    }
+}
+
+/// Applies the new group's membership at `index`, writes the snapshot, and returns the state. The snapshot builder retries by itself.
+async fn write_seed(mut staging: StateMachine, id: ReplicaId, place: Place, index: u64) -> Carried {
+    let members = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, place)]));
+    let entry = Entry {
+        log_id: LogId::new(LeaderId { term: 0, node_id: id }, index),
+        payload: Payload::Membership(members.expect("invariant: the only voter has a place")),
+    };
+    let applied = staging.apply(stream::iter([Ok((entry, None))])).await;
+    applied.expect("invariant: a membership entry has nothing to parse");
+    // The shard is unavailable until this is done, unless it is a child, whose parent serves meanwhile.
+    let hurries = staging.with(|machine| machine.replayed_index().is_none());
+    staging.hurry_when(Rc::new(move || hurries));
+    let mut builder = staging.get_snapshot_builder().await;
+    let built = Box::pin(builder.build_snapshot()).await;
+    built.expect("invariant: the builder fails only after its state machine has ended");
+    staging.end();
+    staging.carry_away()
+}

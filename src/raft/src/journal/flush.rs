@@ -1,0 +1,558 @@
+//! The flusher: the stage of a turn in which what was queued becomes a frame, and those who waited for durable frames are notified.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::{Future, poll_fn};
+use std::io;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use generation_engine::journal::{BLOCK_BYTES, EntryKind, FRAME_HEADER_BYTES, FrameBuilder, Record, SealError};
+use generation_engine::mutants::{Mutant, active};
+use generation_env::disk::{Blocks, File, Open};
+use generation_env::types::failpoints;
+use openraft_rt::AsyncRuntime;
+
+use super::log::{is_commands, record_of};
+use super::paths::{DIRECTORY, segment_path};
+use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiters};
+use crate::runtime::pass;
+use crate::runtime::{CoreInstant, Runtime, Sleep, spawn};
+
+/// After this long without anything to write, a frame without records covers the last one.
+const IDLE: Duration = Duration::from_millis(200);
+
+/// How long to wait before a full disk is asked for another file again.
+const FULL_RETRY: Duration = Duration::from_secs(1);
+
+/// A frame that takes this long to become durable is logged: every shard of the core has waited for it.
+const SLOW_WRITE: Duration = Duration::from_millis(100);
+
+/// Kept at the end of each segment for what makes room, votes and what a new leader writes, in bytes.
+pub(super) const SPARE_BYTES: usize = 8 * BLOCK_BYTES;
+
+const MARK_BYTES: usize = Record::Committed { shard: 0, log_id: None }.len_bytes();
+
+/// A write that is ready to go.
+struct Write {
+    file: Rc<File>,
+    offset: u64,
+    bytes: Blocks,
+    sequence: u64,
+}
+
+/// What the flusher does next.
+enum Next {
+    Write(Write),
+    /// Another file is needed or should be made ready.
+    Grow(String),
+    /// This file is not needed any more.
+    Shrink(Segment),
+    Wait(Option<Duration>),
+    Stop,
+}
+
+/// Runs until the journal fails or is stopped, and its writes have ended.
+pub(super) async fn run(journal: Journal) {
+    let (first, second) = (pin!(None), pin!(None));
+    let mut writes: [Pin<&mut Option<_>>; IN_FLIGHT] = [first, second];
+    let mut timer: Option<Sleep> = None;
+    poll_fn(|context| {
+        journal.0.state.borrow_mut().flusher.begin(context.waker());
+        let mut is_due = timer
+            .take_if(|sleep| Pin::new(sleep).poll(context).is_ready())
+            .is_some();
+        loop {
+            for write in &mut writes {
+                if write
+                    .as_mut()
+                    .as_pin_mut()
+                    .is_some_and(|write| Future::poll(write, context).is_ready())
+                {
+                    write.set(None);
+                }
+            }
+            match next(&journal, std::mem::take(&mut is_due)) {
+                Next::Write(write) => {
+                    journal.0.state.borrow_mut().in_flight += 1;
+                    let free = writes.iter_mut().find(|write| write.is_none());
+                    let free = free.expect("invariant: no more frames are sealed than may be in flight");
+                    free.set(Some(finish(&journal, write)));
+                    timer = None;
+                }
+                Next::Grow(name) => {
+                    let growing = journal.clone();
+                    spawn(&journal.0.ambient, async move {
+                        if let Err(error) = allocate(&growing, name).await {
+                            tracing::warn!(%error, "cannot create a journal segment file; retrying");
+                        }
+                    });
+                }
+                Next::Shrink(segment) => {
+                    let shrinking = journal.clone();
+                    spawn(&journal.0.ambient, async move { shrinking.remove_file(segment).await });
+                }
+                Next::Wait(limit) => {
+                    timer = limit.map(|limit| timer.take().unwrap_or_else(|| Runtime::sleep(limit)));
+                    if timer
+                        .as_mut()
+                        .is_some_and(|sleep| Pin::new(sleep).poll(context).is_ready())
+                    {
+                        context.waker().wake_by_ref();
+                    }
+                    journal.0.state.borrow_mut().flusher.wait();
+                    return Poll::Pending;
+                }
+                Next::Stop if writes.iter().all(|write| write.is_none()) => return Poll::Ready(()),
+                Next::Stop => return Poll::Pending,
+            }
+        }
+    })
+    .await;
+}
+
+/// The waker of the flusher.
+#[derive(Debug)]
+pub(super) struct Flusher {
+    waker: Waker,
+    is_waiting: bool,
+}
+
+impl Default for Flusher {
+    fn default() -> Self {
+        Self {
+            waker: Waker::noop().clone(),
+            is_waiting: false,
+        }
+    }
+}
+
+impl Flusher {
+    pub(super) fn wake(&mut self) {
+        if std::mem::take(&mut self.is_waiting) {
+            self.waker.wake_by_ref();
+        }
+    }
+
+    /// It runs, and will see what happens meanwhile.
+    fn begin(&mut self, waker: &Waker) {
+        self.waker.clone_from(waker);
+        self.is_waiting = false;
+    }
+
+    const fn wait(&mut self) {
+        self.is_waiting = true;
+    }
+}
+
+/// Decides what to do, and seals what is to be written. If the last wait `has_elapsed`, the journal is idle, or it is time to ask for space
+/// again.
+fn next(journal: &Journal, has_elapsed: bool) -> Next {
+    let mut state = journal.0.state.borrow_mut();
+    let state = &mut *state;
+    if state.stopped || state.failure.is_some() {
+        return Next::Stop;
+    }
+    state.full &= !has_elapsed;
+    let is_uncovered = state.idle_after < state.writer.durable_up_to();
+    // A frame without records shows that the last one before it was durable.
+    let covers = has_elapsed && state.queue.is_empty() && state.in_flight == 0 && is_uncovered;
+    if !covers {
+        if let Some(name) = begin_growing(journal, state) {
+            return Next::Grow(name);
+        }
+        if let Some(segment) = journal.take_surplus(state) {
+            return Next::Shrink(segment);
+        }
+        if state.in_flight == IN_FLIGHT {
+            return Next::Wait(None);
+        }
+        if state.queue.is_empty() {
+            if state.idle_after == state.writer.durable_up_to() {
+                return Next::Wait(state.full.then_some(FULL_RETRY));
+            }
+            return Next::Wait((state.in_flight == 0).then_some(IDLE));
+        }
+    }
+    match seal(journal, state) {
+        Ok(Some(write)) => Next::Write(write),
+        // There is no file to go on in: one is being made, or a snapshot will free one.
+        Ok(None) => begin_growing(journal, state).map_or(Next::Wait(Some(FULL_RETRY)), Next::Grow),
+        Err(error) => {
+            fail(
+                state,
+                &format!("the pending write is inconsistent with the journal: {error}"),
+            );
+            Next::Stop
+        }
+    }
+}
+
+/// Builds the next frame, or the head of the next segment where the open one has no room. `Ok(None)`: there is no file.
+fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError> {
+    let marks = state.committed.len() * MARK_BYTES;
+    // A frame that waited for long must still fit a segment.
+    let limit = FRAME_BYTES.min(journal.0.config.segment_bytes as usize / 4);
+    let (mut len, mut count, mut spare) = (FRAME_HEADER_BYTES, 0, 0);
+    for queued in &state.queue {
+        let record = queued.record.as_record();
+        let more = record.len_bytes();
+        if count > 0 && len + more > limit && !queued.joined {
+            break;
+        }
+        if is_commands(&record) {
+            spare = SPARE_BYTES;
+        }
+        len += more;
+        count += 1;
+    }
+    let size = (len + marks).next_multiple_of(BLOCK_BYTES);
+    // No other segment would have more room than an empty one.
+    let is_empty = state.writer.room() + state.writer.opening_bytes() as u64 >= journal.0.config.segment_bytes;
+    let fits = state.writer.room()
+        >= (size
+            + if is_empty && !active(Mutant::ReserveAlwaysKept) {
+                0
+            } else {
+                spare
+            }) as u64;
+    if state.growing && (state.emergency || !fits) {
+        // Whether the next file is the last one is known when the disk has answered.
+        return Ok(None);
+    }
+    let blocked = journal.needs_snapshot(state);
+    state.emergency &= blocked;
+    if state.emergency || !fits {
+        if !blocked {
+            return begin_segment(journal, state);
+        }
+        // Until a snapshot has made room only what makes it, and votes, may go on.
+        count = bring_forward(state);
+        if count == 0 {
+            return Ok(None);
+        }
+    }
+    let size = state
+        .queue
+        .iter()
+        .take(count)
+        .map(|queued| queued.record.as_record().len_bytes());
+    let size = (FRAME_HEADER_BYTES + marks + size.sum::<usize>()).next_multiple_of(BLOCK_BYTES);
+    if state.writer.room() < size as u64 {
+        state.emergency = true;
+        if state.writer.needs_snapshot(state.free.len(), 0) {
+            return Ok(None);
+        }
+        return begin_segment(journal, state);
+    }
+    let file = Rc::clone(&state.segments[&state.writer.generation()].file);
+    let mut bytes = file.blocks(size);
+    let mut frame = FrameBuilder::new(&mut bytes);
+    for queued in state.queue.iter().take(count) {
+        let pushed = frame.push(&queued.record.as_record());
+        pushed.expect("invariant: the buffer was made for these records");
+    }
+    // What they mark must be in this frame or before it: an entry can be committed by others before it is durable here.
+    if count == state.queue.len() || active(Mutant::CommitMarkEarly) {
+        for (shard, log_id) in state.committed.drain(..) {
+            let pushed = frame.push(&Record::Committed { shard, log_id });
+            pushed.expect("invariant: the buffer was made for these records");
+        }
+    }
+    let placement = state.writer.seal(frame)?.placement;
+    let (sequence, offset) = (placement.sequence, placement.offset);
+    // There was room for marks that wait. What is behind the frame is the next one's, which may be written first.
+    if !active(Mutant::FrameOverlong) {
+        bytes.resize(placement.len as usize);
+    }
+    state.written_bytes += placement.len;
+    if count == 0 {
+        state.idle_after = sequence;
+    }
+    for _ in 0..count {
+        let Some(Queued { record, waiting, .. }) = state.queue.pop_front() else {
+            break;
+        };
+        if let Owned::Entry { shard, log_id, .. } = &record
+            && let Some(log) = state.logs.get_mut(*shard)
+        {
+            log.sealed(*log_id, sequence);
+            state.unsynced.push_back((sequence, *shard));
+        }
+        for waiting in waiting {
+            if active(Mutant::AcknowledgedAtSeal) {
+                waiting.done();
+            } else {
+                state.waiting.push_back((sequence, waiting));
+            }
+        }
+    }
+    Ok(Some(Write {
+        file,
+        offset,
+        bytes,
+        sequence,
+    }))
+}
+
+/// Moves votes, purges and ends of replicas, what a purge needs, and entries without commands that nothing of their log precedes, in
+/// front of everything else; returns how many records that is.
+fn bring_forward(state: &mut State) -> usize {
+    let purged: BTreeSet<u32> = state
+        .queue
+        .iter()
+        .filter(|queued| matches!(queued.record, Owned::Other(Record::Purge { .. })))
+        .map(|queued| queued.record.as_record().shard())
+        .collect();
+    for shard in purged {
+        condense(state, shard);
+    }
+    // The lowest index that anything in front is about, by shard; 0 where a replica begins or ends there.
+    let mut in_front: BTreeMap<u32, u64> = BTreeMap::new();
+    let (mut forward, mut rest) = (VecDeque::new(), VecDeque::new());
+    let mut has_passed = false;
+    for queued in state.queue.drain(..) {
+        let record = queued.record.as_record();
+        let lowest = in_front.entry(record.shard()).or_insert(u64::MAX);
+        let (passes, about) = match record {
+            // A promise has nothing to do with the log, but with the replica.
+            Record::Vote { .. } => (*lowest > 0, u64::MAX),
+            Record::Purge { up_to, .. } => (*lowest > up_to.index, up_to.index + 1),
+            // It ends what is in front of it.
+            Record::Truncate { after, .. } => {
+                let end = after.map_or(0, |after| after.index + 1);
+                (*lowest == u64::MAX, end.max(1))
+            }
+            // What a new leader writes commits what was there before it. Without that no snapshot covers the oldest entries, and
+            // there would never be room.
+            Record::Entry { kind, log_id, .. } => {
+                let first = *lowest == u64::MAX && kind != EntryKind::Commands;
+                (first, log_id.index.max(1))
+            }
+            // It sets free whatever the replica has held, and nothing of that is queued any more.
+            Record::Retire { .. } => (*lowest == u64::MAX, 0),
+            _ => (false, 0),
+        };
+        has_passed = if queued.joined { has_passed } else { passes };
+        if has_passed {
+            forward.push_back(queued);
+        } else {
+            *lowest = (*lowest).min(about);
+            rest.push_back(queued);
+        }
+    }
+    let count = forward.len();
+    forward.append(&mut rest);
+    state.queue = forward;
+    count
+}
+
+/// Rewrites what is queued about a shard's log so that a purge stands in front: entries that it covers need not be written. Does
+/// nothing where the purge can pass them, or where a replica begins or ends in the queue.
+fn condense(state: &mut State, shard: u32) {
+    let Some(log) = state.logs.get(shard) else { return };
+    let Some(purged) = log.purged.filter(|purged| log.first_unsealed() <= purged.index + 1) else {
+        return;
+    };
+    let about = |queued: &Queued| queued.record.as_record().shard() == shard;
+    let of_log = |queued: &Queued| {
+        let record = queued.record.as_record();
+        matches!(
+            record,
+            Record::Entry { .. } | Record::Truncate { .. } | Record::Purge { .. }
+        )
+    };
+    let other = |queued: &Queued| !of_log(queued) && !matches!(queued.record, Owned::Other(Record::Vote { .. }));
+    let Some(sealed) = state.writer.index().shard(shard) else {
+        return;
+    };
+    // What was durable and is written again must not be taken apart.
+    if state
+        .queue
+        .iter()
+        .any(|queued| about(queued) && (other(queued) || queued.joined))
+    {
+        return;
+    }
+    let mut waiting = Waiters::new();
+    let mut queue = VecDeque::new();
+    for mut queued in state.queue.drain(..) {
+        if about(&queued) && of_log(&queued) {
+            waiting.append(&mut queued.waiting);
+        } else {
+            queue.push_back(queued);
+        }
+    }
+    let mut records = Vec::new();
+    // Whatever the index holds behind the purge was truncated since.
+    if sealed.last.is_some_and(|last| last.index >= purged.index) {
+        let after = Some(purged);
+        records.push(Owned::Other(Record::Truncate { shard, after }));
+    }
+    records.push(Owned::Other(Record::Purge { shard, up_to: purged }));
+    records.extend(
+        log.kept(purged.index + 1, u64::MAX)
+            .map(|entry| record_of(shard, entry)),
+    );
+    let last = records.len() - 1;
+    for (place, record) in records.into_iter().enumerate() {
+        let waiting = if place == last {
+            std::mem::take(&mut waiting)
+        } else {
+            Waiters::new()
+        };
+        let joined = false;
+        queue.push_back(Queued {
+            record,
+            waiting,
+            joined,
+        });
+    }
+    state.queue = queue;
+}
+
+/// Opens the next segment, in a spare file or in the oldest that is dead.
+fn begin_segment(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError> {
+    let segment = if let Some(segment) = state.free.pop() {
+        segment
+    } else {
+        let Some(dead) = state.writer.recyclable().next() else {
+            return Ok(None);
+        };
+        pass(failpoints::SEGMENT_RECYCLED);
+        state.writer.recycled(dead);
+        let segment = state.segments.remove(&dead);
+        segment.expect("invariant: every segment of the index has its file")
+    };
+    let mut nonce = [0; 8];
+    journal.0.ambient.fill_random(&mut nonce);
+    let mut bytes = segment.file.blocks(state.writer.opening_bytes());
+    bytes.fill(0);
+    let opened = state.writer.open_segment(u64::from_le_bytes(nonce), &mut bytes)?;
+    let sequence = opened.placement.sequence;
+    let file = Rc::clone(&segment.file);
+    state.segments.insert(state.writer.generation(), segment);
+    if let Some(waker) = state.compaction.take() {
+        waker.wake();
+    }
+    Ok(Some(Write {
+        file,
+        offset: 0,
+        bytes,
+        sequence,
+    }))
+}
+
+/// Makes a frame durable and tells those who waited for it and for all before it.
+async fn finish(journal: &Journal, write: Write) {
+    let Write {
+        file,
+        offset,
+        bytes,
+        sequence,
+    } = write;
+    let written: fn() = if offset == 0 {
+        || pass(failpoints::SEGMENT_OPENED)
+    } else {
+        || pass(failpoints::FRAME_WRITTEN)
+    };
+    let (began, len) = (CoreInstant::precise().get(), bytes.len());
+    let result = if active(Mutant::FrameUnsynced) {
+        let result = file.write_at(offset, &bytes).await;
+        written();
+        result
+    } else {
+        file.write_blocks(offset, bytes, written).await
+    };
+    let took = CoreInstant::precise().get().saturating_duration_since(began);
+    if took >= SLOW_WRITE {
+        tracing::info!(
+            ?took,
+            bytes = len,
+            "slow journal write: the disk or the machine has stalled"
+        );
+    }
+    pass(failpoints::FRAME_SYNCED);
+    let mut state = journal.0.state.borrow_mut();
+    state.in_flight -= 1;
+    state.slowest_write = state.slowest_write.max(took);
+    state.sync_times.record(took, 1);
+    state.write_times.record(began + took, took);
+    if state.failure.is_some() {
+        return;
+    }
+    if let Err(error) = result
+        && !active(Mutant::FailedSyncIgnored)
+    {
+        return fail(&mut state, &error.to_string());
+    }
+    state.writer.completed(sequence);
+    let durable = state.writer.durable_up_to();
+    state.note_durable(durable, began + took, journal.0.config.kept_bytes);
+    // A callback only wakes its task.
+    while state.waiting.front().is_some_and(|(first, _)| *first <= durable) {
+        state
+            .waiting
+            .pop_front()
+            .into_iter()
+            .for_each(|(_, waiting)| waiting.done());
+    }
+    drop(state);
+    pass(failpoints::FRAME_ACKNOWLEDGED);
+}
+
+/// Nothing is acknowledged from here on.
+fn fail(state: &mut State, error: &str) {
+    tracing::error!(
+        error,
+        "the journal has failed; this core acknowledges no writes until the node is restarted"
+    );
+    state.failure = Some(error.into());
+    state.wake();
+}
+
+/// Allocates segment files for as long as there are few.
+pub(super) async fn grow(journal: &Journal) -> io::Result<()> {
+    let next = || begin_growing(journal, &mut journal.0.state.borrow_mut());
+    while let Some(name) = next() {
+        allocate(journal, name).await?;
+    }
+    Ok(())
+}
+
+/// Names the file to [`allocate`] next, if there are few and one can be made.
+fn begin_growing(journal: &Journal, state: &mut State) -> Option<String> {
+    if state.growing || state.full || !journal.wants_file(state) {
+        return None;
+    }
+    state.growing = true;
+    state.next_file += 1;
+    Some(segment_path(state.next_file - 1))
+}
+
+/// Makes a segment file. Frames go on into the open segment meanwhile.
+async fn allocate(journal: &Journal, name: String) -> io::Result<()> {
+    let Some(disk) = &journal.0.disk else { return Ok(()) };
+    let made = async {
+        let file = disk.open(&name, Open::CreateNew).await?;
+        if let Err(error) = file.allocate(journal.0.config.segment_bytes).await {
+            // It would only be found blank at the next start.
+            let _ = disk.remove(&name).await;
+            return Err(error);
+        }
+        file.sync_data().await?;
+        pass(failpoints::SEGMENT_ALLOCATED);
+        disk.sync_directory(DIRECTORY).await?;
+        Ok(file)
+    };
+    let made = made.await;
+    let mut state = journal.0.state.borrow_mut();
+    state.growing = false;
+    state.full = made.is_err();
+    state.wake();
+    let file = Rc::new(made?);
+    state.grown_at = Some(journal.0.ambient.now());
+    state.free.insert(0, Segment { name, file });
+    Ok(())
+}

@@ -1,0 +1,166 @@
+//! One shard's replica on this node: its member of the Raft group, and its state machine.
+//!
+//! ```text
+//! propose ─▶ openraft ─▶ journal ∥ followers ─▶ committed ─▶ applied ─▶ the proposal's callback, with the replies
+//! read    ─▶ ReadIndex batch ─▶ one confirmation ─▶ applied up to the read index ─▶ read from the state
+//! ```
+//!
+//! | module | mechanism |
+//! |---|---|
+//! | `config`, `lifecycle` | start, bootstrap, deferred elections, stop |
+//! | `status` | leader, term, membership and replication progress |
+//! | `proposals` | log entries and their outcomes |
+//! | `reads`, `read_batch`, `lease` | linearizable reads |
+//! | `transfer` | leadership transfer |
+//! | `contact` | the last word from a leader, and which candidates that rules out |
+//! | `messages` | requests from other replicas |
+//! | `snapshots`, `snapshot_receiver` | taking snapshots, and installing the leader's |
+//! | `rest` | whether periodic work may skip it |
+//! | `audit_progress`, `sole_voter` | per-replica state of the integrity checks |
+//!
+//! Not here: clients' requests, replies and sessions, and when a snapshot is due.
+
+pub(crate) mod audit_progress;
+mod config;
+mod contact;
+mod lease;
+mod lifecycle;
+mod messages;
+mod proposals;
+mod read_batch;
+mod reads;
+mod rest;
+mod snapshot_receiver;
+mod snapshots;
+mod sole_voter;
+mod status;
+mod transfer;
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use openraft::Raft;
+
+use self::audit_progress::AuditProgress;
+pub use self::config::{Beginning, ReplicaConfig};
+use self::contact::LeaderContact;
+use self::lease::Lease;
+pub use self::lifecycle::{Ended, ReplicaError};
+pub use self::proposals::Outcome;
+use self::read_batch::ReadBatch;
+use self::reads::Confirmed;
+pub use self::reads::ReadError;
+pub use self::reads::ReadQuorum;
+use self::rest::Rest;
+use self::snapshot_receiver::SnapshotReceiver;
+pub use self::snapshots::SnapshotError;
+use self::sole_voter::SoleVoter;
+use self::status::KnownMembers;
+pub use self::status::{Leader, Members, ReplicaStatus};
+use super::followers::Followers;
+use super::integrity::{Health, Integrity};
+use super::journal::LogStore;
+use super::machine::StateMachine;
+use super::runtime::WatchReceiver;
+use super::snapshot::Incoming;
+use super::transport::Transport;
+use super::types::Types;
+pub use generation_env::types::config::Timing;
+
+/// A handle to a shard's replica. Clones share it.
+pub struct Replica(Rc<Inner>);
+
+struct Inner {
+    config: ReplicaConfig,
+    raft: Raft<Types, StateMachine>,
+    metrics: WatchReceiver<openraft::metrics::RaftServerMetrics<Types>>,
+    members: KnownMembers,
+    machine: StateMachine,
+    log: LogStore,
+    transport: Transport,
+    followers: Rc<Followers>,
+    /// The highest commit index that was sent to a follower.
+    announced_commit: Rc<Cell<u64>>,
+    entry_bytes: usize,
+    proposals: Rc<proposals::Proposals>,
+    /// openraft may wait for a failed journal forever, and then never ends by itself.
+    has_journal_failed: Cell<bool>,
+    /// It must not campaign yet: see [`Beginning::Defer`].
+    is_deferred: Cell<bool>,
+    contact: LeaderContact,
+    /// Appends that openraft has not answered yet.
+    pending_appends: Cell<u32>,
+    lease: Lease,
+    read_batch: ReadBatch<Confirmed>,
+    snapshot_receiver: SnapshotReceiver<Box<Incoming>>,
+    integrity: Rc<Integrity>,
+    audit_progress: AuditProgress,
+    sole_voter: SoleVoter,
+    rest: Rest,
+}
+
+impl Clone for Replica {
+    fn clone(&self) -> Self {
+        Self(Rc::clone(&self.0))
+    }
+}
+
+impl std::fmt::Debug for Replica {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Replica")
+            .field("shard", &self.0.config.machine.shard)
+            .field("id", &self.0.config.id)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Replica {
+    /// The configuration that it was started with.
+    pub fn config(&self) -> &ReplicaConfig {
+        &self.0.config
+    }
+
+    /// Its state machine.
+    pub fn machine(&self) -> &StateMachine {
+        &self.0.machine
+    }
+
+    /// openraft's handle, for membership changes and leadership transfers.
+    pub fn raft(&self) -> &Raft<Types, StateMachine> {
+        &self.0.raft
+    }
+
+    /// The maximum size of a log entry, in bytes. A longer one would stop the replica.
+    pub fn entry_bytes(&self) -> usize {
+        self.0.entry_bytes
+    }
+
+    /// Whether it may serve clients: it is not known to differ from the other replicas.
+    pub fn is_sound(&self) -> bool {
+        self.0.integrity.health() == Health::Sound
+    }
+
+    pub fn rest(&self) -> &Rest {
+        &self.0.rest
+    }
+
+    pub(crate) fn integrity(&self) -> &Integrity {
+        &self.0.integrity
+    }
+
+    pub(crate) fn audit_progress(&self) -> &AuditProgress {
+        &self.0.audit_progress
+    }
+
+    pub fn sole_voter(&self) -> &SoleVoter {
+        &self.0.sole_voter
+    }
+
+    pub(crate) fn log(&self) -> &LogStore {
+        &self.0.log
+    }
+
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.0.transport
+    }
+}

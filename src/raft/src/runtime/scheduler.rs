@@ -1,0 +1,420 @@
+//! The tasks of a core's replicas and journals, which the core's own loop polls in the stages of its turn.
+//!
+//! ```text
+//! woken ─▶ ready ──────────▶ polled by `step`, in the order of waking, until none is ready
+//!      ├─▶ ready to write ─▶ polled by `write`: a journal, once per turn
+//!      └─▶ yielded ────────▶ ready at the next `step`: a task that woke itself
+//! ```
+//!
+//! # Invariants
+//! - A task that is not woken costs a turn nothing.
+//! - A task has one timer: the earliest deadline of the [sleeps](super::Sleep) that its last poll has left pending. So a timeout that is
+//!   dropped has nothing to cancel, and wakes nobody.
+//! - Tasks see the [time of the turn](super::turn), and read no clock.
+//! - A waker works on its scheduler's thread only. It may outlive its task, and then causes a needless poll at most.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::future::Future;
+use std::num::NonZeroU64;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use generation_quic::Timers;
+
+use super::turn;
+
+/// Polls in one step, after which the turn goes on although tasks are ready.
+const POLLS_PER_STEP: usize = 1_024;
+
+/// The longest delay of a [deferred](defer_wakes) wake-up.
+pub(crate) const DEFERRAL: Duration = Duration::from_millis(2);
+
+pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+/// The stage of a turn that polls a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// The replicas are stepped.
+    Step,
+    /// The journals write what the replicas have queued.
+    Write,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Status {
+    Free,
+    Waiting,
+    Queued,
+    Polled,
+    /// It was woken while it was polled.
+    Yielding,
+}
+
+struct Slot {
+    /// `None` while it is polled. The waker stays with a free slot, for the next task.
+    parts: Option<(Option<Task>, Waker)>,
+    status: Status,
+    stage: Stage,
+    wake_at: Option<Instant>,
+    /// Those of its next poll.
+    wakes: Wakes,
+}
+
+#[derive(Default)]
+struct Table {
+    slots: Vec<Slot>,
+    free: Vec<u32>,
+    /// By [`Stage`].
+    ready: [VecDeque<u32>; 2],
+    yielded: Vec<u32>,
+    timers: Timers,
+}
+
+/// See the module.
+pub struct Scheduler {
+    id: u64,
+    table: RefCell<Table>,
+    /// The waker of whoever runs the tasks, and whether it waits for one to become ready.
+    runner: RefCell<Waker>,
+    is_parked: Cell<bool>,
+    is_closed: Cell<bool>,
+}
+
+/// The task that is being polled.
+#[derive(Clone, Copy, Default)]
+struct Polled {
+    /// The address of its waker's data; 0 outside a poll.
+    waker: usize,
+    wake_at: Option<Instant>,
+    wakes: Wakes,
+}
+
+/// What waking a task does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Wakes {
+    /// It becomes ready.
+    #[default]
+    Prompt,
+    /// It becomes ready with its next other input, or after [`DEFERRAL`].
+    Deferred,
+    /// It becomes ready, and its own wakes are deferred.
+    Relayed,
+}
+
+thread_local! {
+    /// The open schedulers of this thread, by id. A waker must be `Send`, so it cannot hold one.
+    static SCHEDULERS: RefCell<BTreeMap<u64, Rc<Scheduler>>> = RefCell::default();
+    static NEXT_ID: Cell<u64> = const { Cell::new(0) };
+    static POLLED: Cell<Polled> = const { Cell::new(Polled { waker: 0, wake_at: None, wakes: Wakes::Prompt }) };
+    /// Messages that the task that is being polled has sent to itself, and not received.
+    static UNREAD: Cell<u32> = const { Cell::new(0) };
+    static TALLY: Cell<Tally> = const { Cell::new(Tally(NonZeroU64::MIN)) };
+}
+
+/// Names the count of unread messages. A poll that leaves one behind ends the count, so taking that message later changes no other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Tally(NonZeroU64);
+
+/// A slot's waker.
+struct SlotWaker {
+    scheduler: u64,
+    slot: u32,
+}
+
+impl Wake for SlotWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        // While the thread ends, nothing is polled any more.
+        let _ = SCHEDULERS.try_with(|schedulers| {
+            if let Some(scheduler) = schedulers.borrow().get(&self.scheduler) {
+                scheduler.wake(self.slot);
+            }
+        });
+    }
+}
+
+/// Sets the timer of the task that is being polled, if `waker` is that task's own. Returns whether it is.
+#[inline]
+pub(super) fn wake_at(waker: &Waker, deadline: Instant) -> bool {
+    let mut polled = POLLED.get();
+    let is_own = polled.waker != 0 && polled.waker == waker.data().addr();
+    if is_own && polled.wake_at.is_none_or(|at| deadline < at) {
+        polled.wake_at = Some(deadline);
+        POLLED.set(polled);
+    }
+    is_own
+}
+
+/// Counts a message for the task of `waker`, if that is being polled. The task is woken unless it [takes](took_own) the message in the
+/// same poll, as the stages of openraft's apply do. A wake-up would cost every entry a turn.
+#[inline]
+pub(super) fn sent_to_own(waker: &Waker) -> Option<Tally> {
+    let is_own = POLLED.get().waker == waker.data().addr() && !waker.data().is_null();
+    UNREAD.set(UNREAD.get() + u32::from(is_own));
+    is_own.then(|| TALLY.get())
+}
+
+#[inline]
+pub(super) fn took_own(tally: Tally) {
+    UNREAD.set(UNREAD.get().saturating_sub(u32::from(tally == TALLY.get())));
+}
+
+/// Sets whether the tasks that the running one wakes in the rest of its poll may wait for their next other input, for up to [`DEFERRAL`].
+/// It is for notifications that no client waits for, and has no effect outside a scheduler.
+#[inline]
+pub(crate) fn defer_wakes(defers: bool) {
+    let mut polled = POLLED.get();
+    polled.wakes = if defers && polled.waker != 0 {
+        Wakes::Deferred
+    } else {
+        Wakes::Prompt
+    };
+    POLLED.set(polled);
+}
+
+/// Runs `notify`. The tasks that it wakes [defer their wakes](defer_wakes) in their next poll, unless something else wakes them too.
+pub(crate) fn defer_relayed_wakes(notify: impl FnOnce()) {
+    let polled = POLLED.get();
+    POLLED.set(Polled {
+        wakes: Wakes::Relayed,
+        ..polled
+    });
+    notify();
+    POLLED.set(polled);
+}
+
+/// Ends a poll, also one that unwinds.
+struct Polling;
+
+impl Drop for Polling {
+    fn drop(&mut self) {
+        POLLED.set(Polled::default());
+    }
+}
+
+impl Scheduler {
+    /// A scheduler without tasks. It lives until it is [closed](Self::close).
+    pub(super) fn open() -> Rc<Self> {
+        let scheduler = Rc::new(Self {
+            id: NEXT_ID.replace(NEXT_ID.get() + 1),
+            table: RefCell::default(),
+            runner: RefCell::new(Waker::noop().clone()),
+            is_parked: Cell::new(false),
+            is_closed: Cell::new(false),
+        });
+        SCHEDULERS.with_borrow_mut(|schedulers| schedulers.insert(scheduler.id, Rc::clone(&scheduler)));
+        scheduler
+    }
+
+    /// Drops all tasks.
+    pub(super) fn close(&self) {
+        self.is_closed.set(true);
+        // The thread may be ending, and have dropped the table.
+        let _ = SCHEDULERS.try_with(|schedulers| schedulers.borrow_mut().remove(&self.id));
+        drop(self.table.take());
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
+    /// Adds a task, which is ready.
+    pub(super) fn spawn(&self, stage: Stage, task: Task) {
+        let table = &mut *self.table.borrow_mut();
+        let index = table.free.pop().unwrap_or_else(|| {
+            let (scheduler, slot) = (self.id, table.slots.len() as u32);
+            table.slots.push(Slot {
+                parts: Some((None, Arc::new(SlotWaker { scheduler, slot }).into())),
+                status: Status::Free,
+                stage,
+                wake_at: None,
+                wakes: Wakes::Prompt,
+            });
+            slot
+        });
+        let slot = &mut table.slots[index as usize];
+        slot.parts.as_mut().expect("invariant: a free slot is not polled").0 = Some(task);
+        slot.stage = stage;
+        table.queue(index);
+        self.notify();
+    }
+
+    /// Makes the tasks ready whose timers are due.
+    #[inline]
+    pub(super) fn fire(&self, now: Instant) {
+        let table = &mut *self.table.borrow_mut();
+        while let Some(index) = table.timers.pop_due(now) {
+            let slot = &mut table.slots[index as usize];
+            slot.wake_at = None;
+            if slot.status == Status::Waiting {
+                table.queue(index);
+            }
+        }
+    }
+
+    /// Polls the ready tasks of [`Stage::Step`], and those that they wake.
+    #[inline]
+    pub(super) fn step(&self) {
+        {
+            let Table { ready, yielded, .. } = &mut *self.table.borrow_mut();
+            if !yielded.is_empty() {
+                ready[Stage::Step as usize].extend(yielded.drain(..));
+            }
+        }
+        self.poll_ready(Stage::Step);
+    }
+
+    /// Polls the journals that are ready.
+    pub(super) fn write(&self) {
+        self.poll_ready(Stage::Write);
+    }
+
+    #[inline]
+    pub(super) fn is_ready(&self, stage: Stage) -> bool {
+        !self.table.borrow().ready[stage as usize].is_empty()
+    }
+
+    /// Whether any task can go on.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        let table = self.table.borrow();
+        table.ready.iter().any(|ready| !ready.is_empty()) || !table.yielded.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.table.borrow().timers.next()
+    }
+
+    /// Has `waker` woken when a task next becomes ready.
+    #[inline]
+    pub(super) fn park(&self, waker: &Waker) {
+        self.runner.borrow_mut().clone_from(waker);
+        self.is_parked.set(true);
+    }
+
+    #[inline]
+    pub(super) fn unpark(&self) {
+        self.is_parked.set(false);
+    }
+
+    /// Wakes whoever runs the tasks, if it is parked.
+    #[inline]
+    pub(super) fn notify(&self) {
+        if self.is_parked.take() {
+            self.runner.borrow().wake_by_ref();
+        }
+    }
+
+    fn wake(&self, index: u32) {
+        let table = &mut *self.table.borrow_mut();
+        let slot = &mut table.slots[index as usize];
+        let wakes = POLLED.get().wakes;
+        match slot.status {
+            Status::Queued if wakes == Wakes::Prompt => slot.wakes = Wakes::Prompt,
+            Status::Free | Status::Queued | Status::Yielding => {}
+            Status::Polled => slot.status = Status::Yielding,
+            Status::Waiting => {
+                if wakes == Wakes::Deferred
+                    && let Some(now) = turn::time()
+                {
+                    let at = now + DEFERRAL;
+                    let at = slot.wake_at.map_or(at, |own| own.min(at));
+                    table.set_timer(index, Some(at));
+                    return;
+                }
+                slot.wakes = if wakes == Wakes::Relayed {
+                    Wakes::Deferred
+                } else {
+                    Wakes::Prompt
+                };
+                table.queue(index);
+                self.notify();
+            }
+        }
+    }
+
+    #[inline]
+    fn poll_ready(&self, stage: Stage) {
+        for _ in 0..POLLS_PER_STEP {
+            let Some(index) = self.table.borrow_mut().ready[stage as usize].pop_front() else {
+                return;
+            };
+            self.poll(index);
+        }
+    }
+
+    fn poll(&self, index: u32) {
+        let (parts, mode) = {
+            let slot = &mut self.table.borrow_mut().slots[index as usize];
+            slot.status = Status::Polled;
+            (slot.parts.take(), std::mem::take(&mut slot.wakes))
+        };
+        let Some((Some(mut task), waker)) = parts else {
+            unreachable!("invariant: a queued slot has its task");
+        };
+        POLLED.set(Polled {
+            waker: waker.data().addr(),
+            wake_at: None,
+            wakes: mode,
+        });
+        let polling = Polling;
+        let is_pending = task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending();
+        let wake_at = POLLED.get().wake_at.filter(|_| is_pending);
+        let has_unread = UNREAD.take() > 0;
+        drop(polling);
+        // What a task drops may wake others.
+        let task = is_pending.then_some(task);
+
+        let table = &mut *self.table.borrow_mut();
+        table.set_timer(index, wake_at);
+        let slot = &mut table.slots[index as usize];
+        slot.parts = Some((task, waker));
+        if has_unread {
+            slot.status = Status::Yielding;
+            TALLY.set(Tally(TALLY.get().0.saturating_add(1)));
+        }
+        match (slot.status, slot.stage) {
+            _ if !is_pending => {
+                slot.status = Status::Free;
+                table.free.push(index);
+            }
+            (Status::Yielding, Stage::Step) => {
+                slot.status = Status::Queued;
+                table.yielded.push(index);
+            }
+            (Status::Yielding, Stage::Write) => table.queue(index),
+            _ => slot.status = Status::Waiting,
+        }
+    }
+}
+
+impl Table {
+    #[inline]
+    fn queue(&mut self, index: u32) {
+        let slot = &mut self.slots[index as usize];
+        slot.status = Status::Queued;
+        self.ready[slot.stage as usize].push_back(index);
+    }
+
+    #[inline]
+    fn set_timer(&mut self, index: u32, at: Option<Instant>) {
+        if std::mem::replace(&mut self.slots[index as usize].wake_at, at) != at {
+            self.timers.set(index, at);
+        }
+    }
+}
+
+impl fmt::Debug for Scheduler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scheduler").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,244 @@
+//! Reading a snapshot back into a state.
+
+use std::io;
+
+use futures_util::{Stream, StreamExt as _, stream};
+use generation_engine::machine::{Head, Machine};
+use generation_engine::mutants::{Mutant, active, spoils_snapshots};
+use generation_engine::session::SessionTable;
+use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
+use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
+use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
+use generation_env::disk::{File, ReadBytes};
+
+use super::{Pace, SnapshotFile, damaged, meta};
+use crate::types::MachineConfig;
+use crate::types::SnapshotMeta;
+
+/// A state as a snapshot has it.
+#[derive(Debug)]
+pub struct Loaded {
+    pub(crate) machine: Machine,
+    pub(crate) meta: SnapshotMeta,
+}
+
+/// What has been put together so far.
+struct Parts {
+    head: Head,
+    sessions: SessionTable,
+    long: LongLoader,
+    restore: Restore,
+}
+
+/// Reads a snapshot whole, checking everything that can be checked. `eager`: nobody waits for the core meanwhile. `hurries` says whether
+/// there is no time to leave most of the core to others.
+pub async fn load(
+    config: &MachineConfig,
+    snapshot: &SnapshotFile,
+    eager: bool,
+    hurries: &dyn Fn() -> bool,
+) -> io::Result<Loaded> {
+    let hurries = || eager || hurries();
+    let mut pace = Pace::new(&hurries);
+    let file = snapshot.open().await?;
+    let mut chunks = chunks(&file, file.len().await?, if eager { EAGER } else { SPARING });
+    let mut decoder = Decoder::new();
+    let mut parts = None;
+    while decoder.summary().is_none() {
+        let offset = chunks.offset;
+        let chunk = chunks.next().await?;
+        let chunk = chunk.ok_or_else(|| damaged(&format!("it ends at offset {offset}, before its footer")))?;
+        let taken = decoder.chunk(chunk);
+        let (kind, payload) = taken.map_err(|fault| damaged(&format!("{fault} at offset {offset}")))?;
+        take(config, &mut parts, kind, payload, eager)?;
+        pace.rest().await;
+    }
+    let summary = decoder.summary().expect("invariant: the loop ends with the footer");
+    let machine = assemble(config, parts, summary.state_hash)?;
+    Ok(Loaded {
+        machine,
+        meta: meta(&summary.header, config.cluster, config.shard)?,
+    })
+}
+
+/// Builds a state from a snapshot that arrives in pieces, and is not stored.
+#[derive(Default)]
+pub struct Loader {
+    decoder: Option<Decoder>,
+    parts: Option<Parts>,
+}
+
+impl Loader {
+    /// Takes whole chunks. Returns the state once they have included the footer.
+    pub async fn take(&mut self, config: &MachineConfig, mut piece: &[u8]) -> io::Result<Option<Box<Machine>>> {
+        let (decoder, mut pace) = (self.decoder.get_or_insert_with(Decoder::new), Pace::new(&|| false));
+        while !piece.is_empty() {
+            let len = chunk_len(piece).map_err(|fault| damaged(&fault.to_string()))?;
+            let chunk = piece.split_off(..len).ok_or_else(|| damaged("a chunk is truncated"))?;
+            let (kind, payload) = decoder.chunk(chunk).map_err(|fault| damaged(&fault.to_string()))?;
+            take(config, &mut self.parts, kind, payload, false)?;
+            pace.rest().await;
+        }
+        let assembled = decoder
+            .summary()
+            .map(|summary| assemble(config, self.parts.take(), summary.state_hash));
+        Ok(assembled.transpose()?.map(Box::new))
+    }
+}
+
+fn assemble(config: &MachineConfig, parts: Option<Parts>, state_hash: u128) -> io::Result<Machine> {
+    let Parts {
+        head,
+        sessions,
+        restore,
+        long,
+    } = parts.ok_or_else(|| damaged("it has no state"))?;
+    let mut shard = restore.finish().map_err(|error| damaged(&error.to_string()))?;
+    shard.load_long(long).map_err(|error| damaged(&error.to_string()))?;
+    let next_replica_id = if active(Mutant::IdNotInSnapshot) {
+        config.next_replica_id
+    } else {
+        head.next_replica_id
+    };
+    let machine = Machine::from_parts(shard, sessions, next_replica_id)
+        .with_clock_offset(head.clock_offset_ms)
+        .with_index_offset(head.index_offset)
+        .with_log_index(head.index);
+    if machine.state_hash() != state_hash && !spoils_snapshots() {
+        return Err(damaged("its state does not match its footer"));
+    }
+    Ok(machine)
+}
+
+fn take(
+    config: &MachineConfig,
+    parts: &mut Option<Parts>,
+    kind: ChunkKind,
+    payload: &[u8],
+    eager: bool,
+) -> io::Result<()> {
+    match (kind, parts) {
+        (ChunkKind::Header | ChunkKind::Footer, _) => {}
+        (ChunkKind::State, parts @ None) => {
+            let (entries, head) = decode_state(payload).map_err(|error| damaged(&error.to_string()))?;
+            let shard = ShardConfig {
+                budget_bytes: head.configuration.budget_bytes,
+                max_records: head.configuration.max_records,
+                policy: head.configuration.policy,
+                ..config.shard_config
+            };
+            let mut restore = Shard::restore(shard, entries);
+            restore.set_eager(eager);
+            *parts = Some(Parts {
+                restore,
+                long: LongLoader::default(),
+                sessions: SessionTable::new(head.configuration.sessions),
+                head,
+            });
+        }
+        (ChunkKind::Sessions, Some(parts)) => {
+            let loaded = parts.sessions.load(payload);
+            loaded.map_err(|error| damaged(&error.to_string()))?;
+        }
+        (ChunkKind::Long, Some(parts)) => parts.long.push(payload).map_err(|error| damaged(&error.to_string()))?,
+        (ChunkKind::Keys, Some(parts)) => {
+            let loaded = parts.sessions.keys_mut().load(payload);
+            loaded.map_err(|error| damaged(&error.to_string()))?;
+        }
+        (ChunkKind::Entries, Some(parts)) => {
+            let (mut entries, mut rest) = (Vec::new(), payload);
+            while !rest.is_empty() {
+                let (entry, after) = decode_entry(rest).ok_or_else(|| damaged("an entry is truncated"))?;
+                entries.push(entry);
+                rest = after;
+            }
+            let pushed = parts.restore.push(&entries);
+            pushed.map_err(|error| damaged(&error.to_string()))?;
+        }
+        (ChunkKind::State, Some(_)) | (_, None) => return Err(damaged("its chunks are out of order")),
+    }
+    Ok(())
+}
+
+/// How much is under way, so that the disk works while a chunk is taken in.
+#[derive(Clone, Copy)]
+struct ReadAhead {
+    pieces: usize,
+    piece_bytes: usize,
+}
+
+/// While the journal's writes queue behind these reads.
+const SPARING: ReadAhead = ReadAhead {
+    pieces: 4,
+    piece_bytes: 256 << 10,
+};
+
+/// While nobody is served.
+const EAGER: ReadAhead = ReadAhead {
+    pieces: 8,
+    piece_bytes: 1 << 20,
+};
+
+/// The chunks of a file from its beginning.
+struct Chunks<S> {
+    pieces: S,
+    /// The piece that is being given out, and how much of it was.
+    piece: Option<ReadBytes>,
+    taken: usize,
+    /// A chunk that lies in several pieces.
+    joined: Vec<u8>,
+    /// Where in the file the next chunk begins.
+    offset: u64,
+}
+
+/// Reads a file of `len` bytes ahead of whoever takes its chunks.
+fn chunks(file: &File, len: u64, ahead: ReadAhead) -> Chunks<impl Stream<Item = io::Result<ReadBytes>> + Unpin> {
+    let read = move |offset| file.read_at(offset, ahead.piece_bytes.min((len - offset) as usize));
+    let pieces = (0..len).step_by(ahead.piece_bytes).map(read);
+    Chunks {
+        pieces: stream::iter(pieces).buffered(ahead.pieces),
+        piece: None,
+        taken: 0,
+        joined: Vec::new(),
+        offset: 0,
+    }
+}
+
+impl<S: Stream<Item = io::Result<ReadBytes>> + Unpin> Chunks<S> {
+    fn piece(&self) -> &[u8] {
+        self.piece.as_deref().unwrap_or_default()
+    }
+
+    /// The next chunk, whole, unless the file ends before it does. `None`: there is none.
+    async fn next(&mut self) -> io::Result<Option<&[u8]>> {
+        if self.taken == self.piece().len() && !self.advance().await? {
+            return Ok(None);
+        }
+        // Chunks and pieces are made of whole blocks: the header of one is in one piece.
+        let len = chunk_len(&self.piece()[self.taken..]);
+        let len = len.map_err(|fault| damaged(&format!("{fault} at offset {}", self.offset)))?;
+        self.offset += len as u64;
+        let end = self.taken + len;
+        if end <= self.piece().len() {
+            let begin = std::mem::replace(&mut self.taken, end);
+            return Ok(Some(&self.piece()[begin..end]));
+        }
+        self.joined.clear();
+        loop {
+            let rest = &self.piece.as_deref().unwrap_or_default()[self.taken..];
+            let part = &rest[..rest.len().min(len - self.joined.len())];
+            self.joined.extend_from_slice(part);
+            self.taken += part.len();
+            if self.joined.len() == len || !self.advance().await? {
+                return Ok(Some(&self.joined));
+            }
+        }
+    }
+
+    /// Waits for the next piece. `false`: the file ends here.
+    async fn advance(&mut self) -> io::Result<bool> {
+        self.piece = self.pieces.next().await.transpose()?;
+        self.taken = 0;
+        Ok(!self.piece().is_empty())
+    }
+}
