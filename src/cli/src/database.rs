@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use generation_backup::databases::{self, ChangeError, Listed, Report};
 use generation_client::{Client, Error, Rejected};
-use generation_node::databases::Setting;
+use generation_engine::databases::Setting;
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
 

@@ -102,7 +102,7 @@ pub fn main(commit: &str, serve: fn(&serve::Args, &Globals) -> Result<Exit, Fail
     let version = format!(
         "{} (commit {commit}, format {})",
         env!("CARGO_PKG_VERSION"),
-        generation_node::format::NEWEST
+        generation_engine::format::NEWEST
     );
     let mut command = Cli::command().version(&*version.leak());
     let matches = command.try_get_matches_from_mut(std::env::args_os());

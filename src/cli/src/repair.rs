@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use generation_env::types::paths::RECORDS_FILE;
 use generation_host::directory::DataDirectory;
-use generation_node::RECORDS_FILE;
 use serde_json::json;
 
 use super::{Exit, Failure, Globals, serve};

@@ -9,8 +9,8 @@ use bytesize::ByteSize;
 use futures_util::future::join_all;
 use generation_backup::DataDirectory;
 use generation_client::Client;
-use generation_node::CONTROLLER_DIRECTORY;
-use generation_node::raft::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, Decoder, Summary, VerifyError, chunk_len};
+use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, Decoder, Summary, VerifyError, chunk_len};
+use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use serde_json::{Value, json};
 
 use super::connection::{Connection, block_on, positive_duration};
@@ -297,7 +297,7 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
-    use generation_node::raft::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
+    use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 
     use super::*;
 

@@ -61,7 +61,7 @@ mod tests {
         for round_trip in [1, 401, 900, 2_345].map(Duration::from_millis) {
             assert_eq!(
                 generation_health::warnings::heartbeat_for(round_trip),
-                generation_node::Timing::heartbeat_for(round_trip)
+                generation_env::types::config::Timing::heartbeat_for(round_trip)
             );
         }
     }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use generation_node::host::Layout;
+use generation_env::types::host::Layout;
 use rustix::fs::Access;
 
 use crate::config::Durability;
@@ -203,7 +203,7 @@ impl DataDirectory {
             let is_removed = entry
                 .file_name()
                 .to_string_lossy()
-                .starts_with(generation_node::REMOVED_CORE_PREFIX);
+                .starts_with(generation_env::types::paths::REMOVED_CORE_PREFIX);
             if is_removed && let Err(error) = fs::remove_dir_all(entry.path()) {
                 tracing::warn!(path = %entry.path().display(), %error, "cannot delete the directory of a removed core");
             }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use generation_access::{MAX_POLICY_BYTES, Policy};
-use generation_node::access::{LoadedPolicy, PolicyFile};
+use generation_env::types::access::{LoadedPolicy, PolicyFile};
 
 /// How often the file is read. New contents count once two reads agree, so that a file that is being written is not taken in part.
 const INTERVAL: Duration = Duration::from_millis(250);

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use bytesize::ByteSize;
 use generation_backup::{BackupId, CreateOptions, DataDirectory, Error, Source, Stage, catalog, destination};
 use generation_client::Client;
+use generation_engine::journal::identity::Identity;
 use generation_host::config::MIN_BACKUP_RATE;
-use generation_node::raft::journal::Identity;
 use serde_json::{Value, json};
 
 use super::connection::{Connection, block_on, positive_duration};

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
+use generation_engine::format::{self, Feature};
+use generation_engine::settings::Key;
 use generation_host::config::EXPECTED_NODES;
-use generation_node::format::{self, Feature};
-use generation_node::records::preflight;
-use generation_node::settings::Key;
+use generation_placement::cluster::preflight;
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
 use generation_proto::map::Map;
 use serde_json::json;
@@ -486,7 +486,7 @@ async fn adopt((client, member): (&Client, u64), (newcomer, node): (&Client, u64
 
 /// Refuses a node whose release does not support the format that the cluster of `records` uses.
 async fn check_format(
-    records: &generation_node::records::Cluster,
+    records: &generation_placement::cluster::Cluster,
     newcomer: &Client,
     node: u64,
 ) -> Result<(), Failure> {
@@ -673,7 +673,7 @@ async fn check_upgraded(client: &Client, name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let records = client.ask_cluster(None, Verb::Records, &[]).await.ok();
-    let cluster = records.and_then(|records| generation_node::records::Cluster::decode(&records).ok());
+    let cluster = records.and_then(|records| generation_placement::cluster::Cluster::decode(&records).ok());
     let config = cluster.as_ref().and_then(|cluster| cluster.config());
     if config.is_some_and(|config| !config.supports(Feature::ClusterSettings)) {
         let message = format!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_client::Client;
 use generation_health::survey as health;
-use generation_node::records::{Cluster, survivor};
+use generation_placement::cluster::{Cluster, survivor};
 use generation_proto::cluster::{NodeInfo, Survivor, Verb, decode_shards, encode_shards};
 use serde_json::json;
 

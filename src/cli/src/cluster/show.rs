@@ -7,13 +7,13 @@ use generation_client::Client;
 use generation_health::capacity;
 use generation_health::survey::{self as health, Group, Health, Member, Survey};
 use generation_health::{Schedules, warnings};
-use generation_node::records::growth::AUTO_SETTING;
-use generation_node::records::growth::advice::Capacity;
-use generation_node::records::preflight::SETTINGS;
-use generation_node::records::preflight::Setting;
-use generation_node::records::records::{Config, NodeState};
-use generation_node::records::splits::Splits;
-use generation_node::records::{Cluster, memory, rate_of};
+use generation_placement::cluster::growth::AUTO_SETTING;
+use generation_placement::cluster::growth::advice::Capacity;
+use generation_placement::cluster::preflight::SETTINGS;
+use generation_placement::cluster::preflight::Setting;
+use generation_placement::cluster::records::{Config, NodeState};
+use generation_placement::cluster::splits::Splits;
+use generation_placement::cluster::{Cluster, memory, rate_of};
 use generation_proto::cluster::{Progress, Verb};
 use generation_proto::map::{Map, NodeState as Liveness};
 use serde_json::{Value, json};
@@ -193,7 +193,7 @@ impl View {
     /// Whether every shard is led from where it belongs, so that none is handed over soon.
     pub fn is_at_home(&self) -> bool {
         let alive = self.records.nodes().filter(|node| self.liveness(node.id) == "up");
-        let homes = generation_node::records::leaders(&self.records, &alive.map(|node| node.id).collect());
+        let homes = generation_placement::cluster::leaders(&self.records, &alive.map(|node| node.id).collect());
         let leaders = self.map.shards.iter().map(|shard| Some(shard.leader));
         homes.into_iter().eq(leaders)
     }

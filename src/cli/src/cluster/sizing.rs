@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_client::{Client, ClientConfig};
-use generation_node::records::Cluster;
+use generation_placement::cluster::Cluster;
 use generation_proto::cluster::{NodeInfo, Sizing, SizingReply, Verb};
 use tokio::time::{Instant, sleep};
 

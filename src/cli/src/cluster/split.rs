@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_client::Client;
-use generation_node::records::growth::advice::Capacity;
-use generation_node::records::growth::{REQUEST_SETTING, Request, Wanted};
-use generation_node::records::splits::{MAX_SHARDS, Splits};
-use generation_node::records::{Cluster, memory};
+use generation_placement::cluster::growth::advice::Capacity;
+use generation_placement::cluster::growth::{REQUEST_SETTING, Request, Wanted};
+use generation_placement::cluster::splits::{MAX_SHARDS, Splits};
+use generation_placement::cluster::{Cluster, memory};
 use generation_proto::cluster::{Verb, encode_setting};
 use serde_json::json;
 

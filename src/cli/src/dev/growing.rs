@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use generation_client::{Client, ClientConfig};
-use generation_node::settings::Key;
+use generation_engine::settings::Key;
 use generation_proto::cluster::Founding;
 
 use super::interrupt::Interrupt;

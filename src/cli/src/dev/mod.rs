@@ -21,11 +21,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
+use generation_engine::settings::Key;
 use generation_host::config::{Durability, EXPECTED_NODES, Log, fitting_shards};
 use generation_host::directory::DataDirectory;
 use generation_host::logging;
 use generation_host::preflight;
-use generation_node::settings::Key;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -215,7 +215,7 @@ fn durability(text: &str) -> Result<Durability, String> {
 }
 
 fn keyspace_events(text: &str) -> Result<String, String> {
-    text.parse::<generation_node::RedisKeyspaceEvents>()?;
+    text.parse::<generation_redis::KeyspaceEvents>()?;
     Ok(text.to_owned())
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use generation_client::{Client, SwapReply, WriteReply};
-use generation_node::MAX_VALUE_BYTES;
+use generation_engine::MAX_VALUE_BYTES;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 

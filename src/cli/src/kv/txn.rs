@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 
 use generation_client::{Op, OpResult, Transaction};
+use generation_engine::MAX_VALUE_BYTES;
 use generation_http::{TransactionResults, parse_transaction};
-use generation_node::MAX_VALUE_BYTES;
 
 use super::WriteOptions;
 use super::output::{Output, Stop, escape};

@@ -3,7 +3,9 @@
 //! `docs/memory.md` has the same formula for users.
 
 use bytesize::ByteSize;
-use generation_node::{MemoryBound, NodeLimits, RedisConfig};
+use generation_env::types::config::NodeLimits;
+use generation_env::types::memory::MemoryBound;
+use generation_redis::Config as RedisConfig;
 
 use super::{Config, ConfigError, Durability, wrong};
 use crate::process;
@@ -218,7 +220,7 @@ mod tests {
         for shards in 1..=16 {
             config.shards = shards;
             // Every receipt, and one shard's part of the claims.
-            let needed = (keys + keys / u64::from(shards)) * generation_node::KEY_RECORD_BYTES;
+            let needed = (keys + keys / u64::from(shards)) * generation_engine::session::keys::RECORD_BYTES;
             assert!(needed <= config.memory_limits(1).key_bytes / 8 * 7, "{shards} shards");
         }
     }

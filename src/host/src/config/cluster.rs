@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use generation_node::env::disk::BLOCK_BYTES;
-use generation_node::{Replication, Timing};
+use generation_env::disk::BLOCK_BYTES;
+use generation_env::types::config::{Replication, Timing};
 use generation_proto::limits::MAX_NAME_LEN;
 use serde::Deserialize;
 

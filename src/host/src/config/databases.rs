@@ -1,7 +1,7 @@
 //! `[[databases]]`: the settings of numbered databases, for a node without a controller.
 
 use bytesize::ByteSize;
-use generation_node::databases::{self, Databases, Setting};
+use generation_engine::databases::{self, Databases, Setting};
 use serde::Deserialize;
 
 use super::{Config, ConfigError, wrong};
@@ -72,7 +72,7 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use generation_node::databases::Retention;
+    use generation_engine::databases::Retention;
 
     use super::*;
 

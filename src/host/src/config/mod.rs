@@ -444,8 +444,8 @@ impl Config {
         self.monitoring.validate()?;
         let shard_bytes = self.memory.budget.as_u64() / u64::from(self.shards);
         let max_value = self.limits.max_value.as_u64();
-        if !(1..=generation_node::MAX_VALUE_BYTES as u64).contains(&max_value) {
-            let limit = generation_node::MAX_VALUE_BYTES;
+        if !(1..=generation_engine::MAX_VALUE_BYTES as u64).contains(&max_value) {
+            let limit = generation_engine::MAX_VALUE_BYTES;
             return wrong("limits.max_value", format!("must be 1 to {limit} bytes"));
         }
         self.validate_memory_limits()?;
@@ -508,13 +508,13 @@ impl Config {
 }
 
 /// Least window of a session: clients send as many keys in one request.
-const MIN_SESSION_WINDOW: u64 = *generation_node::settings::SESSION_WINDOWS.start();
+const MIN_SESSION_WINDOW: u64 = *generation_engine::settings::SESSION_WINDOWS.start();
 
 /// Least budget of one shard: below, fixed costs outweigh the entries.
-const MIN_SHARD_BYTES: u64 = *generation_node::settings::SHARD_BYTES.start();
+const MIN_SHARD_BYTES: u64 = *generation_engine::settings::SHARD_BYTES.start();
 
 /// Most memory for a shard, in bytes: it addresses 32 GiB, and takes up to a fifth more than what it is said to hold while sizes drift.
-const MAX_SHARD_BYTES: u64 = *generation_node::settings::SHARD_BYTES.end();
+const MAX_SHARD_BYTES: u64 = *generation_engine::settings::SHARD_BYTES.end();
 
 #[cfg(test)]
 mod tests {

@@ -23,7 +23,7 @@ pub struct Monitoring {
 impl Default for Monitoring {
     fn default() -> Self {
         Self {
-            slow_request: generation_node::NodeLimits::default().slow_request,
+            slow_request: generation_env::types::config::NodeLimits::default().slow_request,
             otlp_endpoint: None,
             trace_ratio: 1.0,
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use generation_node::{RedisConfig, RedisKeyspaceEvents};
+use generation_redis::{Config as RedisConfig, KeyspaceEvents as RedisKeyspaceEvents};
 use serde::Deserialize;
 
 use super::{Address, ConfigError, duration, listener, wrong};

@@ -1,7 +1,7 @@
 //! What the node asks about a certificate after the handshake: its serial number, its end, and whether it is still trusted.
 
 use generation_access::Serial;
-use generation_node::access::{CertificateCheck, CertificateFacts};
+use generation_env::types::access::{CertificateCheck, CertificateFacts};
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::{FromDer as _, X509Certificate};

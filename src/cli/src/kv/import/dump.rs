@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use generation_client::CollectionItem;
-use generation_node::MAX_VALUE_BYTES;
+use generation_engine::MAX_VALUE_BYTES;
 use generation_rdb::{HEADER_LEN, Loss, Problem, Reader, Shape, is_dump};
 use indicatif::HumanCount;
 

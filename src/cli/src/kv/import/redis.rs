@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use generation_client::CollectionKind;
-use generation_node::MAX_VALUE_BYTES;
+use generation_engine::MAX_VALUE_BYTES;
 use redis::{FromRedisValue as _, RedisError, Value};
 
 use self::collections::Fetched;

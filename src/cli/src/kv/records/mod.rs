@@ -23,7 +23,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Bytes, BytesMut};
 use encoding_rs::Encoding;
-use generation_node::MAX_VALUE_BYTES;
+use generation_engine::MAX_VALUE_BYTES;
 use generation_proto::limits::MAX_KEY_LEN;
 
 pub(crate) use self::collection::Collected;
