@@ -24,3 +24,9 @@ pub enum Error {
         problem: String,
     },
 }
+
+impl From<generation_health::InvalidBackupId> for Error {
+    fn from(error: generation_health::InvalidBackupId) -> Self {
+        Self::Usage(error.to_string())
+    }
+}

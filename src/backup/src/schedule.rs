@@ -15,8 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use generation_access::NOT_A_MEMBER;
 use generation_client::{Client, ClientBuilder};
-use generation_proto::backup::Backup;
-use serde::{Deserialize, Serialize};
+pub use generation_health::schedule_report::{Report, responsible};
 use tokio::time::Instant;
 
 use crate::catalog::{self, Listed, Retention};
@@ -26,9 +25,6 @@ use crate::destination::Destination;
 use crate::origin::Origin;
 use crate::survey::Survey;
 use crate::{BackupId, CreateOptions, Error, Incarnation, Manifest, Source};
-
-/// After so many failures in a row, a node lets the others try.
-const MAX_FAILURES: u32 = 2;
 
 /// How often a node checks whether it has to take over, unless the interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -41,9 +37,6 @@ const UNREADY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the responsible node reads the destination while no backup is due.
 const LIST_INTERVAL: Duration = Duration::from_mins(10);
-
-/// How long a node may take to report its state before it counts as down.
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest error message in a [`Report`], in bytes.
 const MAX_MESSAGE_BYTES: usize = 1_024;
@@ -70,26 +63,8 @@ pub struct Schedule {
 #[derive(Debug, Clone, Default)]
 pub struct State(Arc<Mutex<Report>>);
 
-/// What a node knows of the cluster's scheduled backups.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Report {
-    /// The destination, without secrets.
-    pub destination: String,
-    /// The interval.
-    pub interval_ms: u64,
-    /// Whether this node is taking a backup.
-    pub is_running: bool,
-    /// The newest complete backup that this node has seen.
-    pub last_good: Option<BackupId>,
-    /// When this node last failed, in milliseconds since the Unix epoch, and why.
-    pub last_error: Option<(u64, String)>,
-    /// Attempts that have failed since this node last took a backup. `None`: its release neither hands over nor takes over after failures.
-    pub failures: Option<u32>,
-}
-
 impl State {
-    /// The body of the reply to [`Backup::Schedule`].
+    /// The body of the reply to [`Schedule`](generation_proto::backup::Backup::Schedule).
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(&self.report()).unwrap_or_default()
     }
@@ -107,32 +82,6 @@ impl State {
     fn update(&self, change: impl FnOnce(&mut Report)) {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
-}
-
-impl Report {
-    /// Asks a node. `None`: it has no schedule, or its release has none.
-    pub async fn of(client: &Client, node: u64) -> Result<Option<Self>, generation_client::Error> {
-        match client.ask_backup(Some(node), Backup::Schedule, ASK_TIMEOUT).await {
-            Ok((_, body)) => Ok(serde_json::from_slice(&body).ok()),
-            Err(generation_client::Error::Rejected(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// When the node last failed, if it keeps failing.
-    fn failing_at_ms(&self) -> Option<u64> {
-        let (at_ms, _) = self.last_error.as_ref()?;
-        (self.failures >= Some(MAX_FAILURES)).then_some(*at_ms)
-    }
-}
-
-/// The node that takes the backups: the lowest that does not keep failing, or else the one whose last attempt is the oldest.
-pub fn responsible(reports: &[(u64, Report)]) -> Option<&(u64, Report)> {
-    let lowest = reports.iter().map(|(node, _)| *node).min();
-    let willing = reports
-        .iter()
-        .filter(|(node, report)| report.failures.is_some() || Some(*node) == lowest);
-    willing.min_by_key(|(node, report)| (report.failing_at_ms(), *node))
 }
 
 /// The running incarnation of the cluster.

@@ -2,16 +2,20 @@
 //!
 //! It reaches nodes only as a client, and needs one live node, not a majority.
 
+mod backup_id;
 pub mod capacity;
+pub mod databases;
 pub mod diagnostics;
 mod memory;
 pub mod monitor;
 mod quotas;
+pub mod schedule_report;
 mod schedules;
 mod status;
 pub mod survey;
 pub mod warnings;
 
+pub use self::backup_id::{BackupId, InvalidBackupId};
 pub use self::schedules::Schedules;
 pub use self::status::Status;
 

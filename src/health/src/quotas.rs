@@ -1,9 +1,9 @@
 //! The databases that are near or at their quotas with entries that cannot be evicted. A cache that evicts at its quota is not among them.
 
-use generation_backup::databases::Report;
 use generation_engine::databases::{AT_QUOTA_PERMILLE, NEAR_QUOTA_PERMILLE};
 use serde_json::{Value, json};
 
+use crate::databases::Report;
 use crate::survey::Survey;
 
 /// One such database.

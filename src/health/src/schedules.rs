@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use generation_backup::BackupId;
-use generation_backup::schedule::{Report, responsible};
 use generation_client::Client;
 use serde_json::{Value, json};
 
+use crate::BackupId;
 use crate::now_ms;
+use crate::schedule_report::{Report, responsible};
 
 /// The reports of the nodes that have a schedule, by ascending id. Only an administrator gets any.
 #[derive(Debug, Clone, Default)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use generation_backup::schedule::Report;
 use generation_placement::cluster::Cluster;
 use generation_placement::cluster::records::{self, Cause, Record};
 use generation_proto::map::{self, Map};
@@ -11,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{MAX_SAMPLES, Monitor, Observation, Overview, events};
 use crate::Schedules;
+use crate::schedule_report::Report;
 use crate::survey::Survey;
 
 /// Three nodes with a replica of one shard. Node 1 leads.

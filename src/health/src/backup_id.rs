@@ -7,7 +7,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use crate::Error;
+/// A text that is not a [`BackupId`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a backup id such as 20300102T030405.678Z-9f3a; `generation backup list` shows them")]
+pub struct InvalidBackupId(String);
 
 /// A backup's start in UTC, to the millisecond, and a suffix: `20300102T030405.678Z-9f3a`. Ids sort by time, and are safe in
 /// paths and object names.
@@ -25,13 +28,13 @@ impl BackupId {
     }
 
     /// An id whose suffix is derived from `owner`, who can so recognise a backup that never got its manifest.
-    pub(crate) fn owned_by(owner: u64, started_ms: u64) -> Self {
+    pub fn owned_by(owner: u64, started_ms: u64) -> Self {
         let suffix = SipHasher13::new_with_keys(owner, started_ms).hash(&[]) as u16;
         Self::with_suffix(UNIX_EPOCH + Duration::from_millis(started_ms), suffix)
     }
 
     /// Whether [`BackupId::owned_by`] gave it to `owner`. One in 65,536 other ids passes too.
-    pub(crate) fn is_owned_by(&self, owner: u64) -> bool {
+    pub fn is_owned_by(&self, owner: u64) -> bool {
         *self == Self::owned_by(owner, self.started_ms())
     }
 
@@ -68,9 +71,9 @@ fn start(id: &str) -> Option<Duration> {
 }
 
 impl FromStr for BackupId {
-    type Err = Error;
+    type Err = InvalidBackupId;
 
-    fn from_str(text: &str) -> Result<Self, Error> {
+    fn from_str(text: &str) -> Result<Self, InvalidBackupId> {
         let fits = |(byte, wanted): (u8, u8)| match wanted {
             b'9' => byte.is_ascii_digit(),
             b'f' => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
@@ -79,16 +82,14 @@ impl FromStr for BackupId {
         if text.len() == PATTERN.len() && text.bytes().zip(PATTERN.bytes()).all(fits) && start(text).is_some() {
             return Ok(Self(text.to_owned()));
         }
-        Err(Error::Usage(format!(
-            "{text:?} is not a backup id such as 20300102T030405.678Z-9f3a; `generation backup list` shows them"
-        )))
+        Err(InvalidBackupId(text.to_owned()))
     }
 }
 
 impl TryFrom<String> for BackupId {
-    type Error = Error;
+    type Error = InvalidBackupId;
 
-    fn try_from(text: String) -> Result<Self, Error> {
+    fn try_from(text: String) -> Result<Self, InvalidBackupId> {
         text.parse()
     }
 }

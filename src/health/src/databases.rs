@@ -1,0 +1,275 @@
+//! The databases' settings and figures as a client learns them. Restores, the command line and the console share this.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use generation_client::{Client, Error, NotSent};
+use generation_engine::DATABASES;
+use generation_engine::databases::{Database, Databases, Retention};
+use generation_proto::map::NodeState;
+use serde_json::{Value, json};
+
+/// How long a node that the map shows as down is given to answer.
+const DOWN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// One database.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Listed {
+    /// Its newest settings that any node knows.
+    pub settings: Database,
+    /// Its keys.
+    pub keys: u64,
+    /// What one copy of its entries counts against budgets and its quota.
+    pub used_bytes: u64,
+    /// Reads that found their key, at all replicas.
+    pub hits: u64,
+    /// Reads that did not.
+    pub misses: u64,
+    /// Entries that were evicted.
+    pub evictions: u64,
+    /// The thousandths of a shard's part of the quota that hold entries which cannot be evicted, in the fullest shard.
+    pub quota_permille: u64,
+    /// That shard.
+    pub fullest_shard: u16,
+}
+
+/// What the nodes' counters say of the databases.
+#[derive(Debug, Default)]
+pub struct Report {
+    settings: Databases,
+    /// By node and core: the revision of each database.
+    cores: BTreeMap<(u64, u64), [u64; DATABASES as usize]>,
+    /// By shard and node.
+    replicas: BTreeMap<u64, BTreeMap<u64, Replica>>,
+}
+
+#[derive(Debug, Default)]
+struct Replica {
+    index: u64,
+    databases: BTreeMap<usize, Listed>,
+}
+
+impl Report {
+    /// Asks every node of the map.
+    ///
+    /// # Errors
+    /// Only if no node answers.
+    pub async fn take(client: &Client) -> Result<Self, Error> {
+        let map = client.known_map();
+        let answers = map.nodes.iter().map(async |node| {
+            let stats = client.stats_of(node.id);
+            if node.state != NodeState::Down {
+                return stats.await;
+            }
+            let late = |_| Error::from(NotSent::Timeout { after: DOWN_TIMEOUT });
+            tokio::time::timeout(DOWN_TIMEOUT, stats).await.map_err(late)?
+        });
+        let (mut report, mut failure) = (Self::default(), None);
+        for answer in join_all(answers).await {
+            match answer {
+                Ok(answer) => report.add(answer.node, answer.stats.iter().map(|(name, value)| (&**name, *value))),
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.filter(|_| report.cores.is_empty()).map_or(Ok(report), Err)
+    }
+
+    /// Adds the counters of one node.
+    pub fn add<'a>(&mut self, node: u64, counters: impl Iterator<Item = (&'a str, u64)>) {
+        let mut settings = Databases::default();
+        for (name, value) in counters {
+            // Other counters are of no interest.
+            let _ = self.add_counter(node, name, value, &mut settings);
+        }
+        for (newest, database) in self.settings.iter_mut().zip(settings) {
+            if database.revision > newest.revision {
+                *newest = database;
+            }
+        }
+    }
+
+    fn add_counter(&mut self, node: u64, name: &str, value: u64, settings: &mut Databases) -> Option<()> {
+        let database = |number: &str| {
+            number
+                .parse::<usize>()
+                .ok()
+                .filter(|number| *number < usize::from(DATABASES))
+        };
+        let mut parts = name.split('.');
+        match std::array::from_fn(|_| parts.next().unwrap_or_default()) {
+            ["core", core, "turns", "", ""] => _ = self.cores.entry((node, core.parse().ok()?)).or_default(),
+            ["core", core, "database", number, "revision"] => {
+                self.cores.entry((node, core.parse().ok()?)).or_default()[database(number)?] = value;
+            }
+            ["node", "database", number, name, ""] => {
+                let settings = &mut settings[database(number)?];
+                match name {
+                    "revision" => settings.revision = value,
+                    "unsharded" => settings.is_unsharded = value == 1,
+                    "slot" => settings.slot = value.try_into().ok(),
+                    "changing" => settings.is_changing = value == 1,
+                    "policy" => settings.retention = *Retention::ALL.get(usize::try_from(value).ok()?)?,
+                    "quota_bytes" => settings.quota_bytes = value,
+                    "session_reads" => settings.has_session_reads = value == 1,
+                    _ => {}
+                }
+            }
+            ["shard", shard, "index", "", ""] => self.replica(shard, node)?.index = value,
+            ["shard", shard, "database", number, name] => {
+                let listed = self
+                    .replica(shard, node)?
+                    .databases
+                    .entry(database(number)?)
+                    .or_default();
+                match name {
+                    "records" => listed.keys = value,
+                    "used_bytes" => listed.used_bytes = value,
+                    "hits" => listed.hits = value,
+                    "misses" => listed.misses = value,
+                    "evictions" => listed.evictions = value,
+                    "quota_permille" => listed.quota_permille = value,
+                    "revision" => listed.settings.revision = value,
+                    _ => {}
+                }
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn replica(&mut self, shard: &str, node: u64) -> Option<&mut Replica> {
+        Some(
+            self.replicas
+                .entry(shard.parse().ok()?)
+                .or_default()
+                .entry(node)
+                .or_default(),
+        )
+    }
+
+    /// The newest settings that any node knows.
+    pub const fn settings(&self) -> &Databases {
+        &self.settings
+    }
+
+    /// A database's settings and figures. Those of a shard that no answering node holds are missing.
+    pub fn database(&self, number: u8) -> Listed {
+        let number = usize::from(number);
+        let mut sum = Listed {
+            settings: self.settings[number],
+            ..Listed::default()
+        };
+        for (shard, replicas) in &self.replicas {
+            let of = |replica: &Replica| replica.databases.get(&number).copied().unwrap_or_default();
+            let newest = replicas
+                .values()
+                .max_by_key(|replica| replica.index)
+                .map(of)
+                .unwrap_or_default();
+            if newest.quota_permille > sum.quota_permille {
+                (sum.quota_permille, sum.fullest_shard) = (newest.quota_permille, *shard as u16);
+            }
+            sum.keys += newest.keys;
+            sum.used_bytes += newest.used_bytes;
+            sum.hits += replicas.values().map(|replica| of(replica).hits).sum::<u64>();
+            sum.misses += replicas.values().map(|replica| of(replica).misses).sum::<u64>();
+            // Every replica evicts the same entries, but counts from its own start.
+            sum.evictions += replicas
+                .values()
+                .map(|replica| of(replica).evictions)
+                .max()
+                .unwrap_or(0);
+        }
+        sum
+    }
+
+    /// Database 0, and the others that are set or used.
+    pub fn in_use(&self) -> impl Iterator<Item = (u8, Listed)> {
+        let all = (0..DATABASES).map(|number| (number, self.database(number)));
+        all.filter(|(number, listed)| *number == 0 || *listed != Listed::default())
+    }
+
+    /// The shards below `count` of which no node has reported a replica.
+    pub fn missing_shards(&self, count: u16) -> impl Iterator<Item = u16> {
+        (0..count).filter(|shard| !self.replicas.contains_key(&u64::from(*shard)))
+    }
+
+    /// The first node or shard that does not apply a database's newest settings yet.
+    pub fn laggard(&self, number: u8, shards: u16) -> Option<String> {
+        let (number, revision) = (usize::from(number), self.settings[usize::from(number)].revision);
+        let has_it = |replica: &Replica| {
+            let applied = replica.databases.get(&number);
+            applied.map_or(0, |listed| listed.settings.revision) >= revision
+        };
+        let mut cores = self.cores.iter();
+        let node = cores.find_map(|((node, _), revisions)| (revisions[number] < revision).then_some(node));
+        let is_behind = |shard: &u64| !self.replicas.get(shard).is_some_and(|all| all.values().any(has_it));
+        let shard = (0..u64::from(shards)).find(is_behind);
+        node.map(|node| format!("node {node}"))
+            .or_else(|| shard.map(|shard| format!("shard {shard}")))
+    }
+}
+
+impl Listed {
+    /// For programs.
+    pub fn json(&self, number: u8, map: &generation_proto::Map) -> Value {
+        let [placement, policy, _, reads] = self.settings.settings().map(|setting| setting.text().1);
+        json!({
+            "database": number,
+            "placement": placement,
+            "shard": self.shard(map),
+            "leader": self.leader(map),
+            "policy": policy,
+            "quota_bytes": Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0),
+            "reads": reads,
+            "keys": self.keys,
+            "used_bytes": self.used_bytes,
+            "hits": self.hits,
+            "misses": self.misses,
+            "evictions": self.evictions,
+        })
+    }
+
+    /// The shard of an unsharded database.
+    pub fn shard(&self, map: &generation_proto::Map) -> Option<u16> {
+        let table = generation_proto::SlotTable::new(&map.ranges, map.shards.len()).ok()?;
+        Some(table.shard_of_slot(self.settings.home()?))
+    }
+
+    /// The node that leads that shard, if the map names one.
+    pub fn leader(&self, map: &generation_proto::Map) -> Option<u64> {
+        let shard = map.shards.get(usize::from(self.shard(map)?))?;
+        Some(shard.leader).filter(|node| *node != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_counts_once_and_a_change_is_applied_when_every_core_and_shard_has_it() {
+        let mut report = Report::default();
+        let mut add = |node: u64, revision, index, records| {
+            let counters = [
+                ("core.0.turns", 1),
+                ("core.0.database.3.revision", revision),
+                ("node.database.3.revision", revision),
+                ("node.database.3.quota_bytes", 100 * revision),
+                ("shard.0.index", index),
+                ("shard.0.database.3.records", records),
+                ("shard.0.database.3.hits", 5),
+                ("shard.0.database.3.revision", revision),
+                ("shard.0.database.16.records", 1),
+            ];
+            report.add(node, counters.into_iter());
+            (report.database(3), report.laggard(3, 1), report.laggard(3, 2))
+        };
+        assert_eq!(add(1, 2, 20, 7).2.as_deref(), Some("shard 1"));
+        let (listed, laggard, _) = add(2, 1, 10, 9);
+        assert_eq!((listed.keys, listed.hits, listed.settings.quota_bytes), (7, 10, 200));
+        assert_eq!(laggard.as_deref(), Some("node 2"));
+        assert_eq!(add(2, 2, 20, 7).1, None);
+    }
+}
