@@ -17,6 +17,8 @@ pub(crate) mod answer;
 pub(crate) mod effects;
 mod growth;
 pub(crate) mod program;
+#[cfg(test)]
+mod tests;
 
 pub use answer::{Answer, StepOutcome, StepResult};
 pub use effects::{Effects, EffectsWriter, MAX_EFFECTS, Scope, Stage};
