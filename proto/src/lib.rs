@@ -6,7 +6,8 @@
 //! from [`frame::Decoder`] and [`peer::PeerDecoder`], which hold the bytes of what is unfinished. Decoding borrows from the
 //! received bytes and never panics, whatever they are; encoding appends to a buffer of the caller's.
 //!
-//! The engine does not know this crate and this crate does not know the engine: the node translates.
+//! This crate does not know the engine. The engine stores the bodies of transactions ([`txn::Body`]) and the replies
+//! to atomic operations in this encoding, and the node translates everything else.
 
 #![forbid(unsafe_code)]
 

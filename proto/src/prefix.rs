@@ -73,11 +73,20 @@ pub struct Deleted {
 }
 
 impl Deleted {
+    /// The length of the body, in bytes.
+    pub const LEN: usize = 13;
+
+    /// Encodes the body. Sessions store these bytes.
+    pub fn to_bytes(self) -> [u8; Self::LEN] {
+        let mut bytes = [self.next.is_none().into(); Self::LEN];
+        bytes[..8].copy_from_slice(&self.next.unwrap_or(0).to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.count.to_le_bytes());
+        bytes
+    }
+
     /// Appends the body.
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u64_le(self.next.unwrap_or(0));
-        out.put_u32_le(self.count);
-        out.put_u8(self.next.is_none().into());
+        out.put_slice(&self.to_bytes());
     }
 
     /// Reads the body.

@@ -8,14 +8,11 @@ use zerocopy::byteorder::little_endian::{U16, U32};
 use crate::error::{ReplyError, RequestError, in_range};
 use crate::limits::SLOTS;
 use crate::opcode::Opcode;
-use crate::txn::Outcome;
+use crate::txn::{Outcome, ReplyHead};
 use crate::wire::{take, take_bytes};
 
 /// The slot field of a procedure without keys.
 const NO_SLOT: u16 = u16::MAX;
-
-/// The flag of a reply whose results were not kept.
-const RESULTS_OMITTED: u8 = 2;
 
 /// Body of `Job`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,23 +68,28 @@ pub struct ProcedureReply<'a> {
 }
 
 impl<'a> ProcedureReply<'a> {
+    /// The head of the body, which the results follow.
+    #[inline]
+    pub fn head(&self) -> ReplyHead {
+        ReplyHead::new(false, self.refusal, self.applied).with_values_omitted(self.results.is_none())
+    }
+
     /// Appends the body.
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u8(self.results.map_or(RESULTS_OMITTED, |_| 0));
-        out.put_u8(self.refusal.map_or(0, |reason| reason as u8));
-        out.put_u16_le(self.applied);
+        out.put_slice(&self.head().to_bytes());
         out.put_slice(self.results.unwrap_or_default());
     }
 
     /// Reads the body.
     pub fn decode(body: &'a [u8]) -> Result<Self, ReplyError> {
         let malformed = ReplyError("procedure results");
-        let (&[flags, reason, low, high], results) = body.split_first_chunk().ok_or(malformed)?;
-        let reason = Outcome::from_code(reason).ok_or(malformed)?;
+        let mut results = body;
+        let head = ReplyHead::take(&mut results).ok_or(malformed)?;
+        let reason = Outcome::from_code(head.reason).ok_or(malformed)?;
         Ok(Self {
-            applied: u16::from_le_bytes([low, high]),
+            applied: head.number,
             refusal: (reason != Outcome::Done).then_some(reason),
-            results: (flags & RESULTS_OMITTED == 0).then_some(results),
+            results: (!head.values_omitted()).then_some(results),
         })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A transaction of one step is also how the richer single-key operations are expressed. A [`Txn`] borrows its encoded body, which
 //! is validated once, when it is decoded. `PROTOCOL.md` draws the bytes.
+//! A shard's log stores the same bytes, as a [`Body`].
 //!
 //! ```
 //! use generation_proto::txn::{Action, Expiry, Program, Step};
@@ -14,15 +15,19 @@
 //! # Ok::<(), generation_proto::RequestError>(())
 //! ```
 
+mod body;
 mod codec;
 mod reply;
 
+use std::cell::Cell;
+
 use bytes::BytesMut;
 
-pub use self::reply::{Abort, Outcome, StepResult, TxnReply};
+pub use self::body::Body;
+use self::body::Layout;
+pub use self::reply::{Abort, Outcome, ReplyHead, ReplyWriter, StepResult, TxnReply};
 use crate::error::{RequestError, check_key, check_value, in_range};
 use crate::limits::{Limits, MAX_TXN_STEPS};
-use crate::opcode::Opcode;
 use crate::slot::slot_of;
 
 /// How an entry's version or value relates to a given one.
@@ -213,6 +218,7 @@ impl<'a> Step<'a> {
     }
 
     /// The step's key, and the new one of a rename.
+    #[inline]
     pub fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let to = match self.action {
             Action::Rename { to, .. } => Some(to),
@@ -249,7 +255,10 @@ impl Program<'_> {
 
     /// [`Program::build`] for an unsharded database, in which the keys need no common tag.
     pub fn build_spanning<'a>(&self, limits: &Limits, buffer: &'a mut BytesMut) -> Result<Txn<'a>, RequestError> {
-        check_counts(self.compares.len(), self.then.len(), self.otherwise.len())?;
+        check_count(
+            self.compares.len() + self.then.len() + self.otherwise.len(),
+            MAX_TXN_STEPS,
+        )?;
         for compare in self.compares {
             check_compare(compare, limits)?;
         }
@@ -266,12 +275,9 @@ impl Program<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Txn<'a> {
     body: &'a [u8],
-    /// Where the first key, the first list and the second list begin in `body`.
-    key_at: u32,
-    then_at: u32,
-    otherwise_at: u32,
+    layout: Layout,
+    /// The length of the first key.
     key_len: u16,
-    is_read_only: bool,
     spans_slots: bool,
 }
 
@@ -283,41 +289,23 @@ impl<'a> Txn<'a> {
 
     /// [`Txn::decode`] for an unsharded database, in which the keys need no common tag.
     pub fn decode_spanning(body: &'a [u8], limits: &Limits) -> Result<Self, RequestError> {
-        let malformed = RequestError::BodyLength(Opcode::Txn, body.len());
         in_range("the length of the transaction", body.len(), 0, limits.max_txn_len())?;
-        let mut rest = body;
-        let head = codec::head(&mut rest)?;
-        check_counts(head.compares, head.then, head.otherwise)?;
-        let mut first: Option<(&[u8], u16)> = None;
-        let mut spans_slots = false;
-        let mut note_slot = |key: &'a [u8]| {
-            let (first, slot) = *first.get_or_insert_with(|| (key, slot_of(key)));
-            spans_slots = spans_slots || (first != key && slot != slot_of(key));
+        let (first, spans_slots) = (Cell::new(None), Cell::new(false));
+        let note_slot = |key: &'a [u8]| match first.get() {
+            None => first.set(Some((key, slot_of(key)))),
+            Some((first, slot)) => spans_slots.set(spans_slots.get() || (first != key && slot != slot_of(key))),
         };
-        for _ in 0..head.compares {
-            let compare = codec::compare(&mut rest).ok_or(malformed)?;
-            check_compare(&compare, limits)?;
-            note_slot(compare.key);
-        }
-        let (mut starts, mut is_read_only) = ([0; 2], true);
-        for (start, count) in starts.iter_mut().zip([head.then, head.otherwise]) {
-            *start = (body.len() - rest.len()) as u32;
-            for _ in 0..count {
-                let step = codec::step(&mut rest).ok_or(malformed)?;
-                check_step(&step, limits)?;
-                step.keys().for_each(&mut note_slot);
-                is_read_only &= !step.writes();
-            }
-        }
-        let (key, _) = first.filter(|_| rest.is_empty()).ok_or(malformed)?;
+        let layout = Layout::read(
+            body,
+            MAX_TXN_STEPS,
+            |compare| check_compare(compare, limits).map(|()| note_slot(compare.key)),
+            |step| check_step(step, limits).map(|()| step.keys().for_each(note_slot)),
+        )?;
         Ok(Self {
             body,
-            key_at: codec::first_key_at(head.compares > 0),
-            then_at: starts[0],
-            otherwise_at: starts[1],
-            key_len: key.len() as u16,
-            is_read_only,
-            spans_slots,
+            layout,
+            key_len: first.get().map_or(0, |(key, _)| key.len() as u16),
+            spans_slots: spans_slots.get(),
         })
     }
 
@@ -339,38 +327,43 @@ impl<'a> Txn<'a> {
         self.body
     }
 
+    /// The body as a log stores it. It is not parsed again.
+    pub const fn as_body(&self) -> Body<'a> {
+        Body {
+            bytes: self.body,
+            layout: self.layout,
+        }
+    }
+
     /// The first key, by which it is routed.
     pub const fn key(&self) -> &'a [u8] {
-        let (_, rest) = self.body.split_at(self.key_at as usize);
+        let (_, rest) = self.body.split_at(codec::first_key_at(self.layout.has_compares()));
         rest.split_at(self.key_len as usize).0
     }
 
     /// As [`Program::continue_on_error`].
     pub const fn continues_on_error(&self) -> bool {
-        self.body[0] & codec::CONTINUE_ON_ERROR != 0
+        self.as_body().continues_on_error()
     }
 
     /// Whether every step is a `Get`.
     pub const fn is_read_only(&self) -> bool {
-        self.is_read_only
+        self.layout.is_read_only()
     }
 
     /// The comparisons, in order.
     pub fn compares(&self) -> impl Iterator<Item = Compare<'a>> + use<'a> {
-        let mut rest = &self.body[codec::HEAD_LEN..self.then_at as usize];
-        std::iter::from_fn(move || codec::compare(&mut rest))
+        self.as_body().compares()
     }
 
     /// The steps if all comparisons hold.
     pub fn then(&self) -> impl Iterator<Item = Step<'a>> + use<'a> {
-        let mut rest = &self.body[self.then_at as usize..self.otherwise_at as usize];
-        std::iter::from_fn(move || codec::step(&mut rest))
+        self.as_body().steps(true)
     }
 
     /// The steps if a comparison does not hold.
     pub fn otherwise(&self) -> impl Iterator<Item = Step<'a>> + use<'a> {
-        let mut rest = &self.body[self.otherwise_at as usize..];
-        std::iter::from_fn(move || codec::step(&mut rest))
+        self.as_body().steps(false)
     }
 
     /// The steps of both lists.
@@ -384,9 +377,9 @@ impl<'a> Txn<'a> {
     }
 }
 
-fn check_counts(compares: usize, then: usize, otherwise: usize) -> Result<(), RequestError> {
+fn check_count(count: usize, max_steps: usize) -> Result<(), RequestError> {
     let what = "the number of comparisons and steps in the transaction";
-    in_range(what, compares + then + otherwise, 1, MAX_TXN_STEPS)
+    in_range(what, count, 1, max_steps)
 }
 
 fn check_test(test: &Test<'_>, limits: &Limits) -> Result<(), RequestError> {

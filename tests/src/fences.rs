@@ -11,7 +11,8 @@ use serde_json::Value;
 /// refused; a crate that is not here may depend on none.
 const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ("generation-proto", &[]),
-    ("generation-engine", &[]),
+    // A log stores transactions, and a session their replies, as the protocol encodes them.
+    ("generation-engine", &["generation-proto"]),
     ("generation-access", &[]),
     ("generation-quic", &[]),
     ("generation-lua", &[]),

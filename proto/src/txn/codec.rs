@@ -1,4 +1,6 @@
 //! The encoding of a transaction's body. Every value has exactly one encoding.
+//!
+//! Logs store these bytes: see `body` before changing what the decoder accepts.
 
 use bytes::{BufMut as _, BytesMut};
 use zerocopy::byteorder::little_endian::{I64, U16, U32, U64};
@@ -24,8 +26,8 @@ pub(super) struct Head {
 }
 
 /// The offset of the first key in a body that begins with a comparison, or with a step.
-pub(super) const fn first_key_at(is_compare: bool) -> u32 {
-    HEAD_LEN as u32 + if is_compare { 2 } else { 4 }
+pub(super) const fn first_key_at(is_compare: bool) -> usize {
+    HEAD_LEN + if is_compare { 2 } else { 4 }
 }
 
 /// Appends a program whose counts and lengths have been checked.

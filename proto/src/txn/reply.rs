@@ -1,12 +1,14 @@
 //! The body of the reply to a transaction. The reply's status is `Ok` whenever the transaction was evaluated, also if it aborted.
+//!
+//! Sessions store these bytes, and the state hash of a replica covers them, so a change here is a change of the stored format.
 
 use bytes::{BufMut as _, BytesMut};
-use zerocopy::byteorder::little_endian::{I64, U16, U32, U64};
+use zerocopy::byteorder::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::error::ReplyError;
 use crate::status::Status;
-use crate::wire::{take, take_bytes};
+use crate::wire::{take, take_array, take_bytes};
 
 /// The reply's flags.
 const SUCCEEDED: u8 = 1;
@@ -130,7 +132,7 @@ pub struct StepResult<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct ResultHead {
     outcome: u8,
@@ -142,23 +144,28 @@ struct ResultHead {
     number: I64,
 }
 
+impl ResultHead {
+    #[inline]
+    fn new(result: &StepResult<'_>, value_len: Option<usize>) -> Self {
+        Self {
+            outcome: result.outcome as u8,
+            flags: (u8::from(value_len.is_some()) * HAS_VALUE) | (u8::from(result.pinned) * PINNED),
+            value_len: U32::new(value_len.unwrap_or(0) as u32),
+            previous_version: result.previous_version.into(),
+            version: result.version.into(),
+            expires_at_ms: result.expires_at_ms.into(),
+            number: result.number.into(),
+        }
+    }
+}
+
 impl<'a> StepResult<'a> {
     /// Bytes a result takes beside its value.
     pub const OVERHEAD: usize = size_of::<ResultHead>();
 
     fn encode(&self, out: &mut BytesMut) {
-        let value = self.value.unwrap_or_default();
-        let head = ResultHead {
-            outcome: self.outcome as u8,
-            flags: (u8::from(self.value.is_some()) * HAS_VALUE) | (u8::from(self.pinned) * PINNED),
-            value_len: U32::new(value.len() as u32),
-            previous_version: self.previous_version.into(),
-            version: self.version.into(),
-            expires_at_ms: self.expires_at_ms.into(),
-            number: self.number.into(),
-        };
-        out.put_slice(head.as_bytes());
-        out.put_slice(value);
+        out.put_slice(ResultHead::new(self, self.value.map(<[u8]>::len)).as_bytes());
+        out.put_slice(self.value.unwrap_or_default());
     }
 
     fn decode(rest: &mut &'a [u8]) -> Option<Self> {
@@ -173,6 +180,126 @@ impl<'a> StepResult<'a> {
             number: head.number.get(),
             value: (head.flags & HAS_VALUE != 0).then_some(value),
         })
+    }
+}
+
+/// The first bytes of the reply to a transaction or a [procedure](crate::procedure::ProcedureReply).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplyHead {
+    flags: u8,
+    /// The code of the [`Outcome`] that ended the execution, or 0.
+    pub(crate) reason: u8,
+    /// The number of results or of applied units, or the step at fault.
+    pub(crate) number: u16,
+}
+
+impl ReplyHead {
+    /// Its encoded length, in bytes.
+    pub const LEN: usize = 4;
+
+    #[inline]
+    pub(crate) fn new(succeeded: bool, reason: Option<Outcome>, number: u16) -> Self {
+        Self {
+            flags: u8::from(succeeded) * SUCCEEDED,
+            reason: reason.map_or(0, |reason| reason as u8),
+            number,
+        }
+    }
+
+    /// Takes a head off the front of a body. `None` when there are too few bytes.
+    #[inline]
+    pub fn take(body: &mut &[u8]) -> Option<Self> {
+        let [flags, reason, low, high] = take_array(body)?;
+        let number = u16::from_le_bytes([low, high]);
+        Some(Self { flags, reason, number })
+    }
+
+    /// Encodes it.
+    pub const fn to_bytes(self) -> [u8; Self::LEN] {
+        let [low, high] = self.number.to_le_bytes();
+        [self.flags, self.reason, low, high]
+    }
+
+    /// Whether the transaction has aborted, or a unit was refused, for this reason.
+    pub const fn has_reason(self, reason: Outcome) -> bool {
+        self.reason == reason as u8
+    }
+
+    /// The same head, marking the values or results that follow as omitted, or as present.
+    #[must_use]
+    pub const fn with_values_omitted(self, are_omitted: bool) -> Self {
+        let flags = (self.flags & !VALUES_OMITTED) | if are_omitted { VALUES_OMITTED } else { 0 };
+        Self { flags, ..self }
+    }
+
+    pub(crate) const fn values_omitted(self) -> bool {
+        self.flags & VALUES_OMITTED != 0
+    }
+
+    const fn succeeded(self) -> bool {
+        self.flags & SUCCEEDED != 0
+    }
+}
+
+/// Encodes the body of a [`TxnReply`] while the steps run, so that each returned value is copied once.
+#[derive(Debug)]
+pub struct ReplyWriter {
+    bytes: Vec<u8>,
+    head: ReplyHead,
+    /// The offset of the head, which follows the caller's prefix.
+    head_at: usize,
+    /// The length of the current result's value, which ends `bytes`.
+    value_len: Option<usize>,
+}
+
+impl ReplyWriter {
+    /// Starts a body after `prefix`, with capacity for so many results without values.
+    #[inline]
+    pub fn new(prefix: &[u8], succeeded: bool, results: usize) -> Self {
+        let mut bytes = Vec::with_capacity(prefix.len() + ReplyHead::LEN + results * StepResult::OVERHEAD);
+        bytes.extend_from_slice(prefix);
+        bytes.extend([0; ReplyHead::LEN]);
+        Self {
+            bytes,
+            head: ReplyHead::new(succeeded, None, 0),
+            head_at: prefix.len(),
+            value_len: None,
+        }
+    }
+
+    /// Begins the next result with its value, which is known before its step runs.
+    #[inline]
+    pub fn begin(&mut self, value: Option<&[u8]>) {
+        self.head.number += 1;
+        self.value_len = value.map(<[u8]>::len);
+        self.bytes.extend([0; StepResult::OVERHEAD]);
+        if let Some(value) = value {
+            self.bytes.extend_from_slice(value);
+        }
+    }
+
+    /// Completes the result that was begun last, and ignores `result.value`.
+    ///
+    /// # Panics
+    /// May panic if no result was begun.
+    #[inline]
+    pub fn end(&mut self, result: &StepResult<'_>) {
+        let end = self.bytes.len() - self.value_len.unwrap_or(0);
+        let head = ResultHead::new(result, self.value_len);
+        self.bytes[end - StepResult::OVERHEAD..end].copy_from_slice(head.as_bytes());
+    }
+
+    /// Replaces the results with an abort.
+    pub fn abort(&mut self, abort: Abort) {
+        self.bytes.truncate(self.head_at + ReplyHead::LEN);
+        self.head = ReplyHead::new(self.head.succeeded(), Some(abort.reason), abort.step);
+    }
+
+    /// Returns the prefix and the body.
+    #[inline]
+    pub fn finish(mut self) -> Vec<u8> {
+        self.bytes[self.head_at..][..ReplyHead::LEN].copy_from_slice(&self.head.to_bytes());
+        self.bytes
     }
 }
 
@@ -192,9 +319,9 @@ pub struct TxnReply<'a> {
 impl<'a> TxnReply<'a> {
     /// Appends the body.
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u8((u8::from(self.succeeded) * SUCCEEDED) | (u8::from(self.values_omitted) * VALUES_OMITTED));
-        out.put_u8(self.abort.map_or(0, |abort| abort.reason as u8));
-        out.put_u16_le(self.abort.map_or(self.results.len() as u16, |abort| abort.step));
+        let number = self.abort.map_or(self.results.len() as u16, |abort| abort.step);
+        let head = ReplyHead::new(self.succeeded, self.abort.map(|abort| abort.reason), number);
+        out.put_slice(&head.with_values_omitted(self.values_omitted).to_bytes());
         for result in &self.results {
             result.encode(out);
         }
@@ -208,9 +335,10 @@ impl<'a> TxnReply<'a> {
     /// What became of a transaction, read from the body without allocating: the reason of an abort, or `ConditionFailed` if the
     /// comparisons failed, and then the [status](Outcome::status) of each step. Of the second list, only errors are given.
     pub fn statuses(body: &'a [u8]) -> impl Iterator<Item = Status> + use<'a> {
-        let (&[flags, reason, ..], mut rest) = body.split_first_chunk::<4>().unwrap_or((&[SUCCEEDED, 0, 0, 0], &[]));
-        let has_succeeded = flags & SUCCEEDED != 0;
-        let abort = Outcome::from_code(reason).filter(|reason| reason.is_error());
+        let mut rest = body;
+        let head = ReplyHead::take(&mut rest).unwrap_or(ReplyHead::new(true, None, 0));
+        let has_succeeded = head.succeeded();
+        let abort = Outcome::from_code(head.reason).filter(|reason| reason.is_error());
         let steps = std::iter::from_fn(move || StepResult::decode(&mut rest)).map(|result| result.outcome);
         abort
             .or((!has_succeeded).then_some(Outcome::ConditionFailed))
@@ -219,12 +347,31 @@ impl<'a> TxnReply<'a> {
             .map(Outcome::status)
     }
 
+    /// Returns `prefix`, and then `body` without its values and marked as such. `None` if it has neither values nor that mark, or
+    /// ends within a value. Codes and flags are copied without being checked.
+    pub fn omit_values(prefix: &[u8], mut body: &[u8]) -> Option<Vec<u8>> {
+        let head = ReplyHead::take(&mut body)?;
+        let mut is_omitted = head.values_omitted();
+        let mut out = [prefix, &head.with_values_omitted(true).to_bytes()].concat();
+        while let Some(result) = take::<ResultHead>(&mut body) {
+            take_bytes(&mut body, result.value_len.get() as usize)?;
+            is_omitted |= result.flags & HAS_VALUE != 0;
+            let bare = ResultHead {
+                flags: result.flags & !HAS_VALUE,
+                value_len: U32::ZERO,
+                ..*result
+            };
+            out.extend_from_slice(bare.as_bytes());
+        }
+        is_omitted.then_some(out)
+    }
+
     fn read(mut rest: &'a [u8]) -> Option<Self> {
-        let &[flags, reason]: &[u8; 2] = take(&mut rest)?;
-        let number = take::<U16>(&mut rest)?.get();
+        let head = ReplyHead::take(&mut rest)?;
+        let ReplyHead { reason, number, .. } = head;
         let mut reply = Self {
-            succeeded: flags & SUCCEEDED != 0,
-            values_omitted: flags & VALUES_OMITTED != 0,
+            succeeded: head.succeeded(),
+            values_omitted: head.values_omitted(),
             ..Self::default()
         };
         if reason == 0 {

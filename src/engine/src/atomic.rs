@@ -1,7 +1,8 @@
 //! Log operations on several entries: transactions, the steps of a deletion by prefix, and the effects of procedures.
 //!
 //! A transaction's body and every [`Answer`] have the layout of the client protocol (`PROTOCOL.md`), so a node copies them between
-//! frames and the log without re-encoding. The engine validates a body itself, because it also reads it from disks and peers.
+//! frames and the log without re-encoding. A body from a disk or a peer need only be well formed ([`Program::parse`]):
+//! replay depends on no limit or rule for requests.
 //!
 //! # Format
 //! After the code, flags and session of [`crate::batch`], little-endian:
@@ -16,18 +17,22 @@
 pub(crate) mod answer;
 pub(crate) mod effects;
 mod growth;
-pub(crate) mod program;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Answer, StepOutcome, StepResult};
+pub use answer::Answer;
 pub use effects::{Effects, EffectsWriter, MAX_EFFECTS, Scope, Stage};
-pub use program::{Action, ExpireIf, Expiry, MAX_STEPS, Program, Relation, Step, Test};
+pub use generation_proto::txn::{
+    Action, Body as Program, ExpireIf, Expiry, Outcome as StepOutcome, Relation, Step, StepResult, Test,
+};
 
 use crate::codec::{Reader, code};
 use crate::config::{DATABASES, MAX_KEY_BYTES};
 use crate::format::Feature;
 use crate::sequence::SessionWrite;
+
+/// Most comparisons and steps in one transaction.
+pub const MAX_STEPS: usize = Program::MAX_STEPS;
 
 /// Most entries that one step of a deletion by prefix examines.
 pub const MAX_PREFIX_STEP: u16 = 4096;
@@ -100,6 +105,15 @@ impl From<&Txn<'_>> for Bounds {
     }
 }
 
+/// The database and the bounds of a step that runs by itself.
+#[derive(Debug, Clone, Copy)]
+pub struct StepContext {
+    /// The database of its keys.
+    pub database: u8,
+    /// The clock and the limits of the node that accepted it.
+    pub bounds: Bounds,
+}
+
 /// Examines the entries from `cursor` on, in hash order, and deletes those with the prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeletePrefix<'a> {
@@ -127,7 +141,7 @@ impl<'a> Atomic<'a> {
     pub fn len_bytes(&self) -> usize {
         OVERHEAD
             + match &self.request {
-                Request::Txn(txn) => txn.program.body().len(),
+                Request::Txn(txn) => txn.program.bytes().len(),
                 Request::DeletePrefix(step) => step.prefix.len(),
                 Request::Effects(effects) => effects.len_bytes(),
             }
@@ -196,7 +210,7 @@ impl<'a> Atomic<'a> {
         out.push(self.database);
         match &self.request {
             Request::Txn(txn) => {
-                let body = txn.program.body();
+                let body = txn.program.bytes();
                 out.extend(txn.lead_ms.to_le_bytes());
                 for len in [txn.max_value_len, txn.max_len, body.len() as u32] {
                     out.extend(len.to_le_bytes());

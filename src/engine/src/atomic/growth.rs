@@ -1,7 +1,6 @@
 //! What an atomic operation adds to a shard at most, whatever the shard holds: every step of the larger list counts as executed.
 
-use super::program::{Action, Step};
-use super::{Atomic, Request, Txn};
+use super::{Action, Atomic, Request, Step, Txn};
 use crate::config::{MAX_COUNTER_LEN, cost};
 
 impl Atomic<'_> {

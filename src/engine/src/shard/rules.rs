@@ -12,7 +12,7 @@
 mod tests;
 
 use super::Shard;
-use crate::atomic::answer::StepOutcome;
+use crate::atomic::StepOutcome;
 use crate::config::{DATABASES, PINNED_SHARE, Policy, SLACK};
 use crate::databases::{Retention, Rule, Vote};
 use crate::digest;

@@ -10,13 +10,14 @@ pub(super) mod draft;
 
 use std::collections::BTreeMap;
 
-use self::draft::{Draft, Fault, Slot, Value};
+use generation_proto::txn::Abort;
+
+use self::draft::{Draft, Slot, Value};
 use super::rules::{Delta, numbers};
 use super::undo::Stamp;
 use super::{Change, ChangeKind, Shard, Tell, view_digest};
-use crate::atomic::answer::StepOutcome;
 use crate::atomic::effects::Origin;
-use crate::atomic::{Answer, Bounds, Effects, Txn};
+use crate::atomic::{Answer, Bounds, Effects, StepOutcome, Txn};
 use crate::collection::Collection;
 use crate::command::Victim;
 use crate::config::DATABASES;
@@ -39,8 +40,8 @@ impl Shard {
         let (slots, due) = (draft.slots, draft.due);
         self.note_reads(&slots);
         let answer = match fault {
-            None => writer.finish(Version::ABSENT),
-            Some(Fault { step, reason }) => writer.abort(step, reason),
+            None => Answer::of_txn(Version::ABSENT, writer),
+            Some(abort) => Answer::of_abort(abort, writer),
         };
         (answer, due)
     }
@@ -53,7 +54,7 @@ impl Shard {
         let (writer, fault) = draft.run(txn.program);
         let fault = fault.or_else(|| {
             let step = draft.last_writer;
-            self.refuses(&draft.slots).map(|reason| Fault { step, reason })
+            self.refuses(&draft.slots).map(|reason| Abort { step, reason })
         });
         let (slots, position, copied) = (draft.slots, draft.position, draft.copied);
         self.copied_bytes += copied;
@@ -61,18 +62,18 @@ impl Shard {
         match fault {
             None => {
                 let version = self.commit(slots, position, tell);
-                Some(writer.finish(version))
+                Some(Answer::of_txn(version, writer))
             }
-            Some(Fault {
+            Some(Abort {
                 reason: StepOutcome::TooLarge,
                 ..
             }) if is_throttled => None,
-            Some(Fault { step, reason }) => {
+            Some(abort @ Abort { reason, .. }) => {
                 self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
                 if active(Mutant::AbortCommitted) {
                     self.commit(slots, position, tell);
                 }
-                Some(writer.abort(step, reason))
+                Some(Answer::of_abort(abort, writer))
             }
         }
     }

@@ -241,7 +241,7 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted, false),
             Operation::Txn(txn) => {
                 let time = self.shards.member_mut(shard).time(&self.moment.clock);
-                let txn = atomic::txn(txn.body(), &self.limits, time);
+                let txn = atomic::txn(txn.as_body(), &self.limits, time);
                 self.write_atomic(admitted, shard, AtomicRequest::Txn(txn));
             }
             Operation::TxnRead(_) => self.read_keys(admitted, shard, What::Txn),

@@ -104,14 +104,12 @@ impl<'a, 'k> Keys<'a, 'k> {
     /// Runs one step of a transaction on a key.
     fn step(&mut self, key: usize, action: Action<'_>) -> Result<(), String> {
         let (database, key) = self.opened[key].name();
-        let (step, place) = (
-            Step::new(key, action),
-            (database, atomic::bounds(&self.limits, self.time)),
-        );
+        let step = Step::new(key, action);
+        let context = atomic::step_context(database, &self.limits, self.time);
         step.check(&self.limits).map_err(|error| stopped(&error))?;
         let unit = self.unit.as_mut().ok_or(READ_ONLY)?;
-        let outcome = unit.step_beside(self.shard, self.opened, place, &atomic::step(&step));
-        match atomic::outcome(outcome.map_err(|limit| stopped(&limit))?) {
+        let outcome = unit.step_beside(self.shard, self.opened, context, &step);
+        match outcome.map_err(|limit| stopped(&limit))? {
             reason if reason.is_error() => Err(stopped(&reason.message())),
             _ => Ok(()),
         }

@@ -140,9 +140,10 @@ impl Replica {
 
 fn txn(program: &Program<'_>) -> atomic::Txn<'static> {
     let limits = Limits::default();
-    let body = program.build(&limits, Box::leak(Box::default())).unwrap().body();
+    let body = program.build(&limits, Box::leak(Box::default())).unwrap().as_body();
+    assert_eq!(atomic::Program::parse(body.bytes()), Some(body));
     atomic::Txn {
-        program: atomic::Program::parse(body).unwrap(),
+        program: body,
         lead_ms: LEAD_MS.cast_signed(),
         max_value_len: limits.max_value_len as u32,
         max_len: limits.max_txn_len() as u32,

@@ -25,6 +25,7 @@ fuzz_target!(|data: &[u8]| {
     let program = Program::parse(body);
     if let Ok(decoded) = txn::Txn::decode(body, &LIMITS) {
         check_encoding(&decoded);
+        assert_eq!(program, Some(decoded.as_body()));
         assert_eq!(program.and_then(|program| program.keys().next()), Some(decoded.key()));
     }
     if let Some(program) = program {

@@ -1,13 +1,15 @@
 //! Runs a transaction's comparisons and steps on a private view of its keys.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use generation_proto::txn::{Abort, Compare, ReplyWriter};
+
 use crate::arena::Ref;
-use crate::atomic::Bounds;
-use crate::atomic::answer::{AnswerWriter, StepOutcome, StepResult, bare_len};
+use crate::atomic::answer::bare_len;
 use crate::atomic::effects::{Effect, NewValue, Origin, Rework, Unchanged};
-use crate::atomic::program::{Action, ExpireIf, Expiry, Program, Step, Test};
+use crate::atomic::{Action, Answer, Bounds, ExpireIf, Expiry, Program, Relation, Step, StepOutcome, StepResult, Test};
 use crate::collection::Size;
 use crate::command::Victim;
 use crate::mutants::{Mutant, active};
@@ -16,13 +18,6 @@ use crate::version::Version;
 
 /// Slots that are searched one by one. More have an index.
 const FEW_SLOTS: usize = 32;
-
-/// Why a transaction aborts.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::shard) struct Fault {
-    pub(in crate::shard) step: u16,
-    pub(in crate::shard) reason: StepOutcome,
-}
 
 /// An entry as the steps so far have left it.
 #[derive(Debug)]
@@ -223,18 +218,18 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Runs the transaction up to its end, or to the step that aborts it.
-    pub(in crate::shard) fn run(&mut self, program: Program<'a>) -> (AnswerWriter, Option<Fault>) {
+    pub(in crate::shard) fn run(&mut self, program: Program<'a>) -> (ReplyWriter, Option<Abort>) {
         self.bare_len = bare_len(program.most_steps());
         let mut is_misapplied = false;
-        let succeeded = program.compares().all(|(key, test)| {
+        let succeeded = program.compares().all(|Compare { key, test }| {
             let slot = self.slot(key);
             is_misapplied |= matches!(test, Test::Value(..)) && self.slots[slot].contents().is_some();
             self.holds(slot, test) || active(Mutant::CompareIgnored)
         });
-        let mut writer = AnswerWriter::new(succeeded, program.most_steps());
+        let mut writer = Answer::txn_writer(succeeded, program.most_steps());
         if is_misapplied {
             let (step, reason) = (0, StepOutcome::WrongType);
-            return (writer, Some(Fault { step, reason }));
+            return (writer, Some(Abort { step, reason }));
         }
         for (number, step) in (0..).zip(program.steps(succeeded)) {
             let position = self.position;
@@ -254,19 +249,20 @@ impl<'s, 'a> Draft<'s, 'a> {
                 _ => program.continues_on_error(),
             };
             if !goes_on {
-                return (writer, Some(Fault { step: number, reason }));
+                return (writer, Some(Abort { step: number, reason }));
             }
         }
         (writer, None)
     }
 
-    /// Runs a step, after it has shown the value that the step returns. The error is why that value cannot be returned.
+    /// Runs a step, after it has shown the value that the step returns. The result lacks that value.
+    /// The error is why the value cannot be returned.
     #[inline]
     pub(in crate::shard) fn step(
         &mut self,
         step: &Step<'a>,
         show: impl FnOnce(Option<&[u8]>),
-    ) -> Result<StepResult, StepOutcome> {
+    ) -> Result<StepResult<'static>, StepOutcome> {
         let mut at = self.slot(step.key);
         let previous = self.slots[at].version();
         let returned = if step.returns_value { self.len(at) } else { 0 };
@@ -284,14 +280,15 @@ impl<'s, 'a> Draft<'s, 'a> {
         let (expires_at_ms, pinned) = self.slots[at].lifetime();
         Ok(StepResult {
             outcome,
-            previous,
-            version: self.slots[at].version(),
+            previous_version: previous.get(),
+            version: self.slots[at].version().get(),
             expires_at_ms: match expires_at_ms {
                 0 => 0,
                 _ => expires_at_ms.saturating_sub_signed(self.bounds.lead_ms).max(1),
             },
             pinned,
             number,
+            value: None,
         })
     }
 
@@ -518,8 +515,8 @@ impl<'s, 'a> Draft<'s, 'a> {
             Test::Always => true,
             Test::Absent => slot.entry.is_none(),
             Test::Present => slot.entry.is_some(),
-            Test::Version(relation, version) => relation.holds(Some(slot.version().get().cmp(&version))),
-            Test::Value(relation, value) => relation.holds(slot.value(self.shard).map(|held| held.cmp(value))),
+            Test::Version(relation, version) => relates(relation, Some(slot.version().get().cmp(&version))),
+            Test::Value(relation, value) => relates(relation, slot.value(self.shard).map(|held| held.cmp(value))),
         }
     }
 
@@ -549,6 +546,16 @@ impl<'s, 'a> Draft<'s, 'a> {
 
     fn len_as_number(&self, slot: usize) -> i64 {
         (self.len(slot) as u64).cast_signed()
+    }
+}
+
+/// Whether an ordering satisfies a relation. `None` is that of an absent key's value, which differs from every value.
+fn relates(relation: Relation, ordering: Option<Ordering>) -> bool {
+    match relation {
+        Relation::Equal => ordering == Some(Ordering::Equal),
+        Relation::NotEqual => ordering != Some(Ordering::Equal),
+        Relation::Less => ordering == Some(Ordering::Less),
+        Relation::Greater => ordering == Some(Ordering::Greater),
     }
 }
 

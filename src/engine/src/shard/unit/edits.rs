@@ -5,11 +5,11 @@ use std::ops::Range;
 use super::{Source, Unit, UnitLimit};
 use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
-use crate::atomic::{Answer, Bounds, Step, StepOutcome, StepResult, Txn};
+use crate::atomic::{Answer, Bounds, Step, StepContext, StepOutcome, StepResult, Txn};
 use crate::collection::element::{Element, MAX_ELEMENT_BYTES};
 use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit};
 use crate::shard::opened::{Contents, Edited, Held, Opened};
-use crate::shard::txn::draft::{Draft, Fault, Slot, Value};
+use crate::shard::txn::draft::{Draft, Slot, Value};
 use crate::shard::undo::{Old, Stamp};
 use crate::shard::{Shard, view_digest};
 use crate::store::Lifetime;
@@ -25,8 +25,8 @@ impl Unit {
         let (writer, fault) = draft.run(txn.program);
         self.commit(draft.slots, shard, fault.is_none())?;
         Ok(match fault {
-            Some(Fault { step, reason }) => writer.abort(step, reason),
-            None => writer.finish(Version::ABSENT),
+            Some(abort) => Answer::of_abort(abort, writer),
+            None => Answer::of_txn(Version::ABSENT, writer),
         })
     }
 
@@ -34,11 +34,11 @@ impl Unit {
     pub fn step(
         &mut self,
         shard: &mut Shard,
-        (database, bounds): (u8, Bounds),
+        context: StepContext,
         step: &Step<'_>,
         show: impl FnOnce(Option<&[u8]>),
-    ) -> Result<Result<StepResult, StepOutcome>, UnitLimit> {
-        let mut draft = Self::draft(shard, database, bounds);
+    ) -> Result<Result<StepResult<'static>, StepOutcome>, UnitLimit> {
+        let mut draft = Self::draft(shard, context.database, context.bounds);
         let result = match draft.step(step, show) {
             Ok(result) if result.outcome == StepOutcome::TooLarge => Err(result.outcome),
             result => result,
@@ -119,13 +119,13 @@ impl Unit {
         &mut self,
         shard: &mut Shard,
         opened: &mut [Opened<'_>],
-        place: (u8, Bounds),
+        context: StepContext,
         step: &Step<'_>,
     ) -> Result<StepOutcome, UnitLimit> {
         for key in &mut *opened {
             self.close(shard, key);
         }
-        let result = self.step(shard, place, step, |_| ());
+        let result = self.step(shard, context, step, |_| ());
         for key in opened {
             key.refresh(shard);
         }

@@ -2,9 +2,8 @@
 
 use super::{Source, Touched, Unit};
 use crate::arena::Ref;
-use crate::atomic::answer::StepOutcome;
 use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Rework};
-use crate::atomic::{EffectsWriter, Scope};
+use crate::atomic::{EffectsWriter, Scope, StepOutcome};
 use crate::collection::put_whole;
 use crate::command::Victim;
 use crate::config::DATABASES;

@@ -1,6 +1,6 @@
 //! Serves read-only transactions, and answers the atomic operations that were applied.
 
-use generation_engine::atomic::Answer;
+use generation_engine::atomic::{Answer, Program};
 use generation_engine::{Shard, Victim};
 use generation_env::types::origin::Origin;
 use generation_proto::{ReplyMeta, ReplyOptions, Status};
@@ -42,7 +42,8 @@ impl Executor<'_> {
         reader: &Reader,
         body: &[u8],
     ) -> Option<Victim> {
-        let (txn, now_ms) = (atomic::txn(body, &self.limits, self.time), self.time.now_ms);
+        let program = Program::parse(body).expect("invariant: the body of a valid request is well formed");
+        let (txn, now_ms) = (atomic::txn(program, &self.limits, self.time), self.time.now_ms);
         let first = txn.program.keys().next();
         if first.is_some_and(|key| !self.may_read((shard, state), reader, key)) || !self.has_room_for(reader) {
             return None;

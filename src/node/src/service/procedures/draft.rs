@@ -181,7 +181,7 @@ fn claim_of((key, edits): (&[u8], &[u8])) -> Claim {
 
 impl Draft for ProcedureDraft<'_, '_> {
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
-        let logged = atomic::txn(txn.body(), &self.limits, self.time);
+        let logged = atomic::txn(txn.as_body(), &self.limits, self.time);
         let (unit, shard) = self.admit((database, txn.key()), |caller| caller.check(database, txn))?;
         let answer = unit.execute(shard, database, &logged);
         Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
@@ -193,16 +193,14 @@ impl Draft for ProcedureDraft<'_, '_> {
         step: &Step<'_>,
         limits: &Limits,
     ) -> Result<Result<StepResult<'_>, Outcome>, String> {
-        let (place, mut returned) = ((database, atomic::bounds(limits, self.time)), None);
+        let (context, mut returned) = (atomic::step_context(database, limits, self.time), None);
         let (unit, shard) = self.admit((database, step.key), |caller| caller.check_step(database, step))?;
-        let result = unit.step(shard, place, &atomic::step(step), |value| {
+        let result = unit.step(shard, context, step, |value| {
             returned = value.map(<[u8]>::to_vec);
         });
         self.value = returned;
-        Ok(match result.map_err(|limit| stopped(&limit))? {
-            Ok(result) => Ok(atomic::result(&result, self.value.as_deref())),
-            Err(reason) => Err(atomic::outcome(reason)),
-        })
+        let (result, value) = (result.map_err(|limit| stopped(&limit))?, self.value.as_deref());
+        Ok(result.map(|result| StepResult { value, ..result }))
     }
 
     fn with_keys(
