@@ -321,14 +321,14 @@ impl TinyLfu {
         hits
     }
 
-    fn slots(&self, key: u32) -> [usize; 4] {
+    fn buckets(&self, key: u32) -> [usize; 4] {
         let wide = key_hash(key);
         std::array::from_fn(|row| (wide.rotate_left(16 * row as u32) as usize) & (self.counters.len() - 1))
     }
 
     fn count(&mut self, key: u32) {
-        for (row, slot) in self.slots(key).into_iter().enumerate() {
-            let counter = &mut self.counters[slot][row];
+        for (row, bucket) in self.buckets(key).into_iter().enumerate() {
+            let counter = &mut self.counters[bucket][row];
             *counter = (*counter + 1).min(15);
         }
         self.samples += 1;
@@ -339,8 +339,11 @@ impl TinyLfu {
     }
 
     fn estimate(&self, key: u32) -> u8 {
-        let slots = self.slots(key).into_iter().enumerate();
-        slots.map(|(row, slot)| self.counters[slot][row]).min().unwrap_or(0)
+        let buckets = self.buckets(key).into_iter().enumerate();
+        buckets
+            .map(|(row, bucket)| self.counters[bucket][row])
+            .min()
+            .unwrap_or(0)
     }
 }
 

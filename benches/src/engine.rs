@@ -211,13 +211,13 @@ impl Leader {
 #[derive(Debug, Default)]
 pub struct SlabLru {
     table: HashTable<u32>,
-    slots: Vec<Slot>,
+    cells: Vec<Cell>,
     newest: u32,
     oldest: u32,
 }
 
 #[derive(Debug)]
-struct Slot {
+struct Cell {
     entry: Box<[u8]>,
     newer: u32,
     older: u32,
@@ -251,47 +251,47 @@ impl SlabLru {
 
     /// Adds a key that is not there.
     pub fn insert(&mut self, key: &[u8; 16], value: &[u8]) {
-        let slot = self.slots.len() as u32;
+        let cell = self.cells.len() as u32;
         let entry = [key.as_slice(), value].concat().into_boxed_slice();
-        self.slots.push(Slot {
+        self.cells.push(Cell {
             entry,
             newer: NIL,
             older: NIL,
         });
-        let slots = &self.slots;
-        self.table.insert_unique(slab_hash(key), slot, |&held| {
-            slab_hash(&slots[held as usize].entry[..16])
+        let cells = &self.cells;
+        self.table.insert_unique(slab_hash(key), cell, |&held| {
+            slab_hash(&cells[held as usize].entry[..16])
         });
-        self.link(slot);
+        self.link(cell);
     }
 
     /// Looks a key up, and makes it the newest.
     pub fn get(&mut self, key: &[u8]) -> Option<&[u8]> {
-        let slots = &self.slots;
-        let slot = *self
+        let cells = &self.cells;
+        let cell = *self
             .table
-            .find(slab_hash(key), |&held| slots[held as usize].entry[..16] == *key)?;
-        if self.newest != slot {
-            let Slot { newer, older, .. } = self.slots[slot as usize];
-            self.slots[newer as usize].older = older;
+            .find(slab_hash(key), |&held| cells[held as usize].entry[..16] == *key)?;
+        if self.newest != cell {
+            let Cell { newer, older, .. } = self.cells[cell as usize];
+            self.cells[newer as usize].older = older;
             if older == NIL {
                 self.oldest = newer;
             } else {
-                self.slots[older as usize].newer = newer;
+                self.cells[older as usize].newer = newer;
             }
-            self.link(slot);
+            self.link(cell);
         }
-        Some(&self.slots[slot as usize].entry[16..])
+        Some(&self.cells[cell as usize].entry[16..])
     }
 
-    fn link(&mut self, slot: u32) {
-        let newest = std::mem::replace(&mut self.newest, slot);
-        self.slots[slot as usize].newer = NIL;
-        self.slots[slot as usize].older = newest;
+    fn link(&mut self, cell: u32) {
+        let newest = std::mem::replace(&mut self.newest, cell);
+        self.cells[cell as usize].newer = NIL;
+        self.cells[cell as usize].older = newest;
         if newest == NIL {
-            self.oldest = slot;
+            self.oldest = cell;
         } else {
-            self.slots[newest as usize].newer = slot;
+            self.cells[newest as usize].newer = cell;
         }
     }
 }

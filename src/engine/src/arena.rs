@@ -1,12 +1,12 @@
-//! Slots for entries, in pages of equal slots, in chunks from the system.
+//! Cells for entries, in pages of equal cells, in chunks from the system.
 //!
-//! Owns where slots are and which are free. A page belongs to one size class; pages are blocks of a buddy system of base four
+//! Owns where cells are and which are free. A page belongs to one size class; pages are blocks of a buddy system of base four
 //! (8, 32, 128, 512 KiB, 2 MiB) inside a chunk. What makes it keep its size when the sizes of entries drift is that it can name a
 //! page (or a whole chunk) whose few entries had better live elsewhere; the store, which can move entries, then empties it
-//! ([`Arena::next_to_move`]). It knows nothing of what is in a slot but whether the slot is taken.
+//! ([`Arena::next_to_move`]). It knows nothing of what is in a cell but whether the cell is taken.
 //!
-//! Invariants ([`Arena::check`]): a slot is live or free, never both; a page with a free slot is in its class's list of partial
-//! pages unless it is being emptied; a page without a live slot does not exist; free blocks of a chunk never include the four
+//! Invariants ([`Arena::check`]): a cell is live or free, never both; a page with a free cell is in its class's list of partial
+//! pages unless it is being emptied; a page without a live cell does not exist; free blocks of a chunk never include the four
 //! quarters of a larger block.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -16,13 +16,13 @@ use std::ops::Range;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::classes::{self, GRANULE_BYTES, MAX_STRIDE, UNIT_BYTES};
-use crate::entry::{self, Header, Slot};
+use crate::entry::{self, Cell, Header};
 use crate::memory::{CHUNK_BYTES, Region};
 
-/// Names a slot: where it begins, in granules of 8 bytes, so a shard addresses 32 GiB.
+/// Names a cell: where it begins, in granules of 8 bytes, so a shard addresses 32 GiB.
 pub(crate) type Ref = u32;
 
-/// No slot.
+/// No cell.
 pub(crate) const NIL: Ref = Ref::MAX;
 
 /// No page.
@@ -32,7 +32,7 @@ const UNITS_PER_CHUNK: usize = CHUNK_BYTES / UNIT_BYTES;
 
 const GRANULES_PER_UNIT: u32 = (UNIT_BYTES / GRANULE_BYTES) as u32;
 
-/// The chunks that references can name, but for the last, so that no slot is called [`NIL`].
+/// The chunks that references can name, but for the last, so that no cell is called [`NIL`].
 const MOST_CHUNKS: usize = if cfg!(miri) {
     8
 } else {
@@ -53,7 +53,7 @@ pub(crate) const NEVER: u32 = u32::MAX;
 /// Chunks kept although nothing is in them, so that a shard at the edge of one does not map and unmap with each write.
 const SPARE_CHUNKS: usize = 1;
 
-/// Slots that wait for another entry: a log entry's worth.
+/// Cells that wait for another entry: a log entry's worth.
 const MOST_SPARES: usize = 32;
 
 /// Free blocks that are left alone in any case, in units.
@@ -70,12 +70,12 @@ struct Page {
     next: u32,
     /// A lower bound of the expiry times in this page, in units of the store; [`NEVER`] if none expires.
     earliest: u32,
-    /// Live slots. As wide as a register although two bytes would do: of narrow neighbours the compiler reads several at once, and
+    /// Live cells. As wide as a register although two bytes would do: of narrow neighbours the compiler reads several at once, and
     /// the processor waits where one of them was just written.
     live: u32,
-    /// Head of the list of freed slots, in granules from the beginning of the page; [`END_OF_FREE`] if there is none.
+    /// Head of the list of freed cells, in granules from the beginning of the page; [`END_OF_FREE`] if there is none.
     free: u32,
-    /// Slots from here on have never been used, in granules likewise.
+    /// Cells from here on have never been used, in granules likewise.
     fresh: u32,
     class: u8,
     unused: [u8; 3],
@@ -109,14 +109,14 @@ struct Class {
 #[derive(Debug, Clone, Copy)]
 struct Emptying {
     page: u32,
-    /// The next slot to look at.
-    slot: Ref,
+    /// The next cell to look at.
+    cell: Ref,
 }
 
 #[derive(Debug)]
 pub(crate) struct Arena {
-    /// All slots.
-    slots: Region,
+    /// All cells.
+    cells: Region,
     /// The class of the page that each unit is in, [`NO_CLASS`] if it is in none.
     owners: Vec<u8>,
     /// The records of all pages, by page number: in a region of their own, so that growth neither moves them nor asks a general allocator,
@@ -132,7 +132,7 @@ pub(crate) struct Arena {
     classes: [Class; classes::CLASSES],
     /// Bytes of all pages.
     page_bytes: u64,
-    /// Bytes of all live slots.
+    /// Bytes of all live cells.
     live_bytes: u64,
     emptying: Option<Emptying>,
     /// The chunk whose pages are emptied one after the other; its free blocks are out of reach.
@@ -143,7 +143,7 @@ pub(crate) struct Arena {
     plain: VecDeque<u32>,
     /// Nobody waits: new chunks get a huge page with their first byte.
     eager: bool,
-    /// Slots given back last that still count as taken: where an entry goes to make room, one of its size mostly comes.
+    /// Cells given back last that still count as taken: where an entry goes to make room, one of its size mostly comes.
     spares: Vec<Ref>,
 }
 
@@ -151,7 +151,7 @@ impl Arena {
     /// An empty one, of a shard with this budget.
     pub(crate) fn new(budget_bytes: u64) -> Self {
         Self {
-            slots: Region::new(budget_bytes, MOST_CHUNKS),
+            cells: Region::new(budget_bytes, MOST_CHUNKS),
             owners: Vec::new(),
             pages: Region::new(
                 budget_bytes,
@@ -183,60 +183,60 @@ impl Arena {
         self.eager = eager;
     }
 
-    /// What begins where a slot begins.
+    /// What begins where a cell begins.
     #[inline]
-    pub(crate) fn slot(&self, slot: Ref) -> &Slot {
-        self.slots.get(start(slot))
+    pub(crate) fn cell(&self, cell: Ref) -> &Cell {
+        self.cells.get(start(cell))
     }
 
-    /// As [`Arena::slot`].
+    /// As [`Arena::cell`].
     #[inline]
-    pub(crate) fn slot_mut(&mut self, slot: Ref) -> &mut Slot {
-        self.slots.get_mut(start(slot))
+    pub(crate) fn cell_mut(&mut self, cell: Ref) -> &mut Cell {
+        self.cells.get_mut(start(cell))
     }
 
-    /// The bytes of a slot and no more.
+    /// The bytes of a cell and no more.
     #[inline]
-    pub(crate) fn whole_slot(&self, slot: Ref) -> &[u8] {
-        &self.slot(slot)[..classes::stride(self.class(slot))]
-    }
-
-    #[inline]
-    pub(crate) fn header(&self, slot: Ref) -> &Header {
-        self.slots.get(start(slot))
+    pub(crate) fn whole_cell(&self, cell: Ref) -> &[u8] {
+        &self.cell(cell)[..classes::stride(self.class(cell))]
     }
 
     #[inline]
-    pub(crate) fn header_mut(&mut self, slot: Ref) -> &mut Header {
-        self.slots.get_mut(start(slot))
+    pub(crate) fn header(&self, cell: Ref) -> &Header {
+        self.cells.get(start(cell))
     }
 
-    /// Copies the bytes of one slot to another of the same class.
+    #[inline]
+    pub(crate) fn header_mut(&mut self, cell: Ref) -> &mut Header {
+        self.cells.get_mut(start(cell))
+    }
+
+    /// Copies the bytes of one cell to another of the same class.
     pub(crate) fn copy(&mut self, from: Ref, to: Ref) {
         let stride = classes::stride(self.class(from));
-        let bytes: [u8; MAX_STRIDE] = *self.slots.get(start(from));
-        self.slot_mut(to)[..stride].copy_from_slice(&bytes[..stride]);
+        let bytes: [u8; MAX_STRIDE] = *self.cells.get(start(from));
+        self.cell_mut(to)[..stride].copy_from_slice(&bytes[..stride]);
     }
 
-    /// The class a slot belongs to.
+    /// The class a cell belongs to.
     #[inline]
-    pub(crate) fn class(&self, slot: Ref) -> u8 {
-        self.owners[(slot / GRANULES_PER_UNIT) as usize]
+    pub(crate) fn class(&self, cell: Ref) -> u8 {
+        self.owners[(cell / GRANULES_PER_UNIT) as usize]
     }
 
-    /// The page a slot belongs to.
+    /// The page a cell belongs to.
     #[inline]
-    pub(crate) fn page_of(&self, slot: Ref) -> u32 {
-        first_unit(slot / GRANULES_PER_UNIT, self.class(slot))
+    pub(crate) fn page_of(&self, cell: Ref) -> u32 {
+        first_unit(cell / GRANULES_PER_UNIT, self.class(cell))
     }
 
-    /// Takes a free slot of this class. Its bytes are whatever they were, but marked as taken only by what the caller writes.
+    /// Takes a free cell of this class. Its bytes are whatever they were, but marked as taken only by what the caller writes.
     pub(crate) fn allocate(&mut self, class: u8) -> Ref {
         if let Some(spare) = self.spares.pop() {
             if self.class(spare) == class {
                 return spare;
             }
-            self.free_slot(spare);
+            self.free_cell(spare);
         }
         let mut page = self.classes[class as usize].first;
         if page == NO_PAGE {
@@ -244,51 +244,51 @@ impl Arena {
             self.push_partial(class, page);
         }
         let at = self.page(page);
-        let slot = if at.free == END_OF_FREE {
-            let slot = page * GRANULES_PER_UNIT + at.fresh;
+        let cell = if at.free == END_OF_FREE {
+            let cell = page * GRANULES_PER_UNIT + at.fresh;
             self.page_mut(page).fresh += granules(class);
-            slot
+            cell
         } else {
-            let slot = page * GRANULES_PER_UNIT + at.free;
-            let next = entry::free_next(self.slot(slot));
+            let cell = page * GRANULES_PER_UNIT + at.free;
+            let next = entry::free_next(self.cell(cell));
             self.page_mut(page).free = next;
-            slot
+            cell
         };
         let at = self.page_mut(page);
         at.live += 1;
-        if at.live as usize == classes::slots(class) {
+        if at.live as usize == classes::cells(class) {
             self.unlink_partial(class, page);
         }
         self.classes[class as usize].live += 1;
         self.live_bytes += classes::stride(class) as u64;
-        slot
+        cell
     }
 
-    /// Gives a slot back.
-    pub(crate) fn release(&mut self, slot: Ref) {
-        // What is being emptied is to have no slots that count as taken.
+    /// Gives a cell back.
+    pub(crate) fn release(&mut self, cell: Ref) {
+        // What is being emptied is to have no cells that count as taken.
         if self.spares.len() < MOST_SPARES && self.emptying.is_none() && self.evacuating.is_none() {
-            entry::set_free(self.slot_mut(slot), 0);
-            self.spares.push(slot);
+            entry::set_free(self.cell_mut(cell), 0);
+            self.spares.push(cell);
         } else {
-            self.free_slot(slot);
+            self.free_cell(cell);
         }
     }
 
-    /// Gives the slots back that wait for another entry.
+    /// Gives the cells back that wait for another entry.
     fn settle(&mut self) {
         while let Some(spare) = self.spares.pop() {
-            self.free_slot(spare);
+            self.free_cell(spare);
         }
     }
 
-    fn free_slot(&mut self, slot: Ref) {
-        let page = self.page_of(slot);
+    fn free_cell(&mut self, cell: Ref) {
+        let page = self.page_of(cell);
         let Page { class, free, live, .. } = *self.page(page);
-        entry::set_free(self.slot_mut(slot), free);
-        let was_full = live as usize == classes::slots(class);
+        entry::set_free(self.cell_mut(cell), free);
+        let was_full = live as usize == classes::cells(class);
         let at = self.page_mut(page);
-        at.free = slot - page * GRANULES_PER_UNIT;
+        at.free = cell - page * GRANULES_PER_UNIT;
         at.live -= 1;
         self.classes[class as usize].live -= 1;
         self.live_bytes -= classes::stride(class) as u64;
@@ -313,22 +313,22 @@ impl Arena {
         is_packed
     }
 
-    /// The slot whose entry should move next, if memory is spread too thinly; `None` if all is well, or nothing is found within
-    /// the work of one call (then another call goes on). The caller moves the entry to a slot of the same class and releases this one.
+    /// The cell whose entry should move next, if memory is spread too thinly; `None` if all is well, or nothing is found within
+    /// the work of one call (then another call goes on). The caller moves the entry to a cell of the same class and releases this one.
     pub(crate) fn next_to_move(&mut self) -> Option<Ref> {
         if self.emptying.is_none() {
             self.choose();
         }
-        let Emptying { page, slot } = self.emptying?;
+        let Emptying { page, cell } = self.emptying?;
         let Page { fresh, class, .. } = *self.page(page);
-        for slot in (slot..page * GRANULES_PER_UNIT + fresh).step_by(granules(class) as usize) {
-            if self.is_live(slot) {
-                let next = slot + granules(class);
-                self.emptying = Some(Emptying { page, slot: next });
-                return Some(slot);
+        for cell in (cell..page * GRANULES_PER_UNIT + fresh).step_by(granules(class) as usize) {
+            if self.is_live(cell) {
+                let next = cell + granules(class);
+                self.emptying = Some(Emptying { page, cell: next });
+                return Some(cell);
             }
         }
-        unreachable!("a page that is being emptied is dropped with its last live slot");
+        unreachable!("a page that is being emptied is dropped with its last live cell");
     }
 
     /// Puts a huge page behind one chunk that is touched all over; `false` if there is none left to do.
@@ -338,7 +338,7 @@ impl Arena {
             let full = usize::from(self.extents[number as usize].touched) == UNITS_PER_CHUNK;
             if full {
                 // Refused: there will be none for the others either, and the kernel has the advice.
-                if !self.slots.make_huge(number as usize) {
+                if !self.cells.make_huge(number as usize) {
                     self.plain.clear();
                 }
                 return true;
@@ -347,10 +347,10 @@ impl Arena {
         false
     }
 
-    /// Lowers the bound of the expiry times in the page of `slot`.
+    /// Lowers the bound of the expiry times in the page of `cell`.
     #[inline]
-    pub(crate) fn note_expiry(&mut self, slot: Ref, earliest: u32) {
-        let page = self.page_of(slot);
+    pub(crate) fn note_expiry(&mut self, cell: Ref, earliest: u32) {
+        let page = self.page_of(cell);
         let page = self.page_mut(page);
         page.earliest = page.earliest.min(earliest);
     }
@@ -361,7 +361,7 @@ impl Arena {
     }
 
     /// The first page that begins at unit `from` or after it.
-    pub(crate) fn page_from(&self, mut from: u32) -> Option<Slots> {
+    pub(crate) fn page_from(&self, mut from: u32) -> Option<Cells> {
         loop {
             let past = self
                 .owners
@@ -378,17 +378,17 @@ impl Arena {
             let Page { fresh, earliest, .. } = *self.page(page);
             let first = page * GRANULES_PER_UNIT;
             let used = (first..first + fresh).step_by(granules(class) as usize);
-            return Some(Slots { page, used, earliest });
+            return Some(Cells { page, used, earliest });
         }
     }
 
-    /// Whether the slot holds something.
+    /// Whether the cell holds something.
     #[inline]
-    pub(crate) fn is_live(&self, slot: Ref) -> bool {
-        entry::is_live(self.slot(slot))
+    pub(crate) fn is_live(&self, cell: Ref) -> bool {
+        entry::is_live(self.cell(cell))
     }
 
-    /// Memory resident for slots, and for the records of pages.
+    /// Memory resident for cells, and for the records of pages.
     pub(crate) fn resident_bytes(&self) -> u64 {
         let of_pages = self.owners.len() * (size_of::<Page>() + 1);
         self.touched * UNIT_BYTES as u64 + of_pages as u64
@@ -417,7 +417,7 @@ impl Arena {
             self.touched += u64::from(touched - extent.touched);
             extent.touched = touched;
             if usize::from(touched) == UNITS_PER_CHUNK {
-                self.slots.allow_huge(number);
+                self.cells.allow_huge(number);
                 self.plain.push_back(number as u32);
             }
         }
@@ -504,34 +504,34 @@ impl Arena {
 
     fn new_chunk(&mut self) -> u32 {
         let number = self.vacant.pop_first().unwrap_or_else(|| {
-            assert!(self.slots.add_chunk(), "a shard addresses 32 GiB");
+            assert!(self.cells.add_chunk(), "a shard addresses 32 GiB");
             self.extents.push(Extent::default());
-            self.owners.resize(self.slots.chunks() * UNITS_PER_CHUNK, NO_CLASS);
+            self.owners.resize(self.cells.chunks() * UNITS_PER_CHUNK, NO_CLASS);
             while self.pages.chunks() * CHUNK_BYTES < self.owners.len() * size_of::<Page>() {
                 assert!(
                     self.pages.add_chunk(),
                     "invariant: there is a record for each page that can be named"
                 );
             }
-            self.slots.chunks() as u32 - 1
+            self.cells.chunks() as u32 - 1
         });
         // The first grows by small pages: most of it may never be used.
         if self.eager && self.touched > 0 {
-            self.slots.allow_huge(number as usize);
+            self.cells.allow_huge(number as usize);
         }
         number * UNITS_PER_CHUNK as u32
     }
 
     fn drop_chunk(&mut self, number: usize) {
-        self.slots.clear(number);
+        self.cells.clear(number);
         self.touched -= u64::from(std::mem::take(&mut self.extents[number]).touched);
         self.vacant.insert(number as u32);
     }
 
-    /// Looks for a page worth emptying: one of the class with the most free slots, or one of the chunk with the fewest pages.
+    /// Looks for a page worth emptying: one of the class with the most free cells, or one of the chunk with the fewest pages.
     fn choose(&mut self) {
         self.settle();
-        // A 25th of the live bytes may be free slots, and a 25th free blocks; small shards get a little more.
+        // A 25th of the live bytes may be free cells, and a 25th free blocks; small shards get a little more.
         let allowed = self.live_bytes / 25 + (128 << 10);
         if self.page_bytes - self.live_bytes > allowed
             && let Some(page) = self.sparse_page()
@@ -552,20 +552,20 @@ impl Arena {
 
     fn start_emptying(&mut self, page: u32) {
         let Page { class, live, .. } = *self.page(page);
-        if (live as usize) < classes::slots(class) {
+        if (live as usize) < classes::cells(class) {
             self.unlink_partial(class, page);
         }
-        let slot = page * GRANULES_PER_UNIT;
-        self.emptying = Some(Emptying { page, slot });
+        let cell = page * GRANULES_PER_UNIT;
+        self.emptying = Some(Emptying { page, cell });
     }
 
-    /// The emptiest of some pages of the class that has the most bytes in free slots, if its other pages can take its entries.
+    /// The emptiest of some pages of the class that has the most bytes in free cells, if its other pages can take its entries.
     fn sparse_page(&self) -> Option<u32> {
-        let free_slots = |class: u8, of: &Class| u64::from(of.pages) * classes::slots(class) as u64 - of.live;
+        let free_cells = |class: u8, of: &Class| u64::from(of.pages) * classes::cells(class) as u64 - of.live;
         let (class, of) = (0u8..)
             .zip(&self.classes)
-            .filter(|&(class, of)| free_slots(class, of) >= classes::slots(class) as u64)
-            .max_by_key(|&(class, of)| free_slots(class, of) * classes::stride(class) as u64)?;
+            .filter(|&(class, of)| free_cells(class, of) >= classes::cells(class) as u64)
+            .max_by_key(|&(class, of)| free_cells(class, of) * classes::stride(class) as u64)?;
         let mut best: Option<(u32, u32)> = None;
         // The list's end has the pages that became partial first and have had the most time to empty.
         let mut page = of.last;
@@ -581,8 +581,8 @@ impl Arena {
         }
         let (live, page) = best?;
         // What is free elsewhere in the class must hold what moves.
-        let free_here = classes::slots(class) as u64 - u64::from(live);
-        (free_slots(class, of) - free_here >= u64::from(live)).then_some(page)
+        let free_here = classes::cells(class) as u64 - u64::from(live);
+        (free_cells(class, of) - free_here >= u64::from(live)).then_some(page)
     }
 
     /// Starts emptying the emptiest chunk for whose pages enough blocks are free in the others.
@@ -627,7 +627,7 @@ impl Arena {
     fn has_blocks_for(&self, range: &Range<u32>) -> bool {
         let mut pages = [0; ORDERS];
         let mut unit = range.start;
-        while let Some(Slots { page, .. }) = self.page_from(unit).filter(|slots| range.contains(&slots.page)) {
+        while let Some(Cells { page, .. }) = self.page_from(unit).filter(|cells| range.contains(&cells.page)) {
             pages[usize::from(classes::order(self.owners[page as usize]))] += 1;
             unit = page + 1;
         }
@@ -669,32 +669,32 @@ impl Arena {
         }
     }
 
-    /// Panics on a broken invariant; returns the number of live slots.
+    /// Panics on a broken invariant; returns the number of live cells.
     pub(crate) fn check(&self) -> u64 {
-        let (mut live_slots, mut live_bytes, mut page_bytes) = (0, 0, 0);
+        let (mut live_cells, mut live_bytes, mut page_bytes) = (0, 0, 0);
         let mut found = [(0u32, 0u64); classes::CLASSES];
         let mut at = 0;
-        while let Some(Slots { page, used, .. }) = self.page_from(at) {
+        while let Some(Cells { page, used, .. }) = self.page_from(at) {
             at = page + 1;
             let held = self.page(page);
             let fresh = used.len();
-            let live = used.filter(|slot| self.is_live(*slot) || self.spares.contains(slot));
+            let live = used.filter(|cell| self.is_live(*cell) || self.spares.contains(cell));
             let live = live.count();
-            assert_eq!(live, held.live as usize, "a page's live slots are miscounted");
+            assert_eq!(live, held.live as usize, "a page's live cells are miscounted");
             assert!(live > 0, "an empty page was kept");
             let mut free = held.free;
             let mut listed = 0;
             while free != END_OF_FREE {
-                let slot = self.slot(page * GRANULES_PER_UNIT + free);
-                assert!(!entry::is_live(slot), "a live slot is in the list of free ones");
-                free = entry::free_next(slot);
+                let cell = self.cell(page * GRANULES_PER_UNIT + free);
+                assert!(!entry::is_live(cell), "a live cell is in the list of free ones");
+                free = entry::free_next(cell);
                 listed += 1;
-                assert!(listed <= fresh, "the list of free slots has a cycle");
+                assert!(listed <= fresh, "the list of free cells has a cycle");
             }
-            assert_eq!(live + listed, fresh, "a slot is neither live nor free");
+            assert_eq!(live + listed, fresh, "a cell is neither live nor free");
             found[held.class as usize].0 += 1;
             found[held.class as usize].1 += live as u64;
-            live_slots += live as u64;
+            live_cells += live as u64;
             live_bytes += (live * classes::stride(held.class)) as u64;
             page_bytes += classes::page_bytes(classes::order(held.class)) as u64;
         }
@@ -715,10 +715,10 @@ impl Arena {
                     "the list of partial pages is broken"
                 );
                 assert!(
-                    (at.live as usize) < classes::slots(class),
+                    (at.live as usize) < classes::cells(class),
                     "a full page is listed as partial"
                 );
-                partial += u64::from(classes::slots(class) as u32 - at.live);
+                partial += u64::from(classes::cells(class) as u32 - at.live);
                 previous = page;
                 page = at.next;
             }
@@ -726,12 +726,12 @@ impl Arena {
             let emptying = self.emptying.map_or(0, |emptying| {
                 let at = self.page(emptying.page);
                 if at.class == class {
-                    classes::slots(class) as u64 - u64::from(at.live)
+                    classes::cells(class) as u64 - u64::from(at.live)
                 } else {
                     0
                 }
             });
-            let free = u64::from(pages) * classes::slots(class) as u64 - live;
+            let free = u64::from(pages) * classes::cells(class) as u64 - live;
             assert_eq!(partial + emptying, free, "a page with room is not listed");
         }
         self.check_blocks();
@@ -739,15 +739,15 @@ impl Arena {
         assert_eq!(
             spares,
             self.spares.len(),
-            "a slot that waits for another entry holds one"
+            "a cell that waits for another entry holds one"
         );
-        live_slots - spares as u64
+        live_cells - spares as u64
     }
 
     fn check_blocks(&self) {
         let touched = self.extents.iter().map(|extent| u64::from(extent.touched)).sum::<u64>();
         assert_eq!(touched, self.touched, "touched units are miscounted");
-        for number in 0..self.slots.chunks() {
+        for number in 0..self.cells.chunks() {
             let first = number * UNITS_PER_CHUNK;
             let owners = &self.owners[first..first + UNITS_PER_CHUNK];
             if self.vacant.contains(&(number as u32)) {
@@ -797,7 +797,7 @@ impl Arena {
 
 /// A page, for those that go through all there are.
 #[derive(Debug)]
-pub(crate) struct Slots {
+pub(crate) struct Cells {
     pub(crate) page: u32,
     /// Those that have ever been used.
     pub(crate) used: StepBy<Range<Ref>>,
@@ -805,13 +805,13 @@ pub(crate) struct Slots {
     pub(crate) earliest: u32,
 }
 
-/// Where a slot begins, in bytes.
+/// Where a cell begins, in bytes.
 #[inline]
-fn start(slot: Ref) -> usize {
-    slot as usize * GRANULE_BYTES
+fn start(cell: Ref) -> usize {
+    cell as usize * GRANULE_BYTES
 }
 
-/// From one slot of this class to the next.
+/// From one cell of this class to the next.
 #[inline]
 fn granules(class: u8) -> u32 {
     (classes::stride(class) / GRANULE_BYTES) as u32

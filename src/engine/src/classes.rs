@@ -1,18 +1,18 @@
-//! Size classes: which stride of slots an entry of a given size goes to, and how large the pages of a stride are.
+//! Size classes: which stride of cells an entry of a given size goes to, and how large the pages of a stride are.
 //!
-//! A page of `2^13 * 4^order` bytes is cut into 16 to 256 equal slots; the strides are those that leave little over at its end, so
+//! A page of `2^13 * 4^order` bytes is cut into 16 to 256 equal cells; the strides are those that leave little over at its end, so
 //! small ones are 8 bytes apart. Rounding a size up to its stride wastes some 3 % at 100 B and 4 % at the large end.
 
-/// All slots begin at a multiple of this, and references count it: a slot is found without a look at what page it is in.
+/// All cells begin at a multiple of this, and references count it: a cell is found without a look at what page it is in.
 pub(crate) const GRANULE_BYTES: usize = 8;
 
 /// The smallest page, and the unit of page numbers.
 pub(crate) const UNIT_BYTES: usize = 8 << 10;
 
-/// Every entry whose size is at most this has a slot of its own; larger ones put key and value into an allocation of their own.
+/// Every entry whose size is at most this has a cell of its own; larger ones put key and value into an allocation of their own.
 pub(crate) const MAX_STRIDE: usize = 8 << 10;
 
-/// Every stride is at least this; also the size of the slot of an entry whose bytes are elsewhere.
+/// Every stride is at least this; also the size of the cell of an entry whose bytes are elsewhere.
 pub(crate) const MIN_STRIDE: usize = 32;
 
 /// Page orders in use: 8, 32 and 128 KiB.
@@ -53,23 +53,23 @@ static CLASS_OF: [u8; MAX_STRIDE / GRANULE_BYTES + 1] = {
 
 const _: () = assert!(CLASSES <= u8::MAX as usize, "a class is a byte");
 const _: () = assert!(STRIDES[0].0 as usize == MIN_STRIDE && STRIDES[CLASSES - 1].0 as usize == MAX_STRIDE);
-const _: () = assert!(UNIT_BYTES / MIN_STRIDE <= 256, "a slot number is a byte");
+const _: () = assert!(UNIT_BYTES / MIN_STRIDE <= 256, "a cell number is a byte");
 
 const fn build() -> ([(u16, u8); 256], usize) {
     let mut all = [(0, 0); 256];
     let (mut count, mut order, mut last) = (0, 0, 0);
     while order < ORDERS {
         let page = UNIT_BYTES << (2 * order);
-        let mut slots = if order == 0 { UNIT_BYTES / MIN_STRIDE } else { 63 };
-        while slots >= 16 {
-            let stride = page / slots / GRANULE_BYTES * GRANULE_BYTES;
+        let mut cells = if order == 0 { UNIT_BYTES / MIN_STRIDE } else { 63 };
+        while cells >= 16 {
+            let stride = page / cells / GRANULE_BYTES * GRANULE_BYTES;
             // The last stride of an order is always there, so that each order takes over where the one before ends.
-            if stride > last && (stride >= last + last / SPACING[order] || slots == 16) {
+            if stride > last && (stride >= last + last / SPACING[order] || cells == 16) {
                 all[count] = (stride as u16, order as u8);
                 last = stride;
                 count += 1;
             }
-            slots -= 1;
+            cells -= 1;
         }
         order += 1;
     }
@@ -82,7 +82,7 @@ pub(crate) fn class_of(len_bytes: usize) -> u8 {
     CLASS_OF[len_bytes.div_ceil(GRANULE_BYTES)]
 }
 
-/// The bytes of a slot of this class.
+/// The bytes of a cell of this class.
 #[inline]
 pub(crate) fn stride(class: u8) -> usize {
     // As long as a byte can count, so that no index needs a check.
@@ -104,9 +104,9 @@ pub(crate) fn order(class: u8) -> u8 {
     STRIDES[class as usize].1
 }
 
-/// The number of slots of a page of this class, 16 to 256.
+/// The number of cells of a page of this class, 16 to 256.
 #[inline]
-pub(crate) fn slots(class: u8) -> usize {
+pub(crate) fn cells(class: u8) -> usize {
     page_bytes(order(class)) / stride(class)
 }
 
@@ -133,13 +133,13 @@ mod tests {
     fn little_is_left_over() {
         for class in 0..CLASSES as u8 {
             assert!(
-                (16..=256).contains(&slots(class)),
-                "class {class}: {} slots",
-                slots(class)
+                (16..=256).contains(&cells(class)),
+                "class {class}: {} cells",
+                cells(class)
             );
             let page = page_bytes(order(class));
             assert!(
-                page - slots(class) * stride(class) <= page / 32,
+                page - cells(class) * stride(class) <= page / 32,
                 "stride {} in {page}",
                 stride(class)
             );

@@ -1,11 +1,11 @@
-//! The entries themselves: slots of the arena, and extents for what is too large for a slot.
+//! The entries themselves: cells of the arena, and extents for what is too large for a cell.
 
 use crate::arena::{Arena, Ref};
 use crate::classes;
 use crate::collection::{Scrap, Size, Tree};
 use crate::config::cost;
 use crate::cpu;
-use crate::entry::{self, Form, Header, Slot};
+use crate::entry::{self, Cell, Form, Header};
 use crate::hash::KeyHasher;
 use crate::index;
 use crate::version::Version;
@@ -104,35 +104,35 @@ impl Entries {
 
     #[inline]
     pub(crate) fn view(&self, entry: Ref) -> View<'_> {
-        let slot = self.arena.slot(entry);
-        let header = entry::header(slot);
+        let cell = self.arena.cell(entry);
+        let header = entry::header(cell);
         let value = if header.in_extent() {
-            self.extent(slot).1
+            self.extent(cell).1
         } else {
-            &slot[header.body_start() + header.key_len()..][..header.value_len()]
+            &cell[header.body_start() + header.key_len()..][..header.value_len()]
         };
         View {
             value,
-            is_collection: !entry::has_form(slot, Form::String),
+            is_collection: !entry::has_form(cell, Form::String),
             version: Version::from(header.version.get()),
-            expires_at_ms: entry::expires_at_ms(slot),
+            expires_at_ms: entry::expires_at_ms(cell),
             flags: header.flags(),
         }
     }
 
     #[inline]
     pub(crate) fn key(&self, entry: Ref) -> &[u8] {
-        let slot = self.arena.slot(entry);
-        let header = entry::header(slot);
+        let cell = self.arena.cell(entry);
+        let header = entry::header(cell);
         if header.in_extent() {
-            return self.extent(slot).0;
+            return self.extent(cell).0;
         }
-        &slot[header.body_start()..][..header.key_len()]
+        &cell[header.body_start()..][..header.key_len()]
     }
 
     #[inline]
     pub(crate) fn database(&self, entry: Ref) -> u8 {
-        entry::database(self.arena.slot(entry))
+        entry::database(self.arena.cell(entry))
     }
 
     /// Whether the entry is the key's in this database.
@@ -145,7 +145,7 @@ impl Entries {
     #[inline]
     pub(crate) fn expires_at_ms(&self, entry: Ref) -> u64 {
         if self.header(entry).has(entry::EXPIRES) {
-            entry::expires_at_ms(self.arena.slot(entry))
+            entry::expires_at_ms(self.arena.cell(entry))
         } else {
             0
         }
@@ -160,14 +160,14 @@ impl Entries {
     #[inline]
     pub(crate) fn cost_by(&self, header: &Header, entry: Ref) -> u64 {
         if header.in_extent() {
-            return self.extent_cost(self.arena.slot(entry));
+            return self.extent_cost(self.arena.cell(entry));
         }
         cost(header.key_len(), header.value_len())
     }
 
-    fn extent_cost(&self, slot: &Slot) -> u64 {
-        let (key, value) = self.extent(slot);
-        if entry::has_form(slot, Form::Tree) {
+    fn extent_cost(&self, cell: &Cell) -> u64 {
+        let (key, value) = self.extent(cell);
+        if entry::has_form(cell, Form::Tree) {
             return Size::of_stored(value).cost(key.len());
         }
         cost(key.len(), value.len())
@@ -205,13 +205,13 @@ impl Entries {
     }
 
     fn tree_number(&self, entry: Ref) -> Option<usize> {
-        let slot = self.arena.slot(entry);
-        entry::has_form(slot, Form::Tree).then(|| entry::extent(slot).0 as usize)
+        let cell = self.arena.cell(entry);
+        entry::has_form(cell, Form::Tree).then(|| entry::extent(cell).0 as usize)
     }
 
     /// Key and value of an entry that has an extent.
-    fn extent(&self, slot: &Slot) -> (&[u8], &[u8]) {
-        let (number, key_len) = entry::extent(slot);
+    fn extent(&self, cell: &Cell) -> (&[u8], &[u8]) {
+        let (number, key_len) = entry::extent(cell);
         let extent = self.extents[number as usize].as_deref();
         let extent = extent.expect("invariant: an entry's extent is held as long as the entry");
         extent.split_at(key_len)
@@ -220,15 +220,15 @@ impl Entries {
     /// A header, a key of this length and the beginning of its value will be read soon.
     #[inline]
     pub(crate) fn prefetch_key(&self, entry: Ref, key_len: usize) {
-        let slot = self.arena.slot(entry);
-        cpu::prefetch(&slot[0]);
-        cpu::prefetch(&slot[(size_of::<Header>() + key_len).min(slot.len() - 1)]);
+        let cell = self.arena.cell(entry);
+        cpu::prefetch(&cell[0]);
+        cpu::prefetch(&cell[(size_of::<Header>() + key_len).min(cell.len() - 1)]);
     }
 
     /// All of an entry will be read soon, if it is of the usual size.
     #[inline]
     pub(crate) fn prefetch_all(&self, entry: Ref) {
-        cpu::prefetch_bytes(self.arena.whole_slot(entry));
+        cpu::prefetch_bytes(self.arena.whole_cell(entry));
     }
 
     /// Writes a new entry. `flags` are its flags but for those that say where its parts are.
@@ -245,35 +245,35 @@ impl Entries {
             | if expires { entry::EXPIRES } else { 0 }
             | if tag == 0 { 0 } else { entry::TAGGED };
         let inline = entry::inline_bytes(key.len(), value.len(), flags).filter(|_| form != Form::Tree);
-        let class = classes::class_of(inline.unwrap_or(entry::extent_slot_bytes(flags)));
+        let class = classes::class_of(inline.unwrap_or(entry::extent_cell_bytes(flags)));
         let entry = self.arena.allocate(class);
         let extent = if inline.is_none() {
             Some(self.new_extent(key, value))
         } else {
             None
         };
-        let slot = self.arena.slot_mut(entry);
-        let header = entry::header_mut(slot);
+        let cell = self.arena.cell_mut(entry);
+        let header = entry::header_mut(cell);
         header.version.set(version.get());
         if let Some(extent) = extent {
             header.set_flags(flags);
             header.set_in_extent();
-            entry::set_extent(slot, extent, key.len());
+            entry::set_extent(cell, extent, key.len());
         } else {
             header.describe(flags, key.len(), value.len());
             let start = header.body_start();
-            slot[start..start + key.len()].copy_from_slice(key);
-            slot[start + key.len()..start + key.len() + value.len()].copy_from_slice(value);
+            cell[start..start + key.len()].copy_from_slice(key);
+            cell[start + key.len()..start + key.len() + value.len()].copy_from_slice(value);
         }
-        entry::set_tag(slot, tag);
+        entry::set_tag(cell, tag);
         if expires {
-            entry::set_expires_at_ms(slot, expires_at_ms);
+            entry::set_expires_at_ms(cell, expires_at_ms);
             self.arena.note_expiry(entry, coarse(expires_at_ms));
         }
         entry
     }
 
-    /// Writes value, version and expiry over the old ones, if the slot is the right one for them; `false` if it is not.
+    /// Writes value, version and expiry over the old ones, if the cell is the right one for them; `false` if it is not.
     pub(crate) fn overwrite(
         &mut self,
         entry: Ref,
@@ -281,7 +281,7 @@ impl Entries {
         version: Version,
         expires_at_ms: u64,
     ) -> bool {
-        if !entry::has_form(self.arena.slot(entry), form) {
+        if !entry::has_form(self.arena.cell(entry), form) {
             return false;
         }
         if form == Form::Tree {
@@ -289,20 +289,20 @@ impl Entries {
         }
         let expires = expires_at_ms != 0;
         let class = self.arena.class(entry);
-        let slot = self.arena.slot_mut(entry);
-        let header = entry::header(slot);
+        let cell = self.arena.cell_mut(entry);
+        let header = entry::header(cell);
         let key_len = header.key_len();
         let fits = entry::inline_bytes(key_len, value.len(), header.flags()).map(classes::class_of) == Some(class);
         if !fits || header.in_extent() || header.has(entry::EXPIRES) != expires {
             return false;
         }
         let start = header.body_start() + key_len;
-        slot[start..start + value.len()].copy_from_slice(value);
-        let header = entry::header_mut(slot);
+        cell[start..start + value.len()].copy_from_slice(value);
+        let header = entry::header_mut(cell);
         header.set_lengths(key_len, value.len());
         header.version.set(version.get());
         if expires {
-            entry::set_expires_at_ms(slot, expires_at_ms);
+            entry::set_expires_at_ms(cell, expires_at_ms);
             self.arena.note_expiry(entry, coarse(expires_at_ms));
         }
         true
@@ -310,49 +310,49 @@ impl Entries {
 
     /// Overwrites the description of a tree, whose length is always the same.
     fn redescribe(&mut self, entry: Ref, value: &[u8], version: Version, expires_at_ms: u64) -> bool {
-        let (number, key_len) = entry::extent(self.arena.slot(entry));
+        let (number, key_len) = entry::extent(self.arena.cell(entry));
         let extent = self.extents[number as usize].as_deref_mut();
         extent.expect("invariant: an entry's extent is held as long as the entry")[key_len..].copy_from_slice(value);
         self.restamp(entry, version, expires_at_ms)
     }
 
-    /// Writes version and expiry, if the slot has room for them as it is; `false` if it has not.
+    /// Writes version and expiry, if the cell has room for them as it is; `false` if it has not.
     pub(crate) fn restamp(&mut self, entry: Ref, version: Version, expires_at_ms: u64) -> bool {
-        let slot = self.arena.slot_mut(entry);
-        let header = entry::header_mut(slot);
+        let cell = self.arena.cell_mut(entry);
+        let header = entry::header_mut(cell);
         let expires = expires_at_ms != 0;
         if header.in_extent() {
-            // The tag and the number of the extent stand behind the expiry, and the slot has room for all.
-            let (extent, key_len) = entry::extent(slot);
-            let tag = entry::tag(slot);
-            entry::header_mut(slot).set(entry::EXPIRES, expires);
-            entry::set_tag(slot, tag);
-            entry::set_extent(slot, extent, key_len);
+            // The tag and the number of the extent stand behind the expiry, and the cell has room for all.
+            let (extent, key_len) = entry::extent(cell);
+            let tag = entry::tag(cell);
+            entry::header_mut(cell).set(entry::EXPIRES, expires);
+            entry::set_tag(cell, tag);
+            entry::set_extent(cell, extent, key_len);
         } else if header.has(entry::EXPIRES) != expires {
             return false;
         }
-        entry::header_mut(slot).version.set(version.get());
+        entry::header_mut(cell).version.set(version.get());
         if expires_at_ms != 0 {
-            entry::set_expires_at_ms(slot, expires_at_ms);
+            entry::set_expires_at_ms(cell, expires_at_ms);
             self.arena.note_expiry(entry, coarse(expires_at_ms));
         }
         true
     }
 
-    /// Copies an entry into a fresh slot of the same class; the old one stays until it is released with
+    /// Copies an entry into a fresh cell of the same class; the old one stays until it is released with
     /// [`Entries::release_moved`].
     pub(crate) fn duplicate(&mut self, entry: Ref) -> Ref {
         let class = self.arena.class(entry);
         let to = self.arena.allocate(class);
         self.arena.copy(entry, to);
-        let expires_at_ms = entry::expires_at_ms(self.arena.slot(to));
+        let expires_at_ms = entry::expires_at_ms(self.arena.cell(to));
         if expires_at_ms != 0 {
             self.arena.note_expiry(to, coarse(expires_at_ms));
         }
         to
     }
 
-    /// Releases a slot whose entry lives on elsewhere.
+    /// Releases a cell whose entry lives on elsewhere.
     pub(crate) fn release_moved(&mut self, entry: Ref) {
         self.arena.release(entry);
     }
@@ -369,7 +369,7 @@ impl Entries {
     #[cold]
     fn drop_extent(&mut self, entry: Ref) {
         self.discard_tree(entry);
-        let (number, _) = entry::extent(self.arena.slot(entry));
+        let (number, _) = entry::extent(self.arena.cell(entry));
         let extent = self.extents[number as usize].take();
         let extent = extent.expect("invariant: an entry's extent is held as long as the entry");
         self.extent_bytes -= extent.len() as u64;
@@ -389,10 +389,10 @@ impl Entries {
             return number;
         }
         self.extents.push(Some(extent));
-        u32::try_from(self.extents.len() - 1).expect("invariant: fewer extents than slots")
+        u32::try_from(self.extents.len() - 1).expect("invariant: fewer extents than cells")
     }
 
-    /// Panics on a broken invariant; returns the number of live slots.
+    /// Panics on a broken invariant; returns the number of live cells.
     pub(crate) fn check(&self) -> u64 {
         let held = self.extents.iter().flatten();
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The bytes of one entry in its slot.
+//! The bytes of one entry in its cell.
 //!
 //! ```text
 //!  0         8       12      16               20
@@ -8,9 +8,9 @@
 //!
 //!  lengths and flags: 11 bits key length, 13 bits value length, 8 flags
 //! ```
-//! Little-endian. Expiry and tag are there if their flags say so. The tag is the database, plus the [`Form`] of the value. If the entry or its key is too large for a slot, its value length is
+//! Little-endian. Expiry and tag are there if their flags say so. The tag is the database, plus the [`Form`] of the value. If the entry or its key is too large for a cell, its value length is
 //! [`ELSEWHERE`], and where the key would be stand the 4-byte number of its extent, which has key and value, and 2 bytes of key
-//! length. A free slot has a key length of zero, which no entry has, and in its first two bytes the next free slot of its page.
+//! length. A free cell has a key length of zero, which no entry has, and in its first two bytes the next free cell of its page.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -55,16 +55,16 @@ const EXTENT_BYTES: usize = 6;
 const _: () = assert!(HEADER_BYTES == 20);
 const _: () = assert!(
     HEADER_BYTES + EXPIRY_BYTES + EXTENT_BYTES <= MIN_STRIDE,
-    "in database 0, an extent's slot is of the first class"
+    "in database 0, an extent's cell is of the first class"
 );
 const _: () = assert!(
     MAX_STRIDE - HEADER_BYTES < ELSEWHERE as usize,
-    "lengths of what fits a slot fit their bits"
+    "lengths of what fits a cell fit their bits"
 );
 
-/// A slot as it is looked at: long enough for the longest lengths that a header can hold, so that none of them needs a check. Its class says how
+/// A cell as it is looked at: long enough for the longest lengths that a header can hold, so that none of them needs a check. Its class says how
 /// much of it is its own.
-pub(crate) type Slot = [u8; HEADER_BYTES + EXPIRY_BYTES + 2 * ELSEWHERE as usize];
+pub(crate) type Cell = [u8; HEADER_BYTES + EXPIRY_BYTES + 2 * ELSEWHERE as usize];
 
 /// The bits of a tag that are the database.
 const DATABASE_MASK: u8 = 0x0f;
@@ -97,13 +97,13 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// The length of the key, if it is in the slot.
+    /// The length of the key, if it is in the cell.
     #[inline]
     pub(crate) fn key_len(&self) -> usize {
         (self.word.get() & KEY_MASK) as usize
     }
 
-    /// The length of the value, if it is in the slot.
+    /// The length of the value, if it is in the cell.
     #[inline]
     pub(crate) fn value_len(&self) -> usize {
         (self.word.get() >> KEY_BITS & VALUE_MASK) as usize
@@ -115,14 +115,14 @@ impl Header {
         self.word.get() >> KEY_BITS & VALUE_MASK == ELSEWHERE
     }
 
-    /// Sets the flags, and the lengths of a key and a value that are in the slot.
+    /// Sets the flags, and the lengths of a key and a value that are in the cell.
     #[inline]
     pub(crate) fn describe(&mut self, flags: u8, key_len: usize, value_len: usize) {
         self.word.set(u32::from(flags) << FLAGS_SHIFT);
         self.set_lengths(key_len, value_len);
     }
 
-    /// Sets the lengths of a key and a value that are in the slot.
+    /// Sets the lengths of a key and a value that are in the cell.
     #[inline]
     pub(crate) fn set_lengths(&mut self, key_len: usize, value_len: usize) {
         debug_assert!(inline_bytes(key_len, value_len, 0).is_some() && key_len > 0);
@@ -195,103 +195,103 @@ const fn body_start(flags: u8) -> usize {
 }
 
 #[inline]
-pub(crate) fn header(slot: &Slot) -> &Header {
-    let (header, _) = Header::ref_from_prefix(slot).expect("invariant: a slot is larger than a header");
+pub(crate) fn header(cell: &Cell) -> &Header {
+    let (header, _) = Header::ref_from_prefix(cell).expect("invariant: a cell is larger than a header");
     header
 }
 
 #[inline]
-pub(crate) fn header_mut(slot: &mut Slot) -> &mut Header {
-    let (header, _) = Header::mut_from_prefix(slot).expect("invariant: a slot is larger than a header");
+pub(crate) fn header_mut(cell: &mut Cell) -> &mut Header {
+    let (header, _) = Header::mut_from_prefix(cell).expect("invariant: a cell is larger than a header");
     header
 }
 
 #[inline]
-pub(crate) fn is_live(slot: &Slot) -> bool {
-    header(slot).key_len() != 0
+pub(crate) fn is_live(cell: &Cell) -> bool {
+    header(cell).key_len() != 0
 }
 
-/// The next free slot of the page, of a free slot.
-pub(crate) fn free_next(slot: &Slot) -> u32 {
-    u32::from(u16::from_le_bytes([slot[0], slot[1]]))
+/// The next free cell of the page, of a free cell.
+pub(crate) fn free_next(cell: &Cell) -> u32 {
+    u32::from(u16::from_le_bytes([cell[0], cell[1]]))
 }
 
-/// Marks a slot free.
-pub(crate) fn set_free(slot: &mut Slot, next: u32) {
-    header_mut(slot).put_lengths(0, 0);
-    slot[..2].copy_from_slice(&(next as u16).to_le_bytes());
+/// Marks a cell free.
+pub(crate) fn set_free(cell: &mut Cell, next: u32) {
+    header_mut(cell).put_lengths(0, 0);
+    cell[..2].copy_from_slice(&(next as u16).to_le_bytes());
 }
 
-/// The bytes a slot must have for an entry whose key and value are in it; `None` if they are too large for any slot.
+/// The bytes a cell must have for an entry whose key and value are in it; `None` if they are too large for any cell.
 #[inline]
 pub(crate) fn inline_bytes(key_len: usize, value_len: usize, flags: u8) -> Option<usize> {
     let len = body_start(flags) + key_len + value_len;
     (len <= MAX_STRIDE && key_len <= KEY_MASK as usize).then_some(len)
 }
 
-/// The bytes a slot must have for an entry with an extent. There is always room for an expiry.
-pub(crate) const fn extent_slot_bytes(flags: u8) -> usize {
+/// The bytes a cell must have for an entry with an extent. There is always room for an expiry.
+pub(crate) const fn extent_cell_bytes(flags: u8) -> usize {
     body_start(flags | EXPIRES) + EXTENT_BYTES
 }
 
 /// The tag of an entry, 0 if it has none.
 #[inline]
-pub(crate) fn tag(slot: &Slot) -> u8 {
-    let header = header(slot);
+pub(crate) fn tag(cell: &Cell) -> u8 {
+    let header = header(cell);
     if header.has(TAGGED) {
-        slot[header.body_start() - 1]
+        cell[header.body_start() - 1]
     } else {
         0
     }
 }
 
 #[inline]
-pub(crate) fn database(slot: &Slot) -> u8 {
-    tag(slot) & DATABASE_MASK
+pub(crate) fn database(cell: &Cell) -> u8 {
+    tag(cell) & DATABASE_MASK
 }
 
 #[inline]
-pub(crate) fn has_form(slot: &Slot, form: Form) -> bool {
-    tag(slot) & !DATABASE_MASK == form as u8
+pub(crate) fn has_form(cell: &Cell, form: Form) -> bool {
+    tag(cell) & !DATABASE_MASK == form as u8
 }
 
 /// Writes the tag behind a header that has its flags.
 #[inline]
-pub(crate) fn set_tag(slot: &mut Slot, tag: u8) {
+pub(crate) fn set_tag(cell: &mut Cell, tag: u8) {
     if tag != 0 {
-        slot[header(slot).body_start() - 1] = tag;
+        cell[header(cell).body_start() - 1] = tag;
     }
 }
 
 /// The expiry of an entry, 0 if it has none.
 #[inline]
-pub(crate) fn expires_at_ms(slot: &Slot) -> u64 {
-    if !header(slot).has(EXPIRES) {
+pub(crate) fn expires_at_ms(cell: &Cell) -> u64 {
+    if !header(cell).has(EXPIRES) {
         return 0;
     }
     let mut wide = [0; 8];
-    wide[..EXPIRY_BYTES].copy_from_slice(&slot[HEADER_BYTES..HEADER_BYTES + EXPIRY_BYTES]);
+    wide[..EXPIRY_BYTES].copy_from_slice(&cell[HEADER_BYTES..HEADER_BYTES + EXPIRY_BYTES]);
     u64::from_le_bytes(wide)
 }
 
 /// Writes the expiry of an entry whose flag says that it has one.
-pub(crate) fn set_expires_at_ms(slot: &mut Slot, expires_at_ms: u64) {
-    slot[HEADER_BYTES..HEADER_BYTES + EXPIRY_BYTES].copy_from_slice(&expires_at_ms.to_le_bytes()[..EXPIRY_BYTES]);
+pub(crate) fn set_expires_at_ms(cell: &mut Cell, expires_at_ms: u64) {
+    cell[HEADER_BYTES..HEADER_BYTES + EXPIRY_BYTES].copy_from_slice(&expires_at_ms.to_le_bytes()[..EXPIRY_BYTES]);
 }
 
 /// The number of the extent of an entry that has one, and the length of its key.
 #[inline]
-pub(crate) fn extent(slot: &Slot) -> (u32, usize) {
-    let start = header(slot).body_start();
-    let number = [slot[start], slot[start + 1], slot[start + 2], slot[start + 3]];
-    let key_len = [slot[start + 4], slot[start + 5]];
+pub(crate) fn extent(cell: &Cell) -> (u32, usize) {
+    let start = header(cell).body_start();
+    let number = [cell[start], cell[start + 1], cell[start + 2], cell[start + 3]];
+    let key_len = [cell[start + 4], cell[start + 5]];
     (u32::from_le_bytes(number), usize::from(u16::from_le_bytes(key_len)))
 }
 
 /// Writes the number of an extent, and the length of the key in it, behind a header that has its flags.
-pub(crate) fn set_extent(slot: &mut Slot, extent: u32, key_len: usize) {
-    let start = header(slot).body_start();
+pub(crate) fn set_extent(cell: &mut Cell, extent: u32, key_len: usize) {
+    let start = header(cell).body_start();
     let key_len = u16::try_from(key_len).expect("invariant: checked against the limit");
-    slot[start..start + 4].copy_from_slice(&extent.to_le_bytes());
-    slot[start + 4..start + EXTENT_BYTES].copy_from_slice(&key_len.to_le_bytes());
+    cell[start..start + 4].copy_from_slice(&extent.to_le_bytes());
+    cell[start + 4..start + EXTENT_BYTES].copy_from_slice(&key_len.to_le_bytes());
 }

@@ -6,7 +6,7 @@
 //!
 //! The table holds no hashes: whoever asks for a split or a walk provides them ([`Entries`]).
 //!
-//! Invariants ([`Index::check`]): a segment of depth d is named by 2^(global depth - d) neighbouring directory slots; every entry
+//! Invariants ([`Index::check`]): a segment of depth d is named by 2^(global depth - d) neighbouring directory pointers; every entry
 //! is in the segment its hash selects, or, if equal hashes have overfilled that, in the overflow.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -26,9 +26,9 @@ const MOST_SEGMENTS: usize = if cfg!(miri) { SEGMENTS_PER_CHUNK } else { 1 << 22
 /// Two neighbours with together at most this many entries are joined.
 const SPARSE: usize = segment::FULL / 3;
 
-/// The directory may have this many slots per segment before splitting is given up as useless: the entries that will not part
+/// The directory may have this many pointers per segment before splitting is given up as useless: the entries that will not part
 /// have equal hashes, as far as the directory can tell. A good hash function never comes near.
-const MAX_SLOTS_PER_SEGMENT: usize = 32;
+const MAX_POINTERS_PER_SEGMENT: usize = 32;
 
 /// The greatest depth that is laid out at once: whoever says how many entries will come may be wrong.
 const MOST_RESERVED: u32 = 20;
@@ -279,9 +279,9 @@ impl Index {
             entries: 0,
         };
         self.segment_mut(number).clear();
-        // The directory slots of the segment; the upper half of them now names the new one.
-        let (first, slots) = self.directory_slots(hash, depth);
-        self.directory[first + slots / 2..first + slots].fill(upper);
+        // The directory pointers of the segment; the upper half of them now names the new one.
+        let (first, pointers) = self.directory_pointers(hash, depth);
+        self.directory[first + pointers / 2..first + pointers].fill(upper);
         for (hash, entry) in hashed {
             let number = self.locate(hash);
             if self.segment_mut(number).insert(hash, entry) {
@@ -309,8 +309,8 @@ impl Index {
         let mut all = self.hashed(buddy, entries);
         all.extend(self.hashed(number, entries));
         let (kept, dropped) = (number.min(buddy), number.max(buddy));
-        let (first, slots) = self.directory_slots(hash, u32::from(depth) - 1);
-        self.directory[first..first + slots].fill(kept);
+        let (first, pointers) = self.directory_pointers(hash, u32::from(depth) - 1);
+        self.directory[first..first + pointers].fill(kept);
         self.infos[kept as usize] = Info {
             depth: depth - 1,
             entries: 0,
@@ -328,16 +328,16 @@ impl Index {
         self.halve();
     }
 
-    /// The directory slots that name the segment of `hash` at `depth`: the first, and how many.
-    fn directory_slots(&self, hash: u64, depth: u32) -> (usize, usize) {
-        let slots = 1 << (self.depth - depth);
-        let slot = (hash >> 1 >> (63 - self.depth)) as usize;
-        (slot & !(slots - 1), slots)
+    /// The directory pointers that name the segment of `hash` at `depth`: the first, and how many.
+    fn directory_pointers(&self, hash: u64, depth: u32) -> (usize, usize) {
+        let pointers = 1 << (self.depth - depth);
+        let pointer = (hash >> 1 >> (63 - self.depth)) as usize;
+        (pointer & !(pointers - 1), pointers)
     }
 
     fn double(&mut self) -> bool {
         let segments = self.infos.len() - self.vacant.len();
-        if self.directory.len() * 2 > segments * MAX_SLOTS_PER_SEGMENT {
+        if self.directory.len() * 2 > segments * MAX_POINTERS_PER_SEGMENT {
             return false;
         }
         self.directory = self.directory.iter().flat_map(|&number| [number, number]).collect();
@@ -393,11 +393,11 @@ impl Index {
         let hash = entries.hash(entry);
         let Info { depth, entries: held } = self.infos[last as usize];
         let gap = self.new_segment(depth);
-        let (first, slots) = self.directory_slots(hash, u32::from(depth));
+        let (first, pointers) = self.directory_pointers(hash, u32::from(depth));
         let copy: Vec<u8> = self.segment(last).as_bytes().to_vec();
         self.segment_mut(gap).as_mut_bytes().copy_from_slice(&copy);
         self.infos[gap as usize].entries = held;
-        self.directory[first..first + slots].fill(gap);
+        self.directory[first..first + pointers].fill(gap);
         self.drop_segment(last);
     }
 
@@ -418,17 +418,19 @@ impl Index {
     pub(crate) fn check(&self, entries: &impl Entries) -> u64 {
         assert_eq!(self.directory.len(), 1 << self.depth);
         let mut count = 0;
-        let mut slot = 0;
+        let mut pointer = 0;
         let mut seen = BTreeSet::new();
-        while slot < self.directory.len() {
-            let number = self.directory[slot];
+        while pointer < self.directory.len() {
+            let number = self.directory[pointer];
             assert!(seen.insert(number), "a segment is named in two places");
             let Info { depth, entries: held } = self.infos[number as usize];
-            let slots = 1usize << (self.depth - u32::from(depth));
-            assert_eq!(slot % slots, 0, "a segment's directory slots are not aligned");
+            let pointers = 1usize << (self.depth - u32::from(depth));
+            assert_eq!(pointer % pointers, 0, "a segment's directory pointers are not aligned");
             assert!(
-                self.directory[slot..slot + slots].iter().all(|&named| named == number),
-                "a segment lacks a slot"
+                self.directory[pointer..pointer + pointers]
+                    .iter()
+                    .all(|&named| named == number),
+                "a segment lacks a pointer"
             );
             let segment = self.segment(number);
             segment.check(|entry| entries.hash(entry));
@@ -443,7 +445,7 @@ impl Index {
             }
             assert_eq!(found, held, "a segment's entries are miscounted");
             count += u64::from(found);
-            slot += slots;
+            pointer += pointers;
         }
         assert_eq!(seen.len() + self.vacant.len(), self.infos.len(), "a segment was lost");
         for &(hash, entry) in &self.overflow {

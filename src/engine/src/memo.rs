@@ -6,36 +6,38 @@
 
 use crate::version::Version;
 
-const SLOTS: usize = 256;
+const BUCKETS: usize = 256;
 
 #[derive(Debug)]
 pub(crate) struct HashMemo {
-    slots: [(u64, u64); SLOTS],
+    buckets: [(u64, u64); BUCKETS],
 }
 
 impl HashMemo {
     pub(crate) fn new() -> Self {
         // No entry has the version that is absent.
-        Self { slots: [(0, 0); SLOTS] }
+        Self {
+            buckets: [(0, 0); BUCKETS],
+        }
     }
 
     #[inline]
     pub(crate) fn note(&mut self, version: Version, hash: u64) {
-        self.slots[slot_of(version)] = (version.get(), hash);
+        self.buckets[bucket_of(version)] = (version.get(), hash);
     }
 
     #[inline]
     pub(crate) fn hash(&self, version: Version) -> Option<u64> {
-        let (held, hash) = self.slots[slot_of(version)];
+        let (held, hash) = self.buckets[bucket_of(version)];
         (held == version.get() && !version.is_absent()).then_some(hash)
     }
 }
 
-/// What was written in a row has slots of its own, whether it came in log entries of one command or of dozens.
+/// What was written in a row has buckets of its own, whether it came in log entries of one command or of dozens.
 #[inline]
-fn slot_of(version: Version) -> usize {
+fn bucket_of(version: Version) -> usize {
     const APART: u64 = 65;
-    ((version.get() >> 16) * APART + (version.get() & 0xffff)) as usize % SLOTS
+    ((version.get() >> 16) * APART + (version.get() & 0xffff)) as usize % BUCKETS
 }
 
 #[cfg(test)]
@@ -52,7 +54,7 @@ mod tests {
         for position in 0..60 {
             assert_eq!(memo.hash(Version::new(7, position)), Some(u64::from(position)));
         }
-        assert_eq!(memo.hash(Version::new(7 + SLOTS as u64, 0)), None);
+        assert_eq!(memo.hash(Version::new(7 + BUCKETS as u64, 0)), None);
         assert_eq!(memo.hash(Version::new(8, 0)), None);
     }
 

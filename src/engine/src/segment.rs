@@ -1,6 +1,6 @@
-//! One segment of the index: 64 buckets of one cache line, 12 slots each.
+//! One segment of the index: 64 buckets of one cache line, 12 lanes each.
 //!
-//! A bucket holds, for each slot, an 8-bit tag of the hash and a 32-bit reference; a tag of zero means empty. An entry lives in
+//! A bucket holds, for each lane, an 8-bit tag of the hash and a 32-bit reference; a tag of zero means empty. An entry lives in
 //! its home bucket or, if that was full, in one of the next few; the home then counts it as strayed, so that a search that
 //! finds nothing at home mostly stops there.
 
@@ -12,25 +12,25 @@ use crate::cpu;
 /// Buckets of a segment.
 pub(crate) const BUCKETS: usize = 64;
 
-/// Slots of a bucket.
-pub(crate) const SLOTS: usize = 12;
+/// Lanes of a bucket.
+pub(crate) const LANES: usize = 12;
 
 /// How many buckets after its home an entry may be in.
 const MAX_STRAY: usize = 15;
 
 /// A segment with this many entries counts as full: beyond it too many would stray.
-pub(crate) const FULL: usize = BUCKETS * SLOTS * 9 / 10;
+pub(crate) const FULL: usize = BUCKETS * LANES * 9 / 10;
 
 #[derive(Debug, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C, align(64))]
 pub(crate) struct Bucket {
-    tags: [u8; SLOTS],
+    tags: [u8; LANES],
     /// Entries whose home this is that are in another bucket.
     strayed: u8,
     /// How far the farthest of them ever was, since there have been any.
     reach: u8,
     unused: [u8; 2],
-    refs: [u32; SLOTS],
+    refs: [u32; LANES],
 }
 
 /// The unit of growth of the index: 4 KiB.
@@ -69,8 +69,8 @@ impl Segment {
     /// The first reference under this hash's tag that `accept` accepts.
     #[inline]
     pub(crate) fn find(&self, hash: u64, accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
-        let (bucket, slot, _) = self.position(hash, accept)?;
-        Some(self.buckets[bucket].refs[slot])
+        let (bucket, lane, _) = self.position(hash, accept)?;
+        Some(self.buckets[bucket].refs[lane])
     }
 
     /// Adds a reference; `false` if there is no room near its home.
@@ -82,9 +82,9 @@ impl Segment {
             if empty == 0 {
                 continue;
             }
-            let slot = empty.trailing_zeros() as usize;
-            bucket.tags[slot] = tag_of(hash);
-            bucket.refs[slot] = entry;
+            let lane = empty.trailing_zeros() as usize;
+            bucket.tags[lane] = tag_of(hash);
+            bucket.refs[lane] = entry;
             if stray > 0 {
                 let home = &mut self.buckets[home];
                 home.strayed += 1;
@@ -98,10 +98,10 @@ impl Segment {
     /// Removes the first reference under this hash's tag that `accept` accepts.
     #[inline]
     pub(crate) fn remove(&mut self, hash: u64, accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
-        let (bucket, slot, stray) = self.position(hash, accept)?;
+        let (bucket, lane, stray) = self.position(hash, accept)?;
         let bucket = &mut self.buckets[bucket];
-        bucket.tags[slot] = 0;
-        let removed = bucket.refs[slot];
+        bucket.tags[lane] = 0;
+        let removed = bucket.refs[lane];
         if stray > 0 {
             let home = &mut self.buckets[home_of(hash)];
             home.strayed -= 1;
@@ -114,10 +114,10 @@ impl Segment {
 
     /// Puts a reference in another's place; `false` if that is not there.
     pub(crate) fn replace(&mut self, hash: u64, old: Ref, new: Ref) -> bool {
-        let Some((bucket, slot, _)) = self.position(hash, |entry| entry == old) else {
+        let Some((bucket, lane, _)) = self.position(hash, |entry| entry == old) else {
             return false;
         };
-        self.buckets[bucket].refs[slot] = new;
+        self.buckets[bucket].refs[lane] = new;
         true
     }
 
@@ -159,7 +159,7 @@ impl Segment {
         }
     }
 
-    /// Bucket and slot of the first reference under this hash's tag that `accept` accepts, and how far from its home it is.
+    /// Bucket and lane of the first reference under this hash's tag that `accept` accepts, and how far from its home it is.
     #[inline]
     fn position(&self, hash: u64, mut accept: impl FnMut(Ref) -> bool) -> Option<(usize, usize, usize)> {
         let home = home_of(hash);
@@ -169,9 +169,9 @@ impl Segment {
             let bucket = &self.buckets[number];
             let mut matches = bucket.matches(tag_of(hash));
             while matches != 0 {
-                let slot = matches.trailing_zeros() as usize;
-                if accept(bucket.refs[slot]) {
-                    return Some((number, slot, stray));
+                let lane = matches.trailing_zeros() as usize;
+                if accept(bucket.refs[lane]) {
+                    return Some((number, lane, stray));
                 }
                 matches &= matches - 1;
             }
@@ -181,7 +181,7 @@ impl Segment {
 }
 
 impl Bucket {
-    /// The reference of the first slot whose tag is that of `hash`, whose home this is: where the entry most probably is.
+    /// The reference of the first lane whose tag is that of `hash`, whose home this is: where the entry most probably is.
     #[inline]
     pub(crate) fn guess(&self, hash: u64) -> Option<Ref> {
         let matches = self.matches(tag_of(hash));
@@ -194,7 +194,7 @@ impl Bucket {
         self.strayed > 0
     }
 
-    /// The slots with this tag, one bit each.
+    /// The lanes with this tag, one bit each.
     #[inline]
     fn matches(&self, tag: u8) -> u32 {
         let (low, high) = (self.tags.first_chunk::<8>(), self.tags.last_chunk::<4>());
@@ -218,7 +218,7 @@ mod tests {
         let held = (0..FULL as Ref)
             .take_while(|&entry| segment.insert(hash(entry), entry))
             .count() as Ref;
-        assert!(held as usize > BUCKETS * SLOTS * 7 / 10, "only {held} went in");
+        assert!(held as usize > BUCKETS * LANES * 7 / 10, "only {held} went in");
         segment.check(hash);
         for entry in 0..held {
             assert_eq!(segment.find(hash(entry), |found| found == entry), Some(entry));
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn one_home_overflows_into_its_neighbours() {
         let mut segment = empty();
-        let room = (MAX_STRAY + 1) * SLOTS;
+        let room = (MAX_STRAY + 1) * LANES;
         for entry in 0..room as Ref {
             assert!(segment.insert(63, entry));
         }

@@ -9,7 +9,7 @@
 //!
 //! Keys are hashed, found and inserted in the selected database ([`Store::database`]). A reference means the same in all of them.
 //!
-//! Invariants ([`Store::check`]): every live slot is in the index once and in the one list its flags name; the offered entries of a list are
+//! Invariants ([`Store::check`]): every live cell is in the index once and in the one list its flags name; the offered entries of a list are
 //! its oldest; without a snapshot under way all entries have the store's parity.
 
 mod coldest;
@@ -20,7 +20,7 @@ mod recency;
 pub(crate) use coldest::Coldest;
 
 use self::own::OwnLists;
-use crate::arena::{NEVER, NIL, Ref, Slots};
+use crate::arena::{Cells, NEVER, NIL, Ref};
 use crate::census::Census;
 use crate::collection::Elements;
 use crate::config::{DATABASES, Policy};
@@ -178,10 +178,10 @@ impl Store {
         if policy == Policy::S3Fifo {
             // LRU keeps its stamp in the bits that name S3-FIFO's queue and count uses. Pages are walked, not the list, to read memory in order.
             let mut next = 0;
-            while let Some(Slots { page, used, .. }) = self.entries.arena.page_from(next) {
+            while let Some(Cells { page, used, .. }) = self.entries.arena.page_from(next) {
                 next = page + 1;
                 for entry in used {
-                    if entry::is_live(self.entries.arena.slot(entry)) {
+                    if entry::is_live(self.entries.arena.cell(entry)) {
                         self.entries.header_mut(entry).set_stamp(0);
                     }
                 }
@@ -617,7 +617,7 @@ impl Store {
         } else {
             let view = self.entries.view(entry);
             let (key, value) = (self.entries.key(entry).to_vec(), view.value.to_vec());
-            // A tree's slot has room for an expiry.
+            // A tree's cell has room for an expiry.
             let form = if view.is_collection { Form::Packed } else { Form::String };
             self.recreate(hash, entry, &key, (form, &value), version, expires_at_ms)
         };
@@ -848,7 +848,7 @@ impl Store {
         let mut work = 0;
         let mut due: Vec<Ref> = Vec::new();
         while work < max_work.max(1) {
-            let Some(Slots { page, used, earliest }) = self.entries.arena.page_from(self.sweep) else {
+            let Some(Cells { page, used, earliest }) = self.entries.arena.page_from(self.sweep) else {
                 self.sweep = 0;
                 return true;
             };
@@ -860,7 +860,7 @@ impl Store {
             work += used.len();
             let mut earliest = NEVER;
             for entry in used {
-                let bytes = self.entries.arena.slot(entry);
+                let bytes = self.entries.arena.cell(entry);
                 let expires_at_ms = if entry::is_live(bytes) {
                     entry::expires_at_ms(bytes)
                 } else {
@@ -944,10 +944,10 @@ impl Store {
         let (mut work, mut bytes) = snapshot.drain(max_records.max(1), &mut self.entries.scrap, &mut visit);
         // Nothing may come between the parts of a collection.
         'pages: while work < max_records.max(1) && bytes < SLICE_BYTES && snapshot.drained() {
-            let Some(Slots { page, used, .. }) = self.entries.arena.page_from(snapshot.page) else {
+            let Some(Cells { page, used, .. }) = self.entries.arena.page_from(snapshot.page) else {
                 return true;
             };
-            let slots = used.len();
+            let cells = used.len();
             for entry in used {
                 let header = self.entries.header(entry);
                 if header.key_len() == 0 || header.flags() & PARITY == self.parity {
@@ -967,7 +967,7 @@ impl Store {
                     break 'pages;
                 }
             }
-            work += slots;
+            work += cells;
             snapshot.page = page + 1;
         }
         self.snapshot = Some(snapshot);
@@ -1020,7 +1020,7 @@ impl Store {
         }
     }
 
-    /// Writes an entry anew, in another slot, in the old one's place in index and list.
+    /// Writes an entry anew, in another cell, in the old one's place in index and list.
     fn recreate(
         &mut self,
         hash: u64,
@@ -1168,14 +1168,14 @@ impl Store {
         assert_eq!(
             self.index.check(&self.entries),
             live,
-            "index and slots hold different numbers of entries"
+            "index and cells hold different numbers of entries"
         );
         let (mut listed, mut bytes, mut records) = (0, [0; 4], [0; 4]);
         let mut census = Census::default();
         for (number, list) in self.lists.iter().enumerate() {
             let (mut kept, offered) = (NIL, records[GIVEN_UP]);
             for entry in list.checked(&self.entries) {
-                assert!(self.entries.arena.is_live(entry), "a list names a free slot");
+                assert!(self.entries.arena.is_live(entry), "a list names a free cell");
                 let flags = self.entries.header(entry).flags();
                 assert_eq!(
                     self.list_of(entry),

@@ -138,7 +138,7 @@ impl Exchange {
             number: serial * self.threads + self.thread,
             core: ((serial + self.thread) % cores) as usize,
             phase: watch::Sender::new(Phase::Opening),
-            slots: Arc::new(Semaphore::new(MAX_PENDING)),
+            permits: Arc::new(Semaphore::new(MAX_PENDING)),
             calls: Mutex::default(),
         });
         lock(&self.pipes).insert(pipe.number, Arc::downgrade(&pipe));
@@ -180,7 +180,7 @@ enum Phase {
 #[derive(Default)]
 struct Calls {
     last_id: u64,
-    /// A request keeps its slot until it is answered, even if nobody waits any more.
+    /// A request keeps its permit until it is answered, even if nobody waits any more.
     pending: HashMap<u64, (oneshot::Sender<Answer>, OwnedSemaphorePermit)>,
     /// Consumed output that is not reported yet.
     consumed: usize,
@@ -192,7 +192,7 @@ pub(crate) struct Pipe {
     number: u64,
     core: usize,
     phase: watch::Sender<Phase>,
-    slots: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     calls: Mutex<Calls>,
 }
 
@@ -235,7 +235,7 @@ impl Pipe {
         request: &Request<'_>,
         trace: Option<TraceContext>,
     ) -> Result<oneshot::Receiver<Answer>, Closed> {
-        let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else {
+        let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else {
             return Err(self.closed().await);
         };
         let mut encoded = BytesMut::new();
@@ -254,7 +254,7 @@ impl Pipe {
         }
         calls.last_id += 1;
         frame.request_id = calls.last_id;
-        calls.pending.insert(frame.request_id, (sender, slot));
+        calls.pending.insert(frame.request_id, (sender, permit));
         self.post(ToCore::Request(self.number, frame));
         Ok(receiver)
     }
@@ -278,7 +278,7 @@ impl Pipe {
             FromCore::Output(_, bytes) => self.output(bytes),
             FromCore::Closed(_, closed) => {
                 self.phase.send_replace(Phase::Closed(closed));
-                self.slots.close();
+                self.permits.close();
                 lock(&self.calls).pending.clear();
             }
         }

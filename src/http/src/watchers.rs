@@ -21,7 +21,7 @@ const WATCHES_PER_CLIENT: usize = 24;
 
 /// See the module.
 pub(crate) struct Watchers {
-    slots: Arc<std::sync::Mutex<Shares>>,
+    permits: Arc<std::sync::Mutex<Shares>>,
     values: Arc<Values>,
     /// A client ends with its last watch.
     clients: Mutex<Vec<Weak<Client>>>,
@@ -31,12 +31,12 @@ pub(crate) struct Watchers {
 pub(crate) struct Lease {
     pub(crate) client: Arc<Client>,
     pub(crate) values: Arc<Values>,
-    _slot: Slot,
+    _permit: Permit,
 }
 
-struct Slot(Arc<std::sync::Mutex<Shares>>, Holder);
+struct Permit(Arc<std::sync::Mutex<Shares>>, Holder);
 
-impl Drop for Slot {
+impl Drop for Permit {
     fn drop(&mut self) {
         lock(&self.0).give_back(&self.1, 1);
     }
@@ -45,14 +45,14 @@ impl Drop for Slot {
 impl Watchers {
     pub(crate) fn new() -> Self {
         Self {
-            slots: Arc::new(Shares::new(MAX_WATCHES).into()),
+            permits: Arc::new(Shares::new(MAX_WATCHES).into()),
             values: Arc::default(),
             clients: Mutex::default(),
         }
     }
 
     pub(crate) async fn lease(&self, backend: &dyn Backend, holder: Holder) -> Result<Lease, ApiError> {
-        if !lock(&self.slots).try_take(&holder, 1) {
+        if !lock(&self.permits).try_take(&holder, 1) {
             let message = format!(
                 "this client has its share of the {MAX_WATCHES} watches that a node serves; use another node or a wider prefix"
             );
@@ -62,7 +62,7 @@ impl Watchers {
                 message,
             ));
         }
-        let slot = Slot(Arc::clone(&self.slots), holder);
+        let permit = Permit(Arc::clone(&self.permits), holder);
         let mut clients = self.clients.lock().await;
         clients.retain(|client| client.strong_count() > 0);
         let mut with_room = clients
@@ -78,7 +78,7 @@ impl Watchers {
         Ok(Lease {
             client,
             values: Arc::clone(&self.values),
-            _slot: slot,
+            _permit: permit,
         })
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct Hooks {
 pub(crate) const REGISTRY: c_int = -10_000;
 pub(crate) const GLOBALS: c_int = -10_002;
 pub(crate) const ALL_RESULTS: c_int = -1;
-/// The free slots with which a C function starts.
+/// The free cells with which a C function starts.
 pub(crate) const MIN_STACK: c_int = 20;
 
 pub(crate) const GC_COLLECT: c_int = 2;
@@ -52,7 +52,7 @@ unsafe extern "C-unwind" {
 
     pub(crate) fn lua_gettop(state: *mut State) -> c_int;
     pub(crate) fn lua_settop(state: *mut State, index: c_int);
-    pub(crate) fn lua_checkstack(state: *mut State, slots: c_int) -> c_int;
+    pub(crate) fn lua_checkstack(state: *mut State, cells: c_int) -> c_int;
     pub(crate) fn lua_insert(state: *mut State, index: c_int);
     pub(crate) fn lua_replace(state: *mut State, index: c_int);
     pub(crate) fn lua_concat(state: *mut State, count: c_int);

@@ -1,7 +1,7 @@
 //! A safe form of Lua's stack API, for one call of a Rust function.
 //!
 //! Any method may raise a Lua error, which unwinds through the caller, and may pause or stop the machine. Misuse is a panic: each method
-//! checks its indexes and types, and makes room for what it pushes. A slot whose string is lent out cannot be removed or overwritten.
+//! checks its indexes and types, and makes room for what it pushes. A cell whose string is lent out cannot be removed or overwritten.
 //!
 //! Every `unsafe` block relies on `state` being the running thread of the current machine, inside the frame that this `Stack` was made for.
 
@@ -16,14 +16,14 @@ use crate::ffi;
 use crate::meter::PIECE_BYTES;
 use crate::reference::Reference;
 
-/// A slot: from 1 at the bottom, or from -1 at the top.
+/// A cell: from 1 at the bottom, or from -1 at the top.
 pub type Index = c_int;
 
 /// A function that scripts can call. It finds its arguments on the stack, and returns the number of results at the top.
 pub type Function = fn(&Stack<'_>) -> Index;
 
-/// Slots that stay free, so that an error can always be raised.
-const SPARE_SLOTS: c_int = 6;
+/// Cells that stay free, so that an error can always be raised.
+const SPARE_CELLS: c_int = 6;
 
 /// The compiler is given its source in pieces of this length, each with a charge.
 const SOURCE_PIECE_BYTES: usize = 64;
@@ -36,7 +36,7 @@ const MAX_NAME_BYTES: usize = 128;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "Lua's types")]
 pub enum Type {
-    /// The slot is above the top.
+    /// The cell is above the top.
     None,
     Nil,
     Boolean,
@@ -70,10 +70,10 @@ impl Type {
 pub struct Stack<'a> {
     state: *mut ffi::State,
     context: &'a Context,
-    /// The highest slot that is known to exist.
+    /// The highest cell that is known to exist.
     room: Cell<Index>,
-    /// The highest slots whose strings are lent out: until the function returns, and for a closure.
-    pinned: Cell<Index>,
+    /// The highest cells whose strings are lent out: until the function returns, and for a closure.
+    retained: Cell<Index>,
     lent: Cell<Index>,
 }
 
@@ -87,7 +87,7 @@ impl<'a> Stack<'a> {
             context,
             // SAFETY: the caller's promise.
             room: Cell::new(unsafe { ffi::lua_gettop(state) } + ffi::MIN_STACK),
-            pinned: Cell::new(0),
+            retained: Cell::new(0),
             lent: Cell::new(0),
         }
     }
@@ -154,37 +154,37 @@ impl<'a> Stack<'a> {
     }
 }
 
-/// Slots.
+/// Cells.
 impl Stack<'_> {
-    /// The number of slots in use.
+    /// The number of cells in use.
     #[inline]
     pub fn top(&self) -> Index {
         // SAFETY: see the module.
         unsafe { ffi::lua_gettop(self.state) }
     }
 
-    /// Removes slots from the top.
+    /// Removes cells from the top.
     pub fn pop(&self, count: Index) {
         // SAFETY: see the module; they may be removed.
         unsafe { ffi::lua_settop(self.shrunk(count), -count - 1) };
     }
 
-    /// Removes the slots above one.
+    /// Removes the cells above one.
     pub fn truncate(&self, top: Index) {
         self.pop((self.top() - top).max(0));
     }
 
-    /// Moves the top value into a slot, and shifts up those above.
+    /// Moves the top value into a cell, and shifts up those above.
     pub fn insert(&self, index: Index) {
-        let index = self.slot(index);
-        // SAFETY: see the module; the slots exist and may be changed.
+        let index = self.absolute(index);
+        // SAFETY: see the module; the cells exist and may be changed.
         unsafe { ffi::lua_insert(self.shrunk(self.top() - index + 1), index) };
     }
 
-    /// Pops the top value into a slot.
+    /// Pops the top value into a cell.
     pub fn replace(&self, index: Index) {
-        let index = self.slot(index);
-        // SAFETY: see the module; the slots exist and may be changed.
+        let index = self.absolute(index);
+        // SAFETY: see the module; the cells exist and may be changed.
         unsafe { ffi::lua_replace(self.shrunk(self.top() - index + 1), index) };
     }
 
@@ -195,12 +195,12 @@ impl Stack<'_> {
         Reference(unsafe { ffi::luaL_ref(self.shrunk(1), ffi::REGISTRY) })
     }
 
-    /// The positive index of a slot in use.
+    /// The positive index of a cell in use.
     #[inline]
-    fn slot(&self, index: Index) -> Index {
+    fn absolute(&self, index: Index) -> Index {
         let top = self.top();
         let index = if index < 0 { top + 1 + index } else { index };
-        assert!((1..=top).contains(&index), "no such slot");
+        assert!((1..=top).contains(&index), "no such cell");
         index
     }
 
@@ -214,7 +214,7 @@ impl Stack<'_> {
     #[inline]
     fn grown(&self) -> *mut ffi::State {
         let top = self.top();
-        if top + SPARE_SLOTS >= self.room.get() {
+        if top + SPARE_CELLS >= self.room.get() {
             // SAFETY: see the module.
             if unsafe { ffi::lua_checkstack(self.state, ffi::MIN_STACK) } == 0 {
                 self.raise("stack overflow");
@@ -224,13 +224,13 @@ impl Stack<'_> {
         self.state
     }
 
-    /// The state, whose `count` top slots exist and are not lent out.
+    /// The state, whose `count` top cells exist and are not lent out.
     #[inline]
     fn shrunk(&self, count: Index) -> *mut ffi::State {
-        let floor = self.pinned.get().max(self.lent.get());
+        let floor = self.retained.get().max(self.lent.get());
         assert!(
             (0..=self.top() - floor).contains(&count),
-            "a slot is missing or lent out"
+            "a cell is missing or lent out"
         );
         self.state
     }
@@ -238,14 +238,14 @@ impl Stack<'_> {
 
 /// Reading values.
 impl Stack<'_> {
-    /// The type of a slot, which may be above the top.
+    /// The type of a cell, which may be above the top.
     #[inline]
     pub fn kind(&self, index: Index) -> Type {
         if index > self.top() {
             return Type::None;
         }
-        // SAFETY: see the module; the slot exists.
-        match unsafe { ffi::lua_type(self.state, self.slot(index)) } {
+        // SAFETY: see the module; the cell exists.
+        match unsafe { ffi::lua_type(self.state, self.absolute(index)) } {
             0 => Type::Nil,
             1 => Type::Boolean,
             3 => Type::Number,
@@ -264,32 +264,32 @@ impl Stack<'_> {
 
     /// Whether there is a value other than `nil` and `false`.
     pub fn is_true(&self, index: Index) -> bool {
-        // SAFETY: see the module; the slot exists.
-        index <= self.top() && unsafe { ffi::lua_toboolean(self.state, self.slot(index)) } != 0
+        // SAFETY: see the module; the cell exists.
+        index <= self.top() && unsafe { ffi::lua_toboolean(self.state, self.absolute(index)) } != 0
     }
 
     /// A number, or a string that spells one.
     pub fn number(&self, index: Index) -> Option<f64> {
-        let index = (index <= self.top()).then(|| self.slot(index))?;
-        // SAFETY: see the module; the slot exists.
+        let index = (index <= self.top()).then(|| self.absolute(index))?;
+        // SAFETY: see the module; the cell exists.
         unsafe {
             let number = ffi::lua_tonumber(self.state, index);
             (number != 0.0 || ffi::lua_isnumber(self.state, index) != 0).then_some(number)
         }
     }
 
-    /// A string, or a number, which becomes one in its slot. The slot and those below it stay until the function returns.
+    /// A string, or a number, which becomes one in its cell. The cell and those below it stay until the function returns.
     pub fn string(&self, index: Index) -> Option<&[u8]> {
-        // SAFETY: the slot is pinned for as long as `self` lives.
-        let (index, bytes) = unsafe { self.unpinned_string(index) }?;
-        self.pinned.set(self.pinned.get().max(index));
+        // SAFETY: the cell is retained for as long as `self` lives.
+        let (index, bytes) = unsafe { self.unguarded_string(index) }?;
+        self.retained.set(self.retained.get().max(index));
         Some(bytes)
     }
 
-    /// As [`Stack::string`], but the slot can be removed afterwards.
+    /// As [`Stack::string`], but the cell can be removed afterwards.
     pub fn with_string<T>(&self, index: Index, read: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        // SAFETY: the slot is lent for as long as `read` has the bytes.
-        let (index, bytes) = unsafe { self.unpinned_string(index) }?;
+        // SAFETY: the cell is lent for as long as `read` has the bytes.
+        let (index, bytes) = unsafe { self.unguarded_string(index) }?;
         let before = self.lent.replace(self.lent.get().max(index));
         let result = read(bytes);
         self.lent.set(before);
@@ -297,21 +297,21 @@ impl Stack<'_> {
     }
 
     /// # Safety
-    /// The bytes are used only while the slot is unchanged.
-    unsafe fn unpinned_string(&self, index: Index) -> Option<(Index, &[u8])> {
-        let index = (index <= self.top()).then(|| self.slot(index))?;
+    /// The bytes are used only while the cell is unchanged.
+    unsafe fn unguarded_string(&self, index: Index) -> Option<(Index, &[u8])> {
+        let index = (index <= self.top()).then(|| self.absolute(index))?;
         let mut len = 0;
-        // SAFETY: see the module. Strings are immutable, never move, and live while a slot holds them.
+        // SAFETY: see the module. Strings are immutable, never move, and live while a cell holds them.
         unsafe {
             let start = ffi::lua_tolstring(self.state, index, &raw mut len);
             (!start.is_null()).then(|| (index, slice::from_raw_parts(start, len)))
         }
     }
 
-    /// Whether a slot holds what [`Stack::push_marker`] pushes.
+    /// Whether a cell holds what [`Stack::push_marker`] pushes.
     pub(crate) fn is_marker(&self, index: Index) -> bool {
-        // SAFETY: see the module; the slot exists.
-        !unsafe { ffi::lua_touserdata(self.state, self.slot(index)) }.is_null()
+        // SAFETY: see the module; the cell exists.
+        !unsafe { ffi::lua_touserdata(self.state, self.absolute(index)) }.is_null()
     }
 }
 
@@ -350,10 +350,10 @@ impl Stack<'_> {
         unsafe { ffi::lua_createtable(self.grown(), items.try_into().unwrap_or(0), 0) };
     }
 
-    /// Pushes the value of a slot again.
+    /// Pushes the value of a cell again.
     pub fn push_copy(&self, index: Index) {
-        // SAFETY: see the module; the slot exists, and there is room.
-        unsafe { ffi::lua_pushvalue(self.grown(), self.slot(index)) };
+        // SAFETY: see the module; the cell exists, and there is room.
+        unsafe { ffi::lua_pushvalue(self.grown(), self.absolute(index)) };
     }
 
     /// Pushes a value that was kept.
@@ -395,7 +395,7 @@ impl Stack<'_> {
 
     /// Pushes `table[name]`.
     pub fn get_field(&self, table: Index, name: &str) -> Type {
-        let table = self.slot(self.table(table));
+        let table = self.absolute(self.table(table));
         self.push_string(name);
         // SAFETY: see the module; it is a table, and the key is at the top.
         unsafe { ffi::lua_rawget(self.state, table) };
@@ -404,7 +404,7 @@ impl Stack<'_> {
 
     /// Pops a value into `table[name]`.
     pub fn set_field(&self, table: Index, name: &str) {
-        let table = self.slot(table);
+        let table = self.absolute(table);
         self.push_string(name);
         self.insert(-2);
         self.set(table);
@@ -419,8 +419,8 @@ impl Stack<'_> {
     /// Replaces the key at the top by its value in a table.
     pub(crate) fn get(&self, table: Index) {
         self.grown();
-        // SAFETY: see the module; the slot exists, and there is a key.
-        unsafe { ffi::lua_gettable(self.shrunk(1), self.slot(table)) };
+        // SAFETY: see the module; the cell exists, and there is a key.
+        unsafe { ffi::lua_gettable(self.shrunk(1), self.absolute(table)) };
     }
 
     /// Pops a key, or `nil` for the start, and pushes the next key and its value. Pushes nothing and returns `false` at the end.
@@ -432,8 +432,8 @@ impl Stack<'_> {
 
     /// Pushes a value's metatable, if it has one.
     pub(crate) fn push_metatable(&self, index: Index) -> bool {
-        // SAFETY: see the module; the slot exists, and there is room.
-        unsafe { ffi::lua_getmetatable(self.grown(), self.slot(index)) != 0 }
+        // SAFETY: see the module; the cell exists, and there is room.
+        unsafe { ffi::lua_getmetatable(self.grown(), self.absolute(index)) != 0 }
     }
 
     /// Pops the metatable of a table.
@@ -470,7 +470,7 @@ impl Stack<'_> {
         let count = c_int::from(upvalues.checked_add(1).expect("invariant: a function has few upvalues"));
         self.push_pointer(function as *mut c_void);
         self.insert(-count);
-        // SAFETY: see the module; `insert` has checked the slots.
+        // SAFETY: see the module; `insert` has checked the cells.
         unsafe { ffi::lua_pushcclosure(self.state, entry, count) };
     }
 
@@ -487,8 +487,8 @@ impl Stack<'_> {
                 ffi::lua_tocfunction(state, ffi::upvalue(1)).expect("invariant: `wrap` has checked it")(state)
             }
         }
-        let index = self.slot(-1);
-        // SAFETY: see the module; the slot exists, and there is room.
+        let index = self.absolute(-1);
+        // SAFETY: see the module; the cell exists, and there is room.
         let is_plain = unsafe {
             ffi::lua_tocfunction(self.state, index).is_some() && ffi::lua_getupvalue(self.grown(), index, 1).is_null()
         };
@@ -517,32 +517,32 @@ impl Stack<'_> {
     /// Pops a function and its arguments, calls it, and pushes none or one of its results.
     pub fn call(&self, arguments: Index, results: Index) {
         assert!(arguments >= 0 && matches!(results, 0 | 1));
-        // SAFETY: see the module; the slots exist, and the result takes the function's.
+        // SAFETY: see the module; the cells exist, and the result takes the function's.
         unsafe { ffi::lua_call(self.shrunk(arguments + 1), arguments, results) };
     }
 
     /// Pops a function without arguments, and calls it. Pushes its first result, or else returns `false` and pushes the error, as the
-    /// function in the slot `handler` returned it.
+    /// function in the cell `handler` returned it.
     pub fn protected_call(&self, handler: Option<Index>) -> bool {
-        let handler = handler.map_or(0, |index| self.slot(index));
-        // SAFETY: see the module; the slots exist, and the result takes the function's.
+        let handler = handler.map_or(0, |index| self.absolute(index));
+        // SAFETY: see the module; the cells exist, and the result takes the function's.
         unsafe { ffi::lua_pcall(self.shrunk(1), 0, 1, handler) == 0 }
     }
 
-    /// Calls the first slot with the others as its arguments. Replaces them by all its results, or else by the error and returns `false`.
+    /// Calls the first cell with the others as its arguments. Replaces them by all its results, or else by the error and returns `false`.
     pub fn protected_call_all(&self) -> bool {
-        let slots = self.slot(-1);
-        // SAFETY: see the module; the slots exist, and Lua makes room for the results.
-        let status = unsafe { ffi::lua_pcall(self.shrunk(slots), slots - 1, ffi::ALL_RESULTS, 0) };
-        // The results may have used the spare slots.
+        let cells = self.absolute(-1);
+        // SAFETY: see the module; the cells exist, and Lua makes room for the results.
+        let status = unsafe { ffi::lua_pcall(self.shrunk(cells), cells - 1, ffi::ALL_RESULTS, 0) };
+        // The results may have used the spare cells.
         let top = self.top();
-        if top + SPARE_SLOTS >= self.room.get() {
+        if top + SPARE_CELLS >= self.room.get() {
             // SAFETY: see the module.
-            if unsafe { ffi::lua_checkstack(self.state, SPARE_SLOTS + 2) } == 0 {
+            if unsafe { ffi::lua_checkstack(self.state, SPARE_CELLS + 2) } == 0 {
                 self.truncate(0);
                 self.raise("stack overflow");
             }
-            self.room.set(top + SPARE_SLOTS + 2);
+            self.room.set(top + SPARE_CELLS + 2);
         }
         status == 0
     }
@@ -578,7 +578,7 @@ impl Stack<'_> {
 impl Stack<'_> {
     /// Raises the value at the top.
     pub fn raise_top(&self) -> ! {
-        self.slot(-1);
+        self.absolute(-1);
         // SAFETY: see the module; there is a value.
         unsafe { ffi::lua_error(self.state) }
     }
@@ -586,7 +586,7 @@ impl Stack<'_> {
     /// Raises a message, after the position of the caller.
     pub fn raise(&self, message: impl AsRef<[u8]>) -> ! {
         let message = message.as_ref();
-        // SAFETY: see the module; this takes at most five of the spare slots.
+        // SAFETY: see the module; this takes at most five of the spare cells.
         unsafe {
             ffi::luaL_where(self.state, 1);
             ffi::lua_pushlstring(self.state, message.as_ptr(), message.len());
@@ -598,7 +598,7 @@ impl Stack<'_> {
     /// Raises Lua's "bad argument" error.
     pub fn raise_argument(&self, argument: Index, message: &str) -> ! {
         let message = c_string(message.as_bytes());
-        // SAFETY: see the module; this takes only spare slots.
+        // SAFETY: see the module; this takes only spare cells.
         unsafe { ffi::luaL_argerror(self.state, argument, message.as_ptr()) }
     }
 

@@ -31,14 +31,14 @@ const MAX_RESPONSES: usize = 256;
 /// Names one connection of one driver, for ever: keys are not reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnectionKey {
-    slot: u32,
+    index: u32,
     generation: u32,
 }
 
 impl ConnectionKey {
     /// A small number no two connections alive at the same time share: an index for the caller's own tables.
     pub fn slot(self) -> usize {
-        self.slot as usize
+        self.index as usize
     }
 }
 
@@ -138,7 +138,7 @@ pub struct DriverStats {
     clippy::struct_excessive_bools,
     reason = "membership in two lists, three points passed once and a hint, all independent"
 )]
-struct Slot {
+struct Record {
     connection: Connection,
     generation: u32,
     /// Set until the handshake ends.
@@ -155,7 +155,7 @@ struct Slot {
     connected: bool,
     /// The driver itself closed it; the caller has yet to hear of it.
     closing: Option<CloseReason>,
-    /// The connection has nothing left to say; its slot goes as soon as its last event is given.
+    /// The connection has nothing left to say; its record goes as soon as its last event is given.
     drained: bool,
     /// An unreliable datagram was queued, and no timer has fired since.
     has_datagram: bool,
@@ -168,7 +168,7 @@ struct Slot {
 /// [`poll_transmit`](Self::poll_transmit) until `None`, then wait for a datagram or [`next_timeout`](Self::next_timeout).
 pub struct Driver {
     endpoint: Endpoint,
-    slots: Vec<Option<Box<Slot>>>,
+    records: Vec<Option<Box<Record>>>,
     timers: Timers,
     ready: VecDeque<u32>,
     dirty: VecDeque<u32>,
@@ -223,7 +223,7 @@ impl Driver {
         let endpoint = Endpoint::new(config::endpoint(&config, &rng), first, config.mtu_discovery, None);
         Self {
             endpoint,
-            slots: Vec::new(),
+            records: Vec::new(),
             timers: Timers::default(),
             ready: VecDeque::new(),
             dirty: VecDeque::new(),
@@ -296,8 +296,8 @@ impl Driver {
             &mut buffer,
         ) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
-                if let Some(slot) = self.slots.get_mut(handle.0).and_then(Option::as_mut) {
-                    slot.connection.handle_event(event);
+                if let Some(record) = self.records.get_mut(handle.0).and_then(Option::as_mut) {
+                    record.connection.handle_event(event);
                     self.touch(handle.0 as u32);
                 }
             }
@@ -317,19 +317,20 @@ impl Driver {
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
         while let Some(index) = self.timers.pop_due(now) {
-            let Some(slot) = self.slots[index as usize].as_mut() else {
+            let Some(record) = self.records[index as usize].as_mut() else {
                 continue;
             };
-            if slot.handshake_deadline.is_some_and(|deadline| deadline <= now) {
-                slot.handshake_deadline = None;
-                self.handshakes.end(&mut slot.handshake);
+            if record.handshake_deadline.is_some_and(|deadline| deadline <= now) {
+                record.handshake_deadline = None;
+                self.handshakes.end(&mut record.handshake);
                 self.stats.handshake_timeouts += 1;
-                slot.connection
+                record
+                    .connection
                     .close(now, VarInt::from_u32(0), Bytes::from_static(b"the handshake timed out"));
-                slot.closing = Some(CloseReason::HandshakeTimeout);
-            } else if slot.connection.poll_timeout().is_some_and(|at| at <= now) {
-                slot.has_datagram = false;
-                slot.connection.handle_timeout(now);
+                record.closing = Some(CloseReason::HandshakeTimeout);
+            } else if record.connection.poll_timeout().is_some_and(|at| at <= now) {
+                record.has_datagram = false;
+                record.connection.handle_timeout(now);
             } else {
                 // The heap held an earlier deadline of this connection.
                 self.rearm(index);
@@ -342,13 +343,13 @@ impl Driver {
     /// What happened next, if anything did. To be called until it gives `None` after datagrams or timeouts.
     pub fn poll_event(&mut self) -> Option<(ConnectionKey, Event)> {
         while let Some(&index) = self.ready.front() {
-            if let Some(found) = self.poll_slot(index) {
+            if let Some(found) = self.poll_record(index) {
                 return Some(found);
             }
             self.ready.pop_front();
-            if let Some(slot) = self.slots[index as usize].as_mut() {
-                slot.ready = false;
-                if slot.drained {
+            if let Some(record) = self.records[index as usize].as_mut() {
+                record.ready = false;
+                if record.drained {
                     self.remove(index);
                 }
             }
@@ -371,18 +372,18 @@ impl Driver {
 
     /// Raises a connection's windows to 64 MiB each way. For authenticated peers only: they can make this side hold as much.
     pub fn widen(&mut self, key: ConnectionKey) {
-        if let Some(slot) = self.slot(key) {
-            slot.connection.set_receive_window(WIDE_WINDOW_BYTES.into());
-            slot.connection.set_send_window(WIDE_WINDOW_BYTES.into());
-            self.mark_dirty(key.slot);
+        if let Some(record) = self.record(key) {
+            record.connection.set_receive_window(WIDE_WINDOW_BYTES.into());
+            record.connection.set_send_window(WIDE_WINDOW_BYTES.into());
+            self.mark_dirty(key.index);
         }
     }
 
     /// Sets how many written bytes a connection may hold unacknowledged. What it holds already stays.
     pub fn set_send_window(&mut self, key: ConnectionKey, bytes: u32) {
-        if let Some(slot) = self.slot(key) {
-            slot.connection.set_send_window(bytes.into());
-            self.mark_dirty(key.slot);
+        if let Some(record) = self.record(key) {
+            record.connection.set_send_window(bytes.into());
+            self.mark_dirty(key.index);
         }
     }
 
@@ -390,13 +391,13 @@ impl Driver {
     /// to `bytes` and tries an empty write on `stream`. The caller sets the window again afterwards.
     pub fn holds_less_than(&mut self, key: ConnectionKey, stream: StreamId, bytes: u32) -> bool {
         self.set_send_window(key, bytes);
-        self.slot(key)
-            .is_none_or(|slot| slot.connection.send_stream(stream).write(&[]).is_ok())
+        self.record(key)
+            .is_none_or(|record| record.connection.send_stream(stream).write(&[]).is_ok())
     }
 
     /// What a connection has measured; `None` before its first acknowledgement.
     pub fn path(&mut self, key: ConnectionKey) -> Option<Path> {
-        let stats = self.slot(key)?.connection.stats();
+        let stats = self.record(key)?.connection.stats();
         (stats.frame_rx.acks > 0).then_some(Path {
             rtt: stats.path.rtt,
             min_rtt: stats.path.min_rtt,
@@ -431,14 +432,14 @@ impl Driver {
 
     /// Opens a bidirectional stream, unless the peer allows no more at present ([`Event::Available`] will say when).
     pub fn open(&mut self, key: ConnectionKey) -> Option<StreamId> {
-        self.slot(key)?.connection.streams().open(Dir::Bi)
+        self.record(key)?.connection.streams().open(Dir::Bi)
     }
 
     /// Which streams are sent first when several have something: those of the highest priority. 0 unless it is set.
     pub fn set_priority(&mut self, key: ConnectionKey, stream: StreamId, priority: i32) {
-        if let Some(slot) = self.slot(key) {
+        if let Some(record) = self.record(key) {
             // A stream that is closed sends nothing.
-            let _ = slot.connection.send_stream(stream).set_priority(priority);
+            let _ = record.connection.send_stream(stream).set_priority(priority);
         }
     }
 
@@ -450,8 +451,8 @@ impl Driver {
         limit: usize,
         mut sink: impl FnMut(Bytes),
     ) -> Result<Read, StreamError> {
-        let slot = self.slot(key).ok_or(StreamError::ConnectionClosed)?;
-        let mut receive = slot.connection.recv_stream(stream);
+        let record = self.record(key).ok_or(StreamError::ConnectionClosed)?;
+        let mut receive = record.connection.recv_stream(stream);
         let mut chunks = receive.read(true).map_err(|_| StreamError::Closed)?;
         let mut left = limit;
         let outcome = loop {
@@ -470,7 +471,7 @@ impl Driver {
         };
         // Flow control credit that became due travels with this turn's flush.
         if chunks.finalize().should_transmit() {
-            self.mark_dirty(key.slot);
+            self.mark_dirty(key.index);
         }
         outcome
     }
@@ -485,9 +486,9 @@ impl Driver {
         let mut bytes = 0;
         let mut next = 0;
         let mut blocked = false;
-        let slot = self.slot(key).ok_or(StreamError::ConnectionClosed)?;
+        let record = self.record(key).ok_or(StreamError::ConnectionClosed)?;
         while next < chunks.len() && !blocked {
-            match slot.connection.send_stream(stream).write_chunks(&mut chunks[next..]) {
+            match record.connection.send_stream(stream).write_chunks(&mut chunks[next..]) {
                 Ok(written) => {
                     bytes += written.bytes;
                     next += written.chunks;
@@ -496,7 +497,7 @@ impl Driver {
             }
         }
         if bytes > 0 || blocked {
-            self.mark_dirty(key.slot);
+            self.mark_dirty(key.index);
         }
         Ok(Written {
             bytes,
@@ -508,15 +509,15 @@ impl Driver {
     pub fn write_slice(&mut self, key: ConnectionKey, stream: StreamId, data: &[u8]) -> Result<Written, StreamError> {
         let mut bytes = 0;
         let mut blocked = false;
-        let slot = self.slot(key).ok_or(StreamError::ConnectionClosed)?;
+        let record = self.record(key).ok_or(StreamError::ConnectionClosed)?;
         while bytes < data.len() && !blocked {
-            match slot.connection.send_stream(stream).write(&data[bytes..]) {
+            match record.connection.send_stream(stream).write(&data[bytes..]) {
                 Ok(written) => bytes += written,
                 Err(error) => blocked = write_error(&error)?,
             }
         }
         if bytes > 0 || blocked {
-            self.mark_dirty(key.slot);
+            self.mark_dirty(key.index);
         }
         Ok(Written {
             bytes,
@@ -529,18 +530,18 @@ impl Driver {
     /// # Errors
     /// It is given back if the peer takes none, it does not fit a packet, or too many wait.
     pub fn send_datagram(&mut self, key: ConnectionKey, payload: Bytes) -> Result<(), Bytes> {
-        let Some(slot) = self.slot(key) else {
+        let Some(record) = self.record(key) else {
             return Err(payload);
         };
-        let mut datagrams = slot.connection.datagrams();
+        let mut datagrams = record.connection.datagrams();
         let most = datagrams.max_size().map(|most| most.min(datagrams.send_buffer_space()));
         if most.is_none_or(|most| most < payload.len()) {
             return Err(payload);
         }
         // Whatever else goes wrong is a loss, which the caller allows for.
         let _ = datagrams.send(payload, true);
-        slot.has_datagram = true;
-        self.mark_dirty(key.slot);
+        record.has_datagram = true;
+        self.mark_dirty(key.index);
         Ok(())
     }
 
@@ -548,7 +549,7 @@ impl Driver {
     #[inline]
     pub fn poll_datagram(&mut self) -> Option<(ConnectionKey, Bytes)> {
         while let Some(&key) = self.with_datagrams.last() {
-            if let Some(payload) = self.slot(key).and_then(|slot| slot.connection.datagrams().recv()) {
+            if let Some(payload) = self.record(key).and_then(|record| record.connection.datagrams().recv()) {
                 return Some((key, payload));
             }
             self.with_datagrams.pop();
@@ -558,10 +559,10 @@ impl Driver {
 
     /// Ends the sending side of a stream after what was written. [`Event::Finished`] follows when all has arrived.
     pub fn finish(&mut self, key: ConnectionKey, stream: StreamId) -> Result<(), StreamError> {
-        let slot = self.slot(key).ok_or(StreamError::ConnectionClosed)?;
-        match slot.connection.send_stream(stream).finish() {
+        let record = self.record(key).ok_or(StreamError::ConnectionClosed)?;
+        match record.connection.send_stream(stream).finish() {
             Ok(()) => {
-                self.mark_dirty(key.slot);
+                self.mark_dirty(key.index);
                 Ok(())
             }
             Err(FinishError::Stopped(code)) => Err(StreamError::Peer(code.into_inner())),
@@ -571,46 +572,51 @@ impl Driver {
 
     /// Gives up the sending side of a stream.
     pub fn reset(&mut self, key: ConnectionKey, stream: StreamId, code: u32) {
-        if let Some(slot) = self.slot(key)
-            && slot
+        if let Some(record) = self.record(key)
+            && record
                 .connection
                 .send_stream(stream)
                 .reset(VarInt::from_u32(code))
                 .is_ok()
         {
-            self.mark_dirty(key.slot);
+            self.mark_dirty(key.index);
         }
     }
 
     /// Gives up the receiving side of a stream: the peer is told to stop, what has arrived is discarded.
     pub fn stop(&mut self, key: ConnectionKey, stream: StreamId, code: u32) {
-        if let Some(slot) = self.slot(key)
-            && slot.connection.recv_stream(stream).stop(VarInt::from_u32(code)).is_ok()
+        if let Some(record) = self.record(key)
+            && record
+                .connection
+                .recv_stream(stream)
+                .stop(VarInt::from_u32(code))
+                .is_ok()
         {
-            self.mark_dirty(key.slot);
+            self.mark_dirty(key.index);
         }
     }
 
     /// Closes a connection at once; data not yet acknowledged may not arrive. No event follows.
     pub fn close(&mut self, now: Instant, key: ConnectionKey, code: u32, reason: &str) {
-        if let Some(slot) = self.slot(key) {
-            slot.over = true;
-            slot.connection
+        if let Some(record) = self.record(key) {
+            record.over = true;
+            record
+                .connection
                 .close(now, VarInt::from_u32(code), Bytes::copy_from_slice(reason.as_bytes()));
-            self.touch(key.slot);
+            self.touch(key.index);
         }
     }
 
     /// Whether all data written on any stream of the connection has been acknowledged; `true` when the connection is gone.
     pub fn is_flushed(&mut self, key: ConnectionKey) -> bool {
-        self.slot(key)
-            .is_none_or(|slot| slot.connection.streams().send_streams() == 0)
+        self.record(key)
+            .is_none_or(|record| record.connection.streams().send_streams() == 0)
     }
 
     /// The certificates the peer presented, its own first. Empty before [`Event::Connected`] and for a peer without.
     pub fn peer_certificates(&mut self, key: ConnectionKey) -> Vec<CertificateDer<'static>> {
-        self.slot(key)
-            .and_then(|slot| slot.connection.crypto_session().peer_identity())
+        self.record(key)
+            .and_then(|record| record.connection.crypto_session().peer_identity())
             .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())
             .map(|certificates| *certificates)
             .unwrap_or_default()
@@ -618,24 +624,24 @@ impl Driver {
 
     /// The application protocol agreed on in the handshake.
     pub fn alpn(&mut self, key: ConnectionKey) -> Option<Vec<u8>> {
-        let data = self.slot(key)?.connection.crypto_session().handshake_data()?;
+        let data = self.record(key)?.connection.crypto_session().handshake_data()?;
         data.downcast::<HandshakeData>().ok()?.protocol
     }
 
     /// The peer's address at present.
     pub fn remote(&mut self, key: ConnectionKey) -> Option<SocketAddr> {
-        Some(self.slot(key)?.connection.remote_address())
+        Some(self.record(key)?.connection.remote_address())
     }
 
     /// The largest UDP payload the path is known to carry.
     pub fn mtu(&mut self, key: ConnectionKey) -> Option<u16> {
-        Some(self.slot(key)?.connection.current_mtu())
+        Some(self.record(key)?.connection.current_mtu())
     }
 
     /// Whether this side opened the stream.
     pub fn is_local_stream(&mut self, key: ConnectionKey, stream: StreamId) -> bool {
-        self.slot(key)
-            .is_some_and(|slot| stream.initiator() == slot.connection.side())
+        self.record(key)
+            .is_some_and(|record| stream.initiator() == record.connection.side())
     }
 
     /// Connections in any state, closing ones included.
@@ -664,21 +670,21 @@ impl Driver {
         }
         while let Some(index) = self.dirty.pop_front() {
             let live = self.endpoint_events(index);
-            let Some(slot) = self.slots[index as usize].as_mut() else {
+            let Some(record) = self.records[index as usize].as_mut() else {
                 continue;
             };
             if !live {
-                slot.dirty = false;
+                record.dirty = false;
                 continue;
             }
-            let fitting = MAX_TRAIN_BYTES / usize::from(slot.connection.current_mtu());
+            let fitting = MAX_TRAIN_BYTES / usize::from(record.connection.current_mtu());
             let train = self.config.limits.max_train.clamp(1, fitting.max(1));
-            if let Some(transmit) = slot.connection.poll_transmit(now, train, buffer) {
+            if let Some(transmit) = record.connection.poll_transmit(now, train, buffer) {
                 buffer.truncate(transmit.size);
                 // A packet that is half empty has taken all there is. Asking again would cost a third as much as making it.
                 let is_short = transmit.size < SHORT_PACKET_BYTES && transmit.segment_size.is_none();
-                if std::mem::take(&mut slot.has_datagram) && is_short {
-                    slot.dirty = false;
+                if std::mem::take(&mut record.has_datagram) && is_short {
+                    record.dirty = false;
                     self.rearm(index);
                 } else {
                     self.dirty.push_back(index);
@@ -692,7 +698,7 @@ impl Driver {
                     return Some(transmit);
                 }
             } else {
-                slot.dirty = false;
+                record.dirty = false;
                 self.rearm(index);
             }
         }
@@ -700,40 +706,40 @@ impl Driver {
     }
 
     /// One event of one connection, or `None` when it has no more.
-    fn poll_slot(&mut self, index: u32) -> Option<(ConnectionKey, Event)> {
+    fn poll_record(&mut self, index: u32) -> Option<(ConnectionKey, Event)> {
         loop {
-            let slot = self.slots[index as usize].as_mut()?;
+            let record = self.records[index as usize].as_mut()?;
             let key = ConnectionKey {
-                slot: index,
-                generation: slot.generation,
+                index,
+                generation: record.generation,
             };
-            if slot.connected
-                && !slot.over
-                && let Some(stream) = slot.connection.streams().accept(Dir::Bi)
+            if record.connected
+                && !record.over
+                && let Some(stream) = record.connection.streams().accept(Dir::Bi)
             {
                 return Some((key, Event::Opened(stream)));
             }
-            if let Some(reason) = slot.closing.take()
-                && !slot.over
+            if let Some(reason) = record.closing.take()
+                && !record.over
             {
-                slot.over = true;
+                record.over = true;
                 return Some((key, Event::Closed(reason)));
             }
-            let event = match slot.connection.poll()? {
+            let event = match record.connection.poll()? {
                 quinn_proto::Event::Connected => {
-                    slot.connected = true;
-                    slot.handshake_deadline = None;
-                    self.handshakes.end(&mut slot.handshake);
+                    record.connected = true;
+                    record.handshake_deadline = None;
+                    self.handshakes.end(&mut record.handshake);
                     self.stats.connected += 1;
                     Event::Connected
                 }
                 quinn_proto::Event::ConnectionLost { reason } => {
-                    if slot.over {
+                    if record.over {
                         continue;
                     }
-                    slot.over = true;
-                    slot.handshake_deadline = None;
-                    self.handshakes.end(&mut slot.handshake);
+                    record.over = true;
+                    record.handshake_deadline = None;
+                    self.handshakes.end(&mut record.handshake);
                     self.stats.lost += 1;
                     Event::Closed(reason.into())
                 }
@@ -754,7 +760,7 @@ impl Driver {
                 }
                 quinn_proto::Event::HandshakeDataReady | quinn_proto::Event::DatagramsUnblocked => continue,
             };
-            if slot.over && !matches!(event, Event::Closed(_)) {
+            if record.over && !matches!(event, Event::Closed(_)) {
                 continue;
             }
             return Some((key, event));
@@ -812,12 +818,12 @@ impl Driver {
     ) -> ConnectionKey {
         debug_assert_eq!(connection.side() == Side::Server, handshake.is_some());
         let index = u32::try_from(handle.0).expect("invariant: fewer connections than 2^32");
-        if self.slots.len() <= handle.0 {
-            self.slots.resize_with(handle.0 + 1, || None);
+        if self.records.len() <= handle.0 {
+            self.records.resize_with(handle.0 + 1, || None);
         }
         self.generation = self.generation.wrapping_add(1);
         self.connections += 1;
-        self.slots[handle.0] = Some(Box::new(Slot {
+        self.records[handle.0] = Some(Box::new(Record {
             connection,
             generation: self.generation,
             handshake_deadline: Some(now + self.config.limits.handshake_timeout),
@@ -832,62 +838,62 @@ impl Driver {
         }));
         self.touch(index);
         ConnectionKey {
-            slot: index,
+            index,
             generation: self.generation,
         }
     }
 
     /// The connection `key` names, unless it is over.
-    fn slot(&mut self, key: ConnectionKey) -> Option<&mut Slot> {
-        let slot = self.slots.get_mut(key.slot as usize)?.as_deref_mut()?;
-        (slot.generation == key.generation && !slot.over).then_some(slot)
+    fn record(&mut self, key: ConnectionKey) -> Option<&mut Record> {
+        let record = self.records.get_mut(key.index as usize)?.as_deref_mut()?;
+        (record.generation == key.generation && !record.over).then_some(record)
     }
 
     /// The connection may have events and something to send.
     fn touch(&mut self, index: u32) {
-        if let Some(slot) = self.slots[index as usize].as_mut()
-            && !slot.ready
+        if let Some(record) = self.records[index as usize].as_mut()
+            && !record.ready
         {
-            slot.ready = true;
+            record.ready = true;
             self.ready.push_back(index);
         }
         self.mark_dirty(index);
     }
 
     fn mark_dirty(&mut self, index: u32) {
-        if let Some(slot) = self.slots[index as usize].as_mut()
-            && !slot.dirty
+        if let Some(record) = self.records[index as usize].as_mut()
+            && !record.dirty
         {
-            slot.dirty = true;
+            record.dirty = true;
             self.dirty.push_back(index);
         }
     }
 
     /// Carries messages between a connection and the endpoint. `false` when the connection has nothing left to do.
     fn endpoint_events(&mut self, index: u32) -> bool {
-        let Some(slot) = self.slots[index as usize].as_mut() else {
+        let Some(record) = self.records[index as usize].as_mut() else {
             return false;
         };
-        while let Some(event) = slot.connection.poll_endpoint_events() {
+        while let Some(event) = record.connection.poll_endpoint_events() {
             if event.is_drained() {
-                slot.drained = true;
+                record.drained = true;
             } else if let Some(event) = self.endpoint.handle_event(ConnectionHandle(index as usize), event) {
-                slot.connection.handle_event(event);
+                record.connection.handle_event(event);
             }
         }
-        if slot.drained && !slot.ready {
+        if record.drained && !record.ready {
             self.remove(index);
             return false;
         }
-        !slot.drained
+        !record.drained
     }
 
     /// Forgets a drained connection. Only now may the endpoint reuse its handle.
     fn remove(&mut self, index: u32) {
-        let Some(mut slot) = self.slots[index as usize].take() else {
+        let Some(mut record) = self.records[index as usize].take() else {
             return;
         };
-        self.handshakes.end(&mut slot.handshake);
+        self.handshakes.end(&mut record.handshake);
         self.connections -= 1;
         self.timers.disarm(index);
         let answer = self
@@ -897,11 +903,11 @@ impl Driver {
     }
 
     fn rearm(&mut self, index: u32) {
-        let Some(slot) = self.slots[index as usize].as_mut() else {
+        let Some(record) = self.records[index as usize].as_mut() else {
             return;
         };
-        let timeout = slot.connection.poll_timeout();
-        let at = match (timeout, slot.handshake_deadline) {
+        let timeout = record.connection.poll_timeout();
+        let at = match (timeout, record.handshake_deadline) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };

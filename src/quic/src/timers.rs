@@ -8,12 +8,12 @@ use std::time::Instant;
 
 const ABSENT: u32 = u32::MAX;
 
-/// At most one deadline for each slot, which is a small number of the caller's.
+/// At most one deadline for each timer, which is a small number of the caller's.
 #[derive(Debug, Default)]
 pub struct Timers {
     /// Binary heap by deadline.
     heap: Vec<(Instant, u32)>,
-    /// Slot to place in the heap, or `ABSENT`.
+    /// Timer to place in the heap, or `ABSENT`.
     places: Vec<u32>,
 }
 
@@ -24,16 +24,16 @@ impl Timers {
         self.heap.first().map(|&(at, _)| at)
     }
 
-    /// Makes sure that `slot` comes up at `at` or before.
-    pub(crate) fn arm(&mut self, slot: u32, at: Instant) {
-        if self.places.len() <= slot as usize {
-            self.places.resize(slot as usize + 1, ABSENT);
+    /// Makes sure that `timer` comes up at `at` or before.
+    pub(crate) fn arm(&mut self, timer: u32, at: Instant) {
+        if self.places.len() <= timer as usize {
+            self.places.resize(timer as usize + 1, ABSENT);
         }
-        let place = self.places[slot as usize];
+        let place = self.places[timer as usize];
         if place == ABSENT {
             let place = self.heap.len();
-            self.heap.push((at, slot));
-            self.places[slot as usize] = place as u32;
+            self.heap.push((at, timer));
+            self.places[timer as usize] = place as u32;
             self.up(place);
         } else if at < self.heap[place as usize].0 {
             self.heap[place as usize].0 = at;
@@ -41,22 +41,22 @@ impl Timers {
         }
     }
 
-    /// Sets or removes the deadline of `slot`, exactly.
-    pub fn set(&mut self, slot: u32, at: Option<Instant>) {
-        let place = self.places.get(slot as usize).filter(|place| **place != ABSENT);
+    /// Sets or removes the deadline of `timer`, exactly.
+    pub fn set(&mut self, timer: u32, at: Option<Instant>) {
+        let place = self.places.get(timer as usize).filter(|place| **place != ABSENT);
         match (at, place.map(|place| *place as usize)) {
             (Some(at), Some(place)) if self.heap[place].0 < at => {
                 self.heap[place].0 = at;
                 self.down(place);
             }
-            (Some(at), _) => self.arm(slot, at),
-            (None, _) => self.disarm(slot),
+            (Some(at), _) => self.arm(timer, at),
+            (None, _) => self.disarm(timer),
         }
     }
 
-    /// Forgets `slot`.
-    pub(crate) fn disarm(&mut self, slot: u32) {
-        let Some(&place) = self.places.get(slot as usize) else {
+    /// Forgets `timer`.
+    pub(crate) fn disarm(&mut self, timer: u32) {
+        let Some(&place) = self.places.get(timer as usize) else {
             return;
         };
         if place != ABSENT {
@@ -64,20 +64,20 @@ impl Timers {
         }
     }
 
-    /// Takes out one slot whose entry is due at `now`.
+    /// Takes out one timer whose entry is due at `now`.
     #[inline]
     pub fn pop_due(&mut self, now: Instant) -> Option<u32> {
-        let &(at, slot) = self.heap.first()?;
+        let &(at, timer) = self.heap.first()?;
         if at > now {
             return None;
         }
         self.remove(0);
-        Some(slot)
+        Some(timer)
     }
 
     fn remove(&mut self, place: usize) {
-        let (_, slot) = self.heap.swap_remove(place);
-        self.places[slot as usize] = ABSENT;
+        let (_, timer) = self.heap.swap_remove(place);
+        self.places[timer as usize] = ABSENT;
         if place < self.heap.len() {
             self.places[self.heap[place].1 as usize] = place as u32;
             self.down(place);
@@ -140,7 +140,7 @@ mod tests {
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
-            (0..24_u32, 0..200_u64).prop_map(|(slot, at)| Step::Arm(slot, at)),
+            (0..24_u32, 0..200_u64).prop_map(|(timer, at)| Step::Arm(timer, at)),
             (0..24_u32).prop_map(Step::Disarm),
             (0..40_u64).prop_map(Step::Advance),
         ]
@@ -161,21 +161,21 @@ mod tests {
             let mut model: BTreeMap<u32, u64> = BTreeMap::new();
             for step in steps {
                 match step {
-                    Step::Arm(slot, after) => {
+                    Step::Arm(timer, after) => {
                         let at = now + after;
-                        timers.arm(slot, base + Duration::from_millis(at));
-                        let held = model.entry(slot).or_insert(at);
+                        timers.arm(timer, base + Duration::from_millis(at));
+                        let held = model.entry(timer).or_insert(at);
                         *held = at.min(*held);
                     }
-                    Step::Disarm(slot) => {
-                        timers.disarm(slot);
-                        model.remove(&slot);
+                    Step::Disarm(timer) => {
+                        timers.disarm(timer);
+                        model.remove(&timer);
                     }
                     Step::Advance(by) => {
                         now += by;
                         let mut last = 0;
-                        while let Some(slot) = timers.pop_due(base + Duration::from_millis(now)) {
-                            let at = model.remove(&slot).expect("armed");
+                        while let Some(timer) = timers.pop_due(base + Duration::from_millis(now)) {
+                            let at = model.remove(&timer).expect("armed");
                             prop_assert!(at <= now && at >= last);
                             last = at;
                         }

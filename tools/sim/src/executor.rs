@@ -30,7 +30,7 @@ type Ready = Arc<Mutex<VecDeque<Arc<Flag>>>>;
 
 /// One task's waker.
 struct Flag {
-    slot: usize,
+    index: usize,
     queued: AtomicBool,
     ready: Ready,
 }
@@ -56,7 +56,7 @@ struct Entry {
 /// All tasks.
 #[derive(Default)]
 pub(crate) struct Executor {
-    slots: Vec<Option<Entry>>,
+    entries: Vec<Option<Entry>>,
     free: Vec<usize>,
     ready: Ready,
     /// Ready tasks of frozen nodes, by node.
@@ -70,17 +70,17 @@ pub(crate) struct Executor {
 impl Executor {
     /// Adds a task of a node. It is ready.
     pub(crate) fn spawn(&mut self, node: usize, task: Task) {
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(None);
-            self.slots.len() - 1
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(None);
+            self.entries.len() - 1
         });
         let flag = Arc::new(Flag {
-            slot,
+            index,
             queued: AtomicBool::new(false),
             ready: Arc::clone(&self.ready),
         });
         Arc::clone(&flag).wake();
-        self.slots[slot] = Some(Entry { node, flag, task });
+        self.entries[index] = Some(Entry { node, flag, task });
     }
 
     /// Takes the next ready task that is not frozen, and says whose it is.
@@ -96,29 +96,29 @@ impl Executor {
                 }
                 ready.pop_front()?
             };
-            // A waker may outlive its task, and the slot may have another by now.
-            let Some(entry) = self.slots[flag.slot]
+            // A waker may outlive its task, and the index may have another by now.
+            let Some(entry) = self.entries[flag.index]
                 .as_ref()
                 .filter(|entry| Arc::ptr_eq(&entry.flag, &flag))
             else {
                 continue;
             };
-            let (slot, node) = (flag.slot, entry.node);
+            let (index, node) = (flag.index, entry.node);
             if let Some(frozen) = self.frozen.get_mut(&node) {
                 frozen.push(flag);
                 continue;
             }
             flag.queued.store(false, Ordering::Relaxed);
-            return Some((slot, node));
+            return Some((index, node));
         }
     }
 
     /// Polls the next ready task, if there is one. `Err`: its node died under it; the caller buries the node.
     pub(crate) fn poll_one(&mut self) -> Result<bool, usize> {
-        let Some((slot, node)) = self.next() else {
+        let Some((index, node)) = self.next() else {
             return Ok(false);
         };
-        let entry = self.slots[slot].as_mut().expect("invariant: a ready task is there");
+        let entry = self.entries[index].as_mut().expect("invariant: a ready task is there");
         crate::log::NODE.set(node);
         let waker = Waker::from(Arc::clone(&entry.flag));
         let mut context = Context::from_waker(&waker);
@@ -130,7 +130,7 @@ impl Executor {
         }
         match polled {
             Ok(Poll::Pending) => {}
-            Ok(Poll::Ready(())) => self.remove(slot),
+            Ok(Poll::Ready(())) => self.remove(index),
             Err(cause) if cause.is::<Crashed>() => return Err(node),
             Err(cause) => resume_unwind(cause),
         }
@@ -140,9 +140,9 @@ impl Executor {
     /// Drops every task of a node.
     pub(crate) fn kill(&mut self, node: usize) {
         self.frozen.remove(&node);
-        for slot in 0..self.slots.len() {
-            if self.slots[slot].as_ref().is_some_and(|entry| entry.node == node) {
-                self.remove(slot);
+        for index in 0..self.entries.len() {
+            if self.entries[index].as_ref().is_some_and(|entry| entry.node == node) {
+                self.remove(index);
             }
         }
     }
@@ -159,10 +159,10 @@ impl Executor {
         ready.extend(stalled);
     }
 
-    fn remove(&mut self, slot: usize) {
+    fn remove(&mut self, index: usize) {
         // Freed before the task is dropped: what it drops may wake others, none of which is this one.
-        let entry = self.slots[slot].take();
-        self.free.push(slot);
+        let entry = self.entries[index].take();
+        self.free.push(index);
         drop(entry);
     }
 }

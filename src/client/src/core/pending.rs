@@ -4,18 +4,18 @@ use slab::Slab;
 
 /// A table of unanswered requests.
 ///
-/// An id consists of a slot (low 32 bits) and a generation (high 32 bits) that changes whenever the slot is reused. A late reply to an
+/// An id consists of an index (low 32 bits) and a generation (high 32 bits) that changes whenever the index is reused. A late reply to an
 /// abandoned request therefore matches nothing. A generation repeats only after 2³² insertions.
 #[derive(Debug)]
 pub struct Pending<T> {
-    slots: Slab<(u32, T)>,
+    slab: Slab<(u32, T)>,
     generation: u32,
 }
 
 impl<T> Default for Pending<T> {
     fn default() -> Self {
         Self {
-            slots: Slab::new(),
+            slab: Slab::new(),
             generation: 0,
         }
     }
@@ -24,21 +24,21 @@ impl<T> Default for Pending<T> {
 impl<T> Pending<T> {
     /// The id that the next [`Pending::insert`] will return.
     pub fn next_id(&self) -> u64 {
-        let slot = self.slots.vacant_key() as u32;
-        u64::from(self.generation) << 32 | u64::from(slot)
+        let index = self.slab.vacant_key() as u32;
+        u64::from(self.generation) << 32 | u64::from(index)
     }
 
     /// Adds a request and returns its id.
     pub fn insert(&mut self, request: T) -> u64 {
         let id = self.next_id();
-        self.slots.insert((self.generation, request));
+        self.slab.insert((self.generation, request));
         self.generation = self.generation.wrapping_add(1);
         id
     }
 
     /// The request with this id, if it is still pending.
     pub fn get_mut(&mut self, id: u64) -> Option<&mut T> {
-        match self.slots.get_mut(slot_of(id)) {
+        match self.slab.get_mut(index_of(id)) {
             Some((generation, request)) if *generation == generation_of(id) => Some(request),
             _ => None,
         }
@@ -47,26 +47,26 @@ impl<T> Pending<T> {
     /// Removes and returns the request with this id, if it is still pending.
     pub fn remove(&mut self, id: u64) -> Option<T> {
         self.get_mut(id)?;
-        Some(self.slots.remove(slot_of(id)).1)
+        Some(self.slab.remove(index_of(id)).1)
     }
 
     /// All requests.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.slots.iter_mut().map(|(_, (_, request))| request)
+        self.slab.iter_mut().map(|(_, (_, request))| request)
     }
 
     /// The number of pending requests.
     pub fn len(&self) -> usize {
-        self.slots.len()
+        self.slab.len()
     }
 
     /// Whether no request is pending.
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.slab.is_empty()
     }
 }
 
-const fn slot_of(id: u64) -> usize {
+const fn index_of(id: u64) -> usize {
     id as u32 as usize
 }
 
@@ -105,11 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn a_late_reply_finds_nothing_even_when_the_slot_is_in_use_again() {
+    fn a_late_reply_finds_nothing_even_when_the_index_is_in_use_again() {
         let mut pending = Pending::default();
         let first = pending.insert("first");
         assert_eq!(pending.remove(first), Some("first"));
-        assert_eq!(pending.next_id() as u32, first as u32, "the slot is used again");
+        assert_eq!(pending.next_id() as u32, first as u32, "the index is used again");
         let second = pending.insert("second");
         assert_eq!(pending.get_mut(first), None);
         assert_eq!(pending.remove(first), None);

@@ -64,7 +64,7 @@ impl Answer {
     }
 }
 
-/// Makes part of a reply fit for retention: a short one is copied, so that it does not pin the whole buffer.
+/// Makes part of a reply fit for retention: a short one is copied, so that it does not retain the whole buffer.
 pub(crate) fn keep(part: &Bytes) -> Bytes {
     if part.len() < COPY_BELOW_BYTES {
         Bytes::copy_from_slice(part)

@@ -31,12 +31,12 @@ const CLOSING: Duration = Duration::from_secs(1);
 /// The sessions of one client, by shard.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    shards: Mutex<BTreeMap<u16, Arc<Slot>>>,
+    shards: Mutex<BTreeMap<u16, Arc<SessionCell>>>,
 }
 
 /// The session in one shard.
 #[derive(Debug, Default)]
-struct Slot {
+struct SessionCell {
     session: Mutex<Option<WriteSession>>,
     /// Held by whoever opens a session.
     opening: Arc<tokio::sync::Mutex<()>>,
@@ -55,7 +55,7 @@ enum Begun {
 
 /// The number of a write; given back when it is dropped.
 struct Number {
-    slot: Arc<Slot>,
+    cell: Arc<SessionCell>,
     session: Session,
 }
 
@@ -80,16 +80,16 @@ impl From<Error> for Unanswered {
 }
 
 impl Sessions {
-    fn slot(&self, shard: u16) -> Arc<Slot> {
+    fn of_shard(&self, shard: u16) -> Arc<SessionCell> {
         let mut shards = self.shards.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(shards.entry(shard).or_default())
     }
 
     /// Closes every session, as far as that is possible at once. What is not closed expires.
     pub(crate) async fn close(&self, inner: &Arc<Inner>) {
-        let slots = std::mem::take(&mut *self.shards.lock().unwrap_or_else(PoisonError::into_inner));
-        let closings = slots.into_iter().filter_map(|(shard, slot)| {
-            let id = slot.session().take()?.id();
+        let cells = std::mem::take(&mut *self.shards.lock().unwrap_or_else(PoisonError::into_inner));
+        let closings = cells.into_iter().filter_map(|(shard, cell)| {
+            let id = cell.session().take()?.id();
             let close = Operation::CloseSession(ShardSession { id, shard });
             Some(inner.call(To::Shard(shard), close, RequestOptions::default(), None, Some(CLOSING)))
         });
@@ -98,7 +98,7 @@ impl Sessions {
     }
 }
 
-impl Slot {
+impl SessionCell {
     fn session(&self) -> MutexGuard<'_, Option<WriteSession>> {
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -108,7 +108,7 @@ impl Slot {
             None => Begun::Closed,
             Some(session) => session.begin(count).map_or(Begun::Full, |session| {
                 Begun::Numbered(Number {
-                    slot: Arc::clone(self),
+                    cell: Arc::clone(self),
                     session,
                 })
             }),
@@ -134,7 +134,7 @@ impl Slot {
 impl Number {
     /// The option for the next attempt.
     fn again(&self) -> Session {
-        match &*self.slot.session() {
+        match &*self.cell.session() {
             Some(session) if session.id() == self.session.id => session.again(&self.session),
             _ => self.session,
         }
@@ -143,12 +143,12 @@ impl Number {
 
 impl Drop for Number {
     fn drop(&mut self) {
-        if let Some(session) = &mut *self.slot.session()
+        if let Some(session) = &mut *self.cell.session()
             && session.id() == self.session.id
         {
             session.end(&self.session);
         }
-        self.slot.freed.notify_waiters();
+        self.cell.freed.notify_waiters();
     }
 }
 
@@ -168,7 +168,7 @@ impl Inner {
         allowed: Duration,
         unfinished: impl Fn(&Answer) -> Option<Unfinished>,
     ) -> Result<Answer, Unanswered> {
-        let (slot, to) = (sessions.slot(shard), To::Shard(shard));
+        let (cell, to) = (sessions.of_shard(shard), To::Shard(shard));
         let start = Instant::now();
         let deadline = start + allowed;
         let in_time = || NotSent::Timeout { after: allowed };
@@ -182,18 +182,18 @@ impl Inner {
         self.budget.deposit();
         loop {
             if number.is_none() && opening.is_none() {
-                let mut freed = std::pin::pin!(slot.freed.notified());
+                let mut freed = std::pin::pin!(cell.freed.notified());
                 freed.as_mut().enable();
-                match slot.begin(count) {
+                match cell.begin(count) {
                     Begun::Numbered(begun) => number = Some(begun),
                     Begun::Full => {
                         before(deadline, freed).await.ok_or_else(|| Error::from(in_time()))?;
                         continue;
                     }
                     Begun::Closed => {
-                        let lock = Arc::clone(&slot.opening).lock_owned();
+                        let lock = Arc::clone(&cell.opening).lock_owned();
                         let guard = before(deadline, lock).await.ok_or_else(|| Error::from(in_time()))?;
-                        if slot.session().is_none() {
+                        if cell.session().is_none() {
                             opening = Some((guard, self.session_id()?));
                         }
                         continue;
@@ -206,7 +206,7 @@ impl Inner {
                 let (len, plain) = (request_len(&open), RequestOptions::default());
                 match self.try_once(to, &attempts, open, len, plain, times, allowed).await {
                     Ok(_) => {
-                        slot.opened(*id);
+                        cell.opened(*id);
                         opening = None;
                         continue;
                     }
@@ -239,7 +239,7 @@ impl Inner {
                 let id = sent.session.id;
                 let expired = matches!(failure.error, Error::Rejected(Rejected::SessionExpired));
                 if expired {
-                    slot.expired(id);
+                    cell.expired(id);
                 }
                 if expired && doubt.is_none() && partial.is_none() && !reopened {
                     reopened = true;

@@ -217,9 +217,9 @@ impl Writer {
     /// If the sequence is not in flight.
     pub fn completed(&mut self, sequence: u64) {
         let position = sequence.checked_sub(self.durable_up_to + 1);
-        let slot = position.and_then(|position| self.in_flight.get_mut(position as usize));
-        let slot = slot.expect("a sequence was completed that is not in flight");
-        *slot = true;
+        let flag = position.and_then(|position| self.in_flight.get_mut(position as usize));
+        let flag = flag.expect("a sequence was completed that is not in flight");
+        *flag = true;
         while self.in_flight.front() == Some(&true) {
             self.in_flight.pop_front();
             self.durable_up_to += 1;

@@ -56,18 +56,18 @@ impl Shard {
                     (draft.database, draft.position) = (atomic.database, 1);
                     let (mut added, mut freed) = ((0, 0), (0, 0));
                     let is_aborted = draft.run(txn.program).1.is_some();
-                    for slot in draft.slots.iter().filter(|slot| slot.is_modified() && !is_aborted) {
-                        if slot.entry.is_some() {
-                            added = (added.0 + slot.cost(self), added.1 + 1);
+                    for row in draft.rows.iter().filter(|row| row.is_modified() && !is_aborted) {
+                        if row.entry.is_some() {
+                            added = (added.0 + row.cost(self), added.1 + 1);
                         }
-                        if let Some(entry) = slot.stored {
+                        if let Some(entry) = row.stored {
                             freed = (freed.0 + self.store.cost(entry), freed.1 + 1);
                         }
                     }
                     (need.bytes, need.records) =
                         (added.0.saturating_sub(freed.0), u64::saturating_sub(added.1, freed.1));
                     need.by_database[usize::from(atomic.database)] = need.bytes;
-                    need.spared.extend(draft.slots.iter().map(|slot| slot.hash));
+                    need.spared.extend(draft.rows.iter().map(|row| row.hash));
                 }
                 Request::Effects(_) => (need.bytes, need.records) = (atomic.max_cost(), atomic.max_records()),
                 Request::DeletePrefix(_) => {}

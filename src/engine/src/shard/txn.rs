@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use generation_proto::txn::Abort;
 
-use self::draft::{Draft, Slot, Value};
+use self::draft::{Draft, Row, Value};
 use super::rules::{Delta, numbers};
 use super::undo::Stamp;
 use super::{Change, ChangeKind, Shard, Tell, view_digest};
@@ -37,8 +37,8 @@ impl Shard {
     pub fn read_txn(&mut self, txn: &Txn<'_>, now_ms: u64) -> (Answer, Option<Victim>) {
         let mut draft = Draft::new(self, txn.into(), now_ms.max(self.time_ms), usize::MAX);
         let (writer, fault) = draft.run(txn.program);
-        let (slots, due) = (draft.slots, draft.due);
-        self.note_reads(&slots);
+        let (rows, due) = (draft.rows, draft.due);
+        self.note_reads(&rows);
         let answer = match fault {
             None => Answer::of_txn(Version::ABSENT, writer),
             Some(abort) => Answer::of_abort(abort, writer),
@@ -54,14 +54,14 @@ impl Shard {
         let (writer, fault) = draft.run(txn.program);
         let fault = fault.or_else(|| {
             let step = draft.last_writer;
-            self.refuses(&draft.slots).map(|reason| Abort { step, reason })
+            self.refuses(&draft.rows).map(|reason| Abort { step, reason })
         });
-        let (slots, position, copied) = (draft.slots, draft.position, draft.copied);
+        let (rows, position, copied) = (draft.rows, draft.position, draft.copied);
         self.copied_bytes += copied;
-        self.note_reads(&slots);
+        self.note_reads(&rows);
         match fault {
             None => {
-                let version = self.commit(slots, position, tell);
+                let version = self.commit(rows, position, tell);
                 Some(Answer::of_txn(version, writer))
             }
             Some(Abort {
@@ -71,7 +71,7 @@ impl Shard {
             Some(abort @ Abort { reason, .. }) => {
                 self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
                 if active(Mutant::AbortCommitted) {
-                    self.commit(slots, position, tell);
+                    self.commit(rows, position, tell);
                 }
                 Some(Answer::of_abort(abort, writer))
             }
@@ -84,8 +84,8 @@ impl Shard {
         for mut unit in effects.units() {
             let mut draft = Draft::new(self, Bounds::NONE, self.time_ms, usize::MAX);
             let fault = unit.try_for_each(|effect| draft.restore(&effect)).err();
-            let (slots, position) = (draft.slots, draft.position);
-            if let Some(reason) = fault.or_else(|| self.refuses(&slots)) {
+            let (rows, position) = (draft.rows, draft.position);
+            if let Some(reason) = fault.or_else(|| self.refuses(&rows)) {
                 self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
                 return (
                     Answer::of_procedure(version, applied, Some(reason), effects.reply),
@@ -93,18 +93,18 @@ impl Shard {
                 );
             }
             let tell = |change: Change<'_>| tell.iter_mut().for_each(|tell| tell(change));
-            version = version.max(self.commit(slots, position, tell));
+            version = version.max(self.commit(rows, position, tell));
             applied += 1;
         }
         (Answer::of_procedure(version, applied, None, effects.reply), true)
     }
 
     /// Counts the entries that were only read as used.
-    pub(super) fn note_reads(&mut self, slots: &[Slot<'_>]) {
-        for slot in slots.iter().filter(|slot| slot.changed.is_absent()) {
-            let live = slot.stored.filter(|_| slot.was_live);
-            if slot.is_read {
-                self.in_database(slot.database, |shard| _ = shard.count_lookup(live));
+    pub(super) fn note_reads(&mut self, rows: &[Row<'_>]) {
+        for row in rows.iter().filter(|row| row.changed.is_absent()) {
+            let live = row.stored.filter(|_| row.was_live);
+            if row.is_read {
+                self.in_database(row.database, |shard| _ = shard.count_lookup(live));
             } else if let Some(entry) = live {
                 self.store.touch(entry);
             }
@@ -112,17 +112,17 @@ impl Shard {
     }
 
     /// Why the net effect of a draft does not fit, if it does not. What does not grow is never refused.
-    fn refuses(&self, slots: &[Slot<'_>]) -> Option<StepOutcome> {
+    fn refuses(&self, rows: &[Row<'_>]) -> Option<StepOutcome> {
         let (mut bytes, mut records) = (self.store.used_bytes(), self.store.len());
         let (mut deltas, mut changed) = ([Delta::default(); DATABASES as usize], 0);
-        for slot in slots.iter().filter(|slot| slot.is_modified()) {
-            let old = slot
+        for row in rows.iter().filter(|row| row.is_modified()) {
+            let old = row
                 .stored
                 .map(|entry| (self.store.cost(entry), self.store.is_pinned(entry)));
-            let new = slot.entry.as_ref().map(|entry| (slot.cost(self), entry.pinned));
+            let new = row.entry.as_ref().map(|entry| (row.cost(self), entry.pinned));
             if self.is_governed() || [old, new].into_iter().flatten().any(|(_, pinned)| pinned) {
-                deltas[usize::from(slot.database)].add(old, new);
-                changed |= 1 << slot.database;
+                deltas[usize::from(row.database)].add(old, new);
+                changed |= 1 << row.database;
             }
             for (side, sign) in [(new, 1), (old, -1)] {
                 let Some((cost, _)) = side else { continue };
@@ -145,29 +145,29 @@ impl Shard {
     }
 
     /// Writes a draft whose writes took the positions up to `position`. Returns the highest version.
-    fn commit(&mut self, mut slots: Vec<Slot<'_>>, position: u32, mut tell: impl FnMut(Change<'_>)) -> Version {
-        let last = slots.iter().map(|slot| slot.changed).max().unwrap_or_default();
+    fn commit(&mut self, mut rows: Vec<Row<'_>>, position: u32, mut tell: impl FnMut(Change<'_>)) -> Version {
+        let last = rows.iter().map(|row| row.changed).max().unwrap_or_default();
         self.position = position;
-        let mut copies = self.copies(&slots);
-        slots.retain(Slot::is_modified);
-        slots.sort_unstable_by_key(|slot| slot.changed);
-        let (count, outer) = (slots.len(), self.store.database);
-        for (place, slot) in slots.iter().enumerate() {
-            self.store.database = slot.database;
-            let kind = self.commit_slot(slot, slot.changed, copies.remove(&slot.changed));
-            let value = match slot.entry.as_ref().map(|entry| &entry.value) {
+        let mut copies = self.copies(&rows);
+        rows.retain(Row::is_modified);
+        rows.sort_unstable_by_key(|row| row.changed);
+        let (count, outer) = (rows.len(), self.store.database);
+        for (place, row) in rows.iter().enumerate() {
+            self.store.database = row.database;
+            let kind = self.commit_row(row, row.changed, copies.remove(&row.changed));
+            let value = match row.entry.as_ref().map(|entry| &entry.value) {
                 None => &[][..],
-                Some(Value::Stored) => self.peek(slot.key).map_or(&[][..], |entry| entry.value),
+                Some(Value::Stored) => self.peek(row.key).map_or(&[][..], |entry| entry.value),
                 Some(Value::String(string, _)) => string,
                 Some(Value::Collection(contents)) => std::slice::from_ref(&contents.kind),
             };
             tell(Change {
                 kind,
-                database: slot.database,
-                key: slot.key,
+                database: row.database,
+                key: row.key,
                 value,
-                version: slot.changed,
-                expires_at_ms: slot.entry.as_ref().map_or(0, |entry| entry.expires_at_ms),
+                version: row.changed,
+                expires_at_ms: row.entry.as_ref().map_or(0, |entry| entry.expires_at_ms),
                 continues: place + 1 < count,
             });
         }
@@ -176,13 +176,13 @@ impl Shard {
     }
 
     /// The collections that keys take from others, before those change. Each is under the version of the write that takes it.
-    pub(super) fn copies(&self, slots: &[Slot<'_>]) -> BTreeMap<Version, Collection> {
+    pub(super) fn copies(&self, rows: &[Row<'_>]) -> BTreeMap<Version, Collection> {
         let mut copies = BTreeMap::new();
-        for slot in slots {
-            if let Some(Origin::Other(source)) = slot.contents().map(|contents| contents.origin) {
-                let elements = slots[source].stored.and_then(|entry| self.store.elements(entry));
+        for row in rows {
+            if let Some(Origin::Other(source)) = row.contents().map(|contents| contents.origin) {
+                let elements = rows[source].stored.and_then(|entry| self.store.elements(entry));
                 copies.insert(
-                    slot.changed,
+                    row.changed,
                     elements.expect("invariant: the draft has found it").to_owned(),
                 );
             }
@@ -191,12 +191,12 @@ impl Shard {
     }
 
     /// Gives a key of the selected database its final state. `copy` is the collection that it takes from another.
-    pub(super) fn commit_slot(&mut self, slot: &Slot<'_>, version: Version, copy: Option<Collection>) -> ChangeKind {
-        let (hash, key) = (slot.hash, slot.key);
+    pub(super) fn commit_row(&mut self, row: &Row<'_>, version: Version, copy: Option<Collection>) -> ChangeKind {
+        let (hash, key) = (row.hash, row.key);
         // References are stale after any write.
         self.store.maintain();
         let found = self.find_for_write(hash, key);
-        let Some(entry) = &slot.entry else {
+        let Some(entry) = &row.entry else {
             let found = found.expect("invariant: a draft removes only live entries");
             self.remove_entry(hash, found);
             return ChangeKind::Delete;

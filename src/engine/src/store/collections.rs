@@ -8,7 +8,7 @@ use crate::entry::{self, Form};
 impl Store {
     #[inline]
     pub(crate) fn is_collection(&self, entry: Ref) -> bool {
-        !entry::has_form(self.entries.arena.slot(entry), Form::String)
+        !entry::has_form(self.entries.arena.cell(entry), Form::String)
     }
 
     /// The elements of an entry that is a collection.

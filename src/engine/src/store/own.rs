@@ -6,7 +6,7 @@
 //! moved.
 
 use super::{FIRST, GIVEN_UP, LEVELS, MAX_PASSED_OVER, OWN, PINS, SECOND, Store};
-use crate::arena::{NIL, Ref, Slots};
+use crate::arena::{Cells, NIL, Ref};
 use crate::config::{DATABASES, Policy};
 use crate::entry::{self, EXPIRES, OFFERED, PINNED};
 use crate::mutants::{Mutant, active};
@@ -106,11 +106,11 @@ impl Store {
             if !self.own.is_moving() {
                 return;
             }
-            let Some(Slots { page, used, .. }) = self.entries.arena.page_from(self.own.next_page) else {
+            let Some(Cells { page, used, .. }) = self.entries.arena.page_from(self.own.next_page) else {
                 (self.own.former, self.own.any) = (self.own.wanted, self.own.wanted);
                 return;
             };
-            let live = used.filter(|entry| entry::is_live(self.entries.arena.slot(*entry)));
+            let live = used.filter(|entry| entry::is_live(self.entries.arena.cell(*entry)));
             let listed: Vec<_> = live.map(|entry| (entry, self.list_of(entry))).collect();
             self.own.next_page = page + 1;
             for (entry, list) in listed {

@@ -546,7 +546,7 @@ fn extreme_sizes() {
     );
     assert_eq!(leader.shard.peek(b"k").map(|entry| entry.value.len()), Some(0));
     leader.shard.check();
-    // Around the largest slot, back and forth, with and without an expiry.
+    // Around the largest cell, back and forth, with and without an expiry.
     for len in (8_100..8_200).chain((8_100..8_200).rev()) {
         for expires_at_ms in [0, u64::MAX] {
             assert!(matches!(

@@ -9,7 +9,7 @@ use crate::stack::Stack;
 const MAX_CAPTURES: usize = 32;
 
 #[derive(Clone, Copy)]
-enum Slot {
+enum Group {
     Open(usize),
     Closed(usize, usize),
     Position(usize),
@@ -25,7 +25,7 @@ pub(super) struct Matcher<'a> {
     stack: &'a Stack<'a>,
     subject: &'a [u8],
     pattern: &'a [u8],
-    slots: Vec<Slot>,
+    groups: Vec<Group>,
 }
 
 impl<'a> Matcher<'a> {
@@ -35,29 +35,29 @@ impl<'a> Matcher<'a> {
             stack,
             subject,
             pattern: before_zero(stack, pattern),
-            slots: Vec::new(),
+            groups: Vec::new(),
         }
     }
 
     /// The end of the match that starts at an offset.
     pub(super) fn match_at(&mut self, start: usize) -> Option<usize> {
-        self.slots.clear();
+        self.groups.clear();
         self.run(start, 0, 0)
     }
 
     /// The number of captures of the last match.
     pub(super) fn captures(&self) -> usize {
-        self.slots.len()
+        self.groups.len()
     }
 
     /// A capture of the last match. Without any, the first is the whole match.
     pub(super) fn capture(&self, number: usize, whole: Range<usize>) -> Capture {
-        match self.slots.get(number) {
+        match self.groups.get(number) {
             None if number == 0 => Capture::Text(whole),
             None => self.stack.raise("invalid capture index"),
-            Some(Slot::Open(_)) => self.stack.raise("unfinished capture"),
-            Some(&Slot::Closed(start, end)) => Capture::Text(start..end),
-            Some(&Slot::Position(at)) => Capture::Position(at),
+            Some(Group::Open(_)) => self.stack.raise("unfinished capture"),
+            Some(&Group::Closed(start, end)) => Capture::Text(start..end),
+            Some(&Group::Position(at)) => Capture::Position(at),
         }
     }
 
@@ -71,8 +71,8 @@ impl<'a> Matcher<'a> {
             match self.pattern[item..] {
                 [] => return Some(at),
                 [b'$'] => return (at == self.subject.len()).then_some(at),
-                [b'(', b')', ..] => return self.open(Slot::Position(at), at, item + 2, depth),
-                [b'(', ..] => return self.open(Slot::Open(at), at, item + 1, depth),
+                [b'(', b')', ..] => return self.open(Group::Position(at), at, item + 2, depth),
+                [b'(', ..] => return self.open(Group::Open(at), at, item + 1, depth),
                 [b')', ..] => return self.close(at, item + 1, depth),
                 [b'%', b'b', open, close, ..] => (at, item) = (self.balanced(at, open, close)?, item + 4),
                 [b'%', b'b', ..] => self.stack.raise("unbalanced pattern"),
@@ -130,27 +130,27 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn open(&mut self, slot: Slot, at: usize, item: usize, depth: usize) -> Option<usize> {
-        if self.slots.len() == MAX_CAPTURES {
+    fn open(&mut self, group: Group, at: usize, item: usize, depth: usize) -> Option<usize> {
+        if self.groups.len() == MAX_CAPTURES {
             self.stack.raise("too many captures");
         }
-        self.slots.push(slot);
+        self.groups.push(group);
         let found = self.run(at, item, depth + 1);
         if found.is_none() {
-            self.slots.pop();
+            self.groups.pop();
         }
         found
     }
 
     fn close(&mut self, at: usize, item: usize, depth: usize) -> Option<usize> {
-        let mut slots = self.slots.iter().copied().enumerate();
-        let Some((number, Slot::Open(start))) = slots.rfind(|(_, slot)| matches!(slot, Slot::Open(_))) else {
+        let mut groups = self.groups.iter().copied().enumerate();
+        let Some((number, Group::Open(start))) = groups.rfind(|(_, group)| matches!(group, Group::Open(_))) else {
             self.stack.raise("invalid pattern capture");
         };
-        self.slots[number] = Slot::Closed(start, at);
+        self.groups[number] = Group::Closed(start, at);
         let found = self.run(at, item, depth + 1);
         if found.is_none() {
-            self.slots[number] = Slot::Open(start);
+            self.groups[number] = Group::Open(start);
         }
         found
     }
@@ -172,10 +172,10 @@ impl<'a> Matcher<'a> {
 
     /// Matches the text of an earlier capture.
     fn repeated(&self, at: usize, digit: u8) -> Option<usize> {
-        match self.slots.get(usize::from(digit.wrapping_sub(b'1'))) {
-            None | Some(Slot::Open(_)) => self.stack.raise("invalid capture index"),
-            Some(Slot::Position(_)) => None,
-            Some(&Slot::Closed(start, end)) => {
+        match self.groups.get(usize::from(digit.wrapping_sub(b'1'))) {
+            None | Some(Group::Open(_)) => self.stack.raise("invalid capture index"),
+            Some(Group::Position(_)) => None,
+            Some(&Group::Closed(start, end)) => {
                 starts_with(self.stack, &self.subject[at..], &self.subject[start..end]).then_some(at + end - start)
             }
         }

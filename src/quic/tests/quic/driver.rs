@@ -211,7 +211,7 @@ fn quinn_stream() -> generation_quic::StreamId {
 }
 
 #[test]
-fn silence_ends_a_connection_and_frees_its_slot() {
+fn silence_ends_a_connection_and_frees_its_index() {
     let limits = Limits {
         idle_timeout: Duration::from_secs(2),
         ..Limits::default()
@@ -232,7 +232,7 @@ fn silence_ends_a_connection_and_frees_its_slot() {
             .all(|node| node.driver.connections() == 0)
             .then_some(())
     });
-    // A new connection in the same slot has another key.
+    // A new connection with the same index has another key.
     let now = net.now;
     net.loss_per_mille = 0;
     let authority = Authority::new();

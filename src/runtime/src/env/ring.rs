@@ -4,7 +4,7 @@
 //! ring's descriptor beside its socket, so that nothing else has to be waited for elsewhere.
 //!
 //! # What holds
-//! - **What the kernel reads and writes outlives the operation.** Buffers, paths and files belong to the operation's slot until its
+//! - **What the kernel reads and writes outlives the operation.** Buffers, paths and files belong to the operation's record until its
 //!   completion was seen, even if nobody waits any more; a ring that is dropped with operations under way leaks them.
 //! - An operation is submitted when it is asked for. One that completes at once, as on a file system in memory, has completed when
 //!   it is first polled.

@@ -56,8 +56,8 @@ impl Environment {
         };
         let mut load_before = [0.0; 3];
         let loadavg = first_line("/proc/loadavg").unwrap_or_default();
-        for (slot, field) in load_before.iter_mut().zip(loadavg.split_ascii_whitespace()) {
-            *slot = field.parse().unwrap_or(0.0);
+        for (average, field) in load_before.iter_mut().zip(loadavg.split_ascii_whitespace()) {
+            *average = field.parse().unwrap_or(0.0);
         }
         let memory_kib = fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
             text.lines()

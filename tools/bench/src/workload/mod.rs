@@ -382,10 +382,10 @@ impl KeyBuffer {
     pub fn push(&mut self, key: u64) {
         let start = self.bytes.len();
         self.bytes.resize(start + self.len, b'0');
-        let slot = &mut self.bytes[start..];
-        slot[0] = b'k';
+        let name = &mut self.bytes[start..];
+        name[0] = b'k';
         let mut rest = key;
-        for digit in slot[1..].iter_mut().rev() {
+        for digit in name[1..].iter_mut().rev() {
             if rest == 0 {
                 break;
             }

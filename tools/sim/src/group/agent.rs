@@ -214,7 +214,7 @@ async fn write(env: &SimEnv, common: &Rc<Shared>, op: &Op, shard: u16, session: 
         database: 0,
         session,
     });
-    let (sender, receiver) = super::bus::slot();
+    let (sender, receiver) = super::bus::oneshot();
     replica.propose(Bytes::from(batch.finish(time)), move |outcome| sender.put(outcome));
     match receiver.fetch().await {
         Proposed::Applied { replies, .. } => match replies.replies.last() {

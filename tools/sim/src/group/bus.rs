@@ -27,24 +27,24 @@ const TOLD: Duration = Duration::from_secs(1);
 const NO_REPLICA: &[u8] = &[0];
 
 /// Holds one value until it is fetched.
-pub(super) struct Slot<T>(Rc<RefCell<(Option<T>, Option<Waker>)>>);
+pub(super) struct Oneshot<T>(Rc<RefCell<(Option<T>, Option<Waker>)>>);
 
-impl<T> Clone for Slot<T> {
+impl<T> Clone for Oneshot<T> {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<T> Slot<T> {
+impl<T> Oneshot<T> {
     fn new() -> Self {
         Self(Rc::new(RefCell::new((None, None))))
     }
 
     pub(super) fn put(&self, value: T) {
         let waker = {
-            let mut slot = self.0.borrow_mut();
-            slot.0 = Some(value);
-            slot.1.take()
+            let mut oneshot = self.0.borrow_mut();
+            oneshot.0 = Some(value);
+            oneshot.1.take()
         };
         if let Some(waker) = waker {
             waker.wake();
@@ -57,19 +57,19 @@ impl<T> Slot<T> {
     }
 
     fn take(&self, waker: &Waker) -> Option<T> {
-        let mut slot = self.0.borrow_mut();
-        let value = slot.0.take();
+        let mut oneshot = self.0.borrow_mut();
+        let value = oneshot.0.take();
         if value.is_none() {
-            slot.1 = Some(waker.clone());
+            oneshot.1 = Some(waker.clone());
         }
         value
     }
 }
 
-/// A slot and its other end.
-pub(super) fn slot<T>() -> (Slot<T>, Slot<T>) {
-    let slot = Slot::new();
-    (slot.clone(), slot)
+/// A oneshot and its other end.
+pub(super) fn oneshot<T>() -> (Oneshot<T>, Oneshot<T>) {
+    let oneshot = Oneshot::new();
+    (oneshot.clone(), oneshot)
 }
 
 /// What a node serves.
@@ -105,11 +105,11 @@ pub(super) async fn ask<T: 'static, F: Future<Output = T> + 'static>(
     deadline: Instant,
     serve: impl FnOnce(SimEnv) -> F + 'static,
 ) -> Option<T> {
-    let slot = Slot::new();
+    let oneshot = Oneshot::new();
     let from = env.node;
     let over_there = SimEnv::new(&env.world, to, 0);
     if let Some(at) = travel(env, from, to) {
-        let (answer, home) = (slot.clone(), env.clone());
+        let (answer, home) = (oneshot.clone(), env.clone());
         let task = async move {
             until(&over_there.world, to, at).await;
             let value = serve(over_there.clone()).await;
@@ -127,7 +127,7 @@ pub(super) async fn ask<T: 'static, F: Future<Output = T> + 'static>(
     }
     let mut late = pin!(env.sleep_until(deadline));
     std::future::poll_fn(|context| {
-        if let Some(value) = slot.take(context.waker()) {
+        if let Some(value) = oneshot.take(context.waker()) {
             return Poll::Ready(Some(value));
         }
         late.as_mut().poll(context).map(|()| None)

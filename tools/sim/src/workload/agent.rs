@@ -370,12 +370,12 @@ impl Agent {
     ) -> Option<Attempt> {
         let routes = endpoint.routes.as_ref()?;
         // A write stays with the shard of its session, whose nodes forward it if its key was split off.
-        let pinned = current
+        let of_session = current
             .session
             .map(|(shard, _)| shard)
             .or(current.opening.map(|session| session.shard));
         let (shard, database) = (
-            pinned.unwrap_or_else(|| shard_of(routes, &current.op)),
+            of_session.unwrap_or_else(|| shard_of(routes, &current.op)),
             routes.placement().option(0),
         );
         let mut detour = None;

@@ -135,10 +135,10 @@ fn check_unharmed(sim: &mut Sim) {
         let to = PeerId { node: to, core: 0 };
         let call = sim.peers(from, 0).call(to, 0, 1, Bytes::from_static(b"x"), deadline);
         let outcome = Rc::new(RefCell::new(None));
-        let slot = Rc::clone(&outcome);
+        let sink = Rc::clone(&outcome);
         sim.spawn(from, async move {
             let ended = call.await;
-            *slot.borrow_mut() = Some(ended);
+            *sink.borrow_mut() = Some(ended);
         });
         assert_eq!(sim.until(|_| outcome.borrow_mut().take()), Ok(Bytes::from_static(b"x")));
     }
@@ -229,10 +229,10 @@ fn a_dialled_node_must_be_the_one_dialled() {
             deadline,
         );
         let outcome = Rc::new(RefCell::new(None));
-        let slot = Rc::clone(&outcome);
+        let sink = Rc::clone(&outcome);
         sim.spawn(0, async move {
             let ended = call.await;
-            *slot.borrow_mut() = Some(ended);
+            *sink.borrow_mut() = Some(ended);
         });
         let error = sim.until(|_| outcome.borrow_mut().take()).unwrap_err();
         assert_eq!(error, PeerError::Unreachable, "{uri}");

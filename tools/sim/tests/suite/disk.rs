@@ -17,11 +17,11 @@ const SECTOR_BYTES: usize = 512;
 /// Runs a task on a machine of its own and gives its result.
 fn on_disk<T: 'static, F: Future<Output = T> + 'static>(sim: &mut Sim, node: usize, task: impl FnOnce(Disk) -> F) -> T {
     let result = Rc::new(RefCell::new(None));
-    let (disk, slot) = (sim.env(node, 0).disk(), Rc::clone(&result));
+    let (disk, sink) = (sim.env(node, 0).disk(), Rc::clone(&result));
     let task = task(disk);
     sim.spawn(node, async move {
         let value = task.await;
-        *slot.borrow_mut() = Some(value);
+        *sink.borrow_mut() = Some(value);
     });
     sim.until(|_| result.borrow_mut().take())
 }

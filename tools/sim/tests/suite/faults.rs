@@ -53,10 +53,10 @@ fn a_frozen_machines_clock_stands_still_only_where_asked() {
         assert_eq!(env.now() - begin, if stops { Duration::ZERO } else { 500 * MS });
         // A deadline is on the node's clock.
         let woken = Rc::new(RefCell::new(None));
-        let (slot, of_task) = (Rc::clone(&woken), env.clone());
+        let (sink, of_task) = (Rc::clone(&woken), env.clone());
         sim.spawn(node, async move {
             of_task.sleep_until(begin + 600 * MS).await;
-            *slot.borrow_mut() = Some(of_task.now());
+            *sink.borrow_mut() = Some(of_task.now());
         });
         sim.until(|_| woken.borrow_mut().take());
         let expected = if stops { 1_100 * MS } else { 600 * MS };

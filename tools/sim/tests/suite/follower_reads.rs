@@ -125,9 +125,9 @@ fn a_leader_gives_a_read_index_only_to_a_voter_that_has_its_vote() {
         };
         let deadline = sim.env(follower, 0).now() + Duration::from_secs(1);
         let (peers, reply, request) = (sim.peers(follower, 0), Rc::new(Cell::new(None)), request.clone());
-        let slot = Rc::clone(&reply);
+        let sink = Rc::clone(&reply);
         sim.spawn(follower, async move {
-            slot.set(Some(peers.call(to, 0, FOLLOWER_KIND, request.into(), deadline).await));
+            sink.set(Some(peers.call(to, 0, FOLLOWER_KIND, request.into(), deadline).await));
         });
         let reply = eventually(sim, |_| reply.take()).unwrap();
         let indexes = reply

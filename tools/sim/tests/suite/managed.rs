@@ -290,9 +290,9 @@ fn an_order_that_is_asked_twice_does_not_undo_the_next_one() {
         let to = PeerId { node: leader, core: 0 };
         let call = sim.peers(asks, 0).call(to, u16::MAX, ASK, payload.into(), deadline);
         let answer = Rc::new(RefCell::new(None));
-        let slot = Rc::clone(&answer);
+        let sink = Rc::clone(&answer);
         sim.spawn(asks, async move {
-            slot.replace(Some(call.await.unwrap()[0]));
+            sink.replace(Some(call.await.unwrap()[0]));
         });
         let answer = sim.until(|_| answer.take());
         Status::from_code(answer).unwrap()

@@ -128,10 +128,10 @@ impl Mesh {
     /// Waits for a call's end.
     fn end(&mut self, node: usize, call: Call) -> Result<Bytes, PeerError> {
         let outcome = Rc::new(RefCell::new(None));
-        let slot = Rc::clone(&outcome);
+        let sink = Rc::clone(&outcome);
         self.sim.spawn(node, async move {
             let ended = call.await;
-            *slot.borrow_mut() = Some(ended);
+            *sink.borrow_mut() = Some(ended);
         });
         self.sim.until(|_| outcome.borrow_mut().take())
     }

@@ -1053,9 +1053,9 @@ fn a_follower_confirms_only_the_replica_and_the_vote_that_it_follows() {
     let (to, deadline) = (generation_node::peers::PeerId { node: 2, core: 0 }, sim.env(0, 0));
     let deadline = generation_node::env::Environment::now(&deadline) + Duration::from_secs(1);
     let (peers, reply) = (sim.peers(0, 0), std::rc::Rc::new(std::cell::Cell::new(None)));
-    let slot = reply.clone();
+    let sink = reply.clone();
     sim.spawn(0, async move {
-        slot.set(Some(peers.call(to, 0, 91, request.into(), deadline).await));
+        sink.set(Some(peers.call(to, 0, 91, request.into(), deadline).await));
     });
     assert_eq!(eventually(&mut sim, |_| reply.take()).unwrap()[..], [0b10]);
 }

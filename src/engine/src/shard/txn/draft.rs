@@ -16,8 +16,8 @@ use crate::mutants::{Mutant, active};
 use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
 use crate::version::Version;
 
-/// Slots that are searched one by one. More have an index.
-const FEW_SLOTS: usize = 32;
+/// Rows that are searched one by one. More have an index.
+const FEW_ROWS: usize = 32;
 
 /// An entry as the steps so far have left it.
 #[derive(Debug)]
@@ -58,15 +58,15 @@ impl<'a> Value<'a> {
 #[derive(Debug)]
 pub(in crate::shard) struct Contents<'a> {
     pub(in crate::shard) kind: u8,
-    /// Another key is named by its slot.
+    /// Another key is named by its row.
     pub(in crate::shard) origin: Origin<usize>,
     pub(in crate::shard) edits: &'a [u8],
     pub(in crate::shard) size: Size,
 }
 
-/// A key that the transaction has used.
+/// The draft's state of one key that the transaction has used.
 #[derive(Debug)]
-pub(in crate::shard) struct Slot<'a> {
+pub(in crate::shard) struct Row<'a> {
     pub(in crate::shard) database: u8,
     pub(in crate::shard) key: &'a [u8],
     pub(in crate::shard) hash: u64,
@@ -80,7 +80,7 @@ pub(in crate::shard) struct Slot<'a> {
     pub(in crate::shard) changed: Version,
 }
 
-impl<'a> Slot<'a> {
+impl<'a> Row<'a> {
     /// Whether the store must change. A key that was created and removed again leaves no trace.
     pub(in crate::shard) fn is_modified(&self) -> bool {
         !self.changed.is_absent() && (self.was_live || self.entry.is_some())
@@ -128,8 +128,8 @@ pub(in crate::shard) struct Draft<'s, 'a> {
     now_ms: u64,
     /// The database of the next keys.
     pub(in crate::shard) database: u8,
-    pub(in crate::shard) slots: Vec<Slot<'a>>,
-    /// The hash and the place of each slot after the first few.
+    pub(in crate::shard) rows: Vec<Row<'a>>,
+    /// The hash and the place of each row after the first few.
     by_hash: BTreeSet<(u64, usize)>,
     /// The position of the next write.
     pub(in crate::shard) position: u32,
@@ -152,7 +152,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             bounds,
             now_ms,
             database: shard.store.database,
-            slots: Vec::with_capacity(4),
+            rows: Vec::with_capacity(4),
             by_hash: BTreeSet::new(),
             position: shard.position,
             last_writer: 0,
@@ -167,42 +167,42 @@ impl<'s, 'a> Draft<'s, 'a> {
     /// Gives a key the state that a procedure has left it in.
     pub(in crate::shard) fn restore(&mut self, effect: &Effect<'a>) -> Result<(), StepOutcome> {
         self.database = effect.database;
-        let slot = self.slot(effect.key);
+        let row = self.row(effect.key);
         let Some(new) = effect.entry else {
-            self.set(slot, None);
+            self.set(row, None);
             return Ok(());
         };
         let value = match new.value {
-            NewValue::Same => self.take_entry(slot)?,
+            NewValue::Same => self.take_entry(row)?,
             NewValue::String(Unchanged { front: 0, back: 0 }, whole) => {
                 self.check_len(whole.len())?;
                 Value::new(whole)
             }
             NewValue::String(Unchanged { front, back }, middle) => {
                 self.check_len(front + middle.len() + back)?;
-                let old = self.slots[slot]
+                let old = self.rows[row]
                     .value(self.shard)
                     .filter(|old| old.len() >= front.max(back));
                 let old = old.ok_or(StepOutcome::NotFound)?;
                 Value::new([&old[..front], middle, &old[old.len() - back..]].concat())
             }
-            NewValue::Collection(rework) => self.rework(slot, rework)?,
+            NewValue::Collection(rework) => self.rework(row, rework)?,
         };
-        self.write(slot, value, (new.expires_at_ms.min(MAX_EXPIRY_MS), new.pinned));
+        self.write(row, value, (new.expires_at_ms.min(MAX_EXPIRY_MS), new.pinned));
         Ok(())
     }
 
-    fn rework(&mut self, slot: usize, rework: Rework<'a>) -> Result<Value<'a>, StepOutcome> {
+    fn rework(&mut self, row: usize, rework: Rework<'a>) -> Result<Value<'a>, StepOutcome> {
         let (origin, source) = match rework.origin {
             Origin::Empty => (Origin::Empty, None),
-            Origin::Own => (Origin::Own, Some(slot)),
+            Origin::Own => (Origin::Own, Some(row)),
             Origin::Other((database, key)) => {
                 self.database = database;
-                let source = self.slot(key);
+                let source = self.row(key);
                 (Origin::Other(source), Some(source))
             }
         };
-        if let Some(source) = source.map(|source| &self.slots[source]) {
+        if let Some(source) = source.map(|source| &self.rows[source]) {
             let stored = source.stored.filter(|_| source.was_live);
             let elements = stored.and_then(|entry| self.shard.store.elements(entry));
             elements
@@ -222,9 +222,9 @@ impl<'s, 'a> Draft<'s, 'a> {
         self.bare_len = bare_len(program.most_steps());
         let mut is_misapplied = false;
         let succeeded = program.compares().all(|Compare { key, test }| {
-            let slot = self.slot(key);
-            is_misapplied |= matches!(test, Test::Value(..)) && self.slots[slot].contents().is_some();
-            self.holds(slot, test) || active(Mutant::CompareIgnored)
+            let row = self.row(key);
+            is_misapplied |= matches!(test, Test::Value(..)) && self.rows[row].contents().is_some();
+            self.holds(row, test) || active(Mutant::CompareIgnored)
         });
         let mut writer = Answer::txn_writer(succeeded, program.most_steps());
         if is_misapplied {
@@ -263,13 +263,13 @@ impl<'s, 'a> Draft<'s, 'a> {
         step: &Step<'a>,
         show: impl FnOnce(Option<&[u8]>),
     ) -> Result<StepResult<'static>, StepOutcome> {
-        let mut at = self.slot(step.key);
-        let previous = self.slots[at].version();
+        let mut at = self.row(step.key);
+        let previous = self.rows[at].version();
         let returned = if step.returns_value { self.len(at) } else { 0 };
         self.copy(returned, 0)?;
-        show(step.returns_value.then(|| self.slots[at].value(self.shard)).flatten());
+        show(step.returns_value.then(|| self.rows[at].value(self.shard)).flatten());
         let mut number = 0;
-        let result = if self.slots[at].contents().is_some() && needs_string(step) {
+        let result = if self.rows[at].contents().is_some() && needs_string(step) {
             Err(StepOutcome::WrongType)
         } else if self.holds(at, step.condition) || active(Mutant::StepConditionIgnored) {
             self.act(&mut at, step.action, &mut number)
@@ -277,11 +277,11 @@ impl<'s, 'a> Draft<'s, 'a> {
             Err(StepOutcome::ConditionFailed)
         };
         let outcome = result.err().unwrap_or(StepOutcome::Done);
-        let (expires_at_ms, pinned) = self.slots[at].lifetime();
+        let (expires_at_ms, pinned) = self.rows[at].lifetime();
         Ok(StepResult {
             outcome,
             previous_version: previous.get(),
-            version: self.slots[at].version().get(),
+            version: self.rows[at].version().get(),
             expires_at_ms: match expires_at_ms {
                 0 => 0,
                 _ => expires_at_ms.saturating_sub_signed(self.bounds.lead_ms).max(1),
@@ -294,24 +294,24 @@ impl<'s, 'a> Draft<'s, 'a> {
 
     /// Does what a step says, or nothing. A rename moves `at` to its new key.
     fn act(&mut self, at: &mut usize, action: Action<'a>, number: &mut i64) -> Result<(), StepOutcome> {
-        let slot = *at;
-        let present = self.slots[slot].entry.as_ref().map(drop).ok_or(StepOutcome::NotFound);
-        let lifetime = self.slots[slot].lifetime();
+        let row = *at;
+        let present = self.rows[row].entry.as_ref().map(drop).ok_or(StepOutcome::NotFound);
+        let lifetime = self.rows[row].lifetime();
         match action {
             Action::Get => {
-                self.slots[slot].is_read = true;
-                let kind = self.slots[slot].contents().map(|contents| -i64::from(contents.kind));
-                *number = kind.unwrap_or_else(|| self.len_as_number(slot));
+                self.rows[row].is_read = true;
+                let kind = self.rows[row].contents().map(|contents| -i64::from(contents.kind));
+                *number = kind.unwrap_or_else(|| self.len_as_number(row));
                 present?;
             }
             Action::Put { value, expiry, pin } => {
                 self.check_len(value.len())?;
                 let pinned = pin || matches!(expiry, Expiry::Keep) && lifetime.1;
-                self.write(slot, Value::new(value), (self.resolve(expiry, lifetime.0), pinned));
+                self.write(row, Value::new(value), (self.resolve(expiry, lifetime.0), pinned));
             }
             Action::Delete => {
                 present?;
-                self.set(slot, None);
+                self.set(row, None);
             }
             Action::Incr {
                 expiry,
@@ -319,7 +319,7 @@ impl<'s, 'a> Draft<'s, 'a> {
                 min,
                 max,
             } => {
-                let value = self.slots[slot].value(self.shard);
+                let value = self.rows[row].value(self.shard);
                 *number = value.map_or(Some(0), parse_counter).ok_or(StepOutcome::NotANumber)?;
                 let sum = number.checked_add(delta).ok_or(StepOutcome::Overflow)?;
                 if sum < min || sum > max {
@@ -328,7 +328,7 @@ impl<'s, 'a> Draft<'s, 'a> {
                 let text = sum.to_string().into_bytes();
                 self.check_len(text.len())?;
                 let lifetime = present.map_or((self.resolve(expiry, 0), false), |()| lifetime);
-                self.write(slot, Value::new(text), lifetime);
+                self.write(row, Value::new(text), lifetime);
                 *number = sum;
             }
             Action::Expire { expiry, only } => {
@@ -337,28 +337,28 @@ impl<'s, 'a> Draft<'s, 'a> {
                 if !may_expire(only, lifetime.0, expires_at_ms) {
                     return Err(StepOutcome::ConditionFailed);
                 }
-                let value = self.take_entry(slot)?;
-                self.write(slot, value, (expires_at_ms, lifetime.1));
+                let value = self.take_entry(row)?;
+                self.write(row, value, (expires_at_ms, lifetime.1));
             }
             Action::Append { value } => {
-                self.splice(slot, self.len(slot), value)?;
-                *number = self.len_as_number(slot);
+                self.splice(row, self.len(row), value)?;
+                *number = self.len_as_number(row);
             }
             Action::SetRange { offset, value } => {
                 if !value.is_empty() {
-                    self.splice(slot, offset as usize, value)?;
+                    self.splice(row, offset as usize, value)?;
                 }
-                *number = self.len_as_number(slot);
+                *number = self.len_as_number(row);
             }
             Action::Rename { to, if_absent } => {
                 present?;
-                let target = self.slot(to);
-                if if_absent && self.slots[target].entry.is_some() {
+                let target = self.row(to);
+                if if_absent && self.rows[target].entry.is_some() {
                     return Err(StepOutcome::ConditionFailed);
                 }
-                if target != slot {
-                    let value = self.take_for(slot, target)?;
-                    self.set(slot, None);
+                if target != row {
+                    let value = self.take_for(row, target)?;
+                    self.set(row, None);
                     self.write(target, value, lifetime);
                     *at = target;
                 }
@@ -368,35 +368,35 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Writes `part` into a value at `offset`.
-    fn splice(&mut self, slot: usize, offset: usize, part: &[u8]) -> Result<(), StepOutcome> {
+    fn splice(&mut self, row: usize, offset: usize, part: &[u8]) -> Result<(), StepOutcome> {
         let end = offset + part.len();
         self.check_len(end)?;
-        let lifetime = self.slots[slot].lifetime();
-        let (front, back) = (offset.min(self.len(slot)), self.len(slot).saturating_sub(end));
-        let unchanged = match self.slots[slot].entry.as_ref().map(|entry| &entry.value) {
+        let lifetime = self.rows[row].lifetime();
+        let (front, back) = (offset.min(self.len(row)), self.len(row).saturating_sub(end));
+        let unchanged = match self.rows[row].entry.as_ref().map(|entry| &entry.value) {
             Some(Value::String(_, earlier)) => earlier.and(Unchanged { front, back }),
             _ => Unchanged { front, back },
         };
-        let mut value = self.take_value(slot, end)?;
+        let mut value = self.take_value(row, end)?;
         value[offset..end].copy_from_slice(part);
-        self.write(slot, Value::String(value.into(), unchanged), lifetime);
+        self.write(row, Value::String(value.into(), unchanged), lifetime);
         Ok(())
     }
 
     /// A key's value as it is, for a step that is going to write the key.
-    fn take_entry(&mut self, slot: usize) -> Result<Value<'a>, StepOutcome> {
-        Ok(self.slots[slot].entry.take().ok_or(StepOutcome::NotFound)?.value)
+    fn take_entry(&mut self, row: usize) -> Result<Value<'a>, StepOutcome> {
+        Ok(self.rows[row].entry.take().ok_or(StepOutcome::NotFound)?.value)
     }
 
     /// A key's value for another key. A collection is not copied.
-    fn take_for(&mut self, slot: usize, target: usize) -> Result<Value<'a>, StepOutcome> {
-        if self.slots[slot].contents().is_none() {
-            return self.take_value(slot, 0).map(Value::new);
+    fn take_for(&mut self, row: usize, target: usize) -> Result<Value<'a>, StepOutcome> {
+        if self.rows[row].contents().is_none() {
+            return self.take_value(row, 0).map(Value::new);
         }
-        let mut value = self.take_entry(slot)?;
+        let mut value = self.take_entry(row)?;
         if let Value::Collection(contents) = &mut value {
             contents.origin = match contents.origin {
-                Origin::Own => Origin::Other(slot),
+                Origin::Own => Origin::Other(row),
                 Origin::Other(source) if source == target => Origin::Own,
                 origin => origin,
             };
@@ -405,9 +405,9 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// A key's value, padded to `min_len`, for a step that is going to write or remove the key.
-    fn take_value(&mut self, slot: usize, min_len: usize) -> Result<Vec<u8>, StepOutcome> {
-        let (old_len, len) = (self.len(slot), self.len(slot).max(min_len));
-        let built = match &mut self.slots[slot].entry {
+    fn take_value(&mut self, row: usize, min_len: usize) -> Result<Vec<u8>, StepOutcome> {
+        let (old_len, len) = (self.len(row), self.len(row).max(min_len));
+        let built = match &mut self.rows[row].entry {
             Some(Entry {
                 value: Value::String(Cow::Owned(built), _),
                 ..
@@ -415,7 +415,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             _ => None,
         };
         self.copy(0, if built.is_some() { len - old_len } else { len })?;
-        let mut value = built.unwrap_or_else(|| self.slots[slot].value(self.shard).unwrap_or_default().to_vec());
+        let mut value = built.unwrap_or_else(|| self.rows[row].value(self.shard).unwrap_or_default().to_vec());
         value.resize(len, 0);
         Ok(value)
     }
@@ -433,7 +433,7 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// An expiry that has passed removes the entry.
-    fn write(&mut self, slot: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
+    fn write(&mut self, row: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
         let entry = Entry {
             value,
             version: self.next_version(),
@@ -441,14 +441,14 @@ impl<'s, 'a> Draft<'s, 'a> {
             pinned: pinned && expires_at_ms != 0 && !active(Mutant::PinIgnored),
         };
         self.set(
-            slot,
+            row,
             (expires_at_ms == 0 || expires_at_ms > self.now_ms).then_some(entry),
         );
     }
 
-    fn set(&mut self, slot: usize, entry: Option<Entry<'a>>) {
-        self.slots[slot].changed = self.next_version();
-        self.slots[slot].entry = entry;
+    fn set(&mut self, row: usize, entry: Option<Entry<'a>>) {
+        self.rows[row].changed = self.next_version();
+        self.rows[row].entry = entry;
         self.position += 1;
     }
 
@@ -457,15 +457,15 @@ impl<'s, 'a> Draft<'s, 'a> {
         Version::new(self.shard.index, position)
     }
 
-    /// The slot of a key, which is looked up on first use.
-    fn slot(&mut self, key: &'a [u8]) -> usize {
+    /// The row of a key, which is looked up on first use.
+    fn row(&mut self, key: &'a [u8]) -> usize {
         let (shard, database) = (self.shard, self.database);
         let hash = shard.hash_in(database, key);
         let is_it = |at: &usize| {
-            let slot = &self.slots[*at];
-            slot.hash == hash && slot.key == key && slot.database == database
+            let row = &self.rows[*at];
+            row.hash == hash && row.key == key && row.database == database
         };
-        let mut found = (0..self.slots.len().min(FEW_SLOTS)).find(is_it);
+        let mut found = (0..self.rows.len().min(FEW_ROWS)).find(is_it);
         if found.is_none() && !self.by_hash.is_empty() {
             let indexed = self.by_hash.range((hash, 0)..=(hash, usize::MAX));
             found = indexed.map(|(_, at)| *at).find(is_it);
@@ -473,8 +473,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         if let Some(at) = found {
             return at;
         }
-        if self.slots.len() >= FEW_SLOTS {
-            self.by_hash.insert((hash, self.slots.len()));
+        if self.rows.len() >= FEW_ROWS {
+            self.by_hash.insert((hash, self.rows.len()));
         }
         let stored = shard.store.find_in(database, hash, key);
         let entry = stored.filter(|&entry| !shard.has_expired(entry)).and_then(|entry| {
@@ -496,7 +496,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             })
         });
         let was_live = entry.is_some();
-        self.slots.push(Slot {
+        self.rows.push(Row {
             database,
             key,
             hash,
@@ -506,17 +506,17 @@ impl<'s, 'a> Draft<'s, 'a> {
             entry,
             changed: Version::ABSENT,
         });
-        self.slots.len() - 1
+        self.rows.len() - 1
     }
 
-    fn holds(&self, slot: usize, test: Test<'_>) -> bool {
-        let slot = &self.slots[slot];
+    fn holds(&self, row: usize, test: Test<'_>) -> bool {
+        let row = &self.rows[row];
         match test {
             Test::Always => true,
-            Test::Absent => slot.entry.is_none(),
-            Test::Present => slot.entry.is_some(),
-            Test::Version(relation, version) => relates(relation, Some(slot.version().get().cmp(&version))),
-            Test::Value(relation, value) => relates(relation, slot.value(self.shard).map(|held| held.cmp(value))),
+            Test::Absent => row.entry.is_none(),
+            Test::Present => row.entry.is_some(),
+            Test::Version(relation, version) => relates(relation, Some(row.version().get().cmp(&version))),
+            Test::Value(relation, value) => relates(relation, row.value(self.shard).map(|held| held.cmp(value))),
         }
     }
 
@@ -540,12 +540,12 @@ impl<'s, 'a> Draft<'s, 'a> {
         (len <= limit).then_some(()).ok_or(StepOutcome::ValueTooLarge)
     }
 
-    fn len(&self, slot: usize) -> usize {
-        self.slots[slot].value(self.shard).map_or(0, <[u8]>::len)
+    fn len(&self, row: usize) -> usize {
+        self.rows[row].value(self.shard).map_or(0, <[u8]>::len)
     }
 
-    fn len_as_number(&self, slot: usize) -> i64 {
-        (self.len(slot) as u64).cast_signed()
+    fn len_as_number(&self, row: usize) -> i64 {
+        (self.len(row) as u64).cast_signed()
     }
 }
 

@@ -9,7 +9,7 @@ use crate::atomic::{Answer, Bounds, Step, StepContext, StepOutcome, StepResult, 
 use crate::collection::element::{Element, MAX_ELEMENT_BYTES};
 use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit};
 use crate::shard::opened::{Contents, Edited, Held, Opened};
-use crate::shard::txn::draft::{Draft, Slot, Value};
+use crate::shard::txn::draft::{Draft, Row, Value};
 use crate::shard::undo::{Old, Stamp};
 use crate::shard::{Shard, view_digest};
 use crate::store::Lifetime;
@@ -23,7 +23,7 @@ impl Unit {
     pub fn execute(&mut self, shard: &mut Shard, database: u8, txn: &Txn<'_>) -> Result<Answer, UnitLimit> {
         let mut draft = Self::draft(shard, database, txn.into());
         let (writer, fault) = draft.run(txn.program);
-        self.commit(draft.slots, shard, fault.is_none())?;
+        self.commit(draft.rows, shard, fault.is_none())?;
         Ok(match fault {
             Some(abort) => Answer::of_abort(abort, writer),
             None => Answer::of_txn(Version::ABSENT, writer),
@@ -43,7 +43,7 @@ impl Unit {
             Ok(result) if result.outcome == StepOutcome::TooLarge => Err(result.outcome),
             result => result,
         };
-        self.commit(draft.slots, shard, result.is_ok())?;
+        self.commit(draft.rows, shard, result.is_ok())?;
         Ok(result)
     }
 
@@ -56,62 +56,62 @@ impl Unit {
     }
 
     /// Notes what a draft has used, and writes what it has changed if it is to take effect.
-    fn commit(&mut self, mut slots: Vec<Slot<'_>>, shard: &mut Shard, takes_effect: bool) -> Result<(), UnitLimit> {
-        for slot in &slots {
-            self.note_use(shard, slot.hash, slot.stored, slot.was_live);
+    fn commit(&mut self, mut rows: Vec<Row<'_>>, shard: &mut Shard, takes_effect: bool) -> Result<(), UnitLimit> {
+        for row in &rows {
+            self.note_use(shard, row.hash, row.stored, row.was_live);
         }
-        shard.note_reads(&slots);
+        shard.note_reads(&rows);
         if !takes_effect {
             return Ok(());
         }
-        Self::check_positions(shard, slots.len())?;
+        Self::check_positions(shard, rows.len())?;
         // Only a rename copies a collection, and only a write makes references stale.
-        if let [only] = &slots[..] {
+        if let [only] = &rows[..] {
             if only.is_modified() {
                 self.write(shard, (only, only.stored), None, None);
             }
             return Ok(());
         }
-        let mut copies = shard.copies(&slots);
+        let mut copies = shard.copies(&rows);
         let mut lineages = Vec::new();
-        for slot in &slots {
-            if let Some(Origin::Other(source)) = slot.contents().map(|contents| contents.origin) {
-                let Slot { database, key, .. } = slots[source];
-                let place = self.find(shard, (database, key), slots[source].hash, slots[source].stored);
-                lineages.push((slot.changed, self.lineage((database, key), place)));
+        for row in &rows {
+            if let Some(Origin::Other(source)) = row.contents().map(|contents| contents.origin) {
+                let Row { database, key, .. } = rows[source];
+                let place = self.find(shard, (database, key), rows[source].hash, rows[source].stored);
+                lineages.push((row.changed, self.lineage((database, key), place)));
             }
         }
-        slots.retain(Slot::is_modified);
-        slots.sort_unstable_by_key(|slot| slot.changed);
-        for slot in &slots {
-            let stored = shard.store.find_in(slot.database, slot.hash, slot.key);
-            let lineage = lineages.iter().find(|(changed, _)| *changed == slot.changed);
+        rows.retain(Row::is_modified);
+        rows.sort_unstable_by_key(|row| row.changed);
+        for row in &rows {
+            let stored = shard.store.find_in(row.database, row.hash, row.key);
+            let lineage = lineages.iter().find(|(changed, _)| *changed == row.changed);
             self.write(
                 shard,
-                (slot, stored),
+                (row, stored),
                 lineage.map(|(_, lineage)| lineage),
-                copies.remove(&slot.changed),
+                copies.remove(&row.changed),
             );
         }
         Ok(())
     }
 
-    /// Gives a key, which has this entry, the state of its slot. If it takes another's collection, that comes with its lineage.
+    /// Gives a key, which has this entry, the state of its row. If it takes another's collection, that comes with its lineage.
     fn write(
         &mut self,
         shard: &mut Shard,
-        (slot, stored): (&Slot<'_>, Option<Ref>),
+        (row, stored): (&Row<'_>, Option<Ref>),
         lineage: Option<&(Source, Vec<u8>)>,
         copy: Option<Collection>,
     ) {
-        let (place, version) = self.touch(shard, (slot.database, slot.key), slot.hash, stored);
-        match (slot.entry.as_ref().map(|entry| &entry.value), lineage) {
+        let (place, version) = self.touch(shard, (row.database, row.key), row.hash, stored);
+        match (row.entry.as_ref().map(|entry| &entry.value), lineage) {
             (None, _) => self.has_removed = true,
             (Some(Value::String(string, unchanged)), _) => self.note_string(place, string.len(), *unchanged),
             (Some(_), Some((source, edits))) => self.replace(place, source.clone(), edits),
             (Some(_), None) => {}
         }
-        shard.in_database(slot.database, |shard| shard.commit_slot(slot, version, copy));
+        shard.in_database(row.database, |shard| shard.commit_row(row, version, copy));
     }
 
     /// [`Unit::step`] while keys are open.

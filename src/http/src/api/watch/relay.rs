@@ -121,7 +121,7 @@ impl Relay {
 
     /// Queues a chunk once there is room. Cancelling it leaves the chunk as it was.
     async fn push(&self, chunk: &mut Chunk) {
-        let Ok(slot) = self.queue.reserve().await else { return };
+        let Ok(permit) = self.queue.reserve().await else { return };
         let long = loop {
             let Some(long) = &chunk.long else { break None };
             if let Some(value) = self.values.share(long.change, &long.bytes, &self.budget) {
@@ -129,6 +129,6 @@ impl Relay {
             }
             sleep(POLL).await;
         };
-        slot.send((std::mem::take(&mut chunk.text).into(), long));
+        permit.send((std::mem::take(&mut chunk.text).into(), long));
     }
 }
