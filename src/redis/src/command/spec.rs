@@ -46,7 +46,7 @@ impl Flags {
     /// It deletes whole databases.
     pub(crate) const FLUSHES: Self = Self(1 << 5);
     /// A consumer of a queue runs it, alone or in a script, to take or to finish a job.
-    pub(crate) const TAKES_PROCEDURES: Self = Self(1 << 6);
+    pub(crate) const TAKES_JOBS: Self = Self(1 << 6);
     /// It may need more memory.
     pub(crate) const GROWS: Self = Self(1 << 7);
     /// A connection may send it before it has authenticated.

@@ -225,9 +225,9 @@ commands! {
     /// $key: Returns all members.
     Smembers "smembers" 2 Read First Long [] .runs(set::all);
     /// $source $destination member: Moves a member to another set.
-    Smove "smove" 4 Write Two Short [TAKES_PROCEDURES] .runs(set::transfer) .emits(&[sets("srem").at(0), DELETED, sets("sadd").at(1)]);
+    Smove "smove" 4 Write Two Short [TAKES_JOBS] .runs(set::transfer) .emits(&[sets("srem").at(0), DELETED, sets("sadd").at(1)]);
     /// $key [#count]: Removes members at random, and returns them.
-    Spop "spop" -2 Update First Counted [TAKES_PROCEDURES] .runs(set::pop) .emits(&[sets("spop"), DELETED]);
+    Spop "spop" -2 Update First Counted [TAKES_JOBS] .runs(set::pop) .emits(&[sets("spop"), DELETED]);
     /// $key [#count]: Returns members at random.
     SrandMember "srandmember" -2 Read First Counted [] .runs(set::draw);
     /// $key #cursor [MATCH pattern] [COUNT #count]: Returns a page of the members.
@@ -260,16 +260,16 @@ commands! {
     /// $key element...: Appends elements to a list that is present.
     RpushX "rpushx" -3 Write First Short [GROWS] .runs(|call| list::push_if_present(call, Back)) .emits(&[lists("rpush")]);
     /// $key [#count]: Removes the first elements, and returns them.
-    Lpop "lpop" -2 Update First Counted [TAKES_PROCEDURES] .runs(|call| list::pop(call, Front)) .emits(&[lists("lpop"), DELETED]);
+    Lpop "lpop" -2 Update First Counted [TAKES_JOBS] .runs(|call| list::pop(call, Front)) .emits(&[lists("lpop"), DELETED]);
     /// $key [#count]: Removes the last elements, and returns them.
-    Rpop "rpop" -2 Update First Counted [TAKES_PROCEDURES] .runs(|call| list::pop(call, Back)) .emits(&[lists("rpop"), DELETED]);
+    Rpop "rpop" -2 Update First Counted [TAKES_JOBS] .runs(|call| list::pop(call, Back)) .emits(&[lists("rpop"), DELETED]);
     /// #numkeys $key... <LEFT|RIGHT> [COUNT #count]: Pops from the first list that is present.
-    LmPop "lmpop" -4 Update CountedFirst Long [TAKES_PROCEDURES] .runs(|call| list::pop_many(call, false))
+    LmPop "lmpop" -4 Update CountedFirst Long [TAKES_JOBS] .runs(|call| list::pop_many(call, false))
         .emits(&[lists("lpop").named(events::end_of_pop), DELETED]);
     /// $source $destination <LEFT|RIGHT> <LEFT|RIGHT>: Moves an element to another list.
-    Lmove "lmove" 5 Move Two Short [GROWS TAKES_PROCEDURES] .runs(|call| list::transfer(call, None, false)) .emits(events::MOVED);
+    Lmove "lmove" 5 Move Two Short [GROWS TAKES_JOBS] .runs(|call| list::transfer(call, None, false)) .emits(events::MOVED);
     /// $source $destination: Moves the last element to the front of another list.
-    RpopLpush "rpoplpush" 3 Move Two Short [GROWS TAKES_PROCEDURES] .runs(|call| list::transfer(call, Some((Back, Front)), false))
+    RpopLpush "rpoplpush" 3 Move Two Short [GROWS TAKES_JOBS] .runs(|call| list::transfer(call, Some((Back, Front)), false))
         .emits(&[lists("lpush").at(1), lists("rpop").at(0), DELETED]);
     /// $key: Counts the elements.
     Llen "llen" 2 Read First Short [] .runs(list::len);
@@ -284,23 +284,23 @@ commands! {
     /// $key <BEFORE|AFTER> pivot element: Inserts an element beside another.
     Linsert "linsert" 5 Write First Long [GROWS] .runs(list::insert) .emits(&[lists("linsert")]);
     /// $key #count element: Removes elements by their value.
-    Lrem "lrem" 4 Write First Long [TAKES_PROCEDURES] .runs(list::remove) .emits(&[lists("lrem"), DELETED]);
+    Lrem "lrem" 4 Write First Long [TAKES_JOBS] .runs(list::remove) .emits(&[lists("lrem"), DELETED]);
     /// $key element [RANK #rank] [COUNT #count] [MAXLEN #length]: Finds elements by their value.
     Lpos "lpos" -3 Read First Long [] .runs(list::position);
     /// $key... %timeout: Waits for a list, and pops its first element.
-    BlPop "blpop" -3 Update AllButLast Short [TAKES_PROCEDURES] .runs(|call| list::pop_any(call, Front)) .blocks(Pop(List))
+    BlPop "blpop" -3 Update AllButLast Short [TAKES_JOBS] .runs(|call| list::pop_any(call, Front)) .blocks(Pop(List))
         .emits(&[lists("lpop"), DELETED]);
     /// $key... %timeout: Waits for a list, and pops its last element.
-    BrPop "brpop" -3 Update AllButLast Short [TAKES_PROCEDURES] .runs(|call| list::pop_any(call, Back)) .blocks(Pop(List))
+    BrPop "brpop" -3 Update AllButLast Short [TAKES_JOBS] .runs(|call| list::pop_any(call, Back)) .blocks(Pop(List))
         .emits(&[lists("rpop"), DELETED]);
     /// %timeout #numkeys $key... <LEFT|RIGHT> [COUNT #count]: Waits for a list, and pops from it.
-    BlmPop "blmpop" -5 Update Counted Long [TAKES_PROCEDURES] .runs(|call| list::pop_many(call, true)) .blocks(PopMany(List))
+    BlmPop "blmpop" -5 Update Counted Long [TAKES_JOBS] .runs(|call| list::pop_many(call, true)) .blocks(PopMany(List))
         .emits(&[lists("lpop").named(events::end_of_pop), DELETED]);
     /// $source $destination <LEFT|RIGHT> <LEFT|RIGHT> %timeout: Waits for an element, and moves it to another list.
-    BlMove "blmove" 6 Move Two Short [GROWS TAKES_PROCEDURES] .runs(|call| list::transfer(call, None, true)) .blocks(Move)
+    BlMove "blmove" 6 Move Two Short [GROWS TAKES_JOBS] .runs(|call| list::transfer(call, None, true)) .blocks(Move)
         .emits(events::MOVED);
     /// $source $destination %timeout: Waits for a list, and moves its last element to the front of another.
-    BrPopLpush "brpoplpush" 4 Move Two Short [GROWS TAKES_PROCEDURES] .runs(|call| list::transfer(call, Some((Back, Front)), true))
+    BrPopLpush "brpoplpush" 4 Move Two Short [GROWS TAKES_JOBS] .runs(|call| list::transfer(call, Some((Back, Front)), true))
         .blocks(Move) .emits(&[lists("lpush").at(1), lists("rpop").at(0), DELETED]);
 }
 "sorted-set" {
@@ -309,7 +309,7 @@ commands! {
     /// $key %increment member: Adds to the score of a member.
     ZincrBy "zincrby" 4 Update First Short [GROWS] .runs(|call| zset::add(call, true)) .emits(&[sorted("zincr")]);
     /// $key member...: Removes members.
-    Zrem "zrem" -3 Write First Short [TAKES_PROCEDURES] .runs(zset::remove) .emits(&[sorted("zrem"), DELETED]);
+    Zrem "zrem" -3 Write First Short [TAKES_JOBS] .runs(zset::remove) .emits(&[sorted("zrem"), DELETED]);
     /// $key: Counts the members.
     Zcard "zcard" 2 Read First Short [] .runs(zset::len);
     /// $key member: Returns the score of a member.
@@ -321,11 +321,11 @@ commands! {
     /// $key member [WITHSCORE]: Returns the rank of a member, from the highest score.
     ZrevRank "zrevrank" -3 Read First Short [] .runs(|call| zset::rank(call, Back));
     /// $key [#count]: Removes the members with the lowest scores, and returns them.
-    ZpopMin "zpopmin" -2 Update First Counted [TAKES_PROCEDURES] .runs(|call| zset::pop(call, Front)) .emits(&[sorted("zpopmin"), DELETED]);
+    ZpopMin "zpopmin" -2 Update First Counted [TAKES_JOBS] .runs(|call| zset::pop(call, Front)) .emits(&[sorted("zpopmin"), DELETED]);
     /// $key [#count]: Removes the members with the highest scores, and returns them.
-    ZpopMax "zpopmax" -2 Update First Counted [TAKES_PROCEDURES] .runs(|call| zset::pop(call, Back)) .emits(&[sorted("zpopmax"), DELETED]);
+    ZpopMax "zpopmax" -2 Update First Counted [TAKES_JOBS] .runs(|call| zset::pop(call, Back)) .emits(&[sorted("zpopmax"), DELETED]);
     /// #numkeys $key... <MIN|MAX> [COUNT #count]: Pops from the first sorted set that is present.
-    ZmPop "zmpop" -4 Update CountedFirst Long [TAKES_PROCEDURES] .runs(|call| zset::pop_many(call, false))
+    ZmPop "zmpop" -4 Update CountedFirst Long [TAKES_JOBS] .runs(|call| zset::pop_many(call, false))
         .emits(&[sorted("zpopmin").named(events::end_of_pop), DELETED]);
     /// $key [#count [WITHSCORES]]: Returns members at random.
     ZrandMember "zrandmember" -2 Read First Counted [] .runs(zset::draw);
@@ -376,13 +376,13 @@ commands! {
     ZdiffStore "zdiffstore" -4 Store FirstAndCounted Long [GROWS] .runs(|call| combine::combined(call, Difference, Output::Stored))
         .emits(&[sorted("zdiffstore").if_present(), DELETED]);
     /// $key... %timeout: Waits for a sorted set, and pops the member with the lowest score.
-    BzPopMin "bzpopmin" -3 Update AllButLast Short [TAKES_PROCEDURES] .runs(|call| zset::pop_any(call, Front)) .blocks(Pop(SortedSet))
+    BzPopMin "bzpopmin" -3 Update AllButLast Short [TAKES_JOBS] .runs(|call| zset::pop_any(call, Front)) .blocks(Pop(SortedSet))
         .emits(&[sorted("zpopmin"), DELETED]);
     /// $key... %timeout: Waits for a sorted set, and pops the member with the highest score.
-    BzPopMax "bzpopmax" -3 Update AllButLast Short [TAKES_PROCEDURES] .runs(|call| zset::pop_any(call, Back)) .blocks(Pop(SortedSet))
+    BzPopMax "bzpopmax" -3 Update AllButLast Short [TAKES_JOBS] .runs(|call| zset::pop_any(call, Back)) .blocks(Pop(SortedSet))
         .emits(&[sorted("zpopmax"), DELETED]);
     /// %timeout #numkeys $key... <MIN|MAX> [COUNT #count]: Waits for a sorted set, and pops from it.
-    BzmPop "bzmpop" -5 Update Counted Long [TAKES_PROCEDURES] .runs(|call| zset::pop_many(call, true)) .blocks(PopMany(SortedSet))
+    BzmPop "bzmpop" -5 Update Counted Long [TAKES_JOBS] .runs(|call| zset::pop_many(call, true)) .blocks(PopMany(SortedSet))
         .emits(&[sorted("zpopmin").named(events::end_of_pop), DELETED]);
 }
 "geo" {
@@ -428,18 +428,18 @@ commands! {
     /// [COUNT #count] [BLOCK #milliseconds] <STREAMS $key... id...>: Returns the entries after some ids, or waits for them.
     Xread "xread" -4 Read Streams Long [] .runs(|call| read::read(call, false)) .blocks(Streams);
     /// <GROUP group consumer> [COUNT #count] [BLOCK #milliseconds] [NOACK] <STREAMS $key... id...>: Gives a consumer new entries, or its pending ones.
-    XreadGroup "xreadgroup" -7 Update Streams Long [TAKES_PROCEDURES] .runs(|call| read::read(call, true)) .blocks(Streams)
+    XreadGroup "xreadgroup" -7 Update Streams Long [TAKES_JOBS] .runs(|call| read::read(call, true)) .blocks(Streams)
         .emits(&[events::NEW_CONSUMER]);
     /// <CREATE|SETID|DESTROY|CREATECONSUMER|DELCONSUMER> $key group [argument]...: Manages a consumer group.
     Xgroup "xgroup" -2 Write Second Long [] .runs(group::manage) .emits(&[streams("xgroup-create").named(events::verb_of_group)]);
     /// $key group id...: Marks pending entries as done.
-    Xack "xack" -4 Write First Short [TAKES_PROCEDURES] .runs(group::acknowledge);
+    Xack "xack" -4 Write First Short [TAKES_JOBS] .runs(group::acknowledge);
     /// $key group [[IDLE #milliseconds] start end #count [consumer]]: Describes the pending entries of a group.
     Xpending "xpending" -3 Read First Long [] .runs(claim::pending);
     /// $key group consumer #min-idle-time id... [IDLE #milliseconds] [TIME #unix-milliseconds] [RETRYCOUNT #count] [FORCE] [JUSTID] [LASTID last-id]: Gives pending entries to another consumer.
-    Xclaim "xclaim" -6 Update First Long [TAKES_PROCEDURES] .runs(claim::claim) .emits(&[events::NEW_CONSUMER]);
+    Xclaim "xclaim" -6 Update First Long [TAKES_JOBS] .runs(claim::claim) .emits(&[events::NEW_CONSUMER]);
     /// $key group consumer #min-idle-time start [COUNT #count] [JUSTID]: Gives the idle pending entries to another consumer.
-    XautoClaim "xautoclaim" -6 Update First Long [TAKES_PROCEDURES] .runs(claim::claim_idle) .emits(&[events::NEW_CONSUMER]);
+    XautoClaim "xautoclaim" -6 Update First Long [TAKES_JOBS] .runs(claim::claim_idle) .emits(&[events::NEW_CONSUMER]);
     /// <STREAM|GROUPS|CONSUMERS> $key [argument]...: Describes a stream, its groups or their consumers.
     Xinfo "xinfo" -2 Read Second Long [] .runs(info::info);
 }

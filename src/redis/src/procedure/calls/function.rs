@@ -220,10 +220,7 @@ impl Calls<'_> {
     #[inline]
     fn end(&mut self, function: Function, ended: Ended) -> Started {
         self.work += ended.work;
-        if function
-            .command
-            .is_some_and(|command| command.has(Flags::TAKES_PROCEDURES))
-        {
+        if function.command.is_some_and(|command| command.has(Flags::TAKES_JOBS)) {
             self.draft.admit_to_reserve();
         }
         match ended.result {
