@@ -3,42 +3,66 @@
 use super::{Action, Atomic, Request, Step, Txn};
 use crate::config::{MAX_COUNTER_LEN, cost};
 
+/// The most that an operation or a step adds to a shard.
+#[derive(Debug, Clone, Copy, Default)]
+struct Growth {
+    cost: u64,
+    records: u64,
+}
+
 impl Atomic<'_> {
     /// What it adds to a shard at most, by [`crate::cost`].
     pub fn max_cost(&self) -> u64 {
-        self.max_growth().0
+        self.max_growth().cost
     }
 
     /// How many entries it adds to a shard at most.
     pub fn max_records(&self) -> u64 {
-        self.max_growth().1
+        self.max_growth().records
     }
 
-    fn max_growth(&self) -> (u64, u64) {
+    fn max_growth(&self) -> Growth {
         let txn = match &self.request {
             Request::Txn(txn) => txn,
-            Request::Effects(effects) => return (effects.growth.0.into(), effects.growth.1.into()),
-            Request::DeletePrefix(_) => return (0, 0),
+            Request::Effects(effects) => {
+                return Growth {
+                    cost: effects.growth.0.into(),
+                    records: effects.growth.1.into(),
+                };
+            }
+            Request::DeletePrefix(_) => return Growth::default(),
         };
         let [then, otherwise] = [true, false].map(|succeeded| {
             let steps = txn.program.steps(succeeded).map(|step| step_growth(txn, &step));
-            steps.fold((0, 0), |sum, growth| (sum.0 + growth.0, sum.1 + growth.1))
+            steps.fold(Growth::default(), |sum, step| Growth {
+                cost: sum.cost + step.cost,
+                records: sum.records + step.records,
+            })
         });
-        (then.0.max(otherwise.0), then.1.max(otherwise.1))
+        Growth {
+            cost: then.cost.max(otherwise.cost),
+            records: then.records.max(otherwise.records),
+        }
     }
 }
 
-fn step_growth(txn: &Txn<'_>, step: &Step<'_>) -> (u64, u64) {
+fn step_growth(txn: &Txn<'_>, step: &Step<'_>) -> Growth {
     let len = match step.action {
-        Action::Get | Action::Delete | Action::Expire { .. } => return (0, 0),
+        Action::Get | Action::Delete | Action::Expire { .. } => return Growth::default(),
         // What the longer key adds to the cost, whichever way that is rounded.
-        Action::Rename { to, .. } => return (cost(0, to.len().saturating_sub(step.key.len())) - cost(0, 0) + 1, 0),
+        Action::Rename { to, .. } => {
+            let cost = cost(0, to.len().saturating_sub(step.key.len())) - cost(0, 0) + 1;
+            return Growth { cost, records: 0 };
+        }
         Action::Append { value } | Action::Put { value, .. } => value.len(),
         Action::Incr { .. } => MAX_COUNTER_LEN,
         Action::SetRange { offset, value } => match offset as usize + value.len() {
-            end if value.is_empty() || end > txn.max_value_len as usize => return (0, 0),
+            end if value.is_empty() || end > txn.max_value_len as usize => return Growth::default(),
             end => end,
         },
     };
-    (cost(step.key.len(), len), 1)
+    Growth {
+        cost: cost(step.key.len(), len),
+        records: 1,
+    }
 }

@@ -36,17 +36,16 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::Need;
 use generation_engine::atomic::Scope;
 use generation_engine::session::SessionWrite;
+use generation_env::types::origin::Origin;
+use generation_env::types::time::ShardTime;
 use generation_proto::procedure::ProcedureReply;
 use generation_redis::procedure::{Finished, Runner};
 
 use self::draft::{Terms, Work};
 use self::fairness::{Pace, Slot};
 use self::lines::{Lines, Total};
-use self::long::Long;
 pub(super) use self::long::WAIT_FACTOR;
-use generation_env::types::origin::Origin;
-use generation_env::types::time::ShardTime;
-
+use self::long::{Basis, Long};
 use self::round::{Round, Turn};
 use self::running::{Running, Tools};
 use super::access::{Access, Caller};
@@ -278,7 +277,7 @@ impl Procedures {
                 }
                 None if self.slot.is_free() => {
                     self.slot.take(now);
-                    queue.long = Some(Box::new(Long::new(running, (None, 0), None)));
+                    queue.long = Some(Box::new(Long::new(running, Basis::new(None, 0), None)));
                 }
                 None => queue.lines.push_front(
                     Queued {
@@ -364,7 +363,7 @@ impl Procedures {
         if let Some(round) = queue.round.take_if(|_| !member.check_open()) {
             round.origins().for_each(|origin| executor.replies.outdated(origin));
         }
-        let basis = (member.leading_term(), member.mishaps());
+        let basis = Basis::new(member.leading_term(), member.mishaps());
         let mut is_held = |slot| member.with(|state| state.is_held() && state.ownership().has(slot)) == Some(true);
         let is_outdated = |long: &mut Box<Long>| long.basis != basis || !is_held(long.running.procedure.scope().slot);
         if let Some(long) = queue.long.take_if(is_outdated) {
@@ -397,7 +396,7 @@ impl Procedures {
             slot: &mut self.slot,
             spare: &mut self.spare,
             work: self.turn_work,
-            basis: (member.leading_term(), member.mishaps()),
+            basis: Basis::new(member.leading_term(), member.mishaps()),
             throttled: member.group().and_then(|group| group.refuses_bulk(now)),
         };
         member.with_page(|page| {
@@ -452,7 +451,7 @@ fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Exec
     // It is outdated in the next turn.
     let limit = (WAIT_FACTOR + 1) * executor.node_limits.script_time;
     if let Some(long) = queue.long.as_mut().filter(|long| long.running.since + limit <= now) {
-        long.basis.0 = None;
+        long.basis.leadership = None;
     }
     false
 }

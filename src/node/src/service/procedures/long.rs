@@ -48,11 +48,34 @@ pub(super) enum Step {
     Ended(Finished),
 }
 
+/// The state of a shard's leadership that a long procedure builds on. Any change makes the procedure outdated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Basis {
+    /// `None` if this core does not lead the shard.
+    pub(super) leadership: Option<Leadership>,
+    /// The number of times that executed entries have not reached the log unchanged.
+    mishaps: u64,
+}
+
+/// The epoch and term in which this core leads a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Leadership {
+    epoch: u32,
+    term: u64,
+}
+
+impl Basis {
+    pub(super) fn new(leading_term: Option<(u32, u64)>, mishaps: u64) -> Self {
+        let leadership = leading_term.map(|(epoch, term)| Leadership { epoch, term });
+        Self { leadership, mishaps }
+    }
+}
+
 /// See the module.
 pub(super) struct Long {
     pub(super) running: Running,
-    /// Its leader's epoch and term, and how many of that one's entries had gone astray, when it began.
-    pub(super) basis: (Option<(u32, u64)>, u64),
+    /// The basis on which it began.
+    pub(super) basis: Basis,
     /// It was asked to stop.
     pub(super) is_killed: bool,
     /// What it has done, once only its end has yet to be logged.
@@ -78,7 +101,7 @@ pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<Strin
 
 impl Long {
     /// Takes a procedure that has just paused in its first unit.
-    pub(super) fn new(running: Running, basis: (Option<(u32, u64)>, u64), entry: Option<&mut Entry<'_>>) -> Self {
+    pub(super) fn new(running: Running, basis: Basis, entry: Option<&mut Entry<'_>>) -> Self {
         let long = Self {
             running,
             basis,

@@ -21,7 +21,7 @@ use super::Queued;
 use super::draft::{FULL_KEYS, Fate, Work};
 use super::fairness::Slot;
 use super::lines::Lines;
-use super::long::{Long, Step, overtime};
+use super::long::{Basis, Long, Step, overtime};
 use super::running::{Running, Tools, decide};
 use crate::service::execute::BULK_BYTES;
 use crate::shard::entry::Entry;
@@ -49,7 +49,7 @@ pub(super) struct Turn<'a, 'b, 's> {
     pub(super) spare: &'a mut Option<Box<Work>>,
     /// The runner's work at which no further procedure starts.
     pub(super) work: (usize, usize),
-    pub(super) basis: (Option<(u32, u64)>, u64),
+    pub(super) basis: Basis,
     /// Why bulk writes are refused, if they are.
     pub(super) throttled: Option<Refused>,
 }
