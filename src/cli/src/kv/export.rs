@@ -120,7 +120,8 @@ the key_b64 and value_b64 columns.
 
 NDJSON and CSV hold one database, and a warning names the others that have keys. A dump file (RDB) and
 redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] take every database unless --database or the URL
-names one. The server's databases must be empty, or --merge or --replace be given.
+names one. The server's databases must be empty, or --merge or --replace be given. A listener of this
+cluster is refused.
 
 Examples:
   generation kv export dump.rdb

@@ -2,6 +2,7 @@
 //!
 //! No message made here holds the URL or its password. A server is named by host and port.
 
+mod same_cluster;
 mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};

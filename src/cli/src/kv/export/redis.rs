@@ -20,8 +20,9 @@ const PIPELINE_BYTES: usize = 1 << 20;
 /// The longest argument that a server takes by default (`proto-max-bulk-len`).
 const MAX_PAYLOAD_BYTES: usize = 512 << 20;
 
-/// Copies the keys. The server's databases are checked before anything is written.
+/// Copies the keys. The server and its databases are checked before anything is written.
 pub(super) async fn write(client: &Client, args: &Args, server: &Server) -> Result<Summary, Stop> {
+    server.require_other_cluster(client).await?;
     let databases = match (args.database, server.database) {
         (None, Some(number)) => [own_number(number)?].into(),
         _ => values::databases(client, args).await?,

@@ -171,6 +171,7 @@ struct Follower<'a> {
 impl Follower<'_> {
     /// Resumes from the checkpoints, or stores the snapshots. Returns the slots of the source's cluster.
     async fn start(&mut self) -> Result<Option<Slots>, Failure> {
+        self.source.require_other_cluster(&self.client).await?;
         let (source, mapping) = (self.source.clone(), self.mapping);
         let Survey { slots, primaries, used } = blocking(move || survey(&source, mapping)).await?;
         let stores = primaries

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use encoding_rs::Encoding;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use generation_client::{Error, Rejected};
+use generation_client::{Client, Error, Rejected};
 use generation_proto::keyspace::DATABASES;
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -160,7 +160,7 @@ reported. Importing a line twice is safe unless another client wrote the key in 
 From redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS, the strings, hashes,
 sets, sorted sets, lists and streams of a running Redis or Valkey are copied with their expiry, and
 keys of other types are counted. The server may be any node of a cluster. Without /DATABASE every
-database is copied. REDISCLI_AUTH can hold the password.
+database is copied. REDISCLI_AUTH can hold the password. A listener of this cluster is refused.
 
 With --follow, the import attaches as a replica, and applies the server's later writes in order through
 the Redis listener that --via names. Stop the application, then end the import with Ctrl-C or SIGTERM:
@@ -229,7 +229,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
             let dump = unchecked.check(len_bytes, args, globals.json)?;
             let (databases, len_bytes) = (dump.destinations(), dump.len_bytes());
             let read = move |sender: &keys::Sender| dump.read(sender);
-            run_from_keys((read, Some(len_bytes)), &databases, args, connection, globals.json).await
+            let client = args.bulk.connect(connection).await?;
+            run_from_keys((read, Some(len_bytes)), &databases, args, client, globals.json).await
         }
     }
 }
@@ -248,8 +249,12 @@ async fn run_from_server(url: &str, args: &Args, connection: &Connection, json: 
         return follow::run(server, mapping, args, connection, json).await;
     }
     let skips_collections = args.skip_collections;
-    let read = move |sender: &keys::Sender| redis::read(&server, mapping, skips_collections, sender);
-    run_from_keys((read, None), &mapping.destinations(), args, connection, json).await
+    let client = args.bulk.connect(connection).await?;
+    // Its failure is reported like any other of the source, after the summary.
+    let checked = server.require_other_cluster(&client).await;
+    let read =
+        move |sender: &keys::Sender| checked.and_then(|()| redis::read(&server, mapping, skips_collections, sender));
+    run_from_keys((read, None), &mapping.destinations(), args, client, json).await
 }
 
 /// Stores or verifies the keys that `read` sends. They are all of `databases`, and of a dump of `len_bytes` if that is given.
@@ -260,10 +265,10 @@ async fn run_from_keys(
     ),
     databases: &[u8],
     args: &Args,
-    connection: &Connection,
+    client: Client,
     json: bool,
 ) -> Result<Exit, Failure> {
-    let client = args.write.of(args.bulk.connect(connection).await?);
+    let client = args.write.of(client);
     let (receiver, progress) = (keys::spawn(read), Progress::new(len_bytes));
     let result = if args.verify {
         verify::run(&client, receiver, databases, progress, args, json).await

@@ -9,4 +9,5 @@ mod follow;
 mod mistakes;
 mod node;
 mod redis;
+mod same_cluster;
 mod valkey;
