@@ -1,15 +1,21 @@
-//! What the tests of the whole share. The tests themselves are in `tests/` beside this library: one file for each thing that
-//! is proved.
+//! What the tests of the whole share. `tests/fences.rs` beside this library applies it to the workspace, and the module
+//! `corpora` replays the fuzz corpora.
 //!
 //! [`fences`] checks the dependency graph, [`imports`] the layers inside a crate, [`source`] the text of the pure crates, [`layout`] the tree and
 //! the commands that the manual promises, [`docs`] its links. Each is a function from plain values to a list of violations, so that its own unit
 //! tests can plant a violation and see it found.
 
+#[cfg(test)]
+mod corpora;
 pub mod docs;
 pub mod fences;
 pub mod imports;
 pub mod layout;
 pub mod source;
+
+// The fuzz targets import their entry macro from this name.
+#[cfg(test)]
+extern crate self as libfuzzer_sys;
 
 use std::path::{Path, PathBuf};
 

@@ -29,6 +29,8 @@ mod packed;
 pub mod payload;
 mod reader;
 mod stream;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 pub use decoder::{Loss, Shape, Visit};

@@ -44,6 +44,8 @@ mod slowlog;
 mod split;
 mod subscriber;
 mod tasks;
+#[cfg(test)]
+mod tests;
 mod tracking;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -105,3 +105,39 @@ impl Drop for Process {
         }
     }
 }
+
+/// The tests of `generation_launch`, which has no test executable.
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+    use std::time::Duration;
+
+    use generation_launch::spawn;
+    use serde_json::Value;
+
+    fn ready(script: &str, patience: Duration) -> Result<Value, String> {
+        let log = std::env::temp_dir().join(format!("generation-launch-{}.log", std::process::id()));
+        let mut command = Command::new("sh");
+        let (mut child, output) = spawn(command.args(["-c", script]), &log).unwrap();
+        let ready = output.ready(patience);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        fs::remove_file(log).unwrap();
+        ready.map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_start_ends_with_the_ready_line_or_says_why_not() {
+        let long = Duration::from_mins(1);
+        assert_eq!(ready(r#"echo '{"ready":true,"pid":7}'"#, long).unwrap()["pid"], 7);
+        let ended = ready("echo 'no disk' >&2", long).unwrap_err();
+        assert_eq!(ended, "it ended before it served: no disk");
+        assert_eq!(
+            ready("echo usage", long).unwrap_err(),
+            "it printed `usage`: its log is empty"
+        );
+        let late = ready("exec sleep 60", Duration::from_millis(10)).unwrap_err();
+        assert!(late.starts_with("it did not serve within 10ms"), "{late}");
+    }
+}

@@ -159,16 +159,3 @@ fn identity() -> String {
     let nanoseconds = since.map_or(1, |since| since.as_nanos());
     format!("{:032x}", nanoseconds << 32 | u128::from(std::process::id()))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn free_addresses_differ() {
-        let mut addresses = free_addresses(100).unwrap();
-        addresses.sort_unstable();
-        addresses.dedup();
-        assert_eq!(addresses.len(), 100);
-    }
-}

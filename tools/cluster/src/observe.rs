@@ -167,16 +167,3 @@ pub fn gossip_bytes(config: &Path) -> Result<BTreeMap<u64, u64>, LoadError> {
         Ok(answers.into_iter().filter_map(bytes).collect())
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn leaders_are_even_when_no_node_could_give_one_to_another() {
-        let led = |counts: &[u64]| (1..).zip(counts.iter().copied()).collect::<BTreeMap<u64, u64>>();
-        assert!(is_even(&led(&[4, 3, 3, 3, 3])));
-        assert!(!is_even(&led(&[5, 3, 3, 3, 2])));
-        assert!(!is_even(&led(&[])));
-    }
-}

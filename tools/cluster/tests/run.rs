@@ -1,10 +1,13 @@
-//! The program as a process, on a cluster of its own.
+//! The program as a process, on a cluster of its own, and the helpers of its library.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::{Mutex, PoisonError};
 
+use generation_cluster_load::files::free_addresses;
+use generation_cluster_load::observe::is_even;
 use serde_json::Value;
 
 /// Twelve nodes in three zones, of which one joins and one leaves, with three replicas of each shard. One dies and comes back, then a
@@ -248,4 +251,20 @@ fn a_script_is_checked_before_anything_is_started() {
         let errors = String::from_utf8_lossy(&refused.stderr);
         assert!(errors.contains(wanted), "{errors}");
     }
+}
+
+#[test]
+fn free_addresses_differ() {
+    let mut addresses = free_addresses(100).unwrap();
+    addresses.sort_unstable();
+    addresses.dedup();
+    assert_eq!(addresses.len(), 100);
+}
+
+#[test]
+fn leaders_are_even_when_no_node_could_give_one_to_another() {
+    let led = |counts: &[u64]| (1..).zip(counts.iter().copied()).collect::<BTreeMap<u64, u64>>();
+    assert!(is_even(&led(&[4, 3, 3, 3, 3])));
+    assert!(!is_even(&led(&[5, 3, 3, 3, 2])));
+    assert!(!is_even(&led(&[])));
 }

@@ -4,15 +4,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
 use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
-use generation_redis::{
-    Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, Sharing, State, Submission,
-};
+
+use crate::{Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, Sharing, State, Submission};
 
 struct Anyone;
 
@@ -162,9 +161,8 @@ struct Core {
 }
 
 impl Core {
-    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
     fn new(core: u16, inputs: &[&str]) -> Self {
-        let now = Instant::now();
+        let now = clock::start();
         let moment = Moment {
             routing: generation_proto::placement::Routing::default(),
             now,
@@ -538,5 +536,15 @@ fn a_command_of_format_7_is_refused_until_the_cluster_has_that() {
         for output in &core.outputs {
             assert_eq!(output.contains("finish the upgrade first"), !is_upgraded, "{output}");
         }
+    }
+}
+
+#[cfg(test)]
+mod clock {
+    use std::time::Instant;
+
+    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
+    pub(super) fn start() -> Instant {
+        Instant::now()
     }
 }

@@ -6,10 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use generation_tests::workspace_root;
-
-// The targets import their entry macro from this name.
-extern crate self as libfuzzer_sys;
+use crate::workspace_root;
 
 /// Turns a fuzz target into a function.
 #[macro_export]

@@ -1,8 +1,8 @@
 //! The codec against itself, and against damaged input. `src/server/tests/server/kv` has it read and write for real servers.
 
+use crate::{Encoder, Error, Head, Key, Loss, NEWEST_WRITTEN, Problem, Reader, Shape, payload};
 use generation_proto::collection::Kind;
 use generation_proto::collection::stream::{Consumer, Fields, Group, Id, Pending, Record, State};
-use generation_rdb::{Encoder, Error, Head, Key, Loss, NEWEST_WRITTEN, Problem, Reader, Shape, payload};
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::prelude::*;
 
@@ -20,10 +20,10 @@ fn encode(kind: Kind, items: &Items, newest: u16) -> (Head, Vec<u8>) {
 
 fn file_of(kind: Kind, items: &Items) -> Vec<u8> {
     let ((head, body), mut keys, mut file) = (encode(kind, items, NEWEST_WRITTEN), Vec::new(), Vec::new());
-    generation_rdb::put_database(&mut keys, 3);
-    generation_rdb::put_key(&mut keys, b"key", Some(77), head);
+    crate::put_database(&mut keys, 3);
+    crate::put_key(&mut keys, b"key", Some(77), head);
     keys.extend(body);
-    generation_rdb::write_file(head.version, &keys[..], &mut file).unwrap();
+    crate::write_file(head.version, &keys[..], &mut file).unwrap();
     file
 }
 
@@ -221,7 +221,7 @@ fn lies_and_unknown_versions_are_refused_where_they_stand() {
 fn a_string_above_the_limit_is_passed_over() {
     let mut keys = Vec::new();
     for value in [&vec![1; LIMIT + 1][..], b"short"] {
-        generation_rdb::put_key(&mut keys, b"key", None, Head::of_string(value));
+        crate::put_key(&mut keys, b"key", None, Head::of_string(value));
         keys.extend(value);
     }
     let values = read(&unsummed("REDIS0006", &keys))

@@ -1,0 +1,6 @@
+//! The harness against servers that misbehave, and against real nodes.
+
+mod dev;
+mod harness;
+mod native;
+mod restart;
