@@ -15,7 +15,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes import GENERATION, TOKEN, Nodes, ask, bound
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+from nodes import GENERATION, TOKEN, StaticCluster, ask, bound
 
 VALUE = "v" * 100
 LIMITER = "local count = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], 60000) return count"
@@ -44,18 +45,18 @@ ROWS = [
 ]
 
 
-def take_instructions(nodes: Nodes, port: str) -> int:
+def take_instructions(nodes: StaticCluster, port: str) -> int:
     """Those of a node since the last call."""
     pid = nodes.processes[port].pid
     subprocess.run(["vgdb", f"--pid={pid}", "dump"], check=True, capture_output=True)
-    (profile,) = nodes.work.glob(f"callgrind.out.{pid}.*")
+    (profile,) = nodes.directory.glob(f"callgrind.out.{pid}.*")
     summary = re.search(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)
     assert summary, f"{profile} has no summary"
     profile.unlink()
     return int(summary[1])
 
 
-def load(nodes: Nodes, leader: str, row: Row) -> int:
+def load(nodes: StaticCluster, leader: str, row: Row) -> int:
     """Sends a row's commands, waits until all nodes have applied them, and returns their number."""
     count = 400 if row.depth == 1 else 20 * row.depth
     words = row.commands.format(limiter=ask(leader, "SCRIPT", "LOAD", LIMITER)[0]).split()
@@ -68,12 +69,12 @@ def load(nodes: Nodes, leader: str, row: Row) -> int:
 
 def main() -> int:
     with ExitStack() as stack:
-        nodes = Nodes(stack)
+        nodes = StaticCluster(stack)
         with bound() as one, bound() as two, bound() as three:
             ports = [free.getsockname()[1] for free in (one, two, three)]
         # Line tables take valgrind minutes to read.
-        subprocess.run(["objcopy", "--strip-debug", GENERATION, nodes.work / "generation"], check=True)
-        clock = nodes.work / "slow_clock.so"
+        subprocess.run(["objcopy", "--strip-debug", GENERATION, nodes.directory / "generation"], check=True)
+        clock = nodes.directory / "slow_clock.so"
         source = Path(__file__).with_name("slow_clock.c")
         subprocess.run(["cc", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", clock, source], check=True)
         variables = [f"GLIBC_TUNABLES={PLAIN_COPIES}", f"LD_PRELOAD={clock}"]

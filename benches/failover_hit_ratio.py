@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Measures what a failover costs a cache: replays a trace on three real nodes, once undisturbed and once with the leader killed in the middle.
+"""Measures what a failover costs a cache.
 
     benches/failover_hit_ratio.py web07.trace.xz --format u32be
 
-A miss stores the key. The binary is $GENERATION_BIN, or else the release build. The exit code is 1 if the failover costs more than one
-point of hit ratio. Traces may be compressed with gzip, xz or (given the `zstd` program) Zstandard.
+It replays a trace on three real nodes, once undisturbed and once with the leader killed in the middle. A miss stores
+the key. The binary is $GENERATION_BIN, or else the release build. The exit code is 1 if the failover costs more than
+one point of hit ratio. Traces may be compressed with gzip, xz or (given the `zstd` program) Zstandard.
 """
 
 import argparse
@@ -12,17 +13,17 @@ import gzip
 import http.client
 import json
 import lzma
-import os
 import signal
 import struct
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-GENERATION = os.environ.get("GENERATION_BIN", str(Path(__file__).parent.parent / "target/release/generation"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+from nodes import DevCluster
+
 TIMEOUT_S = 120
 
 
@@ -32,7 +33,9 @@ def load(path: Path, form: str) -> list[int]:
         data = subprocess.check_output(["zstd", "-dc", "--", str(path)])
     else:
         data = path.read_bytes()
-        data = gzip.decompress(data) if path.suffix == ".gz" else lzma.decompress(data) if path.suffix == ".xz" else data
+        data = (
+            gzip.decompress(data) if path.suffix == ".gz" else lzma.decompress(data) if path.suffix == ".xz" else data
+        )
     if form == "u32be":
         return [key for (key,) in struct.iter_unpack(">I", data[: len(data) // 4 * 4])]
     fields = {"lines": 1, "sized": 3, "blocks": 4}[form]
@@ -43,16 +46,16 @@ def load(path: Path, form: str) -> list[int]:
     return [row[1 if form == "sized" else 0] for row in rows]
 
 
-class Cluster:
-    """A running `generation dev`, reached over HTTP."""
+class Cluster(DevCluster):
+    """A `generation dev`, reached over HTTP."""
 
-    def __init__(self, ready: dict[str, Any]) -> None:
-        self.nodes: list[dict[str, Any]] = ready["nodes"]
-        self.headers = {"Authorization": f"Bearer {ready['token']}", "Content-Type": "application/json"}
+    def __init__(self, *options: str) -> None:
+        super().__init__(*options)
+        self.headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         self.connect(1)
 
     def connect(self, node: int) -> None:
-        self.connection = http.client.HTTPConnection(self.nodes[node - 1]["http"].removeprefix("http://"))
+        self.connection = http.client.HTTPConnection("127.0.0.1", self.port(node, "http"))
 
     def call(self, path: str, body: object = None) -> Any:
         self.connection.request("POST" if body else "GET", path, json.dumps(body) if body else None, self.headers)
@@ -74,37 +77,30 @@ class Cluster:
         """Kills the node that leads the most shards."""
         leaders = [shard["leader"] for shard in self.call("/v1/status")["shards"] if shard["leader"]]
         node = max(leaders, key=leaders.count)
-        os.kill(self.nodes[node - 1]["pid"], signal.SIGKILL)
+        self.signal(node, signal.SIGKILL)
         self.connect(node % 3 + 1)
 
 
 def replay(trace: list[int], capacity: int, args: argparse.Namespace, fails: bool) -> float:
     """The hit ratio, in per cent."""
-    with tempfile.TemporaryDirectory() as data:
-        options = f"--nodes 3 --port 0 --json --durability memory --shards {args.shards} --max-records {capacity}"
-        command = [GENERATION, "dev", *options.split(), "--data", f"{data}/data"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dev:
-            try:
-                line = dev.stdout.readline() if dev.stdout else b""
-                if not line:
-                    sys.exit(f"`{' '.join(command)}` did not start")
-                cluster, hits = Cluster(json.loads(line)), 0
-                policy = [GENERATION, "cluster", "config", "set", "memory.policy", args.policy]
-                if args.policy != "lru":
-                    subprocess.run([*policy, "--config", f"{data}/data/client.toml"], check=True, stdout=subprocess.DEVNULL)
-                starts = range(0, len(trace), args.batch)
-                for start in starts:
-                    if fails and start == starts[len(starts) // 2]:
-                        cluster.kill_leader()
-                    keys = [str(key) for key in trace[start : start + args.batch]]
-                    results = cluster.batch([{"op": "get", "key": key} for key in keys])
-                    missed = dict.fromkeys(key for key, result in zip(keys, results) if not result["found"])
-                    hits += len(keys) - len(missed)
-                    if missed:
-                        cluster.batch([{"op": "put", "key": key, "value": "v"} for key in missed])
-                return 100 * hits / len(trace)
-            finally:
-                dev.terminate()
+    options = f"--nodes 3 --durability memory --shards {args.shards} --max-records {capacity}"
+    cluster, hits = Cluster(*options.split()), 0
+    try:
+        if args.policy != "lru":
+            cluster.run("cluster", "config", "set", "memory.policy", args.policy, "--config", ".generation/client.toml")
+        starts = range(0, len(trace), args.batch)
+        for start in starts:
+            if fails and start == starts[len(starts) // 2]:
+                cluster.kill_leader()
+            keys = [str(key) for key in trace[start : start + args.batch]]
+            results = cluster.batch([{"op": "get", "key": key} for key in keys])
+            missed = dict.fromkeys(key for key, result in zip(keys, results, strict=True) if not result["found"])
+            hits += len(keys) - len(missed)
+            if missed:
+                cluster.batch([{"op": "put", "key": key, "value": "v"} for key in missed])
+        return 100 * hits / len(trace)
+    finally:
+        cluster.stop()
 
 
 def main() -> int:
@@ -114,9 +110,12 @@ def main() -> int:
         "--format",
         choices=["lines", "u32be", "blocks", "sized"],
         default="lines",
-        help="a number a line; big-endian 32-bit keys; lines of first block, count and two more; lines of time, key and size",
+        help="a number a line; big-endian 32-bit keys; lines of first block, count and two more; "
+        "lines of time, key and size",
     )
-    parser.add_argument("--cache", type=float, default=10, help="entries, in per cent of the distinct keys (default: 10)")
+    parser.add_argument(
+        "--cache", type=float, default=10, help="entries, in per cent of the distinct keys (default: 10)"
+    )
     parser.add_argument("--limit", type=int, help="replay only so many accesses")
     parser.add_argument("--shards", type=int, default=1, help="default: 1, so that every key changes its leader")
     parser.add_argument("--policy", choices=["lru", "s3-fifo"], default="lru")

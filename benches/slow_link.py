@@ -16,8 +16,10 @@ import threading
 import time
 from collections import deque
 from contextlib import ExitStack
+from pathlib import Path
 
-from nodes import TOKEN, Nodes, ask, bound
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+from nodes import TOKEN, StaticCluster, ask, bound
 
 SCRIPT = "for i = 1, 10 do redis.call('hset', KEYS[1], 'field' .. i, ARGV[1]) end"
 
@@ -67,7 +69,7 @@ def measure(round_trip_ms: float, scripts: int) -> list[str]:
             relay = Relay(ports, round_trip_ms / 2_000)
         relay.start()
         stack.callback(setattr, relay, "is_over", True)
-        leader = Nodes(stack).start(ports, [front.getsockname()[1] for front in relay.fronts])
+        leader = StaticCluster(stack).start(ports, [front.getsockname()[1] for front in relay.fronts])
         load = ["-p", leader, "-a", TOKEN, "--csv", "-c", "256", "-n", str(scripts), "-r", "10000"]
         call = ["EVALSHA", ask(leader, "SCRIPT", "LOAD", SCRIPT)[0], "1", "job:__rand_int__", "__rand_int__"]
         row = subprocess.check_output(["valkey-benchmark", *load, *call], text=True).splitlines()[-1].split('","')

@@ -1,7 +1,6 @@
 """Three nodes, numbered from 1, of Generation or of Valkey with Sentinel. Both take the same faults."""
 
 import abc
-import json
 import os
 import shutil
 import signal
@@ -124,7 +123,7 @@ class Generation(Store):
         return [f"ipproto udp {end} {port}" for end in ("sport", "dport")]
 
     def restart(self, node: int) -> None:
-        self.cluster.nodes[node] = json.loads(self.cluster.run("dev", "restart-node", str(node), "--json"))
+        self.cluster.restart_node(node)
 
     def is_whole(self) -> bool:
         peers = (self.connect(address)("SENTINEL", "sentinels", MASTER) for address in self.sentinels)

@@ -10,7 +10,8 @@ import unittest
 from pathlib import Path
 from typing import Any
 
-from harness import GENERATION, TIMEOUT, VALKEY, Cluster, Valkey, wait_until
+from harness import TIMEOUT, VALKEY, Cluster, Valkey, wait_until
+from nodes import GENERATION
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs/migration.md"

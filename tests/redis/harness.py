@@ -3,16 +3,16 @@
 import json
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-GENERATION = os.environ["GENERATION_BIN"]
+from nodes import GENERATION, DevCluster
+
 VALKEY = Path(os.environ["VALKEY_SERVER"])
 TIMEOUT = 90
 
@@ -90,31 +90,8 @@ class Wire:
 NIL = ("$", "-1")
 
 
-class Cluster:
-    """A `generation dev`. Nodes are numbered from 1. Their warnings go to `log`, if there is one."""
-
-    def __init__(self, *options: str, log: IO[str] | None = None) -> None:
-        self.directory = Path(tempfile.mkdtemp(prefix="redis."))
-        self.data = self.directory / ".generation"
-        command = [GENERATION, "dev", "--json", "--port", "0", "--log", "warn" if log else "error", *options]
-        self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE, stderr=log)
-        assert self.process.stdout
-        ready = json.loads(self.process.stdout.readline())
-        self.token: str = ready["token"]
-        self.nodes: dict[int, dict[str, Any]] = {node["id"]: node for node in ready["nodes"]}
-
-    def stop(self) -> None:
-        self.process.terminate()
-        self.process.communicate()
-        diverged = list(self.data.rglob("quarantine/*"))
-        shutil.rmtree(self.directory)
-        assert not diverged, f"a replica has diverged: {diverged}"
-
-    def run(self, *arguments: str) -> str:
-        return subprocess.check_output([GENERATION, *arguments], cwd=self.directory, text=True).strip()
-
-    def port(self, node: int, listener: str = "redis") -> int:
-        return int(self.nodes[node][listener].rpartition(":")[2])
+class Cluster(DevCluster):
+    """A `generation dev`, with connections to its Redis listeners."""
 
     def url(self, node: int, database: int = 0) -> str:
         return f"redis://:{self.token}@{self.nodes[node]['redis']}/{database}"
@@ -127,9 +104,6 @@ class Cluster:
         assert wire("AUTH", token or self.token) == "OK"
         return wire
 
-    def signal(self, node: int, number: signal.Signals) -> None:
-        os.kill(self.nodes[node]["pid"], number)
-
     def restart(self, node: int, **settings: object) -> None:
         """Restarts a node, with these settings under `[redis]`."""
         for path in self.data.rglob("*.toml"):
@@ -138,7 +112,7 @@ class Cluster:
                 kept = [line for line in tail.split("\n\n")[0].splitlines() if line.split()[0] not in settings]
                 lines = kept + [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
                 path.write_text(head + found + "\n".join(lines) + "\n\n" + tail.partition("\n\n")[2])
-        self.nodes[node] = json.loads(self.run("dev", "restart-node", str(node), "--json"))
+        self.restart_node(node)
 
     def keep_leaders_spread(self) -> None:
         """Restarts the nodes with leaders that do not follow their clients, and waits until each node leads."""

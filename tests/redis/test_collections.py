@@ -11,7 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from harness import GENERATION, NIL, Cluster, Error, Wire, wait_until
+from nodes import GENERATION
+
+from harness import NIL, Cluster, Error, Wire, wait_until
 
 TIMED_OUT = ("*", "-1")
 
