@@ -7,10 +7,17 @@
 missing=()
 need() { command -v "$1" >/dev/null || missing+=("$2"); }
 
+# Fails, and says what to install, if anything is missing.
+name_missing() {
+    [ ${#missing[@]} -eq 0 ] && return 0
+    echo "tests/run needs: ${missing[*]}. Install them, on Debian with: sudo apt-get install ${missing[*]}" >&2
+    return 1
+}
+
 install_missing() {
     [ ${#missing[@]} -eq 0 ] && return 0
     if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
-        echo "tests/run needs: ${missing[*]}. Install them, on Debian with: sudo apt-get install ${missing[*]}" >&2
+        name_missing
         return 1
     fi
     echo "installing ${missing[*]}"
