@@ -13,7 +13,7 @@ const OPENRAFT: &str = "openraft::raft::raft_inner=off,openraft=error";
 
 /// The filter of some rules. The error is what is wrong with them.
 fn filter(rules: &str) -> Result<EnvFilter, String> {
-    let rules = &with_server_crates(rules);
+    let rules = &with_re_exported(rules);
     let rules = if rules.contains("openraft") {
         rules.to_owned()
     } else {
@@ -23,24 +23,32 @@ fn filter(rules: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(rules).map_err(|error| error.to_string())
 }
 
-/// Extends each rule for `generation_server` to the crates whose modules it re-exports.
-fn with_server_crates(rules: &str) -> String {
-    const TARGETS: [(&str, &str); 3] = [
+/// Extends each rule to the crates and modules that its target re-exports.
+fn with_re_exported(rules: &str) -> String {
+    /// The released path of a module, and the path that its events carry.
+    const MOVED: [(&str, &str); 7] = [
         ("generation_server", "generation_host"),
         ("generation_server", "generation_runtime"),
         ("generation_server::cli", "generation_cli"),
+        ("generation_node::env", "generation_env"),
+        ("generation_node::types", "generation_env::types"),
+        ("generation_node::peers", "generation_peers"),
+        ("generation_node::raft", "generation_raft"),
     ];
     let mut extended = Vec::new();
     for rule in rules.split(',') {
         extended.push(rule.to_owned());
-        for (exported, defined) in TARGETS {
-            extended.extend(rule.strip_prefix(exported).map(|rest| format!("{defined}{rest}")));
-        }
-        if let Some(level) = rule
-            .strip_prefix("generation_server")
-            .filter(|rest| !rest.starts_with("::"))
-        {
-            extended.push(format!("generation_cli{level}"));
+        let (target, rest) = rule.split_at(rule.find(['[', '=']).unwrap_or(rule.len()));
+        for (released, moved) in MOVED {
+            if let Some(below) = target.strip_prefix(released) {
+                extended.push(format!("{moved}{below}{rest}"));
+            } else if released
+                .strip_prefix(target)
+                .is_some_and(|below| below.starts_with("::"))
+            {
+                // In front, so that a rule for the module itself wins wherever it stands.
+                extended.insert(0, format!("{moved}{rest}"));
+            }
         }
     }
     extended.join(",")
@@ -72,12 +80,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_for_the_server_covers_the_crates_it_re_exports() {
+    fn a_rule_covers_the_crates_that_its_target_re_exports() {
         for (rules, added) in [
             ("warn,generation_server=debug", "generation_cli=debug"),
             ("warn,generation_server=debug", "generation_host=debug"),
             ("generation_server::gossip=debug", "generation_runtime::gossip=debug"),
             ("generation_server::cli::dev=off", "generation_cli::dev=off"),
+            ("info,generation_node=debug", "generation_raft=debug"),
+            ("info,generation_node=debug", "generation_peers=debug"),
+            ("info,generation_node=debug", "generation_env::types=debug"),
+            ("generation_node::raft::journal=off", "generation_raft::journal=off"),
+            ("generation_node::raft=off,generation_node=debug", "generation_raft=off"),
         ] {
             let filter = filter(rules).unwrap().to_string();
             assert!(filter.split(',').any(|rule| rule == added), "{rules}: {filter}");
