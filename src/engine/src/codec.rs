@@ -39,6 +39,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Begins at the first byte.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
@@ -50,6 +51,7 @@ impl<'a> Reader<'a> {
         self.rest.len()
     }
 
+    /// Reads `len` bytes.
     #[inline]
     pub fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.rest.split_at_checked(len)?;
@@ -69,21 +71,25 @@ impl<'a> Reader<'a> {
         Some(*taken)
     }
 
+    /// Reads a byte.
     #[inline]
     pub fn u8(&mut self) -> Option<u8> {
         self.array().map(u8::from_le_bytes)
     }
 
+    /// Reads two bytes, little-endian.
     #[inline]
     pub fn u16(&mut self) -> Option<u16> {
         self.array().map(u16::from_le_bytes)
     }
 
+    /// Reads four bytes, little-endian.
     #[inline]
     pub fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_le_bytes)
     }
 
+    /// Reads eight bytes, little-endian.
     #[inline]
     pub fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
@@ -94,6 +100,7 @@ impl<'a> Reader<'a> {
         self.array().map(i64::from_le_bytes)
     }
 
+    /// Reads sixteen bytes, little-endian.
     #[inline]
     pub fn u128(&mut self) -> Option<u128> {
         self.array().map(u128::from_le_bytes)

@@ -44,6 +44,7 @@ impl State {
 }
 
 impl KeyHasher {
+    /// A hasher with this key, whose results keep the bits of `mask`.
     pub fn new([k0, k1]: [u64; 2], mask: u64) -> Self {
         // "somepseudorandomlygeneratedbytes", as the paper has it.
         let initial = State {
@@ -61,6 +62,7 @@ impl KeyHasher {
         self.hash(key) ^ (u64::from(database).wrapping_mul(0x9e37_79b9_7f4a_7c15) & self.mask)
     }
 
+    /// Hashes a key.
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
         let mut state = self.initial;

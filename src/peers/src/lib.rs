@@ -163,6 +163,7 @@ pub struct LinkState {
 /// A live node that this one monitors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contact {
+    /// The node's id.
     pub node: u64,
     /// When its last message reached this core.
     pub heard_at: Instant,

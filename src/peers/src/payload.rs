@@ -27,6 +27,7 @@ impl Payload {
         }
     }
 
+    /// The length of all pieces, in bytes.
     pub const fn len(&self) -> usize {
         self.len
     }
@@ -35,6 +36,7 @@ impl Payload {
         std::iter::once(&self.first).chain(&self.rest)
     }
 
+    /// The pieces, in order.
     pub fn into_pieces(self) -> impl Iterator<Item = Bytes> {
         std::iter::once(self.first).chain(self.rest)
     }

@@ -58,6 +58,7 @@ pub struct Auditor {
 }
 
 impl Auditor {
+    /// The first round is due at `now`.
     pub const fn new(now: Instant) -> Self {
         Self { next: now, round: 0 }
     }

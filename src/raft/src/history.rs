@@ -65,6 +65,7 @@ impl Histories {
         is_short.then(|| self.limit / 2 / self.count.get().max(1))
     }
 
+    /// Whether any shard has changes that were not taken yet.
     pub fn has_news(&self) -> bool {
         !self.news.borrow().is_empty()
     }
@@ -96,9 +97,13 @@ impl Histories {
 /// A retained change.
 #[derive(Debug)]
 pub struct Remembered {
+    /// How the entry has changed.
     pub kind: ChangeKind,
+    /// The entry's database.
     pub database: u8,
+    /// The version of the change.
     pub version: u64,
+    /// When the entry expires, in shard time; 0: never.
     pub expires_at_ms: u64,
     /// The next change belongs to the same transaction.
     pub continues: bool,
@@ -108,10 +113,12 @@ pub struct Remembered {
 }
 
 impl Remembered {
+    /// The entry's key.
     pub fn key(&self) -> &[u8] {
         &self.bytes[..self.key_len as usize]
     }
 
+    /// The value that was kept with the change.
     pub fn value(&self) -> &[u8] {
         &self.bytes[self.key_len as usize..]
     }

@@ -140,6 +140,7 @@ impl Replica {
         self.0.integrity.health() == Health::Sound
     }
 
+    /// Its state of quiescence.
     pub fn rest(&self) -> &Rest {
         &self.0.rest
     }
@@ -152,6 +153,7 @@ impl Replica {
         &self.0.audit_progress
     }
 
+    /// Its state as the only voter of its group.
     pub fn sole_voter(&self) -> &SoleVoter {
         &self.0.sole_voter
     }

@@ -142,6 +142,7 @@ pub struct Ambiguous {
 /// What a journal shows of its disk at one moment.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DiskSample {
+    /// The journal has failed.
     pub has_failed: bool,
     /// A snapshot or a segment could not be written.
     pub is_full: bool,

@@ -144,8 +144,10 @@ pub(crate) enum JoinReply {
 
 /// A message that has a form on the wire.
 pub trait Wire: Sized {
+    /// Appends its encoding.
     fn encode(&self, out: &mut BytesMut);
 
+    /// Reads it from the front of `input`. `None`: that is malformed.
     fn decode(input: &mut Bytes) -> Option<Self>;
 
     /// Bytes to reserve for it, so that encoding allocates once.

@@ -25,12 +25,14 @@ impl<K, V> Default for ByShard<K, V> {
 }
 
 impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
+    /// The shard's value, in constant time.
     #[inline]
     pub fn get(&self, shard: K) -> Option<&V> {
         let (own, value) = self.entries.get(*self.places.get(slot(shard))? as usize)?;
         (*own == shard).then_some(value)
     }
 
+    /// The shard's value, to be changed.
     #[inline]
     pub fn get_mut(&mut self, shard: K) -> Option<&mut V> {
         let (own, value) = self.entries.get_mut(*self.places.get(slot(shard))? as usize)?;
@@ -50,6 +52,7 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
         &mut self.entries[place].1
     }
 
+    /// Takes the shard's value out.
     pub fn remove(&mut self, shard: K) -> Option<V> {
         let place = self.entries.binary_search_by_key(&shard, |(own, _)| *own).ok()?;
         let (_, value) = self.entries.remove(place);
@@ -57,6 +60,7 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
         Some(value)
     }
 
+    /// The number of shards that have a value.
     pub const fn len(&self) -> usize {
         self.entries.len()
     }
@@ -66,6 +70,7 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
         self.entries.iter().map(|(shard, value)| (*shard, value))
     }
 
+    /// The values, in the order of their shards.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.entries.iter_mut().map(|(_, value)| value)
     }

@@ -54,6 +54,7 @@ impl Answered {
         }
     }
 
+    /// The newest index of a shard that a reply has named.
     pub fn index(&self, shard: u16) -> u64 {
         self.0[usize::from(shard)].load(Ordering::SeqCst)
     }
@@ -64,12 +65,14 @@ impl Answered {
 pub struct Standing {
     /// `None`: no database was ever set.
     pub databases: Option<Box<Databases>>,
+    /// The shard's vote on each database's settings.
     pub votes: Vec<Vote>,
     /// The databases that it holds keys of, a bit for each.
     pub occupied: u16,
 }
 
 impl Standing {
+    /// Reads it from a shard's state.
     pub fn of(shard: &Shard) -> Self {
         let is_set = shard.rules().iter().any(|rule| rule.database.revision > 0);
         Self {

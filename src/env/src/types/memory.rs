@@ -8,6 +8,7 @@ use std::rc::Rc;
 pub struct Gauge(Rc<Cell<usize>>);
 
 impl Gauge {
+    /// The sum, in bytes.
     #[inline]
     pub fn get(&self) -> usize {
         self.0.get()
@@ -37,11 +38,13 @@ pub struct Charge {
 }
 
 impl Charge {
+    /// The part, in bytes.
     #[inline]
     pub fn get(&self) -> usize {
         self.bytes
     }
 
+    /// Changes the part, and the sum with it.
     #[inline]
     pub fn set(&mut self, bytes: usize) {
         self.gauge.0.update(|sum| sum - self.bytes + bytes);

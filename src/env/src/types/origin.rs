@@ -5,7 +5,9 @@ use crate::types::ids::CoreId;
 /// Identifies a channel. Indexes are reused; serials are not, before 2^32 channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChannelRef {
+    /// Its place in the table of channels.
     pub index: u32,
+    /// Tells it from earlier channels at that place.
     pub serial: u32,
 }
 
@@ -13,16 +15,39 @@ pub struct ChannelRef {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// A request on a channel of this core.
-    Channel { channel: ChannelRef, id: u64, opcode: u8 },
+    Channel {
+        /// The channel.
+        channel: ChannelRef,
+        /// The request's id.
+        id: u64,
+        /// The request's operation.
+        opcode: u8,
+    },
     /// One key of a multi-key request of this core.
-    Gather { gather: u32, position: u32 },
+    Gather {
+        /// The request, by its number on this core.
+        gather: u32,
+        /// The key's position in the request.
+        position: u32,
+    },
     /// A request of another core.
     Mesh {
+        /// The core that has sent the request.
         core: CoreId,
+        /// Identifies the request to that core.
         ticket: u32,
+        /// The request's id.
         id: u64,
+        /// The request's operation.
         opcode: u8,
     },
     /// One key of a multi-key request of another core.
-    MeshGather { core: CoreId, ticket: u32, position: u32 },
+    MeshGather {
+        /// The core that has sent the request.
+        core: CoreId,
+        /// Identifies the request to that core.
+        ticket: u32,
+        /// The key's position in the request.
+        position: u32,
+    },
 }

@@ -17,6 +17,7 @@ impl SplitSignals {
         self.0.0.fetch_max(attempt, Ordering::SeqCst);
     }
 
+    /// Whether this is the attempt that was last committed.
     pub fn is_committed(&self, attempt: Attempt) -> bool {
         self.0.0.load(Ordering::SeqCst) == attempt
     }
@@ -27,6 +28,7 @@ impl SplitSignals {
         OldClient(self.clone())
     }
 
+    /// The number of connected clients that are too old for splits.
     pub fn old_clients(&self) -> u64 {
         self.0.1.load(Ordering::Relaxed)
     }
@@ -51,10 +53,12 @@ pub struct Partition {
     pub cuts: Vec<Cut>,
     /// By ascending slot.
     pub ranges: Vec<SlotRange>,
+    /// The shard of each slot.
     pub table: SlotTable,
 }
 
 impl Partition {
+    /// The result of making `cuts` in `founding` shards.
     pub fn new(founding: u16, cuts: &[Cut]) -> Self {
         let slots =
             splits::ranges(founding, cuts).expect("invariant: the record of splits was checked when it was read");

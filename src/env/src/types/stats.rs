@@ -214,6 +214,7 @@ impl NodeStats {
         self.reads + self.writes
     }
 
+    /// Takes over the counters of the QUIC driver, and its number of connections.
     pub fn add_driver(&mut self, driver: &DriverStats, connections: usize) {
         self.connections = connections as u64;
         self.connections_accepted = driver.accepted;

@@ -77,6 +77,7 @@ pub struct NodeClock {
 }
 
 impl NodeClock {
+    /// A clock without a reading. It logs its corrections if `logs` is set.
     pub fn new(logs: bool) -> Self {
         Self {
             logs,

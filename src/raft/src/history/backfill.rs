@@ -42,6 +42,7 @@ pub struct Gap {
 }
 
 impl Gap {
+    /// Encodes it as a request to a replica of `epoch`.
     pub fn request(self, epoch: u32) -> Bytes {
         [
             &epoch.to_le_bytes()[..],

@@ -57,8 +57,9 @@ pub(super) type Confirmed = Result<LogId, ReadError>;
 pub struct ReadQuorum {
     /// The index to serve at, with the leader's id.
     pub read_index: LogId,
-    /// The other voters with their nodes, and how many of them complete a majority.
+    /// The other voters with their nodes.
     pub followers: smallvec::SmallVec<[(ReplicaId, u64); 4]>,
+    /// How many of them complete a majority.
     pub needed: usize,
 }
 

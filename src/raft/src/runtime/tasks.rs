@@ -22,6 +22,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
+    /// Opens a scheduler over a core's environment.
     pub fn new(env: &Env) -> Self {
         let scheduler = Scheduler::open();
         Self::over(ambient::scheduled(env.clone(), Rc::clone(&scheduler)), scheduler)

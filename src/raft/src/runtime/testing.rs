@@ -44,6 +44,7 @@ struct World {
 pub struct Bench(Rc<RefCell<World>>, Option<Rc<Scheduler>>);
 
 impl Bench {
+    /// An executor without tasks, at an arbitrary time.
     pub fn new() -> Self {
         let start = test_origin();
         let world = World {
@@ -66,6 +67,7 @@ impl Bench {
         )
     }
 
+    /// The executor as openraft sees it.
     pub fn ambient(&self) -> Rc<dyn Ambient> {
         Rc::new(self.clone())
     }

@@ -59,6 +59,7 @@ impl Dormancy {
 }
 
 impl Shards {
+    /// Which of the core's shards periodic work may skip.
     pub fn dormancy(&self) -> &Dormancy {
         &self.0.dormancy
     }

@@ -99,8 +99,13 @@ pub enum Gate {
     /// There is no debt.
     #[default]
     Open,
-    /// Not before `until`, unless the debt is gone. It is to be advanced at `check`.
-    Closed { until: Instant, check: Instant },
+    /// It waits.
+    Closed {
+        /// The end of the wait, unless the debt is gone sooner.
+        until: Instant,
+        /// When the gate is to be advanced.
+        check: Instant,
+    },
     /// It has waited, and proposes even if others have run up new debt meanwhile.
     Released,
 }
