@@ -4,6 +4,8 @@
 mod agent;
 mod bus;
 mod node;
+#[cfg(test)]
+mod tests;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -15,6 +17,7 @@ use generation_node::raft::runtime::{ambient, within};
 
 use self::agent::Agent;
 use self::bus::Hosts;
+use self::node::OnFailure;
 use crate::dice::Dice;
 use crate::env::SimEnv;
 use crate::history::{Event, Freshness, Header, History, Op, Outcome};
@@ -211,6 +214,13 @@ impl Group {
         }
         Self { shared }
     }
+
+    /// Runs the replicas on a machine that has just started.
+    fn serve(&self, sim: &mut Sim, node: usize, on_failure: OnFailure) {
+        let env = sim.env(node, 0);
+        let serve = node::serve(env.clone(), Rc::clone(&self.shared), sim.starts(node), on_failure);
+        sim.spawn(node, within(ambient(env.handle()), serve));
+    }
 }
 
 impl Clients for Group {
@@ -219,9 +229,7 @@ impl Clients for Group {
     }
 
     fn started(&mut self, sim: &mut Sim, node: usize) {
-        let env = sim.env(node, 0);
-        let serve = node::serve(env.clone(), Rc::clone(&self.shared), sim.starts(node));
-        sim.spawn(node, within(ambient(env.handle()), serve));
+        self.serve(sim, node, OnFailure::Exit);
     }
 
     fn audit(&mut self, _shards: u16) {

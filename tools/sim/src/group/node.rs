@@ -29,11 +29,21 @@ pub(super) const EPOCH: u32 = 1;
 /// Term, committed and applied index, whether it leads, and the newest snapshot's index of a replica that was looked at.
 type Seen = (u64, u64, u64, bool, Option<u64>);
 
+/// What a node does when its journal has failed, and so acknowledges nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnFailure {
+    /// It ends, to be restarted.
+    Exit,
+    /// It stays up, so that its replicas must give way by themselves.
+    #[cfg(test)]
+    Stay,
+}
+
 /// Runs a node until it dies.
 ///
 /// # Panics
 /// When what is on its disk cannot be used: nothing that happens to it in a run makes it so.
-pub(super) async fn serve(env: SimEnv, shared: Rc<Shared>, start: u32) {
+pub(super) async fn serve(env: SimEnv, shared: Rc<Shared>, start: u32, on_failure: OnFailure) {
     let GroupSetup { nodes, shards, .. } = shared.setup;
     let ambient = ambient(env.handle());
     let config = JournalConfig {
@@ -105,16 +115,16 @@ pub(super) async fn serve(env: SimEnv, shared: Rc<Shared>, start: u32) {
     let mut seen = vec![None; usize::from(shards)];
     loop {
         env.sleep_until(env.now() + LOOK).await;
-        look(&env, &shared, &replicas, start, &mut seen);
+        if replicas.journal.failure().is_none() {
+            look(&env, &shared, &replicas, start, &mut seen);
+        } else if on_failure == OnFailure::Exit {
+            env.die();
+        }
     }
 }
 
 /// Notes how the replicas see the world, and does what the core of a node would do.
 fn look(env: &SimEnv, shared: &Rc<Shared>, replicas: &Rc<Replicas>, start: u32, seen: &mut [Option<Seen>]) {
-    if replicas.journal.failure().is_some() {
-        // A journal that failed acknowledges nothing; the node is restarted.
-        env.die();
-    }
     let building = |shard: u32| replicas.shards[shard as usize].machine().is_building();
     let mut due = replicas
         .journal

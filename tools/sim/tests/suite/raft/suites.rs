@@ -24,7 +24,7 @@ use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftLogStorageE
 use openraft::testing::log::{StoreBuilder, Suite as StoreSuite};
 use openraft_rt::testing::Suite as RuntimeSuite;
 
-pub(crate) const JOURNAL: JournalConfig = JournalConfig {
+const JOURNAL: JournalConfig = JournalConfig {
     identity: Identity {
         cluster: 7,
         journal: 0,
@@ -110,7 +110,7 @@ impl StoreBuilder<Types, LogStore, StateMachine> for Stores {
     }
 }
 
-pub(crate) fn machine_config(shard: u32) -> MachineConfig {
+fn machine_config(shard: u32) -> MachineConfig {
     MachineConfig {
         cluster: 7,
         shard,
