@@ -8,8 +8,8 @@ FROM source AS plain
 # For `generation --version`: --build-arg GENERATION_COMMIT=$(git rev-parse HEAD)
 ARG GENERATION_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
-    cargo build --locked --release --package generation-server \
-    && strip -o /generation target/release/generation
+    cargo build --locked --profile dist --package generation-server \
+    && strip -o /generation target/dist/generation
 
 # `build` replaces this stage.
 FROM scratch AS binary
