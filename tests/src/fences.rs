@@ -21,13 +21,49 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         "generation-redis",
         &["generation-lua", "generation-proto", "generation-rdb"],
     ),
+    ("generation-placement", &["generation-engine"]),
+    (
+        "generation-env",
+        &[
+            "generation-access",
+            "generation-engine",
+            "generation-placement",
+            "generation-proto",
+            "generation-quic",
+        ],
+    ),
+    (
+        "generation-peers",
+        &[
+            "generation-access",
+            "generation-engine",
+            "generation-env",
+            "generation-proto",
+            "generation-quic",
+        ],
+    ),
+    // Not Redis: an edit of a command must not compile openraft's generic code again.
+    (
+        "generation-raft",
+        &[
+            "generation-engine",
+            "generation-env",
+            "generation-peers",
+            "generation-placement",
+            "generation-quic",
+        ],
+    ),
     (
         "generation-node",
         &[
             "generation-access",
             "generation-engine",
+            "generation-env",
+            "generation-peers",
+            "generation-placement",
             "generation-proto",
             "generation-quic",
+            "generation-raft",
             "generation-redis",
         ],
     ),
@@ -36,10 +72,13 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         &[
             "generation-access",
             "generation-backup",
+            "generation-engine",
+            "generation-env",
             "generation-health",
             "generation-http",
-            "generation-node",
+            "generation-placement",
             "generation-proto",
+            "generation-redis",
         ],
     ),
     // The runtime and the command line do not know each other: an edit of one must not recompile the other.
@@ -62,10 +101,12 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-access",
             "generation-backup",
             "generation-client",
+            "generation-engine",
+            "generation-env",
             "generation-health",
             "generation-host",
             "generation-http",
-            "generation-node",
+            "generation-placement",
             "generation-proto",
             "generation-rdb",
             "generation-redis",
@@ -103,9 +144,9 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-health",
         &[
-            "generation-backup",
             "generation-client",
             "generation-engine",
+            "generation-placement",
             "generation-proto",
         ],
     ),
@@ -116,6 +157,8 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-access",
             "generation-client",
             "generation-engine",
+            "generation-health",
+            "generation-placement",
             "generation-proto",
             "generation-testkit",
         ],
@@ -147,6 +190,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         "generation-features",
         &[
             "generation-benches",
+            "generation-raft",
             "generation-server",
             "generation-testkit",
             "generation-tests",
@@ -156,7 +200,12 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ("generation-testkit", &["generation-launch"]),
     (
         "generation-benches",
-        &["generation-engine", "generation-proto", "generation-quic"],
+        &[
+            "generation-engine",
+            "generation-placement",
+            "generation-proto",
+            "generation-quic",
+        ],
     ),
     // The tests of the whole stand outside: real processes through the client, the simulator's checks for what clients saw, and the
     // fuzz targets of the pure crates.
@@ -168,6 +217,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-engine",
             "generation-launch",
             "generation-lua",
+            "generation-placement",
             "generation-proto",
             "generation-rdb",
             "generation-redis",
@@ -203,12 +253,18 @@ const BEYOND_PURE: &[&str] = &[
     "tracing",
 ];
 
-/// For each pure crate the lists of packages it must not reach.
+/// The lists of packages that a crate must not reach: to stay pure, or to compile without them.
 const UNREACHABLE: &[(&str, &[&[&str]])] = &[
     ("generation-engine", &[WORLD, BEYOND_PURE]),
     ("generation-proto", &[WORLD, BEYOND_PURE]),
     ("generation-quic", &[WORLD, &["openraft"]]),
+    ("generation-placement", &[WORLD, BEYOND_PURE]),
+    ("generation-env", &[WORLD, &["openraft"]]),
+    ("generation-peers", &[WORLD, &["openraft"]]),
+    ("generation-raft", &[WORLD, &["generation-redis"]]),
     ("generation-node", &[WORLD]),
+    ("generation-cli", &[&["openraft"]]),
+    ("generation-http", &[&["object_store", "openraft", "tokio-postgres"]]),
     ("generation-lua", &[WORLD, BEYOND_PURE]),
     ("generation-rdb", &[WORLD, BEYOND_PURE]),
     ("generation-redis", &[WORLD, BEYOND_PURE]),
@@ -238,7 +294,7 @@ pub enum Violation {
         /// What it depends on.
         to: String,
     },
-    /// A pure crate reaches a package that acts on the world.
+    /// A crate reaches a package that it must do without.
     Reach {
         /// From the crate to the package, each depending on the next.
         path: Vec<String>,
@@ -259,7 +315,7 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Edge { from, to } => write!(f, "{from} must not depend on {to}"),
-            Self::Reach { path } => write!(f, "a pure crate reaches the world: {}", path.join(" -> ")),
+            Self::Reach { path } => write!(f, "a crate reaches what it must do without: {}", path.join(" -> ")),
             Self::Planted { name } => write!(
                 f,
                 "{name} has bugs planted in it: nothing may ask for the feature {MUTANTS}"
@@ -436,7 +492,8 @@ mod tests {
     #[test]
     fn a_planted_edge_is_found() {
         for (from, to) in [
-            ("generation-engine", "generation-proto"),
+            ("generation-engine", "generation-placement"),
+            ("generation-cli", "generation-node"),
             ("generation-proto", "generation-engine"),
             ("generation-node", "generation-client"),
             ("generation-sim", "generation-runtime"),

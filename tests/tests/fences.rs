@@ -34,9 +34,7 @@ fn the_layers_of_the_node_import_in_one_direction() {
     let src = workspace_root().join("src/node/src");
     let lib = std::fs::read_to_string(src.join("lib.rs")).unwrap();
     let violations = Imports::read(&src).against_order(&imports::layers(&lib));
-    // `raft::company` and `raft::proposer` are released paths.
-    let re_exports = ["raft.rs imports shard::linger", "raft.rs imports shard::proposer"];
-    assert_eq!(violations, re_exports);
+    assert!(violations.is_empty(), "{}", list(&violations));
 }
 
 #[test]
@@ -50,11 +48,6 @@ fn the_service_and_the_client_front_have_no_import_cycle() {
 
 #[test]
 fn no_crate_has_an_import_cycle() {
-    /// The crate and the parent module of each cycle that is tolerated.
-    const EXEMPT: [(&str, &str); 1] = [
-        // Two re-exports at released paths. The test of the layers allows nothing else.
-        ("src/node", ""),
-    ];
     let root = workspace_root();
     let files = layout::committed_files(&root);
     let crates: Vec<_> = files
@@ -66,10 +59,7 @@ fn no_crate_has_an_import_cycle() {
     for name in crates {
         let imports = Imports::read(&root.join(name).join("src")).without_tests();
         for parent in imports.parents() {
-            if let Some(cycle) = imports
-                .cycle(&parent)
-                .filter(|_| !EXEMPT.contains(&(name, parent.as_str())))
-            {
+            if let Some(cycle) = imports.cycle(&parent) {
                 cycles.push(format!("{name}, below `{parent}`: {}", cycle.join(" -> ")));
             }
         }
@@ -87,6 +77,10 @@ fn pure_crates_touch_no_clock_thread_socket_or_file() {
         "src/lua/src",
         "src/rdb/src",
         "src/redis/src",
+        "src/placement/src",
+        "src/env/src",
+        "src/peers/src",
+        "src/raft/src",
         "src/node/src",
     ] {
         let (findings, files) = source::effects_below(&workspace_root().join(directory));
@@ -105,6 +99,10 @@ fn pure_crates_have_lints_that_ban_effects() {
         "src/lua",
         "src/rdb",
         "src/redis",
+        "src/placement",
+        "src/env",
+        "src/peers",
+        "src/raft",
         "src/node",
     ] {
         let path = workspace_root().join(directory).join(".clippy.toml");
