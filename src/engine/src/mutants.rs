@@ -4,7 +4,7 @@
 //! ask [`active`]. In every other build `active` is the constant `false` and nothing of them is compiled, which a test below and
 //! one over the workspace's features (`tests/`) hold to.
 //!
-//! Planted in this crate, in `generation-node` and in the simulated client, one expression each. What each of them breaks is a promise of the module it is in.
+//! Planted in this crate, in the crates of the node and in the simulated client, one expression each. What each of them breaks is a promise of the module it is in.
 
 macro_rules! mutants {
     ($($(#[doc = $about:literal])+ $variant:ident = $name:literal,)+) => {

@@ -1,6 +1,6 @@
 //! Plain data that every layer shares: identifiers, configuration, time, counters and the messages between cores.
 //!
-//! Nothing here imports from another layer.
+//! Nothing here acts on the world.
 
 pub mod access;
 pub mod bridge;

@@ -3,7 +3,8 @@
 //! A node is one [`run`] per core. A core owns its connections and its shards, and shares nothing: a request for another core's shard
 //! crosses the [`mesh`] by value.
 //!
-//! Each layer imports only from those above it, which `tests/tests/fences.rs` checks.
+//! It stands on the crates [`mod@env`], [`peers`] and [`raft`]. Each of its own layers imports only from those above it in this table,
+//! which `tests/tests/fences.rs` checks.
 //!
 //! | layer | contents |
 //! |---|---|
