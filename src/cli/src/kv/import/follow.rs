@@ -12,7 +12,8 @@
 //! # Invariants
 //! - No write is applied twice, whatever is resent and by whichever process: see [`state`].
 //! - The writes of one slot, or of one unsharded database, are applied in the source's order. Different slots may be a round apart.
-//! - Keys of the cluster are deleted only where the source deletes them, or with `--replace`.
+//! - Keys of the cluster are deleted only where the source deletes them, or with `--replace`, and then only once the source
+//!   has delivered a snapshot that can be stored.
 
 mod applier;
 mod lag;
@@ -41,6 +42,7 @@ pub(super) use self::state::STATE_PREFIX;
 use self::state::{Checkpoint, Primary, Store};
 use self::writes::{Batch, Rules, Translator};
 use super::Args;
+use super::dump::Dump;
 use super::keys::{self, Mapping};
 use crate::connection::Connection;
 use crate::kv::bulk::Bulk;
@@ -155,6 +157,15 @@ impl Signals {
     }
 }
 
+/// What one primary delivers.
+struct Feed {
+    checkpoint: Checkpoint,
+    /// `None`: the import resumes.
+    dump: Option<Dump>,
+    gauge: Arc<Gauge>,
+    batches: std::sync::mpsc::Receiver<Result<Batch, Failure>>,
+}
+
 struct Follower<'a> {
     source: Server,
     via: Server,
@@ -187,19 +198,33 @@ impl Follower<'_> {
             found.push(store.load().await?);
         }
         let resumes = !self.args.follow.replace && found.iter().all(Option::is_some);
-        if !resumes {
-            let mut databases = used;
-            databases.extend(found.iter().flatten().flat_map(|checkpoint| &checkpoint.databases));
-            state::prepare(&self.client, &stores, &databases, self.args.follow.replace).await?;
+        if resumes {
+            for (store, checkpoint) in stores.into_iter().zip(found) {
+                let feed = self.open(&store, checkpoint).await?;
+                self.attach(store, feed).await?;
+            }
+            return Ok(slots);
         }
-        for (store, checkpoint) in stores.into_iter().zip(found) {
-            self.attach(store, checkpoint.filter(|_| resumes)).await?;
+        let mut replaced = used;
+        replaced.extend(found.iter().flatten().flat_map(|checkpoint| &checkpoint.databases));
+        if !self.args.follow.replace {
+            state::require_empty(&self.client, &std::mem::take(&mut replaced)).await?;
+        }
+        // One primary at a time, because each buffers its writes from its snapshot until that is stored.
+        let mut first = Some(self.open(&stores[0], None).await?);
+        state::clear(&self.client, &stores, &replaced).await?;
+        for store in stores {
+            let feed = match first.take() {
+                Some(feed) => feed,
+                None => self.open(&store, None).await?,
+            };
+            self.attach(store, feed).await?;
         }
         Ok(slots)
     }
 
-    /// Starts the link and the applier of one primary.
-    async fn attach(&mut self, store: Store, resumed: Option<Checkpoint>) -> Result<(), Failure> {
+    /// Starts the link of one primary, and checks its snapshot. It changes nothing in the cluster.
+    async fn open(&self, store: &Store, resumed: Option<Checkpoint>) -> Result<Feed, Failure> {
         let (source, address) = (self.source.clone(), store.primary.address.clone());
         let (link, checkpoint, dump) = if let Some(mut checkpoint) = resumed {
             store.check_slots(&checkpoint)?;
@@ -228,6 +253,25 @@ impl Follower<'_> {
         );
         // It keeps the connection alive while the snapshot is stored, and ends with its applier.
         spawn_blocking(move || link.run(translator, &sender, &shared, json));
+        Ok(Feed {
+            checkpoint,
+            dump,
+            gauge,
+            batches,
+        })
+    }
+
+    /// Stores the snapshot of one primary, and starts its applier.
+    async fn attach(&mut self, store: Store, feed: Feed) -> Result<(), Failure> {
+        let (
+            Feed {
+                checkpoint,
+                dump,
+                gauge,
+                batches,
+            },
+            json,
+        ) = (feed, self.json);
         if let Some(dump) = dump {
             let progress = Progress::new(Some(dump.len_bytes()));
             let receiver = keys::spawn(move |sender| dump.read(sender));

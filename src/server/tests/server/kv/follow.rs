@@ -210,6 +210,14 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     node.must("kv put mine 1 --database 3");
     Follower::start(&node, &url, "--into-database 3").fails(2, "--replace");
 
+    // A copy that cannot begin deletes nothing: the source refuses PSYNC, or its snapshot has what cannot be stored.
+    let hosted = format!("redis://hosted:s3cr3t@127.0.0.1:{}", valkey.port);
+    Follower::start(&node, &hosted, "--into-database 3 --replace").fails(1, "plain import");
+    valkey.ask::<()>("HSET expiring f v; HEXPIRE expiring 3600 FIELDS 1 f");
+    Follower::start(&node, &url, "--into-database 3 --replace").fails(1, "--allow-loss");
+    valkey.ask::<()>("DEL expiring");
+    await_value(&node, 3, "mine", "1");
+
     let follower = Follower::attach(&node, &url, "--into-database 3 --replace");
     valkey.ask::<()>("INCR count; HEXPIRE hash 3600 FIELDS 1 f; INCR count; SELECT 1; SET unfollowed 1; FLUSHDB");
     follower.fails(1, "cannot apply HPEXPIREAT");

@@ -187,14 +187,9 @@ impl Store {
     }
 }
 
-/// Makes sure that these databases are empty, and that no checkpoint is left from which a new snapshot could be mistaken for an old one.
-pub(super) async fn prepare(
-    client: &Client,
-    stores: &[Store],
-    databases: &BTreeSet<u8>,
-    replaces: bool,
-) -> Result<(), Failure> {
-    for &database in databases.iter().filter(|_| !replaces) {
+/// Fails if one of these databases has keys.
+pub(super) async fn require_empty(client: &Client, databases: &BTreeSet<u8>) -> Result<(), Failure> {
+    for &database in databases {
         if has_keys(&client.in_database(database)).await? {
             return Err(Failure::usage(format!(
                 "database {database} has keys, and there is no import of this source to resume: pass --replace to delete them, or \
@@ -202,13 +197,18 @@ pub(super) async fn prepare(
             )));
         }
     }
+    Ok(())
+}
+
+/// Deletes the keys of `replaced`, and leaves no checkpoint from which a new snapshot could be mistaken for an old one.
+pub(super) async fn clear(client: &Client, stores: &[Store], replaced: &BTreeSet<u8>) -> Result<(), Failure> {
     for store in stores {
         match store.load().await? {
             Some(checkpoint) => store.remove(&checkpoint).await?,
             None => store.client.delete(&store.key).await.map(drop)?,
         }
     }
-    for &database in databases.iter().filter(|_| replaces) {
+    for &database in replaced {
         delete_keys(&client.exactly_once().in_database(database), |key| !is_state(key)).await?;
     }
     Ok(())
