@@ -37,8 +37,14 @@ pub struct ConnectionKey {
 
 impl ConnectionKey {
     /// A small number no two connections alive at the same time share: an index for the caller's own tables.
-    pub fn slot(self) -> usize {
+    pub fn index(self) -> usize {
         self.index as usize
+    }
+
+    /// The released name of [`ConnectionKey::index`].
+    #[doc(hidden)]
+    pub fn slot(self) -> usize {
+        self.index()
     }
 }
 

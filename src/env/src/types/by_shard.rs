@@ -5,13 +5,13 @@
 pub struct ByShard<K, V> {
     /// Ascending by shard.
     entries: Vec<(K, V)>,
-    /// By [`slot`]: the place of a shard's entry, if it has one.
+    /// By [`index`]: the place of a shard's entry, if it has one.
     places: Vec<u32>,
 }
 
 /// The controller's number, which is the highest, comes first, so that it does not make the table long.
 #[inline]
-fn slot(shard: impl Into<u32>) -> usize {
+fn index(shard: impl Into<u32>) -> usize {
     usize::from((shard.into() as u16).wrapping_add(1))
 }
 
@@ -28,14 +28,14 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
     /// The shard's value, in constant time.
     #[inline]
     pub fn get(&self, shard: K) -> Option<&V> {
-        let (own, value) = self.entries.get(*self.places.get(slot(shard))? as usize)?;
+        let (own, value) = self.entries.get(*self.places.get(index(shard))? as usize)?;
         (*own == shard).then_some(value)
     }
 
     /// The shard's value, to be changed.
     #[inline]
     pub fn get_mut(&mut self, shard: K) -> Option<&mut V> {
-        let (own, value) = self.entries.get_mut(*self.places.get(slot(shard))? as usize)?;
+        let (own, value) = self.entries.get_mut(*self.places.get(index(shard))? as usize)?;
         (*own == shard).then_some(value)
     }
 
@@ -46,7 +46,7 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
             entry.1 = value;
         } else {
             self.entries.insert(place, (shard, value));
-            self.places.resize(self.places.len().max(slot(shard) + 1), u32::MAX);
+            self.places.resize(self.places.len().max(index(shard) + 1), u32::MAX);
             self.renumber(place);
         }
         &mut self.entries[place].1
@@ -77,7 +77,7 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
 
     fn renumber(&mut self, from: usize) {
         for (place, (shard, _)) in self.entries.iter().enumerate().skip(from) {
-            self.places[slot(*shard)] = place as u32;
+            self.places[index(*shard)] = place as u32;
         }
     }
 }

@@ -128,7 +128,7 @@ struct Fit {
     leaders: OnceCell<Vec<Option<u64>>>,
 }
 
-/// A transfer in progress. Dropping it frees the slot.
+/// A transfer in progress. Dropping it frees its permit.
 #[derive(Debug)]
 pub(crate) struct Ticket(Rc<Cell<usize>>);
 

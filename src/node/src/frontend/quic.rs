@@ -93,8 +93,8 @@ enum Timer {
 /// The client connections of one core.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// By the driver's slot.
-    slots: Vec<Option<Connection>>,
+    /// By the driver's index.
+    table: Vec<Option<Connection>>,
     by_client: BTreeMap<ClientId, ConnectionKey>,
     per_host: BTreeMap<IpAddr, u32>,
     /// By channel index.
@@ -121,7 +121,7 @@ impl Connections {
     pub(crate) fn new(config: &CoreConfig) -> Self {
         let most = config.quic_limits.connections;
         Self {
-            slots: Vec::new(),
+            table: Vec::new(),
             by_client: BTreeMap::new(),
             per_host: BTreeMap::new(),
             streams: Vec::new(),
@@ -164,7 +164,7 @@ impl Connections {
             }
             Event::Closed(ref reason) => {
                 tracing::debug!(%reason, "connection ended");
-                self.remove(cx, key.slot());
+                self.remove(cx, key.index());
             }
             Event::Finished(_) | Event::Available => {}
         }
@@ -228,7 +228,7 @@ impl Connections {
         }
         self.bound_buffers(cx);
         self.unacknowledged.tick(cx.now, cx.driver, |key| {
-            let channel = self.slots.get(key.slot())?.as_ref()?.streams.first()?;
+            let channel = self.table.get(key.index())?.as_ref()?.streams.first()?;
             Some(self.streams[channel.index as usize].as_ref()?.id)
         });
         let ordered = cx.service.take_closing(Frontend::Quic);
@@ -246,7 +246,7 @@ impl Connections {
             };
             cx.driver.close(cx.now, key, closing.code, &closing.reason);
             if self.connection(key).is_some() {
-                self.remove(cx, key.slot());
+                self.remove(cx, key.index());
             }
         }
     }
@@ -314,7 +314,7 @@ impl Connections {
         tracing::debug!(%remote, "connection established");
         *self.per_host.entry(host).or_default() += 1;
         self.by_client.insert(client, key);
-        *slot(&mut self.slots, key.slot()) = Some(Connection {
+        *entry(&mut self.table, key.index()) = Some(Connection {
             key,
             client,
             host,
@@ -358,7 +358,7 @@ impl Connections {
         };
         let channel = cx.service.open(connection.client, Frontend::Quic);
         connection.streams.push(channel);
-        *slot(&mut self.streams, channel.index as usize) = Some(Stream {
+        *entry(&mut self.streams, channel.index as usize) = Some(Stream {
             channel,
             connection: key,
             id,
@@ -466,7 +466,7 @@ impl Connections {
     /// The identities whose open connections hold any bytes.
     fn holders(&self, held: impl Fn(&ChannelRef) -> usize) -> Vec<Holder<'_>> {
         let mut holders: BTreeMap<&str, Holder<'_>> = BTreeMap::new();
-        for connection in self.slots.iter().flatten().filter(|connection| !connection.is_closing) {
+        for connection in self.table.iter().flatten().filter(|connection| !connection.is_closing) {
             if let bytes @ 1.. = connection.streams.iter().map(&held).sum::<usize>() {
                 let holder = holders.entry(&connection.account.name).or_default();
                 holder.total += bytes;
@@ -688,11 +688,11 @@ impl Connections {
         cx.service.close(channel);
     }
 
-    fn remove(&mut self, cx: &mut Context<'_>, slot: usize) {
-        let Some(connection) = self.slots.get_mut(slot).and_then(Option::take) else {
+    fn remove(&mut self, cx: &mut Context<'_>, index: usize) {
+        let Some(connection) = self.table.get_mut(index).and_then(Option::take) else {
             return;
         };
-        self.unacknowledged.remove(slot);
+        self.unacknowledged.remove(index);
         if let Entry::Occupied(mut count) = self.per_host.entry(connection.host) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -715,12 +715,12 @@ impl Connections {
     }
 
     fn connection(&mut self, key: ConnectionKey) -> Option<&mut Connection> {
-        let connection = self.slots.get_mut(key.slot())?.as_mut();
+        let connection = self.table.get_mut(key.index())?.as_mut();
         connection.filter(|connection| connection.key == key)
     }
 
     fn find(&self, key: ConnectionKey, id: StreamId) -> Option<ChannelRef> {
-        let connection = self.slots.get(key.slot())?.as_ref();
+        let connection = self.table.get(key.index())?.as_ref();
         let mut channels = connection
             .filter(|connection| connection.key == key)?
             .streams
@@ -739,10 +739,10 @@ fn stream(streams: &mut [Option<Stream>], channel: ChannelRef) -> Option<&mut St
     stream.filter(|stream| stream.channel == channel)
 }
 
-/// The slot at `index`, which is created if need be.
-fn slot<T>(slots: &mut Vec<Option<T>>, index: usize) -> &mut Option<T> {
-    if slots.len() <= index {
-        slots.resize_with(index + 1, || None);
+/// The entry at `index`, which is created if need be.
+fn entry<T>(table: &mut Vec<Option<T>>, index: usize) -> &mut Option<T> {
+    if table.len() <= index {
+        table.resize_with(index + 1, || None);
     }
-    &mut slots[index]
+    &mut table[index]
 }

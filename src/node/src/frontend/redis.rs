@@ -480,15 +480,15 @@ impl RedisFrontend {
 
     fn update_sockets(&mut self, gateway: &mut Gateway, service: &mut Service) {
         while let Some(connection) = gateway.poll_changed() {
-            let slot = &mut self.peers.connections[connection].socket;
-            if let Some(socket) = slot {
+            let open = &mut self.peers.connections[connection].socket;
+            if let Some(socket) = open {
                 socket.send(connection, gateway, &*self.tcp);
             }
             let state = gateway.state(connection);
-            if let (Some(socket), State::Reading) = (&slot, state) {
+            if let (Some(socket), State::Reading) = (&open, state) {
                 self.tcp.receive(socket.id);
             }
-            if let Some(socket) = slot.take_if(|_| matches!(state, State::Closing | State::Closed)) {
+            if let Some(socket) = open.take_if(|_| matches!(state, State::Closing | State::Closed)) {
                 self.peers.by_socket[socket.id] = None;
                 socket.close(&*self.tcp);
             }

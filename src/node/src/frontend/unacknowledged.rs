@@ -35,8 +35,8 @@ impl Held {
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Unacknowledged {
-    /// By the driver's slot.
-    slots: Vec<Option<Held>>,
+    /// By the driver's index.
+    table: Vec<Option<Held>>,
     bytes: usize,
     limit_bytes: usize,
     window_bytes: u32,
@@ -49,7 +49,7 @@ impl Unacknowledged {
     /// `window_bytes` is a connection's usual send window.
     pub(super) fn new(limit_bytes: usize, window_bytes: u32) -> Self {
         Self {
-            slots: Vec::new(),
+            table: Vec::new(),
             bytes: 0,
             limit_bytes,
             window_bytes,
@@ -83,8 +83,8 @@ impl Unacknowledged {
     }
 
     /// Forgets a connection.
-    pub(super) fn remove(&mut self, slot: usize) {
-        let held = self.slots.get_mut(slot).and_then(Option::take);
+    pub(super) fn remove(&mut self, index: usize) {
+        let held = self.table.get_mut(index).and_then(Option::take);
         self.bytes -= held.map_or(0, |held| held.counted());
     }
 
@@ -104,7 +104,7 @@ impl Unacknowledged {
     ) {
         let is_due = |(at, bytes): (Instant, usize)| now >= at + INTERVAL || self.bytes > bytes + self.limit_bytes / 4;
         if self.bytes > self.limit_bytes / 2 && self.probed.is_none_or(is_due) {
-            for held in self.slots.iter_mut().flatten().filter(|held| held.counted() > 0) {
+            for held in self.table.iter_mut().flatten().filter(|held| held.counted() > 0) {
                 self.bytes -= held.counted();
                 let key = held.key;
                 let streams = [Some(held.stream), open_stream(key)].into_iter().flatten();
@@ -127,7 +127,7 @@ impl Unacknowledged {
             self.probed = Some((now, self.bytes));
         }
         if self.bytes <= self.limit_bytes && std::mem::take(&mut self.has_narrow) {
-            for held in self.slots.iter_mut().flatten().filter(|held| held.is_narrow) {
+            for held in self.table.iter_mut().flatten().filter(|held| held.is_narrow) {
                 held.is_narrow = false;
                 driver.set_send_window(held.key, self.window_bytes);
             }
@@ -136,10 +136,10 @@ impl Unacknowledged {
 
     #[inline]
     fn held(&mut self, key: ConnectionKey, stream: StreamId) -> &mut Held {
-        if self.slots.len() <= key.slot() {
-            self.slots.resize(key.slot() + 1, None);
+        if self.table.len() <= key.index() {
+            self.table.resize(key.index() + 1, None);
         }
-        self.slots[key.slot()].get_or_insert(Held {
+        self.table[key.index()].get_or_insert(Held {
             key,
             stream,
             bytes: 0,

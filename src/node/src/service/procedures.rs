@@ -42,7 +42,7 @@ use generation_proto::procedure::ProcedureReply;
 use generation_redis::procedure::{Finished, Runner};
 
 use self::draft::{Terms, Work};
-use self::fairness::{Pace, Slot};
+use self::fairness::{Pace, Permit};
 use self::lines::{Lines, Total};
 pub(super) use self::long::WAIT_FACTOR;
 use self::long::{Basis, Long};
@@ -91,10 +91,10 @@ struct Queue {
     lines: Lines,
     /// Procedures that have come since the proposer last heard of any.
     arrived: usize,
-    /// A round whose entry is open for a pinned procedure.
+    /// A round whose entry is open for a suspended procedure.
     round: Option<Box<Round>>,
     long: Option<Box<Long>>,
-    /// Whether the shard had a lock, and the core's slot was free, when procedures were last parked.
+    /// Whether the shard had a lock, and the core's permit was free, when procedures were last parked.
     parked_under: (bool, bool),
     /// Its last round has left procedures behind.
     is_behind: bool,
@@ -123,7 +123,7 @@ pub(super) struct Procedures {
     last: Option<u16>,
     queued: Total,
     pace: Pace,
-    slot: Slot,
+    permit: Permit,
     spare: Option<Box<Work>>,
     /// A procedure was paused when the last turn began, so its lane may have become free just now.
     was_paused: bool,
@@ -141,7 +141,7 @@ impl Procedures {
             last: None,
             queued: Total::default(),
             pace: Pace::default(),
-            slot: Slot::default(),
+            permit: Permit::default(),
             spare: None,
             was_paused: false,
             turn_work: (0, 0),
@@ -188,7 +188,7 @@ impl Procedures {
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.pace
             .rest_until()
-            .or(self.slot.gap_until())
+            .or(self.permit.gap_until())
             .filter(|_| !self.is_idle())
     }
 
@@ -197,9 +197,9 @@ impl Procedures {
         let mut order: Vec<_> = self.queues.keys().copied().collect();
         let served = order.partition_point(|shard| *shard <= self.last);
         order.rotate_left(served);
-        let (now, before) = (cx.executor.moment.now, (self.runner.has_room(), self.slot.is_free()));
+        let (now, before) = (cx.executor.moment.now, (self.runner.has_room(), self.permit.is_free()));
         self.turn_work = (self.runner.work(), self.pace.begin(now, cx.executor.stats.operations()));
-        self.slot.advance(now);
+        self.permit.advance(now);
         let least_work = self.least_waiting_work();
         self.has_work = false;
         for shard in order {
@@ -223,7 +223,7 @@ impl Procedures {
         }
         // A queue that was passed over may start now.
         self.has_work |=
-            !self.queues.is_empty() && ((!before.0 && self.runner.has_room()) || (!before.1 && self.slot.is_free()));
+            !self.queues.is_empty() && ((!before.0 && self.runner.has_room()) || (!before.1 && self.permit.is_free()));
         self.pace.end(now, self.work_done(), cx.executor.stats.operations());
         self.has_work &= self.pace.rest_until().is_none();
     }
@@ -246,7 +246,7 @@ impl Procedures {
     fn advance_keyless(&mut self, queue: &mut Queue, has_time: bool, cx: &mut Context<'_, '_>) -> bool {
         let now = cx.executor.moment.now;
         cx.executor.time = ShardTime::of_wall_clock(cx.executor.moment.clock.wall_ms);
-        if self.slot.is_free() {
+        if self.permit.is_free() {
             queue.lines.unpark();
         }
         let tools = &mut Tools {
@@ -266,7 +266,7 @@ impl Procedures {
             && tools.runner.work().wrapping_sub(before) < most
             && let Some(procedure) = queue
                 .lines
-                .pop(now, |procedure| procedure.is_long && !self.slot.is_free())
+                .pop(now, |procedure| procedure.is_long && !self.permit.is_free())
         {
             let mut running = Running::start(procedure, self.spare.take().unwrap_or_default(), None, tools);
             let finished = running.advance(None, tools);
@@ -275,8 +275,8 @@ impl Procedures {
                     answer_keyless(running.procedure.origin, &finished, tools.executor.replies);
                     self.spare = Some(running.work);
                 }
-                None if self.slot.is_free() => {
-                    self.slot.take(now);
+                None if self.permit.is_free() => {
+                    self.permit.take(now);
                     queue.long = Some(Box::new(Long::new(running, Basis::new(None, 0), None)));
                 }
                 None => queue.lines.push_front(
@@ -293,7 +293,7 @@ impl Procedures {
         {
             answer_keyless(long.running.procedure.origin, &finished, tools.executor.replies);
             queue.long = None;
-            self.slot.release(now);
+            self.permit.release(now);
         }
         queue.long.is_some() || (queue.lines.has_ready() && self.runner.has_room())
     }
@@ -312,7 +312,10 @@ impl Procedures {
         if queue.is_paused() {
             self.drop_outdated(queue, member, cx.executor);
         }
-        let obstacles = (member.with(|state| state.has_lock()) == Some(true), self.slot.is_free());
+        let obstacles = (
+            member.with(|state| state.has_lock()) == Some(true),
+            self.permit.is_free(),
+        );
         if std::mem::replace(&mut queue.parked_under, obstacles) != obstacles {
             queue.lines.unpark();
         }
@@ -369,11 +372,11 @@ impl Procedures {
         if let Some(long) = queue.long.take_if(is_outdated) {
             executor.replies.outdated(long.running.procedure.origin);
             member.with(|state| state.hold(None));
-            self.slot.release(executor.moment.now);
+            self.permit.release(executor.moment.now);
         }
     }
 
-    /// Runs procedures in a shard's open entry, and ends that unless one is pinned.
+    /// Runs procedures in a shard's open entry, and ends that unless one is suspended.
     fn run_round(&mut self, shard: u16, queue: &mut Queue, cx: &mut Context<'_, '_>) {
         let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
         let mut round = queue.round.take().map(|round| *round).unwrap_or_default();
@@ -393,7 +396,7 @@ impl Procedures {
             },
             lines: &mut queue.lines,
             long: &mut queue.long,
-            slot: &mut self.slot,
+            permit: &mut self.permit,
             spare: &mut self.spare,
             work: self.turn_work,
             basis: Basis::new(member.leading_term(), member.mishaps()),
@@ -403,7 +406,7 @@ impl Procedures {
             turn.tools.terms.max_bytes = page.max_bytes;
             round.run(page, turn, waits);
         });
-        if round.pinned.is_some() {
+        if round.suspended.is_some() {
             queue.round = Some(Box::new(round));
             return;
         }

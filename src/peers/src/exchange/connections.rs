@@ -82,8 +82,8 @@ impl Connection {
 #[derive(Debug, Default)]
 pub(super) struct ConnectionTable {
     connections: Slab<Connection>,
-    /// Indexes by the driver's slots; `u32::MAX` for none.
-    by_slot: Vec<u32>,
+    /// Indexes by those of the driver's keys; `u32::MAX` for none.
+    by_key_index: Vec<u32>,
     readable: VecDeque<(ConnectionKey, usize)>,
     dirty: Vec<ConnectionKey>,
 }
@@ -121,20 +121,20 @@ impl ConnectionTable {
             incoming_bytes: 0,
             last_used: now,
         });
-        if self.by_slot.len() <= key.slot() {
-            self.by_slot.resize(key.slot() + 1, u32::MAX);
+        if self.by_key_index.len() <= key.index() {
+            self.by_key_index.resize(key.index() + 1, u32::MAX);
         }
-        self.by_slot[key.slot()] = index as u32;
+        self.by_key_index[key.index()] = index as u32;
     }
 
     pub(super) fn remove(&mut self, key: ConnectionKey) -> Option<Connection> {
         let index = self.index_of(key)?;
-        self.by_slot[key.slot()] = u32::MAX;
+        self.by_key_index[key.index()] = u32::MAX;
         Some(self.connections.remove(index))
     }
 
     pub(super) fn index_of(&self, key: ConnectionKey) -> Option<usize> {
-        let index = *self.by_slot.get(key.slot())? as usize;
+        let index = *self.by_key_index.get(key.index())? as usize;
         (self.connections.get(index)?.key == key).then_some(index)
     }
 
@@ -143,9 +143,9 @@ impl ConnectionTable {
         self.connections.get_mut(index)
     }
 
-    /// The connection that occupies the driver's slot of `key`.
-    pub(super) fn in_slot_of(&self, key: ConnectionKey) -> Option<&Connection> {
-        self.connections.get(*self.by_slot.get(key.slot())? as usize)
+    /// The connection that has the driver's index of `key`.
+    pub(super) fn at_index_of(&self, key: ConnectionKey) -> Option<&Connection> {
+        self.connections.get(*self.by_key_index.get(key.index())? as usize)
     }
 
     /// The connections with their indexes.

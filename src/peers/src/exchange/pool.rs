@@ -249,7 +249,7 @@ impl Pool {
     pub(super) fn expire(&mut self) {
         let (connections, links, nodes) = (&self.connections, &mut self.links, &mut self.nodes);
         let was_sent = |placed: &Placed| {
-            let connection = connections.in_slot_of(placed.connection);
+            let connection = connections.at_index_of(placed.connection);
             connection.is_none_or(|connection| connection.has_sent(placed))
         };
         self.calls.expire(self.now, was_sent, |link| {

@@ -240,7 +240,7 @@ fn silence_ends_a_connection_and_frees_its_index() {
         .driver
         .connect(now, &target(0, None, authority.client(None)))
         .unwrap();
-    assert_eq!(again.slot(), client.slot());
+    assert_eq!(again.index(), client.index());
     assert_ne!(again, client);
 }
 

@@ -29,12 +29,12 @@ pub(crate) struct Usage {
     /// The capacity that the journal is shrinking to; otherwise `capacity_bytes`.
     pub(crate) target_bytes: u64,
     /// The logs that keep a closed segment from being recycled, oldest first.
-    pub(crate) pins: Vec<Pin>,
+    pub(crate) holds: Vec<Hold>,
 }
 
 /// A shard's log, by its oldest live entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Pin {
+pub(crate) struct Hold {
     pub(crate) shard: u32,
     /// Distance from the start of the segment with that entry to the head of the journal.
     pub(crate) age_bytes: u64,
@@ -91,30 +91,30 @@ impl Journal {
         })
     }
 
-    /// How the space is used. In memory nothing is pinned.
+    /// How the space is used. In memory nothing is retained.
     pub(crate) fn usage(&self) -> Usage {
         let state = self.0.state.borrow();
         let (index, segment_bytes) = (state.writer.index(), self.0.config.segment_bytes);
         let dead = index.dead(state.writer.durable_up_to()).count();
         let live: Vec<u64> = index.segments().skip(dead).collect();
-        let pins = index.shards().filter_map(|shard| {
+        let holds = index.shards().filter_map(|shard| {
             let (generation, up_to) = index.oldest_segment(shard.shard)?;
             let segments = live.len() - live.partition_point(|other| *other < generation);
-            (segments > 1).then(|| Pin {
+            (segments > 1).then(|| Hold {
                 shard: shard.shard,
                 age_bytes: segments as u64 * segment_bytes - state.writer.room(),
                 up_to,
             })
         });
-        let mut pins: Vec<Pin> = pins.collect();
-        pins.sort_by_key(|pin| std::cmp::Reverse(pin.age_bytes));
+        let mut holds: Vec<Hold> = holds.collect();
+        holds.sort_by_key(|hold| std::cmp::Reverse(hold.age_bytes));
         // See `space`: the last file, and half of the one before it, take no proposals.
         let usable = |files: usize| (files as u64 * segment_bytes).saturating_sub(segment_bytes * 3 / 2);
         let files = live.len() + self.files_left(&state, dead);
         Usage {
             capacity_bytes: usable(files),
             target_bytes: usable(files.min(state.target)),
-            pins,
+            holds,
         }
     }
 

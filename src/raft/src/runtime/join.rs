@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 pub struct TaskLost;
 
 #[derive(Debug)]
-struct Slot<T> {
+struct Shared<T> {
     /// `None` while it runs, or once the result was taken.
     result: Option<Result<T, TaskLost>>,
     waker: Option<Waker>,
@@ -20,30 +20,30 @@ struct Slot<T> {
 
 /// Gives a task's result. Dropping it does not end the task.
 #[derive(Debug)]
-pub struct JoinHandle<T>(Rc<RefCell<Slot<T>>>);
+pub struct JoinHandle<T>(Rc<RefCell<Shared<T>>>);
 
 impl<T> Future for JoinHandle<T> {
     type Output = Result<T, TaskLost>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut slot = self.0.borrow_mut();
-        if let Some(result) = slot.result.take() {
+        let mut shared = self.0.borrow_mut();
+        if let Some(result) = shared.result.take() {
             return Poll::Ready(result);
         }
-        slot.waker = Some(context.waker().clone());
+        shared.waker = Some(context.waker().clone());
         Poll::Pending
     }
 }
 
-/// Fills the slot, at the latest when it is dropped.
-struct Finish<T>(Rc<RefCell<Slot<T>>>, bool);
+/// Stores the result, at the latest when it is dropped.
+struct Finish<T>(Rc<RefCell<Shared<T>>>, bool);
 
 impl<T> Finish<T> {
     fn fill(&mut self, result: Result<T, TaskLost>) {
         self.1 = true;
-        let mut slot = self.0.borrow_mut();
-        slot.result = Some(result);
-        if let Some(waker) = slot.waker.take() {
+        let mut shared = self.0.borrow_mut();
+        shared.result = Some(result);
+        if let Some(waker) = shared.waker.take() {
             waker.wake();
         }
     }
@@ -59,14 +59,14 @@ impl<T> Drop for Finish<T> {
 
 /// A task to be spawned, and the handle to its result.
 pub(super) fn task<F: Future>(future: F) -> (impl Future<Output = ()>, JoinHandle<F::Output>) {
-    let slot = Rc::new(RefCell::new(Slot {
+    let shared = Rc::new(RefCell::new(Shared {
         result: None,
         waker: None,
     }));
-    let mut finish = Finish(Rc::clone(&slot), false);
+    let mut finish = Finish(Rc::clone(&shared), false);
     let task = async move {
         let output = future.await;
         finish.fill(Ok(output));
     };
-    (task, JoinHandle(slot))
+    (task, JoinHandle(shared))
 }

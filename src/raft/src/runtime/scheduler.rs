@@ -55,8 +55,8 @@ enum Status {
     Yielding,
 }
 
-struct Slot {
-    /// `None` while it is polled. The waker stays with a free slot, for the next task.
+struct Record {
+    /// `None` while it is polled. The waker stays with a free record, for the next task.
     parts: Option<(Option<Task>, Waker)>,
     status: Status,
     stage: Stage,
@@ -67,7 +67,7 @@ struct Slot {
 
 #[derive(Default)]
 struct Table {
-    slots: Vec<Slot>,
+    records: Vec<Record>,
     free: Vec<u32>,
     /// By [`Stage`].
     ready: [VecDeque<u32>; 2],
@@ -120,13 +120,13 @@ thread_local! {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tally(NonZeroU64);
 
-/// A slot's waker.
-struct SlotWaker {
+/// A record's waker.
+struct RecordWaker {
     scheduler: u64,
-    slot: u32,
+    record: u32,
 }
 
-impl Wake for SlotWaker {
+impl Wake for RecordWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -135,7 +135,7 @@ impl Wake for SlotWaker {
         // While the thread ends, nothing is polled any more.
         let _ = SCHEDULERS.try_with(|schedulers| {
             if let Some(scheduler) = schedulers.borrow().get(&self.scheduler) {
-                scheduler.wake(self.slot);
+                scheduler.wake(self.record);
             }
         });
     }
@@ -230,19 +230,19 @@ impl Scheduler {
     pub(super) fn spawn(&self, stage: Stage, task: Task) {
         let table = &mut *self.table.borrow_mut();
         let index = table.free.pop().unwrap_or_else(|| {
-            let (scheduler, slot) = (self.id, table.slots.len() as u32);
-            table.slots.push(Slot {
-                parts: Some((None, Arc::new(SlotWaker { scheduler, slot }).into())),
+            let (scheduler, record) = (self.id, table.records.len() as u32);
+            table.records.push(Record {
+                parts: Some((None, Arc::new(RecordWaker { scheduler, record }).into())),
                 status: Status::Free,
                 stage,
                 wake_at: None,
                 wakes: Wakes::Prompt,
             });
-            slot
+            record
         });
-        let slot = &mut table.slots[index as usize];
-        slot.parts.as_mut().expect("invariant: a free slot is not polled").0 = Some(task);
-        slot.stage = stage;
+        let record = &mut table.records[index as usize];
+        record.parts.as_mut().expect("invariant: a free record is not polled").0 = Some(task);
+        record.stage = stage;
         table.queue(index);
         self.notify();
     }
@@ -252,9 +252,9 @@ impl Scheduler {
     pub(super) fn fire(&self, now: Instant) {
         let table = &mut *self.table.borrow_mut();
         while let Some(index) = table.timers.pop_due(now) {
-            let slot = &mut table.slots[index as usize];
-            slot.wake_at = None;
-            if slot.status == Status::Waiting {
+            let record = &mut table.records[index as usize];
+            record.wake_at = None;
+            if record.status == Status::Waiting {
                 table.queue(index);
             }
         }
@@ -316,22 +316,22 @@ impl Scheduler {
 
     fn wake(&self, index: u32) {
         let table = &mut *self.table.borrow_mut();
-        let slot = &mut table.slots[index as usize];
+        let record = &mut table.records[index as usize];
         let wakes = POLLED.get().wakes;
-        match slot.status {
-            Status::Queued if wakes == Wakes::Prompt => slot.wakes = Wakes::Prompt,
+        match record.status {
+            Status::Queued if wakes == Wakes::Prompt => record.wakes = Wakes::Prompt,
             Status::Free | Status::Queued | Status::Yielding => {}
-            Status::Polled => slot.status = Status::Yielding,
+            Status::Polled => record.status = Status::Yielding,
             Status::Waiting => {
                 if wakes == Wakes::Deferred
                     && let Some(now) = turn::time()
                 {
                     let at = now + DEFERRAL;
-                    let at = slot.wake_at.map_or(at, |own| own.min(at));
+                    let at = record.wake_at.map_or(at, |own| own.min(at));
                     table.set_timer(index, Some(at));
                     return;
                 }
-                slot.wakes = if wakes == Wakes::Relayed {
+                record.wakes = if wakes == Wakes::Relayed {
                     Wakes::Deferred
                 } else {
                     Wakes::Prompt
@@ -354,12 +354,12 @@ impl Scheduler {
 
     fn poll(&self, index: u32) {
         let (parts, mode) = {
-            let slot = &mut self.table.borrow_mut().slots[index as usize];
-            slot.status = Status::Polled;
-            (slot.parts.take(), std::mem::take(&mut slot.wakes))
+            let record = &mut self.table.borrow_mut().records[index as usize];
+            record.status = Status::Polled;
+            (record.parts.take(), std::mem::take(&mut record.wakes))
         };
         let Some((Some(mut task), waker)) = parts else {
-            unreachable!("invariant: a queued slot has its task");
+            unreachable!("invariant: a queued record has its task");
         };
         POLLED.set(Polled {
             waker: waker.data().addr(),
@@ -376,23 +376,23 @@ impl Scheduler {
 
         let table = &mut *self.table.borrow_mut();
         table.set_timer(index, wake_at);
-        let slot = &mut table.slots[index as usize];
-        slot.parts = Some((task, waker));
+        let record = &mut table.records[index as usize];
+        record.parts = Some((task, waker));
         if has_unread {
-            slot.status = Status::Yielding;
+            record.status = Status::Yielding;
             TALLY.set(Tally(TALLY.get().0.saturating_add(1)));
         }
-        match (slot.status, slot.stage) {
+        match (record.status, record.stage) {
             _ if !is_pending => {
-                slot.status = Status::Free;
+                record.status = Status::Free;
                 table.free.push(index);
             }
             (Status::Yielding, Stage::Step) => {
-                slot.status = Status::Queued;
+                record.status = Status::Queued;
                 table.yielded.push(index);
             }
             (Status::Yielding, Stage::Write) => table.queue(index),
-            _ => slot.status = Status::Waiting,
+            _ => record.status = Status::Waiting,
         }
     }
 }
@@ -400,14 +400,14 @@ impl Scheduler {
 impl Table {
     #[inline]
     fn queue(&mut self, index: u32) {
-        let slot = &mut self.slots[index as usize];
-        slot.status = Status::Queued;
-        self.ready[slot.stage as usize].push_back(index);
+        let record = &mut self.records[index as usize];
+        record.status = Status::Queued;
+        self.ready[record.stage as usize].push_back(index);
     }
 
     #[inline]
     fn set_timer(&mut self, index: u32, at: Option<Instant>) {
-        if std::mem::replace(&mut self.slots[index as usize].wake_at, at) != at {
+        if std::mem::replace(&mut self.records[index as usize].wake_at, at) != at {
             self.timers.set(index, at);
         }
     }

@@ -157,13 +157,13 @@ impl Driver for Bench {
             }
             let spawned = std::mem::take(&mut self.0.borrow_mut().spawned);
             tasks.extend(spawned.into_iter().map(|task| Some((Flag::new(), task))));
-            for slot in &mut tasks {
-                let Some((flag, task)) = slot else { continue };
+            for entry in &mut tasks {
+                let Some((flag, task)) = entry else { continue };
                 if flag.0.swap(false, Ordering::Relaxed) {
                     progress = true;
                     let waker = Waker::from(Arc::clone(flag));
                     if task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
-                        *slot = None;
+                        *entry = None;
                     }
                 }
             }

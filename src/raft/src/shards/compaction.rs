@@ -36,7 +36,7 @@ const CARRY_RETRY: Duration = Duration::from_secs(1);
 
 type Replicas = [(u16, Replica)];
 
-/// A log that pins a segment, and that a new snapshot would not release.
+/// A log that retains a segment, and that a new snapshot would not release.
 #[derive(Debug, Clone, Copy)]
 enum Blocked {
     /// Its snapshot is new enough, and the purge has not happened yet.
@@ -194,7 +194,7 @@ fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
         logs: Vec::new(),
     };
     let mut blocked = Vec::new();
-    if usage.pins.is_empty() {
+    if usage.holds.is_empty() {
         return (backlog, blocked);
     }
     for (_, replica) in replicas {
@@ -205,17 +205,17 @@ fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
         }
     }
     let is_short = shards.journal().is_short();
-    for pin in usage.pins {
-        let Some(machine) = find(replicas, pin.shard).map(Replica::machine) else {
+    for hold in usage.holds {
+        let Some(machine) = find(replicas, hold.shard).map(Replica::machine) else {
             continue;
         };
         let (snapshot, applied) = (machine.snapshot_index(), machine.applied().map(|applied| applied.index));
         let obstacle = if machine.is_building() {
             None
-        } else if snapshot >= Some(pin.up_to) {
-            Some(Blocked::Unpurged(pin.shard))
+        } else if snapshot >= Some(hold.up_to) {
+            Some(Blocked::Unpurged(hold.shard))
         } else {
-            (snapshot >= applied).then_some(Blocked::Uncommitted(pin.shard))
+            (snapshot >= applied).then_some(Blocked::Uncommitted(hold.shard))
         };
         blocked.extend(obstacle);
         if obstacle.is_some() && !is_short {
@@ -224,8 +224,8 @@ fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
         let is_waiting = obstacle.is_none() && !machine.is_building();
         let work_bytes = is_waiting.then(|| machine.sizes().image_bytes + Pacing::FIXED_COST_BYTES);
         backlog.logs.push(Log {
-            shard: pin.shard,
-            age_bytes: pin.age_bytes,
+            shard: hold.shard,
+            age_bytes: hold.age_bytes,
             work_bytes,
         });
     }

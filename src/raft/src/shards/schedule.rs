@@ -40,7 +40,7 @@ const MARGIN: f64 = 1.25;
 /// Time constant of the average snapshot speed, in seconds.
 const SPEED_WINDOW_SECONDS: f64 = 2.0;
 
-/// A log that pins a segment.
+/// A log that retains a segment.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Log {
     pub(super) shard: u32,

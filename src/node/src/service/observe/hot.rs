@@ -1,14 +1,14 @@
 //! The keys that one core's clients use most, from weighted samples.
 //!
 //! The algorithm is Space-Saving (Metwally, Agrawal and El Abbadi, 2005): a new key replaces the lightest and inherits its weight, so every
-//! key with more than 1/[`SLOTS`] of the samples stays. Weights halve every [`HALF_LIFE`], and so does the time that they cover.
+//! key with more than 1/[`COUNTERS`] of the samples stays. Weights halve every [`HALF_LIFE`], and so does the time that they cover.
 
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use generation_proto::diagnostics::{Detail, HotKey, Key};
 
-const SLOTS: usize = 128;
+const COUNTERS: usize = 128;
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
 /// Keys that a core reports.
@@ -18,7 +18,7 @@ const REPORTED: usize = 32;
 const ONE: u64 = 1_000;
 
 #[derive(Debug, Default)]
-struct Slot {
+struct Counter {
     key: Vec<u8>,
     database: u8,
     /// The weights of this key's own samples.
@@ -31,10 +31,10 @@ struct Slot {
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct HotKeys {
-    /// For each slot: its key's fingerprint, and its weight with what it inherited. Apart from the slots, so that a search is short.
+    /// For each counter: its key's fingerprint, and its weight with what it inherited. Apart from the counters, so that a search is short.
     fingerprints: Vec<u64>,
     weights: Vec<u64>,
-    slots: Vec<Slot>,
+    counters: Vec<Counter>,
     /// The last halving, and the time that the weights covered after it.
     halved: Option<(Instant, Duration)>,
 }
@@ -42,29 +42,33 @@ pub(super) struct HotKeys {
 impl HotKeys {
     pub(super) fn count(&mut self, (database, key): (u8, &[u8]), weight: u64, is_write: bool) {
         let fingerprint = fingerprint(key);
-        let mut known = self.fingerprints.iter().zip(&self.slots);
-        let found =
-            known.position(|(other, slot)| *other == fingerprint && slot.database == database && slot.key == key);
+        let mut known = self.fingerprints.iter().zip(&self.counters);
+        let found = known
+            .position(|(other, counter)| *other == fingerprint && counter.database == database && counter.key == key);
         let place = found.unwrap_or_else(|| self.replace(key, fingerprint));
-        let slot = &mut self.slots[place];
-        slot.database = database;
-        slot.is_confirmed = found.is_some() || weight == 1;
-        *(if is_write { &mut slot.writes } else { &mut slot.reads }) += weight * ONE;
+        let counter = &mut self.counters[place];
+        counter.database = database;
+        counter.is_confirmed = found.is_some() || weight == 1;
+        *(if is_write {
+            &mut counter.writes
+        } else {
+            &mut counter.reads
+        }) += weight * ONE;
         self.weights[place] += weight * ONE;
     }
 
     fn replace(&mut self, key: &[u8], fingerprint: u64) -> usize {
-        if self.slots.len() < SLOTS {
+        if self.counters.len() < COUNTERS {
             self.fingerprints.push(0);
             self.weights.push(0);
-            self.slots.push(Slot::default());
+            self.counters.push(Counter::default());
         }
         let lightest = self.weights.iter().enumerate().rev().min_by_key(|(_, weight)| **weight);
         let place = lightest.map_or(0, |(place, _)| place);
-        let slot = &mut self.slots[place];
-        slot.key.clear();
-        slot.key.extend_from_slice(key);
-        (slot.reads, slot.writes, self.fingerprints[place]) = (0, 0, fingerprint);
+        let counter = &mut self.counters[place];
+        counter.key.clear();
+        counter.key.extend_from_slice(key);
+        (counter.reads, counter.writes, self.fingerprints[place]) = (0, 0, fingerprint);
         place
     }
 
@@ -74,8 +78,8 @@ impl HotKeys {
             return;
         }
         self.halved = Some((now, self.covered(now) / 2));
-        for (slot, weight) in self.slots.iter_mut().zip(&mut self.weights) {
-            (slot.reads, slot.writes, *weight) = (slot.reads / 2, slot.writes / 2, *weight / 2);
+        for (counter, weight) in self.counters.iter_mut().zip(&mut self.weights) {
+            (counter.reads, counter.writes, *weight) = (counter.reads / 2, counter.writes / 2, *weight / 2);
         }
     }
 
@@ -85,20 +89,20 @@ impl HotKeys {
     }
 
     pub(super) fn encode(&self, now: Instant, shard_of: impl Fn(u8, &[u8]) -> u16, out: &mut BytesMut) {
-        let is_reported = |slot: &&Slot| slot.is_confirmed && slot.reads + slot.writes >= ONE / 2;
-        let mut slots: Vec<&Slot> = self.slots.iter().filter(is_reported).collect();
-        slots.sort_by_key(|slot| std::cmp::Reverse(slot.reads + slot.writes));
+        let is_reported = |counter: &&Counter| counter.is_confirmed && counter.reads + counter.writes >= ONE / 2;
+        let mut counters: Vec<&Counter> = self.counters.iter().filter(is_reported).collect();
+        counters.sort_by_key(|counter| std::cmp::Reverse(counter.reads + counter.writes));
         let covered_ms = (self.covered(now).as_millis() as u64).max(1_000);
         let per_ks = |weight: u64| weight.saturating_mul(1_000_000 / ONE) / covered_ms;
-        for slot in slots.into_iter().take(REPORTED) {
+        for counter in counters.into_iter().take(REPORTED) {
             HotKey {
-                shard: shard_of(slot.database, &slot.key),
-                reads_per_ks: per_ks(slot.reads),
-                writes_per_ks: per_ks(slot.writes),
-                key: Key::new(&slot.key),
+                shard: shard_of(counter.database, &counter.key),
+                reads_per_ks: per_ks(counter.reads),
+                writes_per_ks: per_ks(counter.writes),
+                key: Key::new(&counter.key),
             }
             .encode(out);
-            Detail::of_database(slot.database).encode(out);
+            Detail::of_database(counter.database).encode(out);
         }
     }
 }

@@ -20,14 +20,14 @@ const GAP: Duration = Duration::from_millis(100);
 
 /// A core's right to run one long procedure.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(super) struct Permit {
     is_taken: bool,
     /// Since when it has been taken without a gap, and when it was last released.
     busy: Option<(Instant, Instant)>,
     gap_until: Option<Instant>,
 }
 
-impl Slot {
+impl Permit {
     pub(super) const fn is_free(&self) -> bool {
         !self.is_taken && self.gap_until.is_none()
     }

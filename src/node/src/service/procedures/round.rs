@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - A unit that pauses behind others of its procedure is taken back, and comes again as the first of another procedure.
-//! - A first unit that pauses becomes [long](super::long). If it cannot, it is *pinned*: the entry stays open for it, for a short while.
+//! - A first unit that pauses becomes [long](super::long). If it cannot, it is *suspended*: the entry stays open for it, for a short while.
 //! - Nothing follows a long unit's step in its entry, so that watchers can be told of all entries before the next one.
 
 use std::ops::ControlFlow;
@@ -19,7 +19,7 @@ use generation_redis::procedure::{Finished, is_retry, statuses, stopped, visit_u
 
 use super::Queued;
 use super::draft::{FULL_KEYS, Fate, Work};
-use super::fairness::Slot;
+use super::fairness::Permit;
 use super::lines::Lines;
 use super::long::{Basis, Long, Step, overtime};
 use super::running::{Running, Tools, decide};
@@ -33,8 +33,8 @@ use crate::shard::writer::{Landing, Page};
 const MAX_PROCEDURES: usize = 1_024;
 const MAX_RESULT_BYTES: usize = 1 << 20;
 
-/// How long a procedure may stay pinned.
-const PINNED_TIME: Duration = Duration::from_millis(250);
+/// How long a procedure may stay suspended.
+const SUSPENDED_TIME: Duration = Duration::from_millis(250);
 
 /// The bytes of stored replies that a procedure may acknowledge without a log entry.
 const UNLOGGED_ACKNOWLEDGEMENT_BYTES: u64 = 16 << 10;
@@ -45,7 +45,7 @@ pub(super) struct Turn<'a, 'b, 's> {
     pub(super) lines: &'a mut Lines,
     pub(super) long: &'a mut Option<Box<Long>>,
     /// The core's right to run a long procedure.
-    pub(super) slot: &'a mut Slot,
+    pub(super) permit: &'a mut Permit,
     pub(super) spare: &'a mut Option<Box<Work>>,
     /// The runner's work at which no further procedure starts.
     pub(super) work: (usize, usize),
@@ -61,8 +61,8 @@ pub(super) struct Round {
     result_bytes: usize,
     /// When its first procedure came, and what that has written.
     first: Option<(Instant, Option<Described>)>,
-    pub(super) pinned: Option<Running>,
-    /// A procedure has been pinned in it, so its time is too old for another.
+    pub(super) suspended: Option<Running>,
+    /// A procedure has been suspended in it, so its time is too old for another.
     has_paused: bool,
     /// Procedures that have found no room, each with what it needs.
     pub(super) put_off: Vec<(Queued, Box<Need>)>,
@@ -74,9 +74,9 @@ impl Round {
     /// Who waits for its procedures.
     pub(super) fn origins(&self) -> impl Iterator<Item = Origin> {
         let others = self
-            .pinned
+            .suspended
             .iter()
-            .map(|pinned| &pinned.procedure)
+            .map(|suspended| &suspended.procedure)
             .chain(self.put_off.iter().map(|(procedure, _)| procedure));
         let landings = self.landings.iter().filter_map(|landing| landing.token.origin());
         landings.chain(others.map(|procedure| procedure.origin))
@@ -85,14 +85,14 @@ impl Round {
     /// Runs procedures in the open entry, and then a step of the long one unless it `waits`.
     pub(super) fn run(&mut self, page: &mut Page<'_>, turn: &mut Turn<'_, '_, '_>, waits: bool) {
         let had_long = turn.long.is_some();
-        if let Some(pinned) = self.pinned.take() {
-            self.advance(pinned, &mut page.entry, turn);
+        if let Some(suspended) = self.suspended.take() {
+            self.advance(suspended, &mut page.entry, turn);
         }
         while self.has_room(&page.entry, turn) && had_long == turn.long.is_some() {
             let is_locked = |procedure: &Queued| {
                 let shard = page.entry.machine.shard();
                 (shard.has_lock() && shard.is_scope_locked(procedure.scope()))
-                    || (procedure.is_long && !may_be_long(&page.entry, turn.slot))
+                    || (procedure.is_long && !may_be_long(&page.entry, turn.permit))
             };
             let Some(procedure) = turn.lines.pop(turn.tools.executor.moment.now, is_locked) else {
                 break;
@@ -104,7 +104,7 @@ impl Round {
         let has_room = page.entry.extent().0 < turn.tools.terms.full_bytes() && page.entry.extent().1 < 2 * FULL_KEYS;
         if let Some(mut long) = turn
             .long
-            .take_if(|_| had_long && self.pinned.is_none() && has_room && !waits)
+            .take_if(|_| had_long && self.suspended.is_none() && has_room && !waits)
         {
             let step = long.step(&mut page.entry, turn.tools);
             self.stepped(long, step, &mut page.entry, turn);
@@ -167,7 +167,7 @@ impl Round {
         let (now, has_long_units) = (turn.tools.executor.moment.now, turn.tools.terms.has_long_units);
         let error = overtime(&running, turn.tools).or_else(|| {
             let reason = "it ran for more than 250 ms, which is the limit until every node runs this release";
-            (running.spent >= PINNED_TIME && !has_long_units).then(|| stopped(&reason))
+            (running.spent >= SUSPENDED_TIME && !has_long_units).then(|| stopped(&reason))
         });
         if running.run.units() > 0 {
             let finished = running.cut(Some(entry), None);
@@ -175,18 +175,20 @@ impl Round {
         } else if let Some(error) = error {
             let finished = running.cut(Some(entry), Some(&error));
             self.end(running, &finished, entry, turn);
-        } else if has_long_units && may_be_long(entry, turn.slot) {
-            turn.slot.take(now);
+        } else if has_long_units && may_be_long(entry, turn.permit) {
+            turn.permit.take(now);
             let mut long = Box::new(Long::new(running, turn.basis, Some(entry)));
             let step = long.pause(entry, turn.tools);
             self.has_paused = true;
             self.stepped(long, step, entry, turn);
-        } else if has_long_units && (running.since + PINNED_TIME <= now || running.work.is_part_due(turn.tools.terms)) {
+        } else if has_long_units
+            && (running.since + SUSPENDED_TIME <= now || running.work.is_part_due(turn.tools.terms))
+        {
             running.undo(entry);
             running.procedure.is_long = true;
             turn.lines.push_front(running.procedure, now);
         } else {
-            (self.pinned, self.has_paused) = (Some(running), true);
+            (self.suspended, self.has_paused) = (Some(running), true);
         }
     }
 
@@ -201,7 +203,7 @@ impl Round {
             Step::Ended(finished) => self.end(long.running, &finished, entry, turn),
         }
         entry.shard().hold(None);
-        turn.slot.release(turn.tools.executor.moment.now);
+        turn.permit.release(turn.tools.executor.moment.now);
     }
 
     /// Logs a procedure that has ended, unless it has to run again.
@@ -244,8 +246,8 @@ impl Round {
 }
 
 /// Whether a procedure that pauses now becomes long.
-fn may_be_long(entry: &Entry<'_>, slot: &Slot) -> bool {
-    slot.is_free() && !entry.machine.shard().has_lock()
+fn may_be_long(entry: &Entry<'_>, permit: &Permit) -> bool {
+    permit.is_free() && !entry.machine.shard().has_lock()
 }
 
 /// A procedure's first command that has a key.
