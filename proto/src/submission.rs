@@ -307,6 +307,7 @@ impl Submission {
 
     /// A copy for one attempt, with an id and possibly a session. Only a frame in a session has its payload copied.
     #[inline]
+    #[must_use]
     pub fn attempt(&self, id: u32, session: Option<&Session>, chunks: &mut Chunks) -> Self {
         match (self, session) {
             (Self::Plain(plain), None) => Self::Plain(Plain { id, ..plain.clone() }),

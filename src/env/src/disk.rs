@@ -173,6 +173,7 @@ impl fmt::Debug for Disk {
 }
 
 /// An open file, as an environment implements it. Several operations may be under way at once; they complete in any order.
+#[expect(clippy::len_without_is_empty, reason = "nobody asks whether a file is empty")]
 #[async_trait(?Send)]
 pub trait OpenFile: 'static {
     /// Its length in bytes.

@@ -27,6 +27,11 @@ impl Payload {
         }
     }
 
+    /// Whether it has no bytes.
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// The length of all pieces, in bytes.
     pub const fn len(&self) -> usize {
         self.len

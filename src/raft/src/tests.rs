@@ -41,7 +41,7 @@ async fn write(replica: &Replica, now_ms: u64, command: Command<'_>) {
     let outcome = Rc::new(RefCell::new(None));
     let seen = Rc::clone(&outcome);
     replica.propose(batch.finish(now_ms).into(), move |outcome| {
-        drop(seen.replace(Some(outcome)))
+        seen.replace(Some(outcome));
     });
     while outcome.borrow().is_none() {
         Runtime::sleep(Duration::from_millis(1)).await;

@@ -60,6 +60,11 @@ impl<K: Copy + Ord + Into<u32>, V> ByShard<K, V> {
         Some(value)
     }
 
+    /// Whether no shard has a value.
+    pub const fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// The number of shards that have a value.
     pub const fn len(&self) -> usize {
         self.entries.len()

@@ -59,6 +59,9 @@ pub struct Partition {
 
 impl Partition {
     /// The result of making `cuts` in `founding` shards.
+    ///
+    /// # Panics
+    /// If the cuts are not those of a valid record of splits.
     pub fn new(founding: u16, cuts: &[Cut]) -> Self {
         let slots =
             splits::ranges(founding, cuts).expect("invariant: the record of splits was checked when it was read");

@@ -161,7 +161,7 @@ impl Replica {
             behind.map_err(|error| failed(&error))?;
         }
         let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), machine.clone());
-        let raft = raft.await.map_err(|error| match machine.damage() {
+        let raft = Box::pin(raft).await.map_err(|error| match machine.damage() {
             Some(damage) => ReplicaError::Snapshots {
                 shard,
                 error: io::Error::new(io::ErrorKind::InvalidData, damage),

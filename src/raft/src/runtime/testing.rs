@@ -45,6 +45,7 @@ pub struct Bench(Rc<RefCell<World>>, Option<Rc<Scheduler>>);
 
 impl Bench {
     /// An executor without tasks, at an arbitrary time.
+    #[expect(clippy::new_without_default, reason = "tests name it")]
     pub fn new() -> Self {
         let start = test_origin();
         let world = World {
@@ -78,6 +79,9 @@ impl Bench {
     }
 
     /// Runs a future, and whatever it spawns, until it ends.
+    ///
+    /// # Panics
+    /// If it waits for something that never comes.
     pub fn run<T>(&self, future: impl Future<Output = T>) -> T {
         let mut output = None;
         {

@@ -32,6 +32,7 @@ struct Parts {
 
 /// Reads a snapshot whole, checking everything that can be checked. `eager`: nobody waits for the core meanwhile. `hurries` says whether
 /// there is no time to leave most of the core to others.
+#[expect(clippy::missing_panics_doc, reason = "it asserts only its own invariants")]
 pub async fn load(
     config: &MachineConfig,
     snapshot: &SnapshotFile,
