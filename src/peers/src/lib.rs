@@ -281,7 +281,7 @@ impl fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// The peers of the core `env` is of. They come to life in [`crate::run_with_peers`].
+    /// The peers of the core `env` is of. They come to life in the node's `run_with_peers`.
     ///
     /// # Panics
     /// When the configuration names this node or no node (id 0) among the others, one of them twice, or one without cores or with

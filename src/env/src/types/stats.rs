@@ -9,7 +9,7 @@
 //!   `node.access_policy_error` (0 or 1: the policy's file or record is unusable).
 //! - `node.node_certificate_expires_s`, and the same for `ca`, `http` and `redis`: when that certificate ends, in Unix time.
 //! - `node.gossip_*`, if the node gossips: the counters of its [`Gossip`].
-//! - `core.N.peer.M.*`: [`crate::peers::PeerStats`] of core `N` and the cores of node `M`.
+//! - `core.N.peer.M.*`: `generation_peers::PeerStats` of core `N` and the cores of node `M`.
 //! - `shard.N.*`: `records`, `max_records` (0: as many as the bytes allow), `used_bytes`, `budget_bytes`, `resident_bytes`,
 //!   `index_bytes`, `hits`, `misses`, `evictions`, `expirations`, `refused`, `index` (the log index applied), `time_ms` (shard
 //!   time), `unevictable_bytes`, `core`, and `state_hash_high` and `state_hash_low`, the two halves of the state hash. Of a replica in a group, also
@@ -18,7 +18,7 @@
 //!   `snapshotting` (0 or 1), `recency_pending` (1 until it has fetched its eviction order),
 //!   `leads_for_clients` (1 if it leads only because nearly all requests arrive through its node),
 //!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
-//!   [`crate::raft::replica::Ended`]).
+//!   `generation_raft::replica::Ended`).
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
 //!   all nodes'), `core.N.lease_reads` (0 or 1: leaders answer reads on their leases), and the same of the node, if it is replicated.
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.
