@@ -211,7 +211,7 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     Follower::start(&node, &url, "--into-database 3").fails(2, "--replace");
 
     // A copy that cannot begin deletes nothing: the source refuses PSYNC, or its snapshot has what cannot be stored.
-    let hosted = format!("redis://hosted:s3cr3t@127.0.0.1:{}", valkey.port);
+    let hosted = format!("redis://hosted:s3cr3t@127.0.0.1:{}/0", valkey.port);
     Follower::start(&node, &hosted, "--into-database 3 --replace").fails(1, "plain import");
     valkey.ask::<()>("HSET expiring f v; HEXPIRE expiring 3600 FIELDS 1 f");
     Follower::start(&node, &url, "--into-database 3 --replace").fails(1, "--allow-loss");
