@@ -24,8 +24,11 @@ pub const JOBS: u8 = 6;
 /// Format 7, which adds long scripts among other [features](Feature::format).
 pub const QUEUES: u8 = 7;
 
+/// Format 8, which adds long values among other [features](Feature::format).
+pub const PAGES: u8 = 8;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = QUEUES;
+pub const NEWEST: u8 = PAGES;
 
 /// Something that a node may write or send only once all nodes understand it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,6 +104,8 @@ pub enum Feature {
     VolatileRetention,
     /// Denials in the access policy.
     Denials,
+    /// Values that are longer than a log entry, and edits of a part of a string.
+    LongValues,
 }
 
 impl Feature {
@@ -139,6 +144,7 @@ impl Feature {
             | Self::DatabaseSplits
             | Self::VolatileRetention
             | Self::Denials => QUEUES,
+            Self::LongValues => PAGES,
         }
     }
 }
