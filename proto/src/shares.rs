@@ -72,6 +72,11 @@ impl Shares {
         self.used
     }
 
+    /// Changes the limit. What is taken stays taken.
+    pub const fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
     /// Takes an amount if the holder's share [`admits`] it, and returns whether it did.
     pub fn try_take(&mut self, holder: &Holder, amount: usize) -> bool {
         self.take_within(self.limit, holder, amount)

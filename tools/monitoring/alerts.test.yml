@@ -324,6 +324,29 @@ tests:
           - exp_labels: {job: generation, database: "1", severity: critical}
             exp_annotations: {summary: "Database 1 is at its quota and refuses writes. Drain its queues, delete keys, or raise the quota."}
       - {alertname: GenerationDatabaseNearQuota, eval_time: 25m}
+  - name: ProcessNearMemoryLimit fires only near the limit
+    interval: 1m
+    input_series:
+      - {series: 'generation_process_resident_memory_bytes{job="generation",instance="a"}', values: '900x10 960x10'}
+      - {series: 'generation_process_memory_limit_bytes{job="generation",instance="a"}', values: '1000x21'}
+    alert_rule_test:
+      - {alertname: GenerationProcessNearMemoryLimit, eval_time: 10m}
+      - alertname: GenerationProcessNearMemoryLimit
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: critical}
+            exp_annotations: {summary: "a takes over 95 % of its memory limit. Raise memory.limit, or lower the budget."}
+  - name: MemoryPoolEmpty fires only when that lasts
+    interval: 15s
+    input_series:
+      - {series: 'generation_memory_pool_empty_seconds_total{job="generation",instance="a"}', values: '0+1x40 40+5x60'}
+    alert_rule_test:
+      - {alertname: GenerationMemoryPoolEmpty, eval_time: 12m}
+      - alertname: GenerationMemoryPoolEmpty
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "Clients of a wait for memory. See generation status --memory, or raise memory.limit."}
   - name: MemoryFull is silent
     interval: 1m
     input_series:

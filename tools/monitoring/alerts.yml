@@ -119,6 +119,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Entries that cannot be evicted fill over 90 % of the budget of {{ $labels.instance }}. Raise it, or delete keys."
+      - alert: GenerationProcessNearMemoryLimit
+        expr: generation_process_resident_memory_bytes / generation_process_memory_limit_bytes > 0.95
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} takes over 95 % of its memory limit. Raise memory.limit, or lower the budget."
+      - alert: GenerationMemoryPoolEmpty
+        expr: rate(generation_memory_pool_empty_seconds_total[1m]) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients of {{ $labels.instance }} wait for memory. See generation status --memory, or raise memory.limit."
       - alert: GenerationDatabaseNearQuota
         expr: max by (job, database) (generation_database_quota_used_ratio) >= 0.8
         for: 5m

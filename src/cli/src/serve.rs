@@ -60,6 +60,9 @@ pub struct Args {
     /// Number of shards.
     #[arg(long)]
     shards: Option<u16>,
+    /// The most memory that the process takes, such as 2GiB. The budget follows from it.
+    #[arg(long, value_name = "SIZE")]
+    memory_limit: Option<ByteSize>,
     /// Memory budget for entries, such as 256MiB.
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteSize>,
@@ -118,6 +121,7 @@ pub fn load(args: &Args) -> Result<Loaded, Failure> {
         ("--data-dir", "data_dir", data_dir),
         ("--cores", "cores", text(args.cores.as_ref())),
         ("--shards", "shards", text(args.shards.as_ref())),
+        ("--memory-limit", "memory.limit", args.memory_limit.map(exact_size)),
         ("--memory", "memory.budget", args.memory.map(exact_size)),
         ("--max-records", "memory.max_records", text(args.max_records.as_ref())),
         ("--log", "log.filter", args.log.clone()),

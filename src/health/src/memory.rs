@@ -1,4 +1,4 @@
-//! A node's memory bound and what it uses of each part, for status.
+//! A node's memory limit and what it uses of each part, for status.
 
 use bytesize::ByteSize;
 use serde_json::{Value, json};
@@ -27,6 +27,10 @@ const PARTS: [&str; 15] = [
 /// The memory of one node.
 pub(crate) struct Memory {
     resident_bytes: u64,
+    /// `None`: its release has only the limits of the parts.
+    limit_bytes: Option<u64>,
+    /// The least limit for its budget.
+    needed_bytes: u64,
     /// Name, limit, and use where that is measured.
     parts: Vec<(&'static str, u64, Option<u64>)>,
 }
@@ -41,12 +45,15 @@ impl Memory {
         };
         Some(Self {
             resident_bytes: get("resident_bytes")?,
+            limit_bytes: get("limit_bytes"),
+            needed_bytes: get("needed_bytes").unwrap_or(0),
             parts: PARTS.into_iter().filter_map(part).collect(),
         })
     }
 
     fn bound_bytes(&self) -> u64 {
-        self.parts.iter().fold(0, |sum, part| sum.saturating_add(part.1))
+        let sum = || self.parts.iter().fold(0_u64, |sum, part| sum.saturating_add(part.1));
+        self.limit_bytes.unwrap_or_else(sum)
     }
 
     pub(crate) fn json(&self) -> Value {
@@ -66,7 +73,12 @@ impl Memory {
     pub(crate) fn text(&self, with_parts: bool) -> String {
         let iec = |bytes| ByteSize::b(bytes).display().iec();
         let (resident, bound) = (iec(self.resident_bytes), iec(self.bound_bytes()));
-        let total = format!("  memory: {resident} resident, bound {bound}\n");
+        let shortage = if self.needed_bytes > self.bound_bytes() {
+            format!("; too little for its budget, which needs {}", iec(self.needed_bytes))
+        } else {
+            String::new()
+        };
+        let total = format!("  memory: {resident} resident, limit {bound}{shortage}\n");
         if !with_parts {
             return total;
         }
@@ -80,7 +92,7 @@ impl Memory {
         }
         let rows: Vec<String> = measured.chunks(3).map(|row| row.join(", ")).collect();
         format!(
-            "{total}    {}\n    reserved: {}\n",
+            "{total}    {}\n    other caps: {}\n",
             rows.join("\n    "),
             reserved.join(", ")
         )

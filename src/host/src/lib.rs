@@ -8,6 +8,6 @@ pub mod gossip_keys;
 pub mod logging;
 pub mod policy_file;
 pub mod preflight;
-mod process;
+pub mod process;
 pub mod tcp;
 pub mod tls;

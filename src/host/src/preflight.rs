@@ -119,8 +119,8 @@ pub enum PreflightError {
     },
     /// More memory than the machine has.
     #[error(
-        "a memory budget of {} is configured and this machine or control group has {}; lower `memory.budget` and leave some \
-         for the system, or raise the limit (MemoryMax in the systemd unit, or the container's)",
+        "a memory budget of {} is configured and this machine or control group has {}; set `memory.limit` to what the node \
+         may take instead of `memory.budget`, or give it more (MemoryMax in the systemd unit, or the container's limit)",
         ByteSize::b(*.budget_bytes).display().iec(),
         ByteSize::b(*.total_bytes).display().iec()
     )]
@@ -154,7 +154,7 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
     if let Some(&cpu) = config.cpus.iter().flatten().find(|cpu| !allowed.contains(cpu)) {
         return Err(PreflightError::Processor { cpu, allowed });
     }
-    let budget_bytes = config.memory.budget.as_u64();
+    let budget_bytes = config.budget_bytes(cores);
     let total_bytes = memory_bytes();
     if budget_bytes > total_bytes {
         return Err(PreflightError::Memory {

@@ -27,7 +27,8 @@ use generation_redis::procedure::Runner;
 use self::control::Control;
 use self::socket::Socket;
 pub use self::startup::StartError;
-use generation_env::types::config::CoreConfig;
+use generation_env::types::config::{CoreConfig, NodeLimits};
+use generation_env::types::memory::Pool;
 use generation_env::types::mesh::{Agreed, MeshMessage};
 use generation_env::types::time::{NodeClock, Verdict};
 use generation_env::{CoreId, Env};
@@ -116,6 +117,8 @@ pub struct Core {
     service: Service,
     /// `None` on a node without Raft groups.
     control: Option<Control>,
+    /// With the caps of the parts that draw on it. `None` where the process is not measured.
+    pool: Option<Box<(Pool, NodeLimits)>>,
     clock: NodeClock,
     tick_interval: Duration,
     next_tick: Instant,
@@ -159,7 +162,18 @@ impl Core {
             .map(|groups| (Rc::clone(&groups.context), Rc::clone(&groups.mailbox)));
         let clock = env.clone();
         let runner = Runner::new(Rc::new(move || clock.now()), draw_seed(&env));
+        let limits = &config.node_limits;
+        let pool = limits.memory_probe.map(|probe| {
+            let pool = Pool::new(
+                probe,
+                limits.memory_bound.clone(),
+                limits.pool_signals.clone(),
+                env.now(),
+            );
+            Box::new((pool, limits.clone()))
+        });
         let mut core = Self {
+            pool,
             listener: groups
                 .as_ref()
                 .map(|groups| Rc::clone(&groups.listener))
@@ -332,6 +346,9 @@ impl Core {
             moment.stopping = self.stop.refuses();
         }
         self.serve(*moment);
+        if self.pool.as_ref().is_some_and(|pool| pool.0.is_due(now)) {
+            self.read_pool(now);
+        }
         self.connections.tick(context!(self, now));
         if self.next_tick <= now {
             self.tick(*moment);
@@ -444,6 +461,20 @@ impl Core {
             || self.connections.has_readable()
             || self.pipes.as_ref().is_some_and(Pipes::has_readable)
             || self.redis.as_deref_mut().is_some_and(RedisFrontend::has_work)
+    }
+
+    /// Measures the free memory, and sets the limits of all that draws on it.
+    #[cold]
+    fn read_pool(&mut self, now: Instant) {
+        let Some((pool, caps)) = self.pool.as_deref_mut() else {
+            return;
+        };
+        let held = self.connections.buffered_bytes() + self.redis.as_deref().map_or(0, RedisFrontend::buffered_bytes);
+        let room = self.service.read_pool(pool, caps, held, now);
+        self.connections.follow_pool(context!(self, now), &room, caps);
+        if let Some(redis) = &mut self.redis {
+            redis.follow_pool(&room);
+        }
     }
 
     /// The periodic work.

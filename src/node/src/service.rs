@@ -39,6 +39,7 @@ mod keyspace;
 mod lengths;
 mod listener;
 mod map;
+mod memory;
 mod messages;
 mod observe;
 mod openings;

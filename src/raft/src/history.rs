@@ -28,7 +28,7 @@ const OVERHEAD: usize = 64;
 
 /// The state shared by the histories of a core.
 pub struct Histories {
-    limit: usize,
+    limit: Cell<usize>,
     used: Cell<usize>,
     count: Cell<usize>,
     /// Shards with a history that have applied new entries.
@@ -44,7 +44,7 @@ impl Histories {
     /// Retains at most `limit` bytes. `wake` wakes the reactor.
     pub fn new(limit: usize, wake: impl Fn() + 'static) -> Rc<Self> {
         Rc::new(Self {
-            limit,
+            limit: Cell::new(limit),
             used: Cell::new(0),
             count: Cell::new(0),
             news: RefCell::default(),
@@ -54,6 +54,11 @@ impl Histories {
         })
     }
 
+    /// Changes the limit. A history that exceeds it shrinks with its next change.
+    pub fn set_limit(&self, limit: usize) {
+        self.limit.set(limit);
+    }
+
     /// Bytes retained.
     pub fn used(&self) -> usize {
         self.used.get()
@@ -61,8 +66,8 @@ impl Histories {
 
     /// Each history's equal share of the limit; `None` while there is room.
     pub fn share(&self) -> Option<usize> {
-        let is_short = self.used.get() > self.limit - self.limit / 8;
-        is_short.then(|| self.limit / 2 / self.count.get().max(1))
+        let limit = self.limit.get();
+        (self.used.get() > limit - limit / 8).then(|| limit / 2 / self.count.get().max(1))
     }
 
     /// Whether any shard has changes that were not taken yet.
@@ -213,7 +218,7 @@ impl History {
         let change = Remembered::of(change);
         self.count(change.cost(), 0);
         self.held.push_back((index, change));
-        while self.histories.used.get() > self.histories.limit && self.forget_one() {}
+        while self.histories.used.get() > self.histories.limit.get() && self.forget_one() {}
     }
 
     /// Records that the entry at `index` has made changes which nobody was told.

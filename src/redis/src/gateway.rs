@@ -33,6 +33,7 @@ mod listing;
 mod outbox;
 mod parts;
 mod pipeline;
+mod pressure;
 mod queries;
 mod registry;
 mod render;
@@ -66,6 +67,7 @@ use self::connection::Connection;
 use self::delivery::Deliveries;
 use self::legacy::Rounds;
 pub use self::outbox::{Broadcast, Scope};
+pub use self::pressure::Memory;
 use self::registry::Topic;
 use self::sequencer::Sequencer;
 use self::shared::Shared;
@@ -390,7 +392,7 @@ impl Gateway {
     /// The next connection that may have output or another [state](Self::state).
     #[inline]
     pub fn poll_changed(&mut self) -> Option<ConnectionId> {
-        if self.changed.is_empty() && self.buffered <= self.shared.node.buffer_bytes {
+        if self.changed.is_empty() && self.buffered <= self.shared.pressure.tolerated_bytes {
             return None;
         }
         self.settle_next()
@@ -436,6 +438,7 @@ impl Gateway {
         let connection = self.connections.remove(id);
         self.ticked.remove(&id);
         self.numbers.remove(&connection.client.number);
+        self.shared.pressure.forget(id, connection.awaits_memory);
         if connection.client.modes.is_tracking() {
             self.shared.tracking.stop(id);
         }
@@ -455,7 +458,9 @@ impl Gateway {
         let mut changed = Vec::new();
         self.ticked.retain(|&id| {
             let connection = &mut self.connections[id];
-            changed.extend(connection.tick(&mut self.shared).then_some(id));
+            // The limit at which it waits may have risen with the pool.
+            let can_go_on = !connection.is_scheduled && connection.can_run(&self.shared);
+            changed.extend((connection.tick(&mut self.shared) || can_go_on).then_some(id));
             connection.is_ticked
         });
         for id in changed {
@@ -479,6 +484,7 @@ impl Gateway {
     pub fn next_deadline(&self) -> Option<Instant> {
         let timer = self.shared.timers.first().map(|(deadline, _)| *deadline);
         let earlier = |a: Option<Instant>, b: Option<Instant>| a.zip(b).map(|(a, b)| a.min(b)).or(a).or(b);
+        let timer = earlier(timer, self.shared.pressure.next_deadline(self.shared.now));
         earlier(
             earlier(self.shared.calls.next_retry(), self.rounds.next_deadline()),
             timer,
@@ -536,7 +542,7 @@ impl Gateway {
 
     /// Drops the heaviest connection of the identity that holds the most, if all together hold too much.
     fn bound_buffers(&mut self) {
-        if self.buffered > self.shared.node.buffer_bytes
+        if self.buffered > self.shared.pressure.tolerated_bytes
             && let Some(id) = self.heaviest()
         {
             self.connections[id].abort();

@@ -43,7 +43,7 @@ pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::written_keys;
 pub use config::{Config, Node};
 pub use gateway::{
-    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Moment, Scope, State,
+    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, Scope, State,
 };
 pub use gateway::{Wait, WaitedKey, Wake};
 pub use generation_proto::submission::{Chunks, Plain, Submission};

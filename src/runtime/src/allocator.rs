@@ -25,9 +25,15 @@ fn count() {
 /// The alignment that every block of mimalloc has.
 const WORD_BYTES: usize = size_of::<usize>();
 
-// SAFETY: this is its declaration in `mimalloc.h`. It takes any size.
+// SAFETY: these are their declarations in `mimalloc.h`. They take any argument, on any thread, whichever allocator is the global one.
 unsafe extern "C" {
     safe fn mi_malloc(size: usize) -> *mut std::ffi::c_void;
+    safe fn mi_collect(force: bool);
+}
+
+/// Returns what the calling thread has freed to the system, without mimalloc's usual delay.
+pub(crate) fn release() {
+    mi_collect(true);
 }
 
 /// See the module.

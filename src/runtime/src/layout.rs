@@ -159,7 +159,12 @@ impl Restarter for Restart {
             sizing.nodes
         };
         let shards = match (self.config.shards, sizing.shards) {
-            (0, 0) => fitting_shards(nodes, self.cores, memory.budget.as_u64(), memory.max_records),
+            (0, 0) => fitting_shards(
+                nodes,
+                self.cores,
+                self.config.budget_bytes(self.cores),
+                memory.max_records,
+            ),
             (0, shards) | (shards, 0) => shards,
             (configured, wanted) if configured == wanted => wanted,
             (configured, wanted) => {

@@ -26,8 +26,8 @@ use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
 use generation_node::raft::journal::{IdentityError, OpenError, RecoveryError};
 use generation_node::raft::replica::ReplicaError;
 use generation_node::{
-    Authorize, CONTROLLER_DIRECTORY, CoreConfig, Durability, MAX_VALUE_BYTES, Membership, NodeLimits, Policy,
-    Replication, ShardConfig, StartError, Timing,
+    Authorize, CONTROLLER_DIRECTORY, CoreConfig, Durability, MAX_VALUE_BYTES, Membership, MemoryProbe, NodeLimits,
+    Policy, Replication, ShardConfig, StartError, Timing,
 };
 use generation_quic::{ClientCrypto, ServerCrypto};
 
@@ -214,9 +214,14 @@ impl Prepared {
         let certificates = Certificates::load(config.tls_files())?;
         let member = config.member(node_id(&certificates.identity()))?;
         let cores = member.map(|member| member.cores).or(config.cores);
-        let cores = cores.unwrap_or_else(preflight::processors);
+        let cores = cores.unwrap_or_else(|| config.default_cores(preflight::processors()));
         let config = &layout::resolve(config, cores)?;
-        config.validate()?;
+        // The budget may depend on the cores.
+        Config {
+            cores: Some(cores),
+            ..config.clone()
+        }
+        .validate()?;
         preflight::check(config, cores)?;
         if let Some(path) = &config.gossip.key_file {
             KeyRing::load(path)?;
@@ -229,7 +234,7 @@ impl Prepared {
             .then(|| config.journal_share(cores, preflight::raise_open_files()))
             .transpose()?;
         Ok(Self {
-            memory_bound: config.memory_bound(cores),
+            memory_bound: config.memory_limits(cores).memory_bound,
             https: Https::load(
                 "http",
                 config.http.certificate.as_deref(),
@@ -595,7 +600,7 @@ fn core_config(
             },
         }),
         shard: ShardConfig {
-            budget_bytes: config.memory.budget.as_u64() / shards,
+            budget_bytes: config.budget_bytes(start.cores) / shards,
             max_records: config.memory.max_records.map(|records| records / shards),
             policy: match config.memory.policy {
                 config::Policy::Lru => Policy::Lru,
@@ -657,6 +662,10 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         trace_ratio: config.monitoring.tracing(),
         balance_cores: config.balance_cores,
         leaders_follow_clients: config.cluster.leaders_follow_clients,
+        memory_probe: Some(MemoryProbe {
+            resident_bytes: generation_host::process::resident_bytes,
+            release: crate::allocator::release,
+        }),
         ..config.memory_limits(cores)
     }
 }

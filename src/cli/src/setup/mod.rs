@@ -4,6 +4,7 @@
 //! the first file is written, and no existing file is replaced except that record and the clients' seeds.
 
 mod host;
+mod memory;
 mod seeds;
 
 use std::collections::BTreeSet;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytesize::ByteSize;
-use generation_host::config::{Config, Sources, gossip_port};
+use generation_host::config::{Sources, gossip_port};
 use generation_host::tls::identity::{Role, check_name};
 use generation_host::tls::issue::Authority;
 use serde::{Deserialize, Serialize};
@@ -36,13 +37,10 @@ const CA_DAYS: u32 = 3650;
 /// Most gossip seeds in a node's configuration.
 const MAX_SEEDS: usize = 8;
 
-/// The core counts for which the memory bound is shown, unless `cores` is set.
-const USUAL_CORES: [u16; 4] = [2, 4, 8, 16];
-
 /// Options of `generation setup`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    generation setup --cluster prod --memory 8GiB db1.example db2.example db3.example\n  \
+    generation setup --cluster prod --memory-limit 8GiB db1.example db2.example db3.example\n  \
     generation setup --cluster prod --add db4.example\n  \
     generation setup --cluster cache --set durability=memory --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n\n\
     No host is contacted. The command prints how to copy the directories and start the cluster. Keep the output \
@@ -60,7 +58,10 @@ pub struct Args {
     /// Add the nodes to the cluster in the output directory, with the next ids and the same settings.
     #[arg(long)]
     add: bool,
-    /// Memory budget for entries on each node [default: 1GiB].
+    /// The most memory that each node takes. The budget for entries follows from it.
+    #[arg(long, value_name = "SIZE")]
+    memory_limit: Option<ByteSize>,
+    /// Memory budget for entries on each node [default: by --memory-limit, or 1GiB].
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteSize>,
     /// The failure domain of each host, in the same order.
@@ -108,10 +109,7 @@ struct Node<'a> {
     /// Where Redis clients reach it, and whether with TLS.
     redis: Option<(Host, bool)>,
     sentinel: Option<Host>,
-    /// The most memory that its process takes, by the number of its cores.
-    memory_bounds: Vec<(u16, u64)>,
-    /// Its memory budget, in bytes.
-    budget: u64,
+    memory: memory::Sizes,
 }
 
 /// Runs `generation setup`.
@@ -172,8 +170,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     }
     let path = |path: PathBuf| path.display().to_string();
     let nodes = nodes.iter().map(|node| {
-        let bounds = node.memory_bounds.iter();
-        let bounds: Vec<_> = bounds.map(|(cores, bytes)| json!({ "cores": cores, "bytes": bytes })).collect();
+        let bounds = node.memory.json();
         json!({
             "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)), "memory_bounds": bounds,
             "redis": node.redis_url(""), "sentinel": node.sentinel.as_ref().map(Host::to_string),
@@ -190,10 +187,13 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
 }
 
 impl Args {
-    /// `--memory` and `--set`, as `KEY=VALUE`.
+    /// `--memory-limit`, `--memory` and `--set`, as `KEY=VALUE`.
     fn all_settings(&self) -> impl Iterator<Item = String> {
         let memory = self.memory.map(|size| format!("memory.budget={}", exact_size(size)));
-        memory.into_iter().chain(self.settings.iter().cloned())
+        let limit = self
+            .memory_limit
+            .map(|size| format!("memory.limit={}", exact_size(size)));
+        limit.into_iter().chain(memory).chain(self.settings.iter().cloned())
     }
 }
 
@@ -350,7 +350,6 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
             ("tls.ca", "ca.pem"),
             ("tls.certificate", "node.pem"),
             ("tls.key", "node.key"),
-            ("memory.budget", "1GiB"),
             ("http.listen", &listen),
         ];
         for (key, value) in own {
@@ -375,8 +374,12 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
                 .ok_or_else(|| Failure::usage("--set takes KEY=VALUE, such as cores=4"))?;
             sources.set(key.trim(), value.trim(), "--set")?;
         }
+        if !sources.is_set("memory.limit") && !sources.is_set("memory.budget") {
+            sources.set("memory.budget", "1GiB", "--memory")?;
+        }
         let config = sources.config()?;
         config.validate()?;
+        let memory = memory::Sizes::of(config.clone());
         nodes.push(Node {
             id,
             host,
@@ -386,26 +389,10 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
                 .listen
                 .map(|listen| (host.at(listen.port()), config.redis.tls)),
             sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
-            budget: config.memory.budget.as_u64(),
-            memory_bounds: memory_bounds(config),
+            memory,
         });
     }
     Ok(nodes)
-}
-
-/// The bound of the process for its configured cores, or for the usual numbers.
-fn memory_bounds(mut config: Config) -> Vec<(u16, u64)> {
-    let shards = config.shards;
-    let all = config.cores.map_or_else(|| USUAL_CORES.to_vec(), |cores| vec![cores]);
-    let bound = |cores| {
-        config.shards = if shards == 0 {
-            config.default_shards(cores)
-        } else {
-            shards
-        };
-        (cores, config.memory_bound(cores).total_bytes())
-    };
-    all.into_iter().map(bound).collect()
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
@@ -462,15 +449,7 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
     }
     text.push('\n');
     if let Some(node) = nodes.first() {
-        let each = node.memory_bounds.iter().map(|(cores, bytes)| {
-            let unit = if *cores == 1 { "core" } else { "cores" };
-            format!("{} with {cores} {unit}", ByteSize::b(*bytes).display().iec())
-        });
-        let _ = writeln!(
-            text,
-            "   Under the worst load a node may take {}.\n   The memory budget limits only its entries.",
-            each.collect::<Vec<_>>().join(", ")
-        );
+        let _ = writeln!(text, "   {}", node.memory.text());
     }
     for port in nodes.iter().map(|node| node.host.port).collect::<BTreeSet<_>>() {
         let _ = writeln!(
@@ -513,7 +492,7 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
              generation access token create app --role client\n\n\
              Their URL is {url}/1, or that of any other node. They must trust {}.",
             // With its workers' reserve it fills the budget.
-            exact_size(ByteSize(nodes[0].budget / 4)),
+            exact_size(ByteSize(nodes[0].memory.least_budget() / 4)),
             out.join("client/ca.pem").display()
         );
     }

@@ -16,7 +16,7 @@ use crate::types::databases::DatabasesConfig;
 use crate::types::gossip::Gossip;
 use crate::types::host::Restarter;
 use crate::types::identity::Authorize;
-use crate::types::memory::MemoryBound;
+use crate::types::memory::{MemoryBound, MemoryProbe, PoolSignals};
 use crate::types::peers::PeersConfig;
 
 /// Returns the state of the node's backup schedule, as the reply to [`generation_proto::backup::Backup::Schedule`]. It must not block.
@@ -57,10 +57,12 @@ pub struct NodeLimits {
     pub session_bytes: u64,
     /// Bytes of the idempotency keys of each shard.
     pub key_bytes: u64,
-    /// The bound that follows from these limits, for status.
+    /// The limit of the process. Within it, the limits above are caps, which a core lowers while its pool is short.
     pub memory_bound: MemoryBound,
-    /// Reads the resident size of the process, for status.
-    pub resident_bytes: Option<fn() -> u64>,
+    /// Measures the process. Without it there is no pool, and only the caps apply.
+    pub memory_probe: Option<MemoryProbe>,
+    /// What the cores tell each other of their memory.
+    pub pool_signals: PoolSignals,
     /// Reads the CPU time and the age of the process, for status.
     pub process_times: Option<fn() -> [Duration; 2]>,
     /// Whether shards move from busy cores to idle ones.
@@ -137,7 +139,8 @@ impl Default for NodeLimits {
             session_bytes: SessionLimits::default().max_bytes,
             key_bytes: 90 << 20,
             memory_bound: MemoryBound::default(),
-            resident_bytes: None,
+            memory_probe: None,
+            pool_signals: PoolSignals::default(),
             process_times: None,
             balance_cores: false,
             leaders_follow_clients: false,

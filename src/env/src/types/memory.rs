@@ -1,7 +1,13 @@
-//! Memory accounting: byte counters that the parts of a core share, and the bound that a node states.
+//! Memory accounting: byte counters that the parts of a core share, the limit of a node's process, and the pool within it.
+
+mod limit;
+mod pool;
 
 use std::cell::Cell;
 use std::rc::Rc;
+
+pub use self::limit::{Footprint, MemoryBound};
+pub use self::pool::{Holdings, MemoryProbe, Pool, PoolSignals, Room};
 
 /// The sum of the [`Charge`]s on it. Clones are the same gauge.
 #[derive(Debug, Clone, Default)]
@@ -69,24 +75,5 @@ impl std::ops::SubAssign<usize> for Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         self.set(0);
-    }
-}
-
-/// The most memory that a node's process takes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MemoryBound {
-    /// The name and the bytes of each part, for the whole node.
-    pub parts: Vec<(&'static str, u64)>,
-}
-
-impl MemoryBound {
-    /// The sum of the parts.
-    pub fn total_bytes(&self) -> u64 {
-        self.parts.iter().fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes))
-    }
-
-    /// The memory that entries of this budget take at most: size classes and the index add up to a quarter.
-    pub const fn entries_bytes(budget_bytes: u64) -> u64 {
-        budget_bytes.saturating_add(budget_bytes / 4)
     }
 }

@@ -30,8 +30,9 @@
 //!   `slow_requests`, `spans_dropped`, `elections`, `transfers_to_clients`, `snapshots`, `snapshot_failures`, `shards_led`,
 //!   `shards_leaderless` and `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not
 //!   cumulative. Outcomes and buckets that count 0 are left out. A request that was not executed has no latency.
-//! - `node.memory.PART.limit_bytes`: the parts of the node's memory bound. `core.N.memory.PART.used_bytes`, summed for the node: what the
-//!   measured ones hold. `node.memory.resident_bytes`: of the process.
+//! - `node.memory.limit_bytes` and `node.memory.resident_bytes`: of the process. `node.memory.needed_bytes`: the least limit for the budget
+//!   in force. `node.memory.PART.limit_bytes`: the caps of its parts. `core.N.memory.PART.used_bytes`, summed for the node: what the
+//!   measured ones hold. `core.N.memory.pool_empty_ms`, summed too: for how long the core's pool has been empty.
 //! - `core.N.clients.native`, `.http` and `.redis`, summed for the node: authenticated connections, apart from those of nodes.
 //! - `node.cpu_ms` and `node.uptime_ms`, of the process, and `node.version.major`, `.minor` and `.patch`.
 //! - `node.disk_available_bytes`, and on a leader `shard.N.follower.NODE.lag`, in log entries.

@@ -53,7 +53,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("gossip", &["key_file", "listen", "advertise", "interval", "seeds"]),
     ("tls", &["ca", "certificate", "key"]),
     ("access", &["policy_file", "bootstrap_token_sha256"]),
-    ("memory", &["budget", "max_records", "policy"]),
+    ("memory", &["limit", "budget", "max_records", "policy"]),
     ("journal", &["size", "segment", "snapshot_after"]),
     ("sessions", &["idle_timeout", "window", "memory", "idempotency_memory"]),
     (

@@ -335,11 +335,7 @@ impl Config {
             );
         }
         if self.journal.size.is_none() {
-            let for_budget = self
-                .memory
-                .budget
-                .as_u64()
-                .saturating_mul(Replication::JOURNAL_PER_DATA);
+            let for_budget = self.budget_bytes(cores).saturating_mul(Replication::JOURNAL_PER_DATA);
             // The other half of the open files is for snapshots and sockets.
             let most = (open_files / 2 / u64::from(cores)).min(MAX_SEGMENTS);
             segments = segments.max((for_budget / u64::from(cores) / segment).min(most));
@@ -353,7 +349,7 @@ impl Config {
 
     /// A warning, if the journals of `cores` cores are too small for the memory budget.
     pub fn journal_warning(&self, share: &JournalShare, cores: u16) -> Option<String> {
-        let budget = self.memory.budget.as_u64();
+        let budget = self.budget_bytes(cores);
         let size = share.segment_bytes * share.segments as u64 * u64::from(cores);
         let size = self.journal.size.map_or(size, |size| size.as_u64());
         let advised = budget.saturating_mul(ADVISED_PER_BUDGET);

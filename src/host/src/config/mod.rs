@@ -6,7 +6,6 @@
 mod access;
 mod address;
 mod backup;
-mod bound;
 mod check;
 mod cluster;
 mod databases;
@@ -14,6 +13,7 @@ mod files;
 mod gossip;
 mod http;
 mod listener;
+mod memory;
 mod monitoring;
 mod redis;
 mod shards;
@@ -124,8 +124,10 @@ pub struct Tls {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Memory {
-    /// Bytes of entries, over all shards.
-    pub budget: ByteSize,
+    /// Bytes of the whole process; `None` = by the budget.
+    pub limit: Option<ByteSize>,
+    /// Bytes of entries, over all shards; `None` = [by the limit](Config::budget_bytes).
+    pub budget: Option<ByteSize>,
     /// Entries, over all shards.
     pub max_records: Option<u64>,
     /// What makes room.
@@ -258,7 +260,8 @@ impl Default for Tls {
 impl Default for Memory {
     fn default() -> Self {
         Self {
-            budget: ByteSize::gib(1),
+            limit: None,
+            budget: None,
             max_records: None,
             policy: Policy::Lru,
         }
@@ -418,8 +421,10 @@ impl Config {
                 );
             }
         }
+        let cores = self.cores.unwrap_or(1);
+        self.validate_limit(cores)?;
         if self.shards == 0 {
-            let shards = self.default_shards(self.cores.unwrap_or(1));
+            let shards = self.default_shards(cores);
             return Self { shards, ..self.clone() }.validate();
         }
         if usize::from(self.shards) > generation_proto::limits::MAX_SHARDS {
@@ -442,7 +447,7 @@ impl Config {
         self.redis.validate()?;
         self.database_settings()?;
         self.monitoring.validate()?;
-        let shard_bytes = self.memory.budget.as_u64() / u64::from(self.shards);
+        let shard_bytes = self.budget_bytes(cores) / u64::from(self.shards);
         let max_value = self.limits.max_value.as_u64();
         if !(1..=generation_engine::MAX_VALUE_BYTES as u64).contains(&max_value) {
             let limit = generation_engine::MAX_VALUE_BYTES;
@@ -587,7 +592,7 @@ mod tests {
         );
         let text = message("[memory]\nzzzzzzzz = 1\n");
         assert!(
-            text.contains("valid keys are `budget`, `max_records`, `policy`"),
+            text.contains("valid keys are `limit`, `budget`, `max_records`, `policy`"),
             "{text}"
         );
         // A key in the wrong section is pointed to the right one.

@@ -47,7 +47,7 @@ impl Config {
         }
         let may_grow = self.durability == Durability::Sync || self.cluster.is_managed();
         let nodes = if may_grow { EXPECTED_NODES } else { 1 };
-        fitting_shards(nodes, cores, self.memory.budget.as_u64(), self.memory.max_records)
+        fitting_shards(nodes, cores, self.budget_bytes(cores), self.memory.max_records)
     }
 }
 

@@ -146,6 +146,11 @@ impl Sources {
         self.origins.get(key).cloned().or_else(in_file)
     }
 
+    /// Whether anything has set `key`.
+    pub fn is_set(&self, key: &str) -> bool {
+        get(&self.table, key).is_some()
+    }
+
     /// A file with only the keys that were set, secrets included.
     pub fn to_file(&self) -> String {
         let set = check::dotted_keys().filter_map(|key| {
@@ -157,7 +162,10 @@ impl Sources {
 
     /// Every key with the value that applies, if it has one. Passwords are hidden.
     pub fn effective(&self) -> Vec<(String, Option<Value>)> {
-        let defaults: Table = DEFAULT.parse().unwrap_or_default();
+        let mut defaults: Table = DEFAULT.parse().unwrap_or_default();
+        if get(&self.table, "memory.limit").is_none() {
+            insert(&mut defaults, "memory.budget", super::memory::DEFAULT_BUDGET.into());
+        }
         let with_value = |key: String| {
             let value = get(&self.table, &key).or_else(|| get(&defaults, &key));
             let value = value.map(|value| without_secret(&key, value));
@@ -342,6 +350,8 @@ mod tests {
             assert!(!printed.contains("hunter2") && printed.contains("# GENERATION_BACKUP_DESTINATION"));
         }
         let printed = Sources::default().effective_file();
-        assert_eq!(Config::parse(Path::new("x"), &printed).unwrap(), Config::default());
+        let mut default = Config::default();
+        default.memory.budget = Some(bytesize::ByteSize::gib(1));
+        assert_eq!(Config::parse(Path::new("x"), &printed).unwrap(), default);
     }
 }

@@ -175,6 +175,7 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
                 let help = "Bytes of idempotency keys in this node's replicas.";
                 out.gauge("idempotency_keys_bytes", help).set(&[], value);
             }
+            ["node", "memory", name] => of_process(name, value, out),
             ["node", name] => of_node(name, value, out),
             ["core", _, "journal_bytes"] => {
                 out.gauge("journal_used_bytes", "Bytes of journal files in use.")
@@ -210,6 +211,25 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
     totals.update(&shards);
     for ((name, help), total) in SHARD_COUNTERS.into_iter().zip(totals.totals) {
         out.counter(name, help).set(&[], total);
+    }
+}
+
+fn of_process(name: &str, value: u64, out: &mut Families) {
+    match name {
+        "resident_bytes" => {
+            let help = "The resident size of the node's process.";
+            out.gauge("process_resident_memory_bytes", help).set(&[], value);
+        }
+        "limit_bytes" => {
+            let help = "The memory limit of the node's process.";
+            out.gauge("process_memory_limit_bytes", help).set(&[], value);
+        }
+        "pool_empty_ms" => {
+            let help = "Time for which the memory pools of the cores have been empty, summed.";
+            out.family(Counter, "memory_pool_empty_seconds", help)
+                .set_scaled(&[], value, 1_000);
+        }
+        _ => {}
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use generation_env::types::config::{CoreConfig, NodeLimits};
 use generation_env::types::identity::Credentials;
-use generation_env::types::memory::Charge;
+use generation_env::types::memory::{Charge, Room};
 use generation_env::types::origin::ChannelRef;
 use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code, shares};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
@@ -30,6 +30,10 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One in this many of a core's connections is reserved for other nodes and for handshakes, which take at most half of that.
 const FOR_NODES: usize = 8;
+
+/// About what a connection takes with the least send window, and how many a core accepts however little memory is left.
+const CONNECTION_BYTES: usize = 64 << 10;
+const LEAST_CONNECTIONS: usize = 256;
 
 /// What a turn works with.
 pub(crate) struct Context<'a> {
@@ -114,6 +118,8 @@ pub(crate) struct Connections {
     unacknowledged: Unacknowledged,
     limits: NodeLimits,
     frame_limits: generation_proto::Limits,
+    /// The connections that it takes by its configuration, and by its memory.
+    configured_capacity: usize,
     capacity: usize,
 }
 
@@ -138,6 +144,7 @@ impl Connections {
             ),
             limits: config.node_limits.clone(),
             frame_limits: config.limits,
+            configured_capacity: most - most / FOR_NODES,
             capacity: most - most / FOR_NODES,
         }
     }
@@ -275,6 +282,29 @@ impl Connections {
         limits.unread_bytes = limits.unread_bytes.max(2 * frame_bytes);
     }
 
+    /// Bytes of incomplete requests and unacknowledged replies.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.unfinished + self.unacknowledged.bytes()
+    }
+
+    /// Follows a reading of the pool, within `caps`.
+    pub(crate) fn follow_pool(&mut self, cx: &mut Context<'_>, room: &Room, caps: &NodeLimits) {
+        let (limits, frame_bytes) = (&mut self.limits, self.frame_limits.max_frame_len());
+        limits.upload_bytes = room.admits(self.unfinished, 0, caps.upload_bytes);
+        limits.unfinished_bytes = room.tolerates(self.unfinished, 2 * frame_bytes, caps.unfinished_bytes);
+        limits.unread_bytes = room.admits(cx.service.channels().unread(), 0, caps.unread_bytes);
+        self.allow_values(0);
+        let unacknowledged = room.admits(self.unacknowledged.bytes(), 1 << 20, caps.unacknowledged_bytes);
+        self.unacknowledged.set_limit(unacknowledged);
+        let connections = cx.driver.connections();
+        self.capacity = room.seats(
+            connections,
+            CONNECTION_BYTES,
+            LEAST_CONNECTIONS,
+            self.configured_capacity,
+        );
+    }
+
     /// Closes every connection that is ordered closed, without waiting for acknowledgements.
     pub(crate) fn close_at_once(&mut self, cx: &mut Context<'_>) {
         let draining = self.draining.drain(..).map(|(_, _, closing)| closing);
@@ -329,16 +359,21 @@ impl Connections {
     /// Why there is no room for a new connection, if there is none. `connections` includes it.
     fn crowding(&self, connections: usize, host: IpAddr, account: &Account, has_reserve: bool) -> Option<String> {
         let limit = self.capacity - if has_reserve { 0 } else { shares::reserve(self.capacity) };
+        let key = if self.capacity < self.configured_capacity {
+            "memory.limit"
+        } else {
+            "limits.connections_per_core"
+        };
         if connections > limit {
-            return Some(
-                "this core has reached its limit of client connections (`limits.connections_per_core`)".to_owned(),
-            );
+            return Some(format!(
+                "this core has reached its limit of client connections (`{key}`)"
+            ));
         }
         let held = account.connections.get();
         if !shares::admits(limit, connections.saturating_sub(1), held, 1) {
             let name = &account.name;
             return Some(format!(
-                "{held} connections of {name}, its share of this core (`limits.connections_per_core`)"
+                "{held} connections of {name}, its share of this core (`{key}`)"
             ));
         }
         let (count, most) = (

@@ -21,13 +21,14 @@ use generation_engine::format::{self, Feature};
 use generation_env::tcp::{Event, SocketId, Tcp};
 use generation_env::types::config::{CoreConfig, Durability};
 use generation_env::types::identity::Credentials;
+use generation_env::types::memory::Room;
 use generation_env::types::mesh::BroadcastMail;
 use generation_env::types::origin::ChannelRef;
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_proto::shares::{Holder, Shares};
 use generation_redis::{
-    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Node, Port, Sharing, State,
+    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Memory, Node, Port, Sharing, State,
 };
 use rustls::{ServerConfig, ServerConnection};
 
@@ -41,6 +42,10 @@ use crate::shard::group::GroupContext;
 
 /// For how long the verdict on being cut off is reused.
 const VERDICT_TIME: Duration = Duration::from_millis(100);
+
+/// About what a connection with TLS takes beside its buffers, and how many a core accepts however little memory is left.
+const CONNECTION_BYTES: usize = 16 << 10;
+const LEAST_CONNECTIONS: usize = 1_024;
 
 /// The listener's settings, from which the core answers other nodes once it serves Redis clients, and where it leaves their broadcasts.
 pub(crate) type SharedListener = Rc<OnceCell<(Config, Rc<Arrivals>)>>;
@@ -69,6 +74,7 @@ struct Peer {
 struct Peers {
     /// This core's part of the listener's connections.
     seats: Shares,
+    most_seats: usize,
     /// How many more the Sentinel's port takes. Its clients may stay without an identity, so they get half.
     sentinel_seats: usize,
     /// By listener.
@@ -158,6 +164,7 @@ impl RedisFrontend {
             tls: listener.tls,
             peers: Peers {
                 seats: Shares::new(connections),
+                most_seats: connections,
                 sentinel_seats: connections.div_ceil(2),
                 ports,
                 crowded: Vec::new(),
@@ -232,6 +239,23 @@ impl RedisFrontend {
         if !gateway.requests().is_empty() {
             self.submit(gateway, service, now);
         }
+    }
+
+    /// The bytes that its connections hold.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.gateway.borrow().buffered_bytes()
+    }
+
+    /// Follows a reading of the pool.
+    pub(crate) fn follow_pool(&mut self, room: &Room) {
+        let (mut gateway, seats) = (self.gateway.borrow_mut(), &mut self.peers.seats);
+        let held = gateway.buffered_bytes();
+        gateway.follow_pool(Memory {
+            admitted_bytes: room.admits(held, 0, usize::MAX),
+            tolerated_bytes: room.tolerates(held, 0, usize::MAX),
+            node_free_bytes: room.node_bytes,
+        });
+        seats.set_limit(room.seats(seats.used(), CONNECTION_BYTES, LEAST_CONNECTIONS, self.peers.most_seats));
     }
 
     /// Handles a message of another core's front end.

@@ -62,6 +62,10 @@ impl Unacknowledged {
         self.bytes
     }
 
+    pub(super) const fn set_limit(&mut self, limit_bytes: usize) {
+        self.limit_bytes = limit_bytes;
+    }
+
     /// Narrows a connection's window if the limit is exceeded. Call it before a write.
     #[inline]
     pub(super) fn admit(&mut self, driver: &mut Driver, key: ConnectionKey, stream: StreamId) {

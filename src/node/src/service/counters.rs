@@ -26,6 +26,8 @@ pub(super) struct Counters {
     pub(super) clock_step_ms: u64,
     /// Bytes of replies and forwarded requests at the last tick.
     pub(super) reply_bytes: usize,
+    /// For how long the core's pool has been empty.
+    pub(super) pool_empty_time: Duration,
     memory_bound: MemoryBound,
     resident_bytes: Option<fn() -> u64>,
     process_times: Option<fn() -> [Duration; 2]>,
@@ -45,7 +47,8 @@ impl Counters {
             clock_step_ms: 0,
             reply_bytes: 0,
             memory_bound: config.node_limits.memory_bound.clone(),
-            resident_bytes: config.node_limits.resident_bytes,
+            pool_empty_time: Duration::ZERO,
+            resident_bytes: config.node_limits.memory_probe.map(|probe| probe.resident_bytes),
             process_times: config.node_limits.process_times,
             directory_id: (config.peers.directory ^ config.peers.directory >> 64) as u64 & ((1 << 48) - 1),
             core,
@@ -78,15 +81,18 @@ impl Counters {
         ] {
             stats::encode_of_core(self.core, &format!("memory.{part}.used_bytes"), bytes, out);
         }
+        let empty_ms = self.pool_empty_time.as_millis() as u64;
+        stats::encode_of_core(self.core, "memory.pool_empty_ms", empty_ms, out);
         if self.core == 0 {
             // The budget may have been changed online.
-            let entries = MemoryBound::entries_bytes(shards.node_budget());
-            for &(part, bytes) in &self.memory_bound.parts {
-                let bytes = if part == "entries" { entries } else { bytes };
+            let (bound, budget) = (&self.memory_bound, shards.node_budget());
+            for (part, bytes) in bound.caps(budget) {
                 stats::encode_of_node(&format!("memory.{part}.limit_bytes"), bytes, out);
             }
             if let Some(resident_bytes) = self.resident_bytes {
                 stats::encode_of_node("memory.resident_bytes", resident_bytes(), out);
+                stats::encode_of_node("memory.limit_bytes", bound.limit_bytes(budget), out);
+                stats::encode_of_node("memory.needed_bytes", bound.footprint.needed_bytes(budget), out);
             }
         }
     }

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
+use generation_env::types::memory::Room;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
 use generation_peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
@@ -239,6 +240,7 @@ pub(super) struct Forwarder {
     bundles: Slab<Bundle>,
     /// The tickets that count towards this core's limits.
     used: Load,
+    limit_bytes: usize,
     serial: u32,
     /// With their serials and tickets.
     calls: Calls<(u32, Vec<usize>)>,
@@ -260,6 +262,7 @@ impl Forwarder {
             tickets: Slab::new(),
             bundles: Slab::new(),
             used: Load { requests: 0, bytes: 0 },
+            limit_bytes: MAX_TICKET_BYTES,
             serial: 0,
             calls: Calls::new(),
             fresh: VecDeque::new(),
@@ -267,6 +270,10 @@ impl Forwarder {
             is_retrying: false,
             touched: Vec::new(),
         }
+    }
+
+    pub(super) fn follow_pool(&mut self, room: &Room) {
+        self.limit_bytes = room.admits(self.used.bytes, CALL_BYTES_PER_NODE, MAX_TICKET_BYTES);
     }
 
     /// Takes a request and returns its ticket, or refuses it. It starts only when the ticket `after`, of this turn, has ended.
@@ -279,7 +286,7 @@ impl Forwarder {
     ) -> Option<usize> {
         let limit = Load {
             requests: MAX_TICKETS,
-            bytes: MAX_TICKET_BYTES,
+            bytes: self.limit_bytes,
         };
         let used = self.used;
         let is_light = used.is_light(limit) || is_of_other_core(request.origin);

@@ -7,17 +7,23 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use generation_engine::session::{REPLY_BYTES, SESSION_BYTES, SessionLimits};
+use generation_env::types::memory::Room;
 use generation_proto::ShardSession;
 use generation_proto::shares::{Holder, Shares};
 
 /// How often old openings are forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The sessions that each shard may have however little memory is left.
+const LEAST_SESSIONS: usize = 256;
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Openings {
     /// The sessions, each with a reply, that fit a table.
     limit: usize,
+    /// The node has no memory left for what lasts.
+    is_short: bool,
     /// The sweeps so far, and those for which an opening counts.
     sweeps: u64,
     lifetime: u64,
@@ -36,11 +42,16 @@ impl Openings {
     pub(super) fn new(limits: &SessionLimits) -> Self {
         Self {
             limit: (limits.max_bytes / (SESSION_BYTES + REPLY_BYTES)).min(limits.max_sessions.into()) as usize,
+            is_short: false,
             sweeps: 0,
             lifetime: limits.idle_ms.div_ceil(SWEEP_INTERVAL.as_millis() as u64),
             next_sweep: None,
             shards: BTreeMap::new(),
         }
+    }
+
+    pub(super) const fn follow_pool(&mut self, room: &Room) {
+        self.is_short = room.lasting_bytes == 0;
     }
 
     /// Counts an opening, unless its holder has its share. Opening a session again is free.
@@ -52,6 +63,8 @@ impl Openings {
         if opened.sessions.contains_key(&session.id) {
             return true;
         }
+        let least = self.limit.min(LEAST_SESSIONS);
+        opened.shares.set_limit(if self.is_short { least } else { self.limit });
         let has_room = opened.shares.try_take(&holder, 1);
         if has_room {
             opened.sessions.insert(session.id, (holder, self.sweeps));

@@ -17,10 +17,11 @@
 //! | `lines`, `fairness` | the procedures that wait, and how they share the core |
 //! | `round` | the procedures of one entry |
 //! | `running`, `draft` | one procedure, and the shard as it sees it |
-//! | `long` | a procedure that spans entries |
+//! | `long`, `appetite` | a procedure that spans entries, and the memory that it takes |
 //!
 //! Not here: what a procedure's commands do (`generation_redis::procedure`).
 
+mod appetite;
 mod draft;
 mod fairness;
 mod lines;
@@ -36,6 +37,8 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::Need;
 use generation_engine::atomic::Scope;
 use generation_engine::session::SessionWrite;
+use generation_env::types::config::NodeLimits;
+use generation_env::types::memory::Room;
 use generation_env::types::origin::Origin;
 use generation_env::types::time::ShardTime;
 use generation_proto::procedure::ProcedureReply;
@@ -122,6 +125,7 @@ pub(super) struct Procedures {
     /// The queue that was served last.
     last: Option<u16>,
     queued: Total,
+    queue_limit_bytes: usize,
     pace: Pace,
     permit: Permit,
     spare: Option<Box<Work>>,
@@ -140,6 +144,7 @@ impl Procedures {
             queues: BTreeMap::new(),
             last: None,
             queued: Total::default(),
+            queue_limit_bytes: NodeLimits::QUEUED_PROCEDURE_BYTES,
             pace: Pace::default(),
             permit: Permit::default(),
             spare: None,
@@ -159,9 +164,17 @@ impl Procedures {
             parked_under: (false, true),
             is_behind: false,
         });
-        match queue.lines.push(procedure) {
+        match queue.lines.push(procedure, self.queue_limit_bytes) {
             Some(refused) => replies.busy(refused.origin),
             None => queue.arrived += 1,
+        }
+    }
+
+    /// Follows a reading of the pool. Only a long procedure has the time to take much of it.
+    pub(super) fn follow_pool(&mut self, room: &Room) {
+        self.queue_limit_bytes = room.admits(self.queued.get().1, 4 << 20, NodeLimits::QUEUED_PROCEDURE_BYTES);
+        for long in self.queues.values_mut().filter_map(|queue| queue.long.as_mut()) {
+            long.appetite.follow_pool(room);
         }
     }
 

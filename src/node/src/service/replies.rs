@@ -9,7 +9,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
-use generation_env::types::config::CoreConfig;
+use generation_env::types::config::{CoreConfig, NodeLimits};
+use generation_env::types::memory;
 use generation_env::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::{self, NodeStats};
@@ -135,6 +136,16 @@ impl Replies {
         self.reply_bytes = limits.max_frame_len() - FRAME_OVERHEAD;
         self.waiting_bytes = self.waiting_bytes.max(limits.max_frame_len());
         self.uncontended_bytes = shares::uncontended(self.waiting_bytes);
+    }
+
+    /// Follows a reading of the pool. An identity that has no unread reply gets one even if that is empty.
+    pub(super) fn follow_pool(&mut self, room: &memory::Room, caps: &NodeLimits) {
+        const LEAST_BYTES: usize = 1 << 20;
+        let held = self.channels.unread() + self.gathered;
+        let cap = (2 * caps.unread_bytes).max(self.reply_bytes + FRAME_OVERHEAD);
+        self.waiting_bytes = room.admits(held, held + LEAST_BYTES, cap);
+        self.uncontended_bytes = shares::uncontended(self.waiting_bytes);
+        self.forward_limit_bytes = room.admits(self.forwarded_bytes, LEAST_BYTES, caps.forwarded_bytes);
     }
 
     pub(super) fn new(cores: CoreId, config: &CoreConfig) -> Self {

@@ -239,6 +239,10 @@ impl std::fmt::Debug for Watches {
 }
 
 impl Watches {
+    pub(super) fn histories(&self) -> &Histories {
+        &self.histories
+    }
+
     pub(super) fn new(shards: u16, limits: &NodeLimits, histories: Rc<Histories>) -> Self {
         Self {
             histories,

@@ -172,7 +172,7 @@ impl History {
 
     fn prepend(&mut self, page: Page) {
         let cost: usize = page.changes.iter().map(Remembered::cost).sum();
-        if self.histories.used() + cost > self.histories.limit {
+        if self.histories.used() + cost > self.histories.limit.get() {
             self.backfill.is_trimmed = true;
             return;
         }

@@ -1,6 +1,7 @@
 //! One connection: its input and flow control, and the start and the end of its pipeline's entries.
 
 mod describe;
+mod memory;
 mod messages;
 mod waits;
 
@@ -20,6 +21,7 @@ use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
 use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
+use super::pressure::LONG_REPLY_BYTES;
 use super::queries;
 use super::render::{Render, transaction};
 use super::shared::{Host, LegacyProcedure, Shared};
@@ -38,9 +40,6 @@ const ANONYMOUS: ParseLimits = ParseLimits {
 
 /// Commands that one connection starts before the next has its turn.
 const COMMANDS_PER_RUN: usize = 256;
-
-/// Bytes of unanswered commands at which no more are parsed.
-const REQUEST_BYTES: usize = 4 << 20;
 
 /// How often an entry is sent again after a leader has run nothing of its chain.
 const MAX_RESENDS: u8 = 8;
@@ -77,6 +76,8 @@ pub(super) struct Connection {
     phase: Phase,
     /// Its socket takes no output.
     is_broken: bool,
+    /// It is in line for room in the pool, for a reply or for the rest of a command.
+    pub(super) awaits_memory: bool,
     /// Bytes that the socket has taken and not sent.
     sending: usize,
     /// When its input last advanced or was resumed, and its output.
@@ -102,6 +103,7 @@ impl Connection {
             is_starved: true,
             phase: Phase::Open,
             is_broken: false,
+            awaits_memory: false,
             sending: 0,
             received_at: now,
             sent_at: now,
@@ -198,7 +200,7 @@ impl Connection {
     }
 
     pub(super) fn wants_input(&self) -> bool {
-        self.phase == Phase::Open && (self.is_starved || self.input.rest().len() < BACKLOG_BYTES)
+        self.phase == Phase::Open && !self.awaits_memory && (self.is_starved || self.input.rest().len() < BACKLOG_BYTES)
     }
 
     /// Updates its share of `total`, the memory that all connections hold.
@@ -231,8 +233,8 @@ impl Connection {
             && !self.client.is_throttled
             && (!self.client.awaits_idle || self.is_idle())
             && self.pipeline.len() < MAX_DEPTH
-            && self.pipeline.request_bytes() < REQUEST_BYTES
-            && self.pipeline.reply_bytes() + self.sending <= shared.config.max_output_bytes
+            && self.pipeline.request_bytes() < shared.pressure.request_bytes
+            && self.pipeline.reply_bytes() + self.sending <= shared.pressure.output_bytes
     }
 
     /// Takes bytes, and starts their commands without copying them, unless earlier ones wait. Returns how many it has started.
@@ -374,8 +376,13 @@ impl Connection {
             Some(State::Lost) => self.end(),
             Some(State::Parts(_)) if self.is_broken => self.end(),
             Some(State::Parts(_)) => self.advance_parts(first, shared),
-            Some(State::Held(_)) if self.unsent() <= shared.config.max_output_bytes => self.start(first, shared),
+            Some(State::Held(_)) if !self.awaits_memory && self.unsent() <= shared.pressure.output_bytes => {
+                self.start(first, shared);
+            }
             _ => {}
+        }
+        if shared.pressure.is_short() {
+            self.pace_upload(shared);
         }
         if self.is_ended() {
             self.unblock(shared);
@@ -563,7 +570,7 @@ impl Connection {
     fn entry_ended(&mut self, seq: u64, request: Submission, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
         let Some(entry) = self.pipeline.get(seq) else { return };
         if let Class::Read(_) = entry.class {
-            let limit = shared.config.max_output_bytes;
+            let limit = shared.pressure.output_bytes;
             let is_first = seq == self.pipeline.seqs().start;
             let has_room = self.sending
                 + if is_first {
@@ -575,6 +582,11 @@ impl Connection {
             let is_stale = ending == Ending::Executed && reply.meta.index < entry.min_index;
             if !has_room || is_stale || self.pipeline.blocker(entry).is_some() {
                 return self.repeat(seq, request, has_room, shared);
+            }
+            let len = reply.body.len();
+            if len >= LONG_REPLY_BYTES && !shared.pressure.admits_reply(self.client.identity.as_deref(), len) {
+                self.await_memory(len, shared);
+                return self.repeat(seq, request, false, shared);
             }
             if matches!(entry.render, Render::Query) && ending == Ending::Executed && is_long(reply.body) {
                 queries::make_procedure(&mut self.pipeline, seq, &request, shared);

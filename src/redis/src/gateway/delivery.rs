@@ -127,7 +127,7 @@ impl Gateway {
 
     /// Closes the subscribers that are furthest behind, of the identity that is furthest behind, while all backlogs together hold too much.
     pub(super) fn bound_backlogs(&mut self) {
-        let limit = self.shared.node.buffer_bytes / 2;
+        let limit = self.shared.pressure.tolerated_bytes / 2;
         if self.shared.registry.held().get() <= limit {
             return;
         }

@@ -57,7 +57,7 @@ impl Parts {
     pub(super) fn request(&mut self, shared: &mut Shared) -> Option<Frame> {
         let next = self
             .next
-            .filter(|_| !self.is_asking && self.bytes < shared.config.max_output_bytes)?;
+            .filter(|_| !self.is_asking && self.bytes < shared.pressure.output_bytes)?;
         self.is_asking = true;
         Some(shared.frames.resumed(&self.query, next))
     }

@@ -8,6 +8,7 @@ use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
 use super::outbox::Outbox;
+use super::pressure::Pressure;
 use super::registry::Registry;
 use super::tracking::Tracking;
 use crate::config::{Config, Node};
@@ -224,6 +225,7 @@ pub(super) struct Shared {
     pub(super) started: Instant,
     /// The deadline of what starts in this turn.
     pub(super) deadline: Instant,
+    pub(super) pressure: Pressure,
     pub(super) calls: Calls,
     pub(super) frames: Frames,
     pub(super) discovery: Discovery,
@@ -263,6 +265,7 @@ impl Shared {
             now,
             started: now,
             deadline: now,
+            pressure: Pressure::new(config.max_output_bytes, node.buffer_bytes),
             calls: Calls::new(&node),
             frames: Frames::default(),
             discovery: Discovery::new(node.id, config.endpoints.clone()),

@@ -1,6 +1,8 @@
 //! Gateways in front of a model shard that reorders, refuses and loses requests, by seed. Its leader is one of format 5; the simulator
 //! does the same to leaders that run procedures.
 
+mod pressure;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::rc::Rc;

@@ -110,12 +110,11 @@ fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     warnings.extend(prepared.warning.iter().flat_map(|all| all.lines()).map(str::to_owned));
     let bound = prepared.memory_bound;
     if globals.json {
-        let parts = bound
-            .parts
-            .iter()
-            .map(|(name, bytes)| ((*name).to_owned(), bytes.to_string().into()));
+        let parts = bound.caps(bound.budget_bytes);
+        let parts = parts.map(|(name, bytes)| (name.to_owned(), bytes.to_string().into()));
         let memory = serde_json::json!({
             "bound_bytes": bound.total_bytes().to_string(),
+            "budget_bytes": bound.budget_bytes.to_string(),
             "parts": serde_json::Value::Object(parts.collect()),
         });
         let checked =
@@ -126,13 +125,11 @@ fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         eprintln!("warning: {warning}");
     }
     let iec = |bytes| ByteSize::b(bytes).display().iec();
-    let parts = bound.parts.iter().filter(|(_, bytes)| *bytes > 0);
-    let parts: Vec<String> = parts.map(|(name, bytes)| format!("{name} {}", iec(*bytes))).collect();
     print(&format!(
-        "{}: configuration is valid for {identity}\nmemory: at most {} ({})\n",
+        "{}: configuration is valid for {identity}\nmemory: at most {}, with a budget of {} for entries\n",
         sources.name().display(),
         iec(bound.total_bytes()),
-        parts.join(", ")
+        iec(bound.budget_bytes)
     ))
 }
 

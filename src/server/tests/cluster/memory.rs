@@ -1,4 +1,6 @@
-//! A node's process stays within the bound that it states.
+//! A node's process stays within the limit that it states.
+
+mod limit;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -76,8 +78,8 @@ impl Drop for Cgroup {
     }
 }
 
-/// Three stopped nodes with empty directories and tight limits.
-fn tight_cluster(durability: &str) -> Cluster {
+/// Three stopped nodes of a static cluster, with empty directories, and with these further `settings` for each.
+fn static_cluster(settings: impl Fn(&Cluster, usize) -> String) -> Cluster {
     let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "2"]);
     let status = cluster.status();
     cluster.stop();
@@ -86,20 +88,28 @@ fn tight_cluster(durability: &str) -> Cluster {
     for id in 1..=3 {
         fs::remove_dir_all(cluster.node(id)).unwrap();
         let text = format!(
-            "listen = {}\ndata_dir = 'node-{id}'\npin = false\nshards = 2\ndurability = '{durability}'\n\
+            "listen = {}\ndata_dir = 'node-{id}'\npin = false\n\
              cluster = {{ id = '{:032}', nodes = [{}] }}\n\
-             tls = {{ ca = 'certs/ca.pem', certificate = 'certs/node-{id}.pem', key = 'certs/node-{id}.key' }}\n\
-             memory.budget = '32MiB'\nsessions.memory = '1MiB'\nnetwork.socket_buffer = '2MiB'\n\
-             journal = {{ size = '96MiB', segment = '8MiB' }}\n\
-             [limits]\nmax_value = '1MiB'\nlog = '16MiB'\nbuffers = '16MiB'\nwatch_history = '1MiB'\n\
-             connections_per_core = 256\n",
+             tls = {{ ca = 'certs/ca.pem', certificate = 'certs/node-{id}.pem', key = 'certs/node-{id}.key' }}\n{}",
             addr(id),
             1,
             nodes.join(", "),
+            settings(&cluster, id),
         );
         fs::write(cluster.data().join(format!("node-{id}.toml")), text).unwrap();
     }
     cluster
+}
+
+fn tight_cluster(durability: &str) -> Cluster {
+    static_cluster(|_, _| {
+        format!(
+            "shards = 2\ndurability = '{durability}'\nmemory = {{ budget = '32MiB', limit = '240MiB' }}\n\
+             sessions.memory = '1MiB'\nnetwork.socket_buffer = '2MiB'\njournal = {{ size = '96MiB', segment = '8MiB' }}\n\
+             [limits]\nmax_value = '1MiB'\nlog = '16MiB'\nbuffers = '16MiB'\nwatch_history = '1MiB'\n\
+             connections_per_core = 256\n"
+        )
+    })
 }
 
 /// Clients that ask for many long values, and then neither read nor acknowledge anything until they are dropped.
@@ -126,9 +136,7 @@ fn survives_under_a_limit_at_its_bound(durability: &str) {
     let nodes = [1, 2, 3].map(|id| Serving::start_node(&cluster, id));
     cluster.wait_until_alike(3);
     let memory = &cluster.status()["nodes"][0]["memory"];
-    let unused = ["scripts", "idempotency_keys", "old_versions", "waiters"]
-        .map(|part| number(&memory["parts"][part]["limit_bytes"]));
-    let bound = number(&memory["bound_bytes"]) - unused.iter().sum::<u64>();
+    let bound = number(&memory["bound_bytes"]);
     assert!(bound < 256 * MIB, "{bound}");
     groups.extend(nodes.iter().filter_map(|node| Cgroup::around(node.pid(), bound)));
 

@@ -13,21 +13,16 @@ imagePullSecrets: []
 
 # Threads that serve. Each node requests as many CPUs.
 cores: 2
-# The memory of a pod. `generation serve --check-config` prints what a budget needs.
+# The memory of a pod, and the node's memory.limit. The budget for entries follows from it, unless `config` sets memory.budget.
 memory: 4Gi
 storage:
-  # Six times the budget.
+  # Four times `memory` sustains writes at full speed on a full node. With less, it takes snapshots more often.
   size: 10Gi
   # Empty: the default class.
   className: ""
 
 # Any key of the node's configuration, by its section and name.
-config:
-  memory.budget: 1GiB
-  # The default would need 1 GiB for each core.
-  limits.connections_per_core: 2048
-  # Enough for 2,000 idempotency keys a second, if their writes are spread over the shards.
-  sessions.idempotency_memory: 192MiB
+config: {}
 # Further variables, for example a backup destination from a secret.
 env: []
 # Further volumes of a node, for example for backups or a listener's certificate, as in a pod's specification.

@@ -5,18 +5,14 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_env::types::config::NodeLimits;
 use generation_env::types::queue::TakeFront as _;
 
 use super::Queued;
 use crate::service::accounts::{Account, Claim, Load};
 use crate::shard::writer::LOCK_TIMEOUT;
 
-/// Procedures that wait on a core. Beyond its share of them, an identity is answered `Busy`.
-const MAX_QUEUED: Load = Load {
-    requests: 65_536,
-    bytes: NodeLimits::QUEUED_PROCEDURE_BYTES,
-};
+/// Procedures that wait on a core. Beyond its share of them or of their bytes, an identity is answered `Busy`.
+const MAX_QUEUED: usize = 65_536;
 
 /// How long a procedure may wait in its line.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -58,13 +54,16 @@ impl Lines {
     }
 
     /// Adds a procedure at the end of its line. It comes back if too many wait.
-    pub(super) fn push(&mut self, procedure: Queued) -> Option<Queued> {
+    pub(super) fn push(&mut self, procedure: Queued, limit_bytes: usize) -> Option<Queued> {
         let (requests, bytes) = self.total.get();
-        let Some(claim) =
-            procedure
-                .account
-                .procedures
-                .claim(MAX_QUEUED, Load { requests, bytes }, procedure.program.len())
+        let limit = Load {
+            requests: MAX_QUEUED,
+            bytes: limit_bytes,
+        };
+        let Some(claim) = procedure
+            .account
+            .procedures
+            .claim(limit, Load { requests, bytes }, procedure.program.len())
         else {
             return Some(procedure);
         };

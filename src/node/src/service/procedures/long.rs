@@ -21,6 +21,7 @@ use generation_engine::machine::Reply;
 use generation_env::types::config::NodeLimits;
 use generation_redis::procedure::{Finished, Runner, out_of_memory, stopped};
 
+use super::appetite::Appetite;
 use super::draft::Fate;
 use super::running::{Running, Tools, kept_results, session_of};
 use crate::shard::entry::{Entry, of_procedure};
@@ -78,6 +79,7 @@ pub(super) struct Long {
     pub(super) basis: Basis,
     /// It was asked to stop.
     pub(super) is_killed: bool,
+    pub(super) appetite: Appetite,
     /// What it has done, once only its end has yet to be logged.
     finished: Option<Finished>,
     /// Its last part has not been found to fit, and whether a loan was asked for.
@@ -106,6 +108,7 @@ impl Long {
             running,
             basis,
             is_killed: false,
+            appetite: Appetite::default(),
             finished: None,
             unchecked: None,
         };
@@ -238,7 +241,8 @@ impl Long {
 
     fn objection(&self, tools: &mut Tools<'_, '_>) -> Option<String> {
         let killed = || "ERR Script killed by user with SCRIPT KILL...".to_owned();
-        let error = self.is_killed.then(killed).or_else(|| overtime(&self.running, tools))?;
+        let error = self.is_killed.then(killed).or_else(|| self.appetite.objection());
+        let error = error.or_else(|| overtime(&self.running, tools))?;
         self.running.report(tools, tools.executor.moment.now);
         Some(error)
     }

@@ -57,7 +57,7 @@ impl Connection {
             return;
         };
         let State::Parts(parts) = &mut entry.state else { return };
-        let part = has_room.then(|| parts.take(shared.config.max_output_bytes)).flatten();
+        let part = has_room.then(|| parts.take(shared.pressure.output_bytes)).flatten();
         if let Some(frame) = parts.request(shared) {
             self.pending += 1;
             let (owner, times) = ((self.client.id, Owner::Part(seq)), (shared.now, shared.deadline));

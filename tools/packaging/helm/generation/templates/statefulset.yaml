@@ -56,6 +56,11 @@ spec:
               value: /etc/generation/certs/node-$(NODE_ID).pem
             - name: GENERATION_TLS_KEY
               value: /etc/generation/node.key
+            {{- $config := .Values.config | default dict }}
+            {{- if not (or (hasKey $config "memory.limit") (hasKey $config "memory.budget")) }}
+            - name: GENERATION_MEMORY_LIMIT
+              value: {{ .Values.memory | quote }}
+            {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -1,0 +1,225 @@
+//! Keeps a core's Redis connections within its share of the node's memory.
+//!
+//! | the pool | what happens |
+//! |---|---|
+//! | shrinks | Each connection's limits for unread replies and unanswered commands shrink with it, so those that hold the most wait. |
+//! | is empty | The identity that holds the most waits with its long replies, and sends one long command at a time. |
+//! | keeps one waiting | Connections that hold memory and make no progress are closed. |
+//! | is overdrawn | That identity loses its largest connections. |
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::Gateway;
+use super::calls::ConnectionId;
+
+/// What all connections together may hold however empty the pool is.
+const LEAST_BYTES: usize = 4 << 20;
+
+/// What one connection may hold before its commands wait, however empty the pool is.
+const LEAST_CONNECTION_BYTES: usize = 16 << 10;
+
+/// Bytes of unanswered commands at which a connection's next ones wait.
+const REQUEST_BYTES: usize = 4 << 20;
+
+/// A reply from this length on needs room in the pool.
+pub(super) const LONG_REPLY_BYTES: usize = 4 << 10;
+
+/// A connection with this many bytes of an incomplete command waits while the pool is empty.
+pub(super) const LONG_COMMAND_BYTES: usize = 32 << 10;
+
+/// For how long one waits before stalled connections are closed, and for how long those have made no progress.
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+
+/// How soon waiting connections want another reading, and how often the connections are ranked.
+const RETRY: Duration = Duration::from_millis(5);
+const RANKING_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What a core's connections may hold, by a reading of its pool.
+#[derive(Debug, Clone, Copy)]
+pub struct Memory {
+    /// Up to this many bytes they take more.
+    pub admitted_bytes: usize,
+    /// Above this many they are closed.
+    pub tolerated_bytes: usize,
+    /// What the whole node has free.
+    pub node_free_bytes: usize,
+}
+
+/// A connection that waits for room.
+#[derive(Debug)]
+struct Waiter {
+    id: ConnectionId,
+    /// What it will take, in bytes.
+    len: usize,
+    since: Instant,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Pressure {
+    /// Bytes of unread replies, and of unanswered commands, at which a connection waits.
+    pub(super) output_bytes: usize,
+    pub(super) request_bytes: usize,
+    /// Bytes of all connections above which the largest are closed.
+    pub(super) tolerated_bytes: usize,
+    /// What the whole node had free at the last reading.
+    pub(super) node_free_bytes: usize,
+    /// What long replies may take until the next reading.
+    room_bytes: usize,
+    /// While the pool is empty: a ranking of the identities.
+    shortage: Option<Shortage>,
+    /// The connection that goes on with its long command meanwhile.
+    uploader: Option<ConnectionId>,
+    waiters: VecDeque<Waiter>,
+    next_ranking: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Shortage {
+    /// The identity that holds the most. `None` stands for the clients without one.
+    heaviest: Option<Rc<str>>,
+}
+
+impl Pressure {
+    pub(super) const fn new(max_output_bytes: usize, buffer_bytes: usize) -> Self {
+        Self {
+            output_bytes: max_output_bytes,
+            request_bytes: REQUEST_BYTES,
+            tolerated_bytes: buffer_bytes,
+            node_free_bytes: usize::MAX,
+            room_bytes: usize::MAX,
+            shortage: None,
+            uploader: None,
+            waiters: VecDeque::new(),
+            next_ranking: None,
+        }
+    }
+
+    /// Whether long commands may have to wait.
+    #[inline]
+    pub(super) const fn is_short(&self) -> bool {
+        self.shortage.is_some()
+    }
+
+    /// Takes room for a long reply. The last one that fits may be of any length.
+    pub(super) fn admits_reply(&mut self, identity: Option<&str>, len: usize) -> bool {
+        let has_room = self.room_bytes > 0 || (self.is_short() && !self.is_heaviest(identity));
+        self.room_bytes = self.room_bytes.saturating_sub(len);
+        has_room
+    }
+
+    /// Whether a connection may go on with a long command.
+    pub(super) fn admits_upload(&mut self, identity: Option<&str>, id: ConnectionId) -> bool {
+        !self.is_heaviest(identity) || *self.uploader.get_or_insert(id) == id
+    }
+
+    /// Notes that a connection is in no long command.
+    pub(super) fn end_upload(&mut self, id: ConnectionId) {
+        self.uploader.take_if(|uploader| *uploader == id);
+    }
+
+    /// Puts a connection in line for `len` bytes.
+    pub(super) fn wait(&mut self, id: ConnectionId, len: usize, since: Instant) {
+        self.waiters.push_back(Waiter { id, len, since });
+    }
+
+    /// Forgets a connection that was `waiting` or not.
+    pub(super) fn forget(&mut self, id: ConnectionId, is_waiting: bool) {
+        self.end_upload(id);
+        if is_waiting {
+            self.waiters.retain(|waiter| waiter.id != id);
+        }
+    }
+
+    /// When the core should read its pool again, at the latest.
+    #[inline]
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        (!self.waiters.is_empty()).then(|| now + RETRY)
+    }
+
+    fn is_heaviest(&self, identity: Option<&str>) -> bool {
+        let shortage = self.shortage.as_ref();
+        shortage.is_some_and(|shortage| shortage.heaviest.as_deref() == identity)
+    }
+}
+
+impl Gateway {
+    /// The bytes that all connections hold.
+    pub const fn buffered_bytes(&self) -> usize {
+        self.buffered
+    }
+
+    /// Follows a reading of the core's pool. A gateway that gets none has only its configured limits.
+    pub fn follow_pool(&mut self, memory: Memory) {
+        let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
+        let room = memory.admitted_bytes.max(LEAST_BYTES).saturating_sub(self.buffered);
+        let each = (room / 2).max(LEAST_CONNECTION_BYTES);
+        pressure.output_bytes = each.min(self.shared.config.max_output_bytes);
+        pressure.request_bytes = each.min(REQUEST_BYTES);
+        // One client may always send and read the longest value.
+        let least = LEAST_BYTES + 2 * self.shared.context.limits.max_value_len;
+        pressure.tolerated_bytes = memory.tolerated_bytes.max(least).min(self.shared.node.buffer_bytes);
+        (pressure.room_bytes, pressure.node_free_bytes) = (room, memory.node_free_bytes);
+
+        let is_ranking_due = pressure.next_ranking.is_none_or(|next| next <= now);
+        let is_overdue = pressure
+            .waiters
+            .front()
+            .is_some_and(|first| first.since + PATIENCE <= now);
+        if room > 0 {
+            (pressure.shortage, pressure.uploader) = (None, None);
+        } else if is_ranking_due || !pressure.is_short() {
+            let heaviest = self
+                .heaviest()
+                .and_then(|id| self.connections[id].client.identity.clone());
+            self.shared.pressure.shortage = Some(Shortage { heaviest });
+        }
+        if is_ranking_due {
+            self.shared.pressure.next_ranking = Some(now + RANKING_INTERVAL);
+            if is_overdue {
+                self.close_stalled();
+            }
+        }
+        self.resume_waiters(room);
+    }
+
+    /// Lets the first in line go on as far as the room lasts, and all those whom the shortage does not concern.
+    fn resume_waiters(&mut self, mut room: usize) {
+        let mut is_upload_taken = self.shared.pressure.uploader.is_some();
+        for waiter in std::mem::take(&mut self.shared.pressure.waiters) {
+            let (connection, pressure) = (&mut self.connections[waiter.id], &mut self.shared.pressure);
+            let is_spared = pressure.is_short() && !pressure.is_heaviest(connection.client.identity.as_deref());
+            let is_next_upload = !is_upload_taken && connection.is_uploading();
+            if room == 0 && !is_spared && !is_next_upload {
+                pressure.waiters.push_back(waiter);
+                continue;
+            }
+            room = room.saturating_sub(waiter.len);
+            is_upload_taken |= is_next_upload;
+            connection.resume(self.shared.now);
+            self.touch(waiter.id);
+        }
+    }
+
+    /// Closes the largest connections that make no progress, until a quarter of all buffers is free.
+    #[cold]
+    fn close_stalled(&mut self) {
+        let stalled = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.is_stalled(self.shared.now));
+        let mut stalled: Vec<_> = stalled.map(|(id, connection)| (connection.accounted, id)).collect();
+        stalled.sort_unstable();
+        let mut wanted = self.buffered / 4;
+        while wanted > 0
+            && let Some((held, id)) = stalled.pop().filter(|(held, _)| *held > LEAST_CONNECTION_BYTES)
+        {
+            wanted = wanted.saturating_sub(held);
+            self.connections[id].abort();
+            self.shared.counters.overloading += 1;
+            self.touch(id);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Connections of two identities on a core whose pool is empty.
+
+use std::time::Duration;
+
+use generation_proto::Status;
+
+use super::{Anyone, Core, answer};
+use crate::{ConnectionId, Memory, State};
+
+const MIB: usize = 1 << 20;
+
+fn core() -> Core {
+    let mut core = Core::new(0, &[]);
+    core.gateway.shared.node.buffer_bytes = 128 * MIB;
+    read_pool(&mut core, 100 * MIB);
+    core
+}
+
+fn open(core: &mut Core, identity: &str, input: &[u8]) -> ConnectionId {
+    let id = core.gateway.open(([127, 0, 0, 1], 1).into()).unwrap();
+    core.gateway.admit(id, identity);
+    core.gateway.received(id, input);
+    core.outputs.push(String::new());
+    id
+}
+
+fn read_pool(core: &mut Core, admitted_bytes: usize) {
+    core.gateway.follow_pool(Memory {
+        admitted_bytes,
+        tolerated_bytes: 100 * MIB,
+        node_free_bytes: admitted_bytes,
+    });
+}
+
+/// Answers every read with 1 MiB. The sockets take all output and send none of it, and `outputs` gets a mark for each reply.
+fn serve_without_sending(core: &mut Core) {
+    for _ in 0..4 {
+        core.gateway.begin(core.moment);
+        core.gateway.advance(&mut Anyone);
+        while let Some(id) = core.gateway.poll_changed() {
+            core.gateway.take_output(id, |bytes| {
+                core.outputs[id] += &"#".repeat(bytes.len() / MIB);
+                bytes.clear();
+            });
+        }
+        let requests: Vec<_> = core.gateway.requests().drain(..).collect();
+        for (_, request) in requests {
+            let frame = request.to_frame(&mut crate::Chunks::default());
+            core.reply(&answer(&frame, Status::Ok, 1, &vec![b'v'; MIB]));
+        }
+    }
+}
+
+#[test]
+fn the_identity_that_holds_the_most_waits_for_long_replies_until_stalled_connections_are_closed() {
+    let mut core = core();
+    let hogs: Vec<_> = (0..8).map(|_| open(&mut core, "greedy", b"GET k\n")).collect();
+    serve_without_sending(&mut core);
+    read_pool(&mut core, 0);
+    let (late, other) = (
+        open(&mut core, "greedy", b"GET k\n"),
+        open(&mut core, "modest", b"GET k\n"),
+    );
+    serve_without_sending(&mut core);
+    assert_eq!((&*core.outputs[late], &*core.outputs[other]), ("", "#"));
+    core.gateway.sent(other, 0);
+    assert!(core.gateway.next_deadline().is_some());
+    assert!(hogs.iter().all(|id| core.gateway.state(*id) == State::Reading));
+
+    for _ in 0..20 {
+        core.moment.now += Duration::from_millis(100);
+        serve_without_sending(&mut core);
+        // A slow client is not a stalled one.
+        core.gateway.sent(hogs[7], MIB);
+        read_pool(&mut core, 0);
+    }
+    assert_eq!(core.outputs[late], "#");
+    assert!(hogs.iter().any(|id| core.gateway.state(*id) == State::Closed));
+    assert_eq!([hogs[7], other].map(|id| core.gateway.state(id)), [State::Reading; 2]);
+}
+
+#[test]
+fn long_commands_take_turns_and_none_is_lost() {
+    let mut core = core();
+    let command = format!("*2\r\n$4\r\nECHO\r\n${}\r\n{}\r\n", 2 * MIB, "v".repeat(2 * MIB)).into_bytes();
+    let (start, middle, end) = (&command[..MIB], &command[MIB..=MIB], &command[MIB + 1..]);
+    let mut left: Vec<_> = (0..8).map(|_| open(&mut core, "greedy", start)).collect();
+    let other = open(&mut core, "modest", start);
+    core.turn();
+    read_pool(&mut core, 0);
+    for &id in left.iter().chain([&other]) {
+        core.gateway.received(id, middle);
+    }
+    core.turn();
+    assert_eq!(core.gateway.state(other), State::Reading);
+    for _ in 0..8 {
+        let reading = left.extract_if(.., |id| core.gateway.state(*id) == State::Reading);
+        let reading: Vec<_> = reading.collect();
+        assert!(
+            reading.len() == 1 || core.gateway.buffered_bytes() < 5 * MIB,
+            "{reading:?}"
+        );
+        for id in reading {
+            core.gateway.received(id, end);
+        }
+        core.turn();
+        read_pool(&mut core, 0);
+        core.turn();
+    }
+    assert!(core.outputs[..8].iter().all(|output| output.len() > 2 * MIB));
+}
