@@ -70,7 +70,7 @@ fn get_batch_16(criterion: &mut Criterion<CpuTime>, entries: u64) {
         group.bench_function(BenchmarkId::new("engine", format!("{policy:?}")), |bencher| {
             bencher.iter(|| {
                 leader.shard.get_batch(&keys(&mut random), |_, entry| {
-                    black_box(entry.map(|entry| entry.value[0]));
+                    black_box(entry.map(|entry| entry.value.slice(0..1)[0]));
                 });
             });
         });
@@ -79,7 +79,7 @@ fn get_batch_16(criterion: &mut Criterion<CpuTime>, entries: u64) {
             |bencher| {
                 bencher.iter(|| {
                     for key in keys(&mut random) {
-                        black_box(leader.shard.get(&key).map(|entry| entry.value[0]));
+                        black_box(leader.shard.get(&key).map(|entry| entry.value.slice(0..1)[0]));
                     }
                 });
             },
@@ -176,7 +176,7 @@ fn get_while_a_snapshot_runs(criterion: &mut Criterion<CpuTime>, entries: u64) {
                         if random.below(10) == 0 {
                             leader.put(&key, &[1; VALUE_BYTES]);
                         } else {
-                            black_box(leader.shard.get(&key).map(|entry| entry.value[0]));
+                            black_box(leader.shard.get(&key).map(|entry| entry.value.slice(0..1)[0]));
                         }
                     }
                 });

@@ -92,7 +92,9 @@ fn get(policy: Policy, entries: u64) {
             for _ in 0..BATCHES {
                 of_engine.clear();
                 leader.shard.get_batch(&draw(&mut for_engine), |_, entry| {
-                    of_engine.extend_from_slice(entry.map_or(&[], |entry| entry.value));
+                    if let Some(entry) = entry {
+                        entry.value.read(0..entry.value.len(), &mut of_engine);
+                    }
                 });
                 black_box(&of_engine);
             }
@@ -263,7 +265,7 @@ fn snapshot(policy: Policy, entries: u64) {
                 if write {
                     leader.put(&key, &[1; VALUE_BYTES]);
                 } else {
-                    black_box(leader.shard.get(&key).map(|entry| entry.value[0]));
+                    black_box(leader.shard.get(&key).map(|entry| entry.value.slice(0..1)[0]));
                 }
                 let took = start.elapsed().as_nanos() as u64;
                 let times = if write { &mut writes } else { &mut reads };

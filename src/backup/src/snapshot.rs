@@ -94,6 +94,7 @@ impl Parser {
                         let decoded = decode_entry(payload).filter(|_| self.outstanding > 0);
                         let (entry, rest) = decoded.ok_or_else(|| self.corrupt("its entries are malformed"))?;
                         payload = rest;
+                        let entry = entry.plain();
                         let mut taken = self
                             .take(&entry, &chunk)
                             .ok_or_else(|| self.corrupt("its entries are malformed"))?;

@@ -8,7 +8,7 @@
 //! All numbers are little-endian. Nothing is aligned. An entry has version 3 if it holds code 52, else 2 if it holds 50 or 51, else 1.
 //! ```text
 //! entry      0  u8   format version
-//!            1  u8   reserved, 0
+//!            1  u8   1 if its strings are edited page by page, which makes it one of version 8; else 0
 //!            2  u16  reserved, 0
 //!            4  u32  number of operations, at most 65,536
 //!            8  u64  time: Unix milliseconds, the leader's max(own clock, shard time)
@@ -324,6 +324,7 @@ pub struct BatchWriter {
     positions: usize,
     max_bytes: usize,
     version: u8,
+    has_page_edits: bool,
 }
 
 impl Default for BatchWriter {
@@ -346,7 +347,14 @@ impl BatchWriter {
             positions: 0,
             max_bytes: max_bytes.min(MAX_BATCH_BYTES),
             version: BATCH_VERSION,
+            has_page_edits: false,
         }
+    }
+
+    /// Has every replica execute the entry with [page edits](crate::Shard::set_page_edits). Needs [`Feature::LongValues`].
+    pub fn mark_page_edits(&mut self) {
+        self.require(Feature::LongValues);
+        self.has_page_edits = true;
     }
 
     /// Allocates for an entry of `len_bytes`, so that its operations are not moved as it grows.
@@ -472,7 +480,7 @@ impl BatchWriter {
     /// Stamps the entry with a time, so that its bytes are an entry until more is added.
     pub fn stamp(&mut self, time_ms: u64) {
         self.buffer.resize(self.len_bytes(), 0);
-        self.buffer[0] = self.version;
+        put_at(&mut self.buffer, 0, [self.version, self.has_page_edits.into()]);
         put_at(&mut self.buffer, 4, self.operations.to_le_bytes());
         put_at(&mut self.buffer, 8, time_ms.to_le_bytes());
     }

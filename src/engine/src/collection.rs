@@ -19,6 +19,7 @@
 //! ```
 
 pub mod element;
+pub(crate) mod pages;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -47,6 +48,9 @@ pub const STREAM: u8 = 5;
 
 /// The highest kind. They are numbered from 1.
 pub const LAST_KIND: u8 = 5;
+
+/// What stands for the kind in a snapshot's [parts](crate::Part) of a string whose digest is that of its pages.
+pub const STRING: u8 = 6;
 
 const HEAD_LEN: usize = 2;
 const TREE: u8 = u8::MAX;

@@ -12,6 +12,9 @@ pub const MAX_KEY_BYTES: usize = u16::MAX as usize;
 /// The longest value a shard can be configured for, in bytes. The default limit is 8 MiB.
 pub const MAX_VALUE_BYTES: usize = (1 << 24) - 1;
 
+/// The longest that writes into a string may make it, in bytes, in a shard that is configured for [`MAX_VALUE_BYTES`].
+pub const MAX_STRING_BYTES: usize = 512 << 20;
+
 /// How many databases a shard has. They are numbered from 0, and share its budget and its order of eviction.
 pub const DATABASES: u8 = 16;
 

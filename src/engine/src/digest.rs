@@ -2,6 +2,8 @@
 
 use rapidhash::v3::{DEFAULT_RAPID_SECRETS, rapidhash_v3_nano_inline, rapidhash_v3_seeded};
 
+use crate::collection::pages::Text;
+
 /// Four words in 128 bits: two products of 64 by 64 bits, of which the second takes in both halves of the first.
 const fn of_words([a, b, c, d]: [u64; 4]) -> u128 {
     const fn product(a: u64, b: u64) -> u128 {
@@ -15,7 +17,22 @@ const fn of_words([a, b, c, d]: [u64; 4]) -> u128 {
 /// to find replicas that differ by a bug or a broken memory module, not to resist an adversary.
 #[inline]
 pub(crate) fn entry(key_hash: u64, value: &[u8], version: u64, expires_at_ms: u64) -> u128 {
-    let value_hash = rapidhash_v3_seeded(value, &DEFAULT_RAPID_SECRETS);
+    of_words([key_hash, self::value(value), version, expires_at_ms])
+}
+
+/// The hash of a value in one piece.
+#[inline]
+pub(crate) const fn value(value: &[u8]) -> u64 {
+    rapidhash_v3_seeded(value, &DEFAULT_RAPID_SECRETS)
+}
+
+/// [`entry`] for a value as the store holds it.
+#[inline]
+pub(crate) fn stored(key_hash: u64, text: Text<'_>, version: u64, expires_at_ms: u64) -> u128 {
+    let value_hash = match text {
+        Text::Flat(bytes) => value(bytes),
+        Text::Paged(pages) => pages.digest(),
+    };
     of_words([key_hash, value_hash, version, expires_at_ms])
 }
 

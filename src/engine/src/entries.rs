@@ -2,6 +2,7 @@
 
 use crate::arena::{Arena, Ref};
 use crate::classes;
+use crate::collection::pages::{FLAT_BYTES, Pages, Text};
 use crate::collection::{Scrap, Size, Tree};
 use crate::config::cost;
 use crate::cpu;
@@ -13,7 +14,8 @@ use crate::version::Version;
 /// What is held under a reference, beside the key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct View<'a> {
-    pub(crate) value: &'a [u8],
+    /// A string, or the stored form of a collection.
+    pub(crate) value: Text<'a>,
     pub(crate) is_collection: bool,
     pub(crate) version: Version,
     /// 0 = never.
@@ -21,7 +23,13 @@ pub(crate) struct View<'a> {
     pub(crate) flags: u8,
 }
 
-impl View<'_> {
+impl<'a> View<'a> {
+    /// The stored form of a collection.
+    #[inline]
+    pub(crate) fn stored(&self) -> &'a [u8] {
+        self.value.flat().expect("invariant: only strings are held as pages")
+    }
+
     #[inline]
     pub(crate) const fn is_pinned(&self) -> bool {
         self.flags & entry::PINNED != 0
@@ -31,7 +39,7 @@ impl View<'_> {
     #[inline]
     pub(crate) fn cost(&self, key_len: usize) -> u64 {
         if self.is_collection {
-            return Size::of_stored(self.value).cost(key_len);
+            return Size::of_stored(self.stored()).cost(key_len);
         }
         cost(key_len, self.value.len())
     }
@@ -62,13 +70,27 @@ fn equal(a: &[u8], b: &[u8]) -> bool {
     a.iter().eq(b)
 }
 
+/// What a cell has no room for.
+#[derive(Debug)]
+struct Extent {
+    /// The key, and the value unless that is in pages.
+    bytes: Box<[u8]>,
+    pages: Option<Box<Pages>>,
+}
+
+impl Extent {
+    fn len_bytes(&self) -> u64 {
+        (self.bytes.len() + self.pages.as_ref().map_or(0, |pages| pages.len())) as u64
+    }
+}
+
 /// Arena, extents and the hash function that together say what a reference refers to.
 #[derive(Debug)]
 pub(crate) struct Entries {
     pub(crate) arena: Arena,
     pub(crate) hasher: KeyHasher,
     /// Key and value of large entries.
-    extents: Vec<Option<Box<[u8]>>>,
+    extents: Vec<Option<Extent>>,
     vacant_extents: Vec<u32>,
     extent_bytes: u64,
     /// By the number of the extent that describes it, and what they count for together.
@@ -109,7 +131,7 @@ impl Entries {
         let value = if header.in_extent() {
             self.extent(cell).1
         } else {
-            &cell[header.body_start() + header.key_len()..][..header.value_len()]
+            Text::Flat(&cell[header.body_start() + header.key_len()..][..header.value_len()])
         };
         View {
             value,
@@ -167,7 +189,7 @@ impl Entries {
 
     fn extent_cost(&self, cell: &Cell) -> u64 {
         let (key, value) = self.extent(cell);
-        if entry::has_form(cell, Form::Tree) {
+        if let Some(value) = value.flat().filter(|_| entry::has_form(cell, Form::Tree)) {
             return Size::of_stored(value).cost(key.len());
         }
         cost(key.len(), value.len())
@@ -210,11 +232,12 @@ impl Entries {
     }
 
     /// Key and value of an entry that has an extent.
-    fn extent(&self, cell: &Cell) -> (&[u8], &[u8]) {
+    fn extent(&self, cell: &Cell) -> (&[u8], Text<'_>) {
         let (number, key_len) = entry::extent(cell);
-        let extent = self.extents[number as usize].as_deref();
+        let extent = self.extents[number as usize].as_ref();
         let extent = extent.expect("invariant: an entry's extent is held as long as the entry");
-        extent.split_at(key_len)
+        let (key, value) = extent.bytes.split_at(key_len);
+        (key, extent.pages.as_deref().map_or(Text::Flat(value), Text::Paged))
     }
 
     /// A header, a key of this length and the beginning of its value will be read soon.
@@ -235,7 +258,7 @@ impl Entries {
     pub(crate) fn create(
         &mut self,
         (database, key): (u8, &[u8]),
-        (form, value): (Form, &[u8]),
+        (form, value): (Form, Text<'_>),
         version: Version,
         expires_at_ms: u64,
         flags: u8,
@@ -260,6 +283,7 @@ impl Entries {
             header.set_in_extent();
             entry::set_extent(cell, extent, key.len());
         } else {
+            let value = value.flat().expect("invariant: a string in pages fits no cell");
             header.describe(flags, key.len(), value.len());
             let start = header.body_start();
             cell[start..start + key.len()].copy_from_slice(key);
@@ -277,13 +301,19 @@ impl Entries {
     pub(crate) fn overwrite(
         &mut self,
         entry: Ref,
-        (form, value): (Form, &[u8]),
+        (form, value): (Form, Text<'_>),
         version: Version,
         expires_at_ms: u64,
     ) -> bool {
         if !entry::has_form(self.arena.cell(entry), form) {
             return false;
         }
+        let value = match value {
+            Text::Flat(value) => value,
+            Text::Paged(pages) => {
+                return self.exchange_pages(entry, pages) && self.restamp(entry, version, expires_at_ms);
+            }
+        };
         if form == Form::Tree {
             return self.redescribe(entry, value, version, expires_at_ms);
         }
@@ -308,11 +338,24 @@ impl Entries {
         true
     }
 
+    /// Gives an entry other pages; `false` if it has none.
+    fn exchange_pages(&mut self, entry: Ref, pages: &Pages) -> bool {
+        let cell = self.arena.cell(entry);
+        let number = entry::header(cell).in_extent().then(|| entry::extent(cell).0 as usize);
+        let Some(held) = number.and_then(|number| self.extents[number].as_mut()?.pages.as_deref_mut()) else {
+            return false;
+        };
+        self.extent_bytes = self.extent_bytes - held.len() as u64 + pages.len() as u64;
+        std::mem::replace(held, pages.clone()).discard(Some(pages), &mut self.scrap);
+        true
+    }
+
     /// Overwrites the description of a tree, whose length is always the same.
     fn redescribe(&mut self, entry: Ref, value: &[u8], version: Version, expires_at_ms: u64) -> bool {
         let (number, key_len) = entry::extent(self.arena.cell(entry));
-        let extent = self.extents[number as usize].as_deref_mut();
-        extent.expect("invariant: an entry's extent is held as long as the entry")[key_len..].copy_from_slice(value);
+        let extent = self.extents[number as usize].as_mut();
+        let extent = extent.expect("invariant: an entry's extent is held as long as the entry");
+        extent.bytes[key_len..].copy_from_slice(value);
         self.restamp(entry, version, expires_at_ms)
     }
 
@@ -372,18 +415,25 @@ impl Entries {
         let (number, _) = entry::extent(self.arena.cell(entry));
         let extent = self.extents[number as usize].take();
         let extent = extent.expect("invariant: an entry's extent is held as long as the entry");
-        self.extent_bytes -= extent.len() as u64;
+        self.extent_bytes -= extent.len_bytes();
+        if let Some(pages) = extent.pages {
+            pages.discard(None, &mut self.scrap);
+        }
         self.vacant_extents.push(number);
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {
-        let table = self.extents.capacity() * size_of::<Option<Box<[u8]>>>() + self.vacant_extents.capacity() * 4;
+        let table = self.extents.capacity() * size_of::<Option<Extent>>() + self.vacant_extents.capacity() * 4;
         self.arena.resident_bytes() + self.extent_bytes + self.tree_bytes + table as u64
     }
 
-    fn new_extent(&mut self, key: &[u8], value: &[u8]) -> u32 {
-        let extent = [key, value].concat().into_boxed_slice();
-        self.extent_bytes += extent.len() as u64;
+    fn new_extent(&mut self, key: &[u8], value: Text<'_>) -> u32 {
+        let (bytes, pages) = match value {
+            Text::Flat(value) => ([key, value].concat().into(), None),
+            Text::Paged(pages) => (key.into(), Some(Box::new(pages.clone()))),
+        };
+        let extent = Extent { bytes, pages };
+        self.extent_bytes += extent.len_bytes();
         if let Some(number) = self.vacant_extents.pop() {
             self.extents[number as usize] = Some(extent);
             return number;
@@ -396,10 +446,14 @@ impl Entries {
     pub(crate) fn check(&self) -> u64 {
         let held = self.extents.iter().flatten();
         assert_eq!(
-            held.clone().map(|extent| extent.len() as u64).sum::<u64>(),
+            held.clone().map(Extent::len_bytes).sum::<u64>(),
             self.extent_bytes,
             "extents are miscounted"
         );
+        for pages in held.clone().filter_map(|extent| extent.pages.as_deref()) {
+            assert!(pages.len() > FLAT_BYTES, "a short string is held as pages");
+            pages.check();
+        }
         assert_eq!(
             held.count() + self.vacant_extents.len(),
             self.extents.len(),

@@ -58,8 +58,11 @@ pub mod snapshot_file;
 pub mod split;
 
 pub use census::KeyCount;
+pub use collection::pages::{Pages, Text};
 pub use command::{Command, Condition, Outcome, Victim};
-pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost};
+pub use config::{
+    DATABASES, MAX_KEY_BYTES, MAX_STRING_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost,
+};
 pub use databases::Rule;
 pub use progress::Progress;
 pub use shard::{

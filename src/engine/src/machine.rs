@@ -268,6 +268,7 @@ impl Machine {
         if self.shard.ownership().is_frozen() {
             return self.apply_frozen(index, batch, &mut each);
         }
+        self.shard.set_page_edits(batch.has_page_edits());
         self.shard.begin(index + self.index_offset, batch.time_ms());
         self.apply_operations(batch.as_slice(), each, None);
     }
@@ -287,6 +288,7 @@ impl Machine {
         if self.shard.ownership().is_frozen() {
             return self.apply_frozen(index, batch, &mut each);
         }
+        self.shard.set_page_edits(batch.has_page_edits());
         self.shard.begin(index + self.index_offset, batch.time_ms());
         self.apply_operations(batch.as_slice(), each, Some(&mut tell));
     }

@@ -15,6 +15,7 @@ mod restore;
 mod retained;
 mod room;
 mod rules;
+mod strings;
 mod survey;
 mod txn;
 mod undo;
@@ -28,6 +29,7 @@ use self::rules::{Delta, Rules};
 use self::undo::{Old, Stamp};
 use crate::arena::{NIL, Ref};
 use crate::collection::Size;
+use crate::collection::pages::{FLAT_BYTES, Text};
 use crate::command::{Command, Condition, Outcome, Victim};
 use crate::config::{self, DATABASES, MAX_COUNTER_LEN, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
 use crate::digest;
@@ -69,7 +71,7 @@ const MAX_EXPIRY_MS: u64 = (1 << 48) - 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryRef<'a> {
     /// The value. That of a collection is its stored form, which means nothing outside the engine.
-    pub value: &'a [u8],
+    pub value: Text<'a>,
     /// Whether it is a collection.
     pub is_collection: bool,
     /// Where it was last written.
@@ -81,15 +83,17 @@ pub struct EntryRef<'a> {
 impl<'a> EntryRef<'a> {
     /// The [kind](crate::collection::Elements::kind) of a collection; 0 for a string.
     pub const fn kind(&self) -> u8 {
-        if self.is_collection { self.value[0] } else { 0 }
+        match self.value {
+            Text::Flat(stored) if self.is_collection => stored[0],
+            _ => 0,
+        }
     }
 
     /// The bytes of the value, or of all elements.
     pub fn len_bytes(&self) -> u64 {
-        if self.is_collection {
-            Size::of_stored(self.value).bytes
-        } else {
-            self.value.len() as u64
+        match self.value {
+            Text::Flat(stored) if self.is_collection => Size::of_stored(stored).bytes,
+            string => string.len() as u64,
         }
     }
 
@@ -159,6 +163,8 @@ pub struct Shard {
     /// See [`Shard::take_untold`].
     has_untold: bool,
     credits: unit::Credits,
+    /// See [`Shard::set_page_edits`].
+    has_page_edits: bool,
 }
 
 /// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
@@ -204,6 +210,7 @@ impl Shard {
             hold: None,
             has_untold: false,
             credits: unit::Credits::default(),
+            has_page_edits: false,
         };
         shard.follow_rules();
         shard
@@ -874,7 +881,7 @@ impl Shard {
                         elements.check();
                         assert_eq!(
                             elements.to_owned().into_stored().0,
-                            view.value,
+                            view.stored(),
                             "a tree is misdescribed"
                         );
                         elements.size().cost(key.len())
@@ -933,7 +940,7 @@ impl Shard {
             None => (0, 0),
             Some(entry) => {
                 let view = self.store.view(entry);
-                let Some(old) = parse_counter(view.value) else {
+                let Some(old) = view.value.flat().and_then(parse_counter) else {
                     // No stored form begins with a digit.
                     return if view.is_collection {
                         Outcome::WrongType
@@ -1086,12 +1093,16 @@ impl Shard {
         value: &[u8],
         lifetime: Lifetime,
     ) {
-        self.remember(key, old.map(|(entry, ..)| entry));
+        let found = old.map(|(entry, ..)| entry);
+        if value.len() > FLAT_BYTES {
+            return self.store_long((hash, key, found), Text::Flat(value), Stamp { version, lifetime });
+        }
+        self.remember(key, found);
         let stamp = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
         self.digest = self
             .digest
             .wrapping_add(digest::entry(hash, value, version.get(), stamp));
-        let stored = (Form::String, value);
+        let stored = (Form::String, Text::Flat(value));
         match old {
             Some((entry, old_cost, old_digest)) => {
                 self.digest = self.digest.wrapping_sub(old_digest);
@@ -1181,7 +1192,7 @@ impl Shard {
 
 fn view_digest(hash: u64, view: &View<'_>) -> u128 {
     let lifetime = digest::lifetime(view.expires_at_ms, view.is_pinned());
-    digest::entry(hash, view.value, view.version.get(), lifetime)
+    digest::stored(hash, view.value, view.version.get(), lifetime)
 }
 
 /// Reads a counter as `i64::to_string` writes it: no plus sign, no leading zero, no space.

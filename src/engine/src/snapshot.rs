@@ -6,13 +6,16 @@
 //! are part of the image and come with the next slice. So nothing is forked, nothing stops, and no memory is taken but for
 //! what changes between the beginning and the scanner's coming by.
 //!
-//! A large collection is not copied. The image shares its tree, and gives it in parts that follow one another.
+//! A large collection is not copied. The image shares its tree, and gives it in parts that follow one another. It shares the
+//! pages of a long string likewise.
 
 pub(crate) mod record;
 
 use std::collections::VecDeque;
 
-use crate::collection::{Collection, Elements, Scrap};
+use crate::collection::pages::{Pages, StringLoader};
+use crate::collection::{Collection, Elements, STRING, Scrap};
+use crate::config::MAX_VALUE_BYTES;
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
@@ -57,7 +60,7 @@ pub struct SnapshotEntry<'a> {
     pub key: &'a [u8],
     /// The value, or a [run](crate::collection::element) of a collection's elements.
     pub value: &'a [u8],
-    /// Which part of a collection it is; `None` for a string.
+    /// Which part of a collection or of a [long string](STRING) it is; `None` for any other string.
     pub part: Option<Part>,
     /// Where it was last written.
     pub version: Version,
@@ -73,7 +76,7 @@ pub struct SnapshotEntry<'a> {
 /// A part of a collection. All parts of one have the same key, version and expiry, and nothing comes between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
-    /// The collection's [kind](Elements::kind).
+    /// The collection's [kind](Elements::kind), or [`STRING`].
     pub kind: u8,
     /// No part comes before it.
     pub is_first: bool,
@@ -89,11 +92,40 @@ impl Part {
             is_last: true,
         }
     }
+
+    /// Whether an entry with such a part may come next, while a collection or a string may be unfinished.
+    #[inline]
+    pub(crate) fn may_follow(part: Option<Self>, has_collection: bool, string: &StringLoader) -> bool {
+        let continued = part.filter(|part| !part.is_first).map(|part| part.kind == STRING);
+        (has_collection, string.has_begun()) == (continued == Some(false), continued == Some(true))
+    }
+
+    /// Appends the part of a long string that begins at an offset. Returns what its entry says of it, and the next offset.
+    pub(crate) fn of_string(pages: &Pages, offset: usize, out: &mut Vec<u8>) -> (Option<Self>, usize) {
+        let end = match pages.len() {
+            len @ ..=MAX_VALUE_BYTES => len,
+            len => len.min(offset + PART_BYTES),
+        };
+        pages.text().read(offset..end, out);
+        let part = Self {
+            kind: STRING,
+            is_first: offset == 0,
+            is_last: end == pages.len(),
+        };
+        ((!pages.is_hashed_whole()).then_some(part), end)
+    }
 }
 
 impl SnapshotEntry<'_> {
     /// The largest [`SnapshotEntry::recency`].
     pub const HOTTEST: u8 = 7;
+
+    /// The same for a reader that computes no digest: a long string that is whole is like any other.
+    #[must_use]
+    pub fn plain(self) -> Self {
+        let part = self.part.filter(|part| *part != Part::whole(STRING));
+        Self { part, ..self }
+    }
 }
 
 /// A snapshot is being taken already, or one that was given up has not been walked to its end:
@@ -101,6 +133,13 @@ impl SnapshotEntry<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a snapshot of this shard is in progress")]
 pub struct SnapshotBusy;
+
+/// What an image shares with the store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Shared<'a> {
+    Tree(Elements<'a>),
+    String(&'a Pages),
+}
 
 /// An entry as it was when the snapshot began.
 #[derive(Debug)]
@@ -111,11 +150,37 @@ struct Image {
     part: Option<Part>,
     /// A large collection, and the rank of its next part.
     tree: Option<Box<(Collection, u64)>>,
+    /// A long string, and the offset of its next part.
+    string: Option<Box<(Pages, usize)>>,
     database: u8,
     version: Version,
     expires_at_ms: u64,
     is_pinned: bool,
     recency: u8,
+}
+
+impl Image {
+    /// Whether it counts only for what changes leave to it: a tree, or a string that is longer than a slice.
+    fn is_large(&self) -> bool {
+        self.tree.is_some() || self.string.as_ref().is_some_and(|string| string.0.len() > SLICE_BYTES)
+    }
+
+    /// What it counts for in any case.
+    fn len_bytes(&self) -> u64 {
+        let string = self.string.as_ref().filter(|_| !self.is_large());
+        (self.bytes.len() + size_of::<Self>() + string.map_or(0, |string| string.0.len())) as u64
+    }
+
+    /// Frees it. What it shares is the store's to keep, and does not count as left to a clone.
+    fn free(self, scrap: &mut Scrap) {
+        if let Some(tree) = self.tree.and_then(|tree| tree.0.into_tree(scrap)) {
+            scrap.free_later(tree);
+        }
+        if let Some(string) = self.string {
+            let len_bytes = string.0.len() as u64;
+            string.0.free(len_bytes, scrap);
+        }
+    }
 }
 
 /// Bytes of keys and values after which a slice ends: whoever writes them holds them, and a chunk of a file is not endless.
@@ -134,47 +199,50 @@ pub(crate) struct Snapshot {
     pub(crate) abandoned: bool,
     images: VecDeque<Image>,
     image_bytes: u64,
-    /// How many images have a tree, and [`Scrap::shared_bytes`] when the first of them came.
+    /// How many images are large, and [`Scrap::shared_bytes`] when the first of them came.
     trees: usize,
     shared_bytes: u64,
 }
 
 impl Snapshot {
     /// Copies out an entry that is about to change.
-    pub(crate) fn preserve(&mut self, entry: &SnapshotEntry<'_>, tree: Option<Elements<'_>>, scrap: &Scrap) {
+    pub(crate) fn preserve(&mut self, entry: &SnapshotEntry<'_>, shared: Option<Shared<'_>>, scrap: &Scrap) {
         if !self.abandoned && !active(Mutant::ImageTorn) {
-            self.defer(entry, tree, scrap);
+            self.defer(entry, shared, scrap);
         }
     }
 
     /// Keeps an entry for a later slice.
-    pub(crate) fn defer(&mut self, entry: &SnapshotEntry<'_>, tree: Option<Elements<'_>>, scrap: &Scrap) {
+    pub(crate) fn defer(&mut self, entry: &SnapshotEntry<'_>, shared: Option<Shared<'_>>, scrap: &Scrap) {
         if self.trees == 0 {
             self.shared_bytes = scrap.shared_bytes;
         }
-        self.trees += usize::from(tree.is_some());
-        let bytes = [entry.key, entry.value].concat().into_boxed_slice();
-        self.image_bytes += (bytes.len() + size_of::<Image>()) as u64;
-        self.images.push_back(Image {
-            bytes,
+        let (tree, string) = match shared {
+            None => (None, None),
+            Some(Shared::Tree(tree)) => (Some(Box::new((tree.to_owned(), 0))), None),
+            Some(Shared::String(pages)) => (None, Some(Box::new((pages.clone(), 0)))),
+        };
+        let image = Image {
+            bytes: [entry.key, entry.value].concat().into_boxed_slice(),
             key_len: entry.key.len(),
             part: entry.part,
-            tree: tree.map(|tree| Box::new((tree.to_owned(), 0))),
+            tree,
+            string,
             database: entry.database,
             version: entry.version,
             expires_at_ms: entry.expires_at_ms,
             is_pinned: entry.is_pinned,
             recency: entry.recency,
-        });
+        };
+        self.trees += usize::from(image.is_large());
+        self.image_bytes += image.len_bytes();
+        self.images.push_back(image);
     }
 
     /// Gives up the image.
     pub(crate) fn abandon(&mut self, scrap: &mut Scrap) {
-        for tree in std::mem::take(&mut self.images)
-            .into_iter()
-            .filter_map(|image| image.tree)
-        {
-            tree.0.discard(scrap);
+        for image in std::mem::take(&mut self.images) {
+            image.free(scrap);
         }
         (self.abandoned, self.image_bytes, self.trees) = (true, 0, 0);
     }
@@ -196,6 +264,9 @@ impl Snapshot {
                 part.is_first = *rank == 0;
                 *rank = tree.elements().copy_from(*rank, PART_BYTES, &mut run);
                 (part.is_last, value) = (*rank == tree.elements().size().count, &run);
+            } else if let Some((pages, offset)) = image.string.as_deref_mut() {
+                (part, *offset) = Part::of_string(pages, *offset, &mut run);
+                value = &run;
             }
             taken += 1 + run.len() / BYTES_PER_ENTRY;
             bytes += key.len() + value.len();
@@ -214,13 +285,9 @@ impl Snapshot {
                 self.images.push_front(image);
                 continue;
             }
-            self.image_bytes -= (image.bytes.len() + size_of::<Image>()) as u64;
-            if let Some(tree) = image.tree {
-                // These nodes are the store's to keep, so they do not count as left to a clone.
-                let shared_bytes = scrap.shared_bytes;
-                tree.0.discard(scrap);
-                (scrap.shared_bytes, self.trees) = (shared_bytes, self.trees - 1);
-            }
+            self.image_bytes -= image.len_bytes();
+            self.trees -= usize::from(image.is_large());
+            image.free(scrap);
         }
         (taken, bytes)
     }

@@ -23,6 +23,7 @@ use self::own::OwnLists;
 use crate::arena::{Cells, NEVER, NIL, Ref};
 use crate::census::Census;
 use crate::collection::Elements;
+use crate::collection::pages::Text;
 use crate::config::{DATABASES, Policy};
 use crate::cpu;
 use crate::entries::{Entries, View, coarse};
@@ -32,7 +33,7 @@ use crate::hash::KeyHasher;
 use crate::index::{Entries as _, Index};
 use crate::list::List;
 use crate::memo::HashMemo;
-use crate::snapshot::{Part, SLICE_BYTES, Snapshot, SnapshotBusy, SnapshotEntry};
+use crate::snapshot::{Part, SLICE_BYTES, Shared, Snapshot, SnapshotBusy, SnapshotEntry};
 use crate::version::Version;
 
 /// Where an entry is listed: under LRU all are in the first; under S3-FIFO that is the small queue.
@@ -440,7 +441,7 @@ impl Store {
         &mut self,
         hash: u64,
         key: &[u8],
-        value: (Form, &[u8]),
+        value: (Form, Text<'_>),
         version: Version,
         lifetime: Lifetime,
     ) -> Ref {
@@ -512,12 +513,18 @@ impl Store {
 
     /// Adds an entry of a snapshot at the newest end of the list that its recency names. [`Store::finish_restore`] makes the lists
     /// what the policy wants.
-    pub(crate) fn restore(&mut self, hash: u64, from: &SnapshotEntry<'_>, form: Form, levels: &mut Levels) -> Ref {
+    pub(crate) fn restore(
+        &mut self,
+        hash: u64,
+        from: &SnapshotEntry<'_>,
+        value: (Form, Text<'_>),
+        levels: &mut Levels,
+    ) -> Ref {
         let level = from.recency.min(SnapshotEntry::HOTTEST);
         let flags = self.parity | if from.is_pinned { PINNED } else { 0 };
         let entry = self.entries.create(
             (from.database, from.key),
-            (form, from.value),
+            value,
             from.version,
             from.expires_at_ms,
             flags,
@@ -560,7 +567,7 @@ impl Store {
         &mut self,
         hash: u64,
         entry: Ref,
-        value: (Form, &[u8]),
+        value: (Form, Text<'_>),
         version: Version,
         Lifetime {
             expires_at_ms,
@@ -617,9 +624,9 @@ impl Store {
         } else {
             let view = self.entries.view(entry);
             let (key, value) = (self.entries.key(entry).to_vec(), view.value.to_vec());
-            // A tree's cell has room for an expiry.
+            // The cell of a tree or of pages has room for an expiry.
             let form = if view.is_collection { Form::Packed } else { Form::String };
-            self.recreate(hash, entry, &key, (form, &value), version, expires_at_ms)
+            self.recreate(hash, entry, &key, (form, Text::Flat(&value)), version, expires_at_ms)
         };
         self.set_pinned(entry, lifetime.is_pinned);
         self.add_to_census(entry);
@@ -959,6 +966,12 @@ impl Store {
                         bytes += image.key.len() + image.value.len();
                         visit(image);
                     }
+                    (image, Some(Shared::String(pages))) if pages.len() <= SLICE_BYTES => {
+                        let value = &mut Vec::new();
+                        let (part, _) = Part::of_string(pages, 0, value);
+                        bytes += image.key.len() + value.len();
+                        visit(SnapshotEntry { value, part, ..image });
+                    }
                     (image, tree) => snapshot.defer(&image, tree, &self.entries.scrap),
                 }
                 self.entries.header_mut(entry).set(PARITY, self.parity != 0);
@@ -991,22 +1004,28 @@ impl Store {
         }
     }
 
-    /// An entry for a snapshot. The elements of a tree come beside it, and not as its value.
+    /// An entry for a snapshot. The elements of a tree and the pages of a string come beside it, and not as its value.
     #[inline]
-    fn image_of(&self, entry: Ref) -> (SnapshotEntry<'_>, Option<Elements<'_>>) {
+    fn image_of(&self, entry: Ref) -> (SnapshotEntry<'_>, Option<Shared<'_>>) {
         let view = self.entries.view(entry);
         let elements = view.is_collection.then(|| self.elements(entry)).flatten();
         let image = SnapshotEntry {
             database: self.entries.database(entry),
             key: self.entries.key(entry),
-            value: elements.map_or(view.value, |elements| elements.packed().unwrap_or_default()),
+            value: elements.map_or(view.value.flat(), Elements::packed).unwrap_or_default(),
             part: elements.map(|elements| Part::whole(elements.kind())),
             version: view.version,
             expires_at_ms: view.expires_at_ms,
             is_pinned: view.is_pinned(),
             recency: self.recency(view.flags, self.list_of(entry)),
         };
-        (image, elements.filter(|elements| elements.packed().is_none()))
+        let shared = match view.value {
+            Text::Paged(pages) => Some(Shared::String(pages)),
+            Text::Flat(_) => elements
+                .filter(|elements| elements.packed().is_none())
+                .map(Shared::Tree),
+        };
+        (image, shared)
     }
 
     fn recency(&self, flags: u8, list: usize) -> u8 {
@@ -1026,7 +1045,7 @@ impl Store {
         hash: u64,
         old: Ref,
         key: &[u8],
-        value: (Form, &[u8]),
+        value: (Form, Text<'_>),
         version: Version,
         expires_at_ms: u64,
     ) -> Ref {

@@ -129,6 +129,9 @@ impl Remembered {
     }
 
     fn of(change: &Change<'_>) -> Self {
+        let mut bytes = Vec::with_capacity(change.key.len() + change.value.len());
+        bytes.extend_from_slice(change.key);
+        change.value.read(0..change.value.len(), &mut bytes);
         Self {
             kind: change.kind,
             database: change.database,
@@ -136,7 +139,7 @@ impl Remembered {
             expires_at_ms: change.expires_at_ms,
             continues: change.continues,
             key_len: change.key.len() as u32,
-            bytes: [change.key, change.value].concat().into(),
+            bytes: bytes.into(),
         }
     }
 

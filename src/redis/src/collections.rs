@@ -27,6 +27,7 @@ pub(crate) mod stream;
 pub(crate) mod waiting;
 pub(crate) mod zset;
 
+use std::borrow::Cow;
 use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
@@ -56,11 +57,11 @@ pub type Element<'a> = (&'a [u8], &'a [u8]);
 
 /// What a key holds.
 #[derive(Debug, Clone, Copy)]
-pub enum Held<'a> {
+pub enum Held {
     /// Nothing.
     Absent,
-    /// A string.
-    String(&'a [u8]),
+    /// A string of so many bytes.
+    String(usize),
     /// A collection with so many stored elements.
     Collection(Kind, u64),
 }
@@ -81,7 +82,10 @@ pub enum Access {
 /// An error is the text of a Redis error reply.
 pub trait Keyspace {
     /// What a key holds.
-    fn held(&self, key: usize) -> Held<'_>;
+    fn held(&self, key: usize) -> Held;
+
+    /// The bytes of a range in a key's string, as far as it has them.
+    fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]>;
 
     /// What a key counts against its shard's budget, and whether it is stored in one piece.
     fn footprint(&self, key: usize) -> (u64, bool);
@@ -225,9 +229,22 @@ impl<'a> Call<'a> {
         )
     }
 
-    fn held(&self, key: usize) -> Held<'_> {
+    fn held(&self, key: usize) -> Held {
         self.spend(VISIT_WORK);
         self.keys.get().held(self.place(key))
+    }
+
+    /// The length of a key that must be a string, or absent.
+    fn string_len(&self, key: usize) -> Result<Option<usize>, Error> {
+        match self.held(key) {
+            Held::Absent => Ok(None),
+            Held::String(len) => Ok(Some(len)),
+            Held::Collection(..) => Err(Error::WRONG_TYPE),
+        }
+    }
+
+    fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]> {
+        self.keys.get().read(self.place(key), range)
     }
 
     /// The stored elements of a key that must be of this kind, or absent.
@@ -487,8 +504,12 @@ fn timeout(argument: &[u8]) -> Result<Option<Duration>, Error> {
 pub(crate) struct NoKeys;
 
 impl Keyspace for NoKeys {
-    fn held(&self, _: usize) -> Held<'_> {
+    fn held(&self, _: usize) -> Held {
         Held::Absent
+    }
+
+    fn read(&self, _: usize, _: Range<usize>) -> Cow<'_, [u8]> {
+        Cow::default()
     }
 
     fn footprint(&self, _: usize) -> (u64, bool) {

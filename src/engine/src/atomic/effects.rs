@@ -9,16 +9,19 @@
 //!            u32 length and units, u8 1 if the reply follows, [u32 length and reply]
 //! stage      u8 0 whole, 1 first part, 2 later part, 3 end, 4 abort; of a part: u16 slot, u16 databases
 //! unit       u32 length, effects
-//! effect     u8 kind (0 delete, 1 write, 2 write of expiry and pin alone, 3 collection), u8 database, u16 key length, key,
+//! effect     u8 kind (0 delete, 1 write, 2 write of expiry and pin alone, 3 collection, 4 patched string), u8 database,
+//!            u16 key length, key,
 //!            unless a delete: u64 expires_at_ms, u8 1 if pinned
 //!            if a write:      u32 leading and u32 trailing bytes of the old value that stay, u32 length and the bytes between them
 //!            if a collection: u8 its kind, u8 what it begins as (0 empty, 1 the key's own, 2 that of a database and key that follow as
 //!                             above), varints of its elements and their bytes at the end, and of what it adds to the key's cost,
 //!                             u32 length and edits (`crate::collection`)
+//!            if patched:      what it begins as, likewise; u32 length and patches (`crate::collection::pages`). From format 8 on
 //! ```
 
 use crate::codec::{Reader, put_at};
 use crate::collection::element::{put_varint, take_varint};
+use crate::collection::pages::are_patches;
 use crate::collection::{LAST_KIND, Size, are_edits};
 use crate::config::{DATABASES, MAX_VALUE_BYTES};
 
@@ -29,6 +32,7 @@ const DELETE: u8 = 0;
 const WRITE: u8 = 1;
 const RETIME: u8 = 2;
 const COLLECTION: u8 = 3;
+const PATCHED: u8 = 4;
 
 /// What an operation takes beside its units and its reply.
 pub(super) const HEAD_LEN: usize = 30;
@@ -82,7 +86,7 @@ pub struct Effects<'a> {
     bytes: &'a [u8],
     pub(crate) units: u16,
     changes: u32,
-    /// Some key takes the collection of another.
+    /// Some key takes the collection or the long string of another.
     pub(crate) has_copies: bool,
     pub(crate) reply: Option<&'a [u8]>,
 }
@@ -109,6 +113,8 @@ pub(crate) enum NewValue<'a> {
     /// What stays of the old value, and what comes between.
     String(Unchanged, &'a [u8]),
     Collection(Rework<'a>),
+    /// The string that a long one begins as, and its patches.
+    Patched(Origin<(u8, &'a [u8])>, &'a [u8]),
 }
 
 /// How many leading and trailing bytes of a value are those of an earlier one.
@@ -139,7 +145,7 @@ pub(crate) struct Rework<'a> {
     pub(crate) edits: &'a [u8],
 }
 
-/// The collection that edits begin with, as it was before their unit.
+/// The collection that edits begin with, or the string that patches do, as it was before their unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin<K> {
     Empty,
@@ -239,10 +245,13 @@ impl<'a> Effects<'a> {
             let mut unit = Reader::new(counted(&mut rest)?);
             count += 1;
             while unit.remaining() > 0 {
-                if let Some(rework) = Effect::decode(&mut unit)?.rework() {
-                    are_edits(rework.edits).then_some(())?;
-                    has_copies |= matches!(rework.origin, Origin::Other(_));
+                let effect = Effect::decode(&mut unit)?;
+                match effect.entry.map(|entry| entry.value) {
+                    Some(NewValue::Collection(rework)) => are_edits(rework.edits).then_some(())?,
+                    Some(NewValue::Patched(_, patches)) => (is_staged && are_patches(patches)).then_some(())?,
+                    _ => {}
                 }
+                has_copies |= effect.source().is_some();
                 changes += 1;
             }
         }
@@ -260,19 +269,16 @@ impl<'a> Effects<'a> {
 }
 
 impl<'a> Effect<'a> {
-    pub(crate) fn rework(&self) -> Option<Rework<'a>> {
-        match self.entry?.value {
-            NewValue::Collection(rework) => Some(rework),
-            NewValue::Same | NewValue::String(..) => None,
-        }
-    }
-
-    /// The database and the key of the collection that it copies.
+    /// The database and the key of the collection or the string that it copies.
     #[inline]
     pub(crate) fn source(&self) -> Option<(u8, &'a [u8])> {
-        match self.rework()?.origin {
-            Origin::Other(name) => Some(name),
-            Origin::Empty | Origin::Own => None,
+        match self.entry?.value {
+            NewValue::Collection(Rework {
+                origin: Origin::Other(name),
+                ..
+            })
+            | NewValue::Patched(Origin::Other(name), _) => Some(name),
+            _ => None,
         }
     }
 
@@ -282,6 +288,7 @@ impl<'a> Effect<'a> {
             NewValue::Same => RETIME,
             NewValue::String(..) => WRITE,
             NewValue::Collection(_) => COLLECTION,
+            NewValue::Patched(..) => PATCHED,
         }));
         put_name(out, (self.database, self.key));
         let Some(entry) = self.entry else { return };
@@ -296,12 +303,16 @@ impl<'a> Effect<'a> {
                 put_counted(out, middle);
             }
             NewValue::Collection(rework) => rework.encode(out),
+            NewValue::Patched(origin, patches) => {
+                origin.encode(out);
+                put_counted(out, patches);
+            }
         }
     }
 
     #[inline]
     fn decode(reader: &mut Reader<'a>) -> Option<Self> {
-        let kind = reader.u8().filter(|kind| *kind <= COLLECTION)?;
+        let kind = reader.u8().filter(|kind| *kind <= PATCHED)?;
         let (database, key) = name(reader)?;
         let mut entry = None;
         if kind != DELETE {
@@ -313,6 +324,7 @@ impl<'a> Effect<'a> {
                     fits.then_some(NewValue::String(Unchanged { front, back }, middle))?
                 }
                 COLLECTION => NewValue::Collection(Rework::decode(reader)?),
+                PATCHED => NewValue::Patched(Origin::decode(reader)?, counted(reader)?),
                 _ => NewValue::Same,
             };
             entry = Some(NewEntry {
@@ -325,17 +337,34 @@ impl<'a> Effect<'a> {
     }
 }
 
-impl<'a> Rework<'a> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.kind);
-        match self.origin {
-            Origin::Empty => out.push(0),
-            Origin::Own => out.push(1),
-            Origin::Other(name) => {
+impl<'a> Origin<(u8, &'a [u8])> {
+    #[inline]
+    fn encode(self, out: &mut Vec<u8>) {
+        match self {
+            Self::Empty => out.push(0),
+            Self::Own => out.push(1),
+            Self::Other(name) => {
                 out.push(2);
                 put_name(out, name);
             }
         }
+    }
+
+    #[inline]
+    fn decode(reader: &mut Reader<'a>) -> Option<Self> {
+        match reader.u8()? {
+            0 => Some(Self::Empty),
+            1 => Some(Self::Own),
+            2 => name(reader).map(Self::Other),
+            _ => None,
+        }
+    }
+}
+
+impl<'a> Rework<'a> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.kind);
+        self.origin.encode(out);
         for number in [self.size.count, self.size.bytes, self.added_cost] {
             put_varint(out, number);
         }
@@ -345,12 +374,7 @@ impl<'a> Rework<'a> {
     #[inline]
     fn decode(reader: &mut Reader<'a>) -> Option<Self> {
         let kind = reader.u8().filter(|kind| (1..=LAST_KIND).contains(kind))?;
-        let origin = match reader.u8()? {
-            0 => Origin::Empty,
-            1 => Origin::Own,
-            2 => Origin::Other(name(reader)?),
-            _ => return None,
-        };
+        let origin = Origin::decode(reader)?;
         // No shard holds more, and sums of such numbers do not overflow.
         let mut number = || reader.with(take_varint).filter(|number| *number < 1 << 40);
         let (count, bytes, added_cost) = (number()?, number()?, number()?);

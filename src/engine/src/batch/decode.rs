@@ -82,6 +82,7 @@ pub struct Spare(Vec<Operation<'static>>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch<'a> {
     time_ms: u64,
+    has_page_edits: bool,
     operations: Vec<Operation<'a>>,
 }
 
@@ -98,12 +99,13 @@ impl<'a> Batch<'a> {
         }
         let truncated = BatchError::Truncated { offset: 0 };
         let mut reader = Reader::new(bytes);
-        match reader.u8().ok_or(truncated)? {
-            format::FIRST..=format::NEWEST => {}
+        let version = match reader.u8().ok_or(truncated)? {
+            version @ format::FIRST..=format::NEWEST => version,
             found => return Err(BatchError::UnsupportedVersion { found }),
-        }
+        };
         let reserved = reader.take(3).ok_or(truncated)?;
-        if reserved != [0; 3] {
+        let has_page_edits = reserved[0] == 1 && format::supports(version, format::Feature::LongValues);
+        if reserved != [has_page_edits.into(), 0, 0] {
             return Err(BatchError::InvalidField {
                 field: "reserved bytes",
                 offset: 0,
@@ -143,6 +145,7 @@ impl<'a> Batch<'a> {
         }
         Ok(Self {
             time_ms,
+            has_page_edits,
             operations: decoded,
         })
     }
@@ -160,6 +163,11 @@ impl<'a> Batch<'a> {
     /// The leader's time stamp, in Unix milliseconds.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
+    }
+
+    /// Whether it is [marked](super::BatchWriter::mark_page_edits) to edit strings page by page.
+    pub const fn has_page_edits(&self) -> bool {
+        self.has_page_edits
     }
 
     /// How many operations it holds.

@@ -101,6 +101,17 @@ impl Tree {
         Self::above(leaves(run, order))
     }
 
+    /// A list with a leaf for each of these values.
+    pub(super) fn of_values<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
+        let mut run = Vec::new();
+        let leaf = |value| {
+            run.clear();
+            element::put(&mut run, (&[], value));
+            Self::leaf(&run, Sum::of(&run, Order::Position))
+        };
+        Self::above(values.map(leaf).collect())
+    }
+
     /// The bytes of its elements.
     pub(crate) const fn len_bytes(&self) -> u64 {
         self.sum.bytes
@@ -232,7 +243,7 @@ impl Tree {
         }
     }
 
-    fn is_shared(&self) -> bool {
+    pub(super) fn is_shared(&self) -> bool {
         match &self.node {
             Node::Leaf(run) => Arc::strong_count(run) > 1,
             Node::Branch(children) => Arc::strong_count(children) > 1,

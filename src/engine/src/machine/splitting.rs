@@ -126,7 +126,7 @@ impl Machine {
                             kind: ChangeKind::Delete,
                             database,
                             key,
-                            value: &[],
+                            value: crate::Text::EMPTY,
                             version,
                             expires_at_ms: 0,
                             continues: false,

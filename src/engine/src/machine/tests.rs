@@ -88,7 +88,10 @@ fn a_retried_incr_counts_once_and_takes_no_position() {
         &[numbered(incr, 2), Operation::ExpireSession { session: 1 }],
     );
     assert_eq!(replies, [Reply::SessionExpired, Reply::SessionEnded]);
-    assert_eq!(machine.shard().peek(b"n").map(|entry| entry.value), Some(&b"10"[..]));
+    assert_eq!(
+        machine.shard().peek(b"n").and_then(|entry| entry.value.flat()),
+        Some(&b"10"[..])
+    );
     let replies = apply(&mut machine, 11, later, &[Operation::CloseSession { session: 1 }]);
     assert_eq!(replies, [Reply::SessionExpired]);
 }

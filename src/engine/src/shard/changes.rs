@@ -5,6 +5,7 @@
 
 use super::Shard;
 use crate::arena::Ref;
+use crate::collection::pages::Text;
 use crate::command::{Command, Outcome};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
@@ -36,7 +37,7 @@ pub struct Change<'a> {
     /// The key.
     pub key: &'a [u8],
     /// The value that the entry has now; empty when it is gone. Of a collection, only its kind.
-    pub value: &'a [u8],
+    pub value: Text<'a>,
     /// The version of the command. No two changes have the same.
     pub version: Version,
     /// As [`crate::EntryRef::expires_at_ms`]; 0 when the entry is gone.
@@ -91,10 +92,10 @@ impl Shard {
                 let view = entry.map(|entry| self.store.view(entry));
                 let (kind, value) = match (view, was) {
                     (None, Was::Absent) => return None,
-                    (None, _) => (ChangeKind::Delete, &[][..]),
+                    (None, _) => (ChangeKind::Delete, Text::EMPTY),
                     (Some(view), _) if !view.is_collection => (ChangeKind::Put, view.value),
-                    (Some(view), Was::Collection) => (ChangeKind::Edit, &view.value[..1]),
-                    (Some(view), _) => (ChangeKind::Create, &view.value[..1]),
+                    (Some(view), Was::Collection) => (ChangeKind::Edit, Text::Flat(&view.stored()[..1])),
+                    (Some(view), _) => (ChangeKind::Create, Text::Flat(&view.stored()[..1])),
                 };
                 Some(Change {
                     kind,
@@ -125,7 +126,7 @@ impl Shard {
             kind,
             database,
             key,
-            value: &[],
+            value: Text::EMPTY,
             version,
             expires_at_ms: 0,
             continues: false,
@@ -163,7 +164,7 @@ impl Shard {
                 if let (ChangeKind::Put, Some(entry)) = (kind, self.store.find(hash, key)) {
                     let view = self.store.view(entry);
                     let (kind, value) = if view.is_collection {
-                        (ChangeKind::Edit, &view.value[..1])
+                        (ChangeKind::Edit, Text::Flat(&view.stored()[..1]))
                     } else {
                         (kind, view.value)
                     };

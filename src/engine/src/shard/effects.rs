@@ -3,18 +3,24 @@
 
 use std::collections::VecDeque;
 
-use super::Shard;
 use super::changes::{Tell, Was, Written};
 use super::long::Saved;
 use super::undo::Stamp;
-use super::{MAX_EXPIRY_MS, view_digest};
+use super::{MAX_EXPIRY_MS, Shard};
 use crate::arena::Ref;
 use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Stage, Unchanged};
 use crate::atomic::{Answer, Effects};
 use crate::collection::Collection;
+use crate::collection::pages::{Pages, Text};
 use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
+
+/// What a key takes from another.
+enum Copied {
+    Collection(Collection),
+    String(Pages),
+}
 
 impl Shard {
     /// Applies a procedure's effects. Also returns whether all were applied. `None`: they belong to a long unit that is not open.
@@ -63,7 +69,10 @@ impl Shard {
                     .filter_map(|effect| effect.source())
                     .map(|(database, key)| {
                         let entry = self.store.find_in(database, self.hash_in(database, key), key)?;
-                        Some(self.store.elements(entry)?.to_owned())
+                        Some(match self.store.elements(entry) {
+                            Some(elements) => Copied::Collection(elements.to_owned()),
+                            None => Copied::String(self.store.view(entry).value.to_pages()),
+                        })
                     }),
             );
         }
@@ -110,7 +119,7 @@ impl Shard {
         &mut self,
         (hash, key, found): (u64, &[u8], Option<Ref>),
         new: NewEntry<'_>,
-        copy: Option<Collection>,
+        copy: Option<Copied>,
         version: Version,
     ) -> Option<()> {
         let lifetime = Lifetime {
@@ -120,23 +129,40 @@ impl Shard {
         match new.value {
             NewValue::Same => self.retime(hash, found?, Stamp { version, lifetime }),
             NewValue::String(Unchanged { front, back }, middle) => {
-                let joined;
+                let mut joined = Vec::new();
                 let value = if (front, back) == (0, 0) {
                     middle
                 } else {
                     let old = self.store.view(found?);
                     let old = (!old.is_collection && old.value.len() >= front.max(back)).then_some(old.value)?;
-                    joined = [&old[..front], middle, &old[old.len() - back..]].concat();
+                    joined.reserve_exact(front + middle.len() + back);
+                    old.read(0..front, &mut joined);
+                    joined.extend_from_slice(middle);
+                    old.read(old.len() - back..old.len(), &mut joined);
                     &joined
                 };
-                let old = found.map(|old| (old, self.store.cost(old), view_digest(hash, &self.store.view(old))));
-                self.store_entry(version, hash, old, key, value, lifetime);
+                self.store_string((hash, key, found), Text::Flat(value), Stamp { version, lifetime });
+            }
+            NewValue::Patched(origin, patches) => {
+                let mut pages = match (origin, copy) {
+                    (Origin::Empty, _) => Pages::new(&[]),
+                    (Origin::Own, _) => self
+                        .store
+                        .view(found.filter(|&old| !self.store.is_collection(old))?)
+                        .value
+                        .to_pages(),
+                    (Origin::Other(_), Some(Copied::String(pages))) => pages,
+                    (Origin::Other(_), _) => return None,
+                };
+                pages.patch(patches);
+                self.store_string((hash, key, found), pages.text(), Stamp { version, lifetime });
             }
             NewValue::Collection(rework) => {
-                let base = match rework.origin {
-                    Origin::Empty => Some(self.store.new_collection(rework.kind)),
-                    Origin::Own => self.store.view(found?).is_collection.then_some(None)?,
-                    Origin::Other(_) => Some(copy?),
+                let base = match (rework.origin, copy) {
+                    (Origin::Empty, _) => Some(self.store.new_collection(rework.kind)),
+                    (Origin::Own, _) => self.store.view(found?).is_collection.then_some(None)?,
+                    (Origin::Other(_), Some(Copied::Collection(collection))) => Some(collection),
+                    (Origin::Other(_), _) => return None,
                 };
                 self.store_collection((hash, key, found), (base, rework.edits), version, lifetime);
             }

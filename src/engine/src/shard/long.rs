@@ -273,7 +273,7 @@ impl Shard {
                         key,
                         version: entry.map_or(version, |entry| self.store.version(entry)),
                         was: match earlier.old {
-                            Old::Whole(Form::String, _) => Was::String,
+                            Old::Whole(Form::String, _) | Old::Paged { .. } => Was::String,
                             Old::Whole(..) => Was::Collection,
                             _ => Was::Absent,
                         },

@@ -6,6 +6,7 @@ use super::Shard;
 use super::undo::Stamp;
 use crate::arena::Ref;
 use crate::collection::element::Bookmark;
+use crate::collection::pages::Text;
 use crate::collection::{Collection, Elements};
 use crate::command::Victim;
 use crate::version::Version;
@@ -51,7 +52,7 @@ pub enum Held<'a> {
     /// Nothing.
     Absent,
     /// A string.
-    String(&'a [u8]),
+    String(Text<'a>),
     /// A collection.
     Collection(Elements<'a>),
 }

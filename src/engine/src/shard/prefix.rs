@@ -32,7 +32,7 @@ impl Shard {
                 kind: ChangeKind::Delete,
                 database: self.store.database,
                 key: self.store.key(entry),
-                value: &[],
+                value: crate::Text::EMPTY,
                 version,
                 expires_at_ms: 0,
                 continues: false,

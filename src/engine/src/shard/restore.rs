@@ -2,7 +2,8 @@
 
 use super::{GROUP, MAX_EXPIRY_MS, Shard, valid_key};
 use crate::arena::Ref;
-use crate::collection::{Collection, LAST_KIND, element};
+use crate::collection::pages::{FLAT_BYTES, Pages, StringLoader, Text};
+use crate::collection::{Collection, LAST_KIND, STRING, element};
 use crate::config::{DATABASES, ShardConfig};
 use crate::digest;
 use crate::entry::Form;
@@ -19,6 +20,7 @@ pub struct Restore {
     head: SnapshotHead,
     /// The collection whose parts are coming.
     partial: Option<Collection>,
+    string: StringLoader,
 }
 
 /// A snapshot that does not add up. The shard it was to become is gone: fetch the snapshot again.
@@ -50,6 +52,7 @@ impl Shard {
             levels: [[List::EMPTY; LEVELS]; _],
             head,
             partial: None,
+            string: StringLoader::default(),
         }
     }
 }
@@ -85,7 +88,7 @@ impl Restore {
         let shard = &mut self.shard;
         let possible = valid_key(entry.key)
             && (entry.value.len() <= shard.config.max_value_bytes || entry.part.is_some())
-            && self.partial.is_some() == entry.part.is_some_and(|part| !part.is_first)
+            && Part::may_follow(entry.part, self.partial.is_some(), &self.string)
             && !entry.version.is_absent()
             && entry.version.index() <= shard.index
             && entry.expires_at_ms <= MAX_EXPIRY_MS
@@ -95,7 +98,15 @@ impl Restore {
             return Err(RestoreError::Entry);
         }
         match entry.part {
-            None => _ = self.add(hash, entry, Form::String),
+            None if entry.value.len() <= FLAT_BYTES => _ = self.add(hash, entry, (Form::String, entry.value.into())),
+            None => _ = self.add(hash, entry, (Form::String, Pages::hashed_whole(entry.value).text())),
+            Some(part) if part.kind == STRING => {
+                self.string.push(entry.value).ok_or(RestoreError::Entry)?;
+                if part.is_last {
+                    let pages = self.string.finish().ok_or(RestoreError::Entry)?;
+                    self.add(hash, entry, (Form::String, pages.text()));
+                }
+            }
             Some(part) => self.push_part(hash, entry, part)?,
         }
         Ok(())
@@ -109,11 +120,7 @@ impl Restore {
         collection.append(entry.value, self.shard.store.scrap());
         if part.is_last {
             let (value, tree) = collection.into_stored();
-            let whole = SnapshotEntry {
-                value: &value,
-                ..*entry
-            };
-            let added = self.add(hash, &whole, Form::of_collection(tree.is_some()));
+            let added = self.add(hash, entry, (Form::of_collection(tree.is_some()), Text::Flat(&value)));
             self.shard.store.attach(added, tree);
         } else {
             self.partial = Some(collection);
@@ -121,14 +128,14 @@ impl Restore {
         Ok(())
     }
 
-    /// Adds an entry whose value is in its stored form.
+    /// Adds an entry with this value in its stored form.
     #[inline]
-    fn add(&mut self, hash: u64, entry: &SnapshotEntry<'_>, form: Form) -> Ref {
+    fn add(&mut self, hash: u64, entry: &SnapshotEntry<'_>, value: (Form, Text<'_>)) -> Ref {
         let shard = &mut self.shard;
         let lifetime = digest::lifetime(entry.expires_at_ms, entry.is_pinned);
-        let digest = digest::entry(hash, entry.value, entry.version.get(), lifetime);
+        let digest = digest::stored(hash, value.1, entry.version.get(), lifetime);
         shard.digest = shard.digest.wrapping_add(digest);
-        shard.store.restore(hash, entry, form, &mut self.levels)
+        shard.store.restore(hash, entry, value, &mut self.levels)
     }
 
     /// The shard, once every entry was added.
@@ -139,6 +146,7 @@ impl Restore {
         let (shard, head) = (&mut self.shard, &self.head);
         shard.store.finish_restore(&self.levels);
         let complete = self.partial.is_none()
+            && !self.string.has_begun()
             && shard.store.len() == head.records
             && shard.store.used_bytes() == head.used_bytes
             && (shard.state_hash() == head.state_hash || active(Mutant::RangeNotInSnapshot));

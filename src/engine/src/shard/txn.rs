@@ -15,10 +15,11 @@ use generation_proto::txn::Abort;
 use self::draft::{Draft, Row, Value};
 use super::rules::{Delta, numbers};
 use super::undo::Stamp;
-use super::{Change, ChangeKind, Shard, Tell, view_digest};
+use super::{Change, ChangeKind, Shard, Tell};
 use crate::atomic::effects::Origin;
 use crate::atomic::{Answer, Bounds, Effects, StepOutcome, Txn};
 use crate::collection::Collection;
+use crate::collection::pages::Text;
 use crate::command::Victim;
 use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
@@ -156,10 +157,11 @@ impl Shard {
             self.store.database = row.database;
             let kind = self.commit_row(row, row.changed, copies.remove(&row.changed));
             let value = match row.entry.as_ref().map(|entry| &entry.value) {
-                None => &[][..],
-                Some(Value::Stored) => self.peek(row.key).map_or(&[][..], |entry| entry.value),
-                Some(Value::String(string, _)) => string,
-                Some(Value::Collection(contents)) => std::slice::from_ref(&contents.kind),
+                None => Text::EMPTY,
+                Some(Value::Stored) => self.peek(row.key).map_or(Text::EMPTY, |entry| entry.value),
+                Some(Value::String(string, _)) => Text::Flat(string),
+                Some(Value::Patched(patched)) => patched.pages.text(),
+                Some(Value::Collection(contents)) => Text::Flat(std::slice::from_ref(&contents.kind)),
             };
             tell(Change {
                 kind,
@@ -208,8 +210,10 @@ impl Shard {
         match &entry.value {
             Value::Stored => _ = self.touch(version, hash, key, entry.expires_at_ms),
             Value::String(string, _) => {
-                let old = found.map(|old| (old, self.store.cost(old), view_digest(hash, &self.store.view(old))));
-                self.store_entry(version, hash, old, key, string, lifetime);
+                self.store_string((hash, key, found), Text::Flat(string), Stamp { version, lifetime })
+            }
+            Value::Patched(patched) => {
+                self.store_string((hash, key, found), patched.pages.text(), Stamp { version, lifetime })
             }
             Value::Collection(contents) if contents.origin == Origin::Own && contents.edits.is_empty() => {
                 let found = found.expect("invariant: the draft has found it");

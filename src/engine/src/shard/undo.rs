@@ -1,10 +1,11 @@
 //! What entries were before they were changed, so that the changes can be taken back.
 //!
-//! A string is copied. An edit of a collection is kept as the splice that reverses it, and a large collection that is replaced or
+//! A short string is copied, and a long one keeps its old pages. An edit of a collection is kept as the splice that reverses it, and a large collection that is replaced or
 //! loses many elements keeps its old root.
 
 use super::{Shard, view_digest};
 use crate::arena::Ref;
+use crate::collection::pages::{Pages, Text};
 use crate::collection::{Collection, Scrap, Tree};
 use crate::digest;
 use crate::entries::View;
@@ -42,6 +43,11 @@ pub(super) enum Old {
     Absent,
     /// The record's bytes, in their stored form.
     Whole(Form, Option<Box<Tree>>),
+    /// A long string, of which `own_bytes` are not shared with the one that has replaced it.
+    Paged {
+        pages: Box<Pages>,
+        own_bytes: u32,
+    },
     /// The value that it has.
     Retimed,
     /// The collection that it has, or an empty one, with the record's bytes in the place of `added` elements.
@@ -77,7 +83,7 @@ pub(super) struct Earlier<'a> {
 pub(crate) struct Undo {
     records: Vec<Record>,
     bytes: Vec<u8>,
-    /// The bytes of the trees that it holds.
+    /// The bytes of the trees and the pages that it holds.
     tree_bytes: u64,
 }
 
@@ -112,8 +118,10 @@ impl Undo {
     /// Adds a record, and returns the buffer to which its bytes are to be appended.
     #[inline]
     pub(super) fn push(&mut self, (database, key): (u8, &[u8]), old: Old, stamp: Stamp) -> &mut Vec<u8> {
-        if let Old::Whole(_, Some(tree)) = &old {
-            self.tree_bytes += tree.len_bytes();
+        match &old {
+            Old::Whole(_, Some(tree)) => self.tree_bytes += tree.len_bytes(),
+            Old::Paged { own_bytes, .. } => self.tree_bytes += u64::from(*own_bytes),
+            _ => {}
         }
         self.records.push(Record {
             old,
@@ -129,7 +137,11 @@ impl Undo {
     /// Adds all of an entry.
     #[inline]
     pub(super) fn push_entry(&mut self, store: &Store, entry: Ref) {
-        let view = store.view(entry);
+        let (view, name) = (store.view(entry), (store.database_of(entry), store.key(entry)));
+        let value = match view.value {
+            Text::Flat(value) => value,
+            Text::Paged(pages) => return self.push_pages(name, pages.clone(), Stamp::of(&view)),
+        };
         let tree = view.is_collection.then(|| store.tree(entry)).flatten();
         let form = if view.is_collection {
             Form::of_collection(tree.is_some())
@@ -137,8 +149,22 @@ impl Undo {
             Form::String
         };
         let old = Old::Whole(form, tree.cloned().map(Box::new));
-        let name = (store.database_of(entry), store.key(entry));
-        self.push(name, old, Stamp::of(&view)).extend_from_slice(view.value);
+        self.push(name, old, Stamp::of(&view)).extend_from_slice(value);
+    }
+
+    /// Adds all of a long string.
+    pub(super) fn push_pages(&mut self, name: (u8, &[u8]), pages: Pages, stamp: Stamp) {
+        let (own_bytes, pages) = (pages.len() as u32, Box::new(pages));
+        self.push(name, Old::Paged { pages, own_bytes }, stamp);
+    }
+
+    /// Counts the last record, if that is a long string, only for what it does not share with the `next`.
+    pub(super) fn share_last(&mut self, next: &Pages) {
+        if let Some(Old::Paged { pages, own_bytes }) = self.records.last_mut().map(|record| &mut record.old) {
+            let apart = pages.apart_from(next).min((*own_bytes).into());
+            self.tree_bytes -= u64::from(*own_bytes) - apart;
+            *own_bytes = apart as u32;
+        }
     }
 
     /// Adds all of a collection that is outside the store.
@@ -157,9 +183,16 @@ impl Undo {
             return self.records.truncate(len);
         }
         for record in self.records.drain(len..) {
-            if let Old::Whole(_, Some(tree)) = record.old {
-                self.tree_bytes -= tree.len_bytes();
-                scrap.free_later(*tree);
+            match record.old {
+                Old::Whole(_, Some(tree)) => {
+                    self.tree_bytes -= tree.len_bytes();
+                    scrap.free_later(*tree);
+                }
+                Old::Paged { pages, own_bytes } => {
+                    self.tree_bytes -= u64::from(own_bytes);
+                    pages.free(own_bytes.into(), scrap);
+                }
+                _ => {}
             }
         }
     }
@@ -232,10 +265,14 @@ impl Shard {
                 Old::Whole(Form::String, _) => {
                     _ = shard.put_stored(
                         (hash, key, old),
-                        (Form::String, bytes),
+                        (Form::String, Text::Flat(bytes)),
                         shard.cost(key.len(), bytes.len()),
                         stamp,
                     );
+                }
+                Old::Paged { pages, .. } => {
+                    let cost = shard.cost(key.len(), pages.len());
+                    shard.put_stored((hash, key, old), (Form::String, pages.text()), cost, stamp);
                 }
                 Old::Whole(_, tree) => {
                     let collection = Collection::of_stored(bytes, tree.as_deref().cloned());
@@ -269,22 +306,23 @@ impl Shard {
     ) -> Ref {
         let (cost, mut description) = (collection.elements().size().cost(place.1.len()), [0; _]);
         let form = Form::of_collection(collection.tree().is_some());
-        let entry = self.put_stored(place, (form, collection.stored(&mut description)), cost, stamp);
+        let entry = self.put_stored(place, (form, collection.stored(&mut description).into()), cost, stamp);
         self.store.attach_collection(entry, collection);
         self.note_changed_collection(place.0);
         entry
     }
 
+    /// [`Shard::put_collection`] for any value in its stored form.
     #[inline]
-    fn put_stored(
+    pub(super) fn put_stored(
         &mut self,
         (hash, key, old): (u64, &[u8], Option<(Ref, u64)>),
-        value: (Form, &[u8]),
+        value: (Form, Text<'_>),
         cost: u64,
         Stamp { version, lifetime }: Stamp,
     ) -> Ref {
         let lasts = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
-        let digest = digest::entry(hash, value.1, version.get(), lasts);
+        let digest = digest::stored(hash, value.1, version.get(), lasts);
         self.digest = self.digest.wrapping_add(digest);
         match old {
             Some((old, old_cost)) => self

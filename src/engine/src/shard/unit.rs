@@ -45,6 +45,9 @@ pub enum UnitLimit {
     /// An element is too long.
     #[error("an element may have {} MiB", crate::collection::element::MAX_ELEMENT_BYTES >> 20)]
     Element,
+    /// A string is too long for the cluster's format.
+    #[error("a string of 16 MiB or more cannot be copied until every node has been upgraded")]
+    String,
 }
 
 /// A point in a log entry that a shard can return to.
@@ -65,6 +68,8 @@ enum Source {
     String(Unchanged),
     /// By its edits.
     Collection(Origin<Name>),
+    /// A long string, by its patches.
+    Patched(Origin<Name>),
 }
 
 /// A key that the unit has written.
@@ -76,6 +81,7 @@ struct Touched {
     before: Option<(Version, u64, bool)>,
     was: Was,
     source: Source,
+    /// The edits of a collection, or the patches of a long string.
     edits: Vec<u8>,
 }
 
@@ -175,7 +181,13 @@ impl Unit {
     /// Those keys, each with its edits if it is a collection. An edit holds the elements that it adds as they are.
     pub fn writes(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let each = self.touched.iter();
-        each.map(|touched| (&self.names[touched.name.1.clone()], &touched.edits[..]))
+        each.map(|touched| {
+            let is_collection = matches!(touched.source, Source::Collection(_));
+            (
+                &self.names[touched.name.1.clone()],
+                if is_collection { &touched.edits[..] } else { &[] },
+            )
+        })
     }
 
     /// What it has met so far.

@@ -18,7 +18,8 @@
 //!    0  u16   key length
 //!    2  u24   value length
 //!    5  u8    0 for a string. From format 6, for a part of a collection: its kind, plus 64 unless it is the first part and 128 unless
-//!             it is the last. The value is then a run of its elements (`crate::collection`)
+//!             it is the last. The value is then a run of its elements (`crate::collection`). From format 8, kind 6 is a
+//!             string that has the digest of its pages, and the value is some of its bytes
 //!    6  u64   version
 //!   14  u64   expires_at_ms, 0 = never
 //!   22  u8    bits 0-2 recency, 0 (cold) to 7; bit 3 pinned; bits 4-7 database

@@ -16,7 +16,7 @@ impl Store {
     pub(crate) fn elements(&self, entry: Ref) -> Option<Elements<'_>> {
         let view = self.entries.view(entry);
         view.is_collection
-            .then(|| Elements::of_stored(view.value, self.entries.tree(entry)))
+            .then(|| Elements::of_stored(view.stored(), self.entries.tree(entry)))
     }
 
     /// The tree of an entry that has one.
@@ -35,9 +35,9 @@ impl Store {
         self.preserve(entry);
         let Some(tree) = self.entries.take_tree(entry) else {
             let buffer = std::mem::take(&mut self.entries.scrap.buffer);
-            return Collection::packed_in(self.entries.view(entry).value, buffer);
+            return Collection::packed_in(self.entries.view(entry).stored(), buffer);
         };
-        Collection::of_stored(self.entries.view(entry).value, Some(tree))
+        Collection::of_stored(self.entries.view(entry).stored(), Some(tree))
     }
 
     /// Gives an entry the tree that its value describes.

@@ -542,7 +542,7 @@ fn extreme_sizes() {
         leader
             .shard
             .peek(b"l")
-            .is_some_and(|entry| entry.value == longest_value)
+            .is_some_and(|entry| entry.value == &longest_value)
     );
     assert_eq!(leader.shard.peek(b"k").map(|entry| entry.value.len()), Some(0));
     leader.shard.check();

@@ -511,7 +511,10 @@ impl Pair {
         let shard = &self.shard;
         let next = shard.scan(self.cursor, b"k", entries, bytes, usize::MAX, |key, entry| {
             let record = model.live(key).expect("a scan returns what is there");
-            assert_eq!((entry.value, entry.version), (record.value.as_slice(), record.version));
+            assert_eq!(
+                (entry.value, entry.version),
+                (record.value.as_slice().into(), record.version)
+            );
             let hash = shard.hash(key);
             assert!(hash >= previous, "a scan goes in hash order");
             previous = hash;

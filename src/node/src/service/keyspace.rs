@@ -1,5 +1,6 @@
 //! Shows the keys of one command to its function (`generation_redis::procedure::Keyspace`), on a shard. The caller has admitted them.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -117,14 +118,21 @@ impl<'a, 'k> Keys<'a, 'k> {
 }
 
 impl Keyspace for Keys<'_, '_> {
-    fn held(&self, key: usize) -> Held<'_> {
+    fn held(&self, key: usize) -> Held {
         match self.stored(key) {
             Stored::Absent => Held::Absent,
-            Stored::String(string) => Held::String(string),
+            Stored::String(string) => Held::String(string.len()),
             Stored::Collection(elements) => {
                 let kind = Kind::from_code(elements.kind()).expect("invariant: the protocol names every kind");
                 Held::Collection(kind, elements.size().count)
             }
+        }
+    }
+
+    fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]> {
+        match self.stored(key) {
+            Stored::String(string) => string.slice(range),
+            Stored::Absent | Stored::Collection(_) => Cow::default(),
         }
     }
 

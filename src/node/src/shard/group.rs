@@ -148,7 +148,9 @@ impl Group {
             shard,
             context: Rc::clone(context),
             wake: Rc::new(move || ready.mark(shard)),
-            proposer: Proposer::new(WRITE_TIMEOUT, context.linger.clone()).charging(context.shards.charge_batches()),
+            proposer: Proposer::new(WRITE_TIMEOUT, context.linger.clone())
+                .charging(context.shards.charge_batches())
+                .following(Rc::clone(&context.agreement)),
             gate: Gate::default(),
             redirector: Redirector::new(shard, Rc::clone(context)),
             reads: ReadQueue::new(context.timeout),

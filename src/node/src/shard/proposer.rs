@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::Version;
 use generation_engine::batch::{Operation, PushError};
+use generation_engine::format::{self, Feature};
 use generation_engine::machine::Reply;
 use generation_env::types::memory::Charge;
 use generation_raft::replica::{Leader, Replica};
@@ -38,6 +39,7 @@ use super::entry::{self, expiry};
 use super::linger::{Linger, Wait};
 use super::timing::Landed;
 use super::writer::{Control, Landing, Page, Writer};
+use crate::cluster::agreement::Agreement;
 
 /// Entries of a shard in flight at once, unless one has left work behind.
 pub const PIPELINE: usize = 1;
@@ -124,6 +126,8 @@ pub struct Proposer<K> {
     answers: Answers<K>,
     /// The leader of the open entry.
     leader: Option<LeaderId>,
+    /// Has the format that its entries may use. Without it they use none but what their operations need.
+    agreement: Option<Rc<Agreement>>,
     procedures: Procedures,
     confirmation: Rc<Cell<Confirmation>>,
     linger: Linger,
@@ -148,6 +152,7 @@ impl<K> Proposer<K> {
             flights: Flights::new(timeout),
             answers: Answers::default(),
             leader: None,
+            agreement: None,
             procedures: Procedures::None,
             confirmation: Rc::default(),
             linger,
@@ -163,6 +168,12 @@ impl<K> Proposer<K> {
     /// Counts the entries that a new proposer batches on `charge`.
     pub(crate) fn charging(mut self, charge: Charge) -> Self {
         self.writer.count_on(charge);
+        self
+    }
+
+    /// Writes its entries in the format that the cluster has agreed on.
+    pub(crate) fn following(mut self, agreement: Rc<Agreement>) -> Self {
+        self.agreement = Some(agreement);
         self
     }
 
@@ -512,7 +523,16 @@ impl<K> Proposer<K> {
     fn begin(&mut self, cx: &Context<'_>, leader: LeaderId) {
         self.leader = Some(leader);
         let machine = cx.replica.machine();
-        machine.with(|machine| self.writer.open(machine, cx.now, cx.now_ms));
+        let format = self
+            .agreement
+            .as_ref()
+            .map_or(format::FIRST, |agreement| agreement.get().format);
+        machine.with(|machine| {
+            machine
+                .shard_mut()
+                .set_page_edits(format::supports(format, Feature::LongValues));
+            self.writer.open(machine, cx.now, cx.now_ms);
+        });
     }
 
     /// Proposes an entry without procedures.

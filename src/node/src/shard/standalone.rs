@@ -37,9 +37,11 @@ pub(crate) struct Standalone {
 
 impl Standalone {
     pub(crate) fn new(config: ShardConfig, sessions: SessionLimits) -> Self {
+        // Its only replica has the first id.
+        let mut machine = Machine::new(config, sessions, 2);
+        machine.shard_mut().set_page_edits(true);
         Self {
-            // Its only replica has the first id.
-            machine: Machine::new(config, sessions, 2),
+            machine,
             history: None,
             writer: Writer::new(LOCK_TIMEOUT),
             entries: 0,

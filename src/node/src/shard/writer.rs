@@ -245,8 +245,12 @@ impl<K> Writer<K> {
     /// Opens the next entry, stamped with `now_ms` unless shard time is ahead of that.
     pub(super) fn open(&mut self, machine: &mut Machine, now: Instant, now_ms: u64) {
         machine.open_entry(now_ms);
+        let mut batch = BatchWriter::within(self.entry_bytes);
+        if machine.shard().has_page_edits() {
+            batch.mark_page_edits();
+        }
         self.open = Some(Open {
-            batch: BatchWriter::within(self.entry_bytes),
+            batch,
             time_ms: machine.shard().shard_time_ms(),
             arrival: Arrival {
                 since: now,

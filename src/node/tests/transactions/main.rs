@@ -100,7 +100,12 @@ impl Replica {
         self.steps(then).results.iter().map(|result| result.outcome).collect()
     }
 
+    /// A string that is too short for pages.
     fn value(&self, key: &[u8]) -> Option<&[u8]> {
+        self.text(key).map(|text| text.flat().unwrap())
+    }
+
+    fn text(&self, key: &[u8]) -> Option<generation_engine::Text<'_>> {
         self.machine.shard().peek(key).map(|entry| entry.value)
     }
 
@@ -398,7 +403,7 @@ fn short_requests_cannot_copy_long_values_without_bound() {
         .map(|reply| *reply == Reply::Throttled)
         .collect();
     assert_eq!(throttled, [&[false; 7][..], &[true; 13], &[false]].concat());
-    assert_eq!(replica.value(A).unwrap().len(), (5 << 20) + 7);
+    assert_eq!(replica.text(A).unwrap().len(), (5 << 20) + 7);
     assert_ne!(replica.apply(&[append]), [Reply::Throttled]);
 }
 
@@ -501,7 +506,7 @@ fn making_room_spares_the_keys_of_the_transaction() {
             .into()
         });
         replica.apply(&evictions.chain([operation]).collect::<Vec<_>>());
-        assert!([A, B, C].iter().all(|key| replica.value(key).is_some()), "{policy:?}");
+        assert!([A, B, C].iter().all(|key| replica.text(key).is_some()), "{policy:?}");
     }
 }
 

@@ -75,7 +75,7 @@ impl Replica {
     }
 
     /// The value, the expiry and the pin of each key.
-    fn entries(&self) -> [Option<(&[u8], u64, bool)>; 3] {
+    fn entries(&self) -> [Option<(generation_engine::Text<'_>, u64, bool)>; 3] {
         let shard = self.machine.shard();
         [A, B, C].map(|key| {
             let entry = shard.peek(key)?;
@@ -288,7 +288,7 @@ fn an_append_logs_only_what_it_appends() {
     let procedure = replica.procedure(&[&[append, append]]);
     assert!(procedure.0.len_bytes() < 64);
     replica.apply(&[procedure.operation(None)]);
-    assert!(replica.value(A).unwrap().ends_with(b"xxyy"));
+    assert!(replica.text(A).unwrap().to_vec().ends_with(b"xxyy"));
 }
 
 #[test]
@@ -306,8 +306,9 @@ fn one_unit_spans_databases_and_watchers_see_all_of_it() {
     let puts = [(A, true), (A, true), (B, true), (C, false)]
         .map(|(key, continues)| (ChangeKind::Put, key.to_vec(), continues));
     assert_eq!(replica.changes, puts);
-    let in_three =
-        |shard: &mut generation_engine::Shard| [A, B, C].map(|key| shard.peek(key).map(|entry| entry.value[0]));
+    let in_three = |shard: &mut generation_engine::Shard| {
+        [A, B, C].map(|key| shard.peek(key).map(|entry| entry.value.slice(0..1)[0]))
+    };
     assert_eq!(
         replica.machine.shard_mut().in_database(3, in_three),
         [Some(3), None, Some(3)]

@@ -238,7 +238,7 @@ mod tests {
                 &Change {
                     kind: KINDS[index as usize % KINDS.len()],
                     key: b"key",
-                    value: &vec![index as u8; 200_000],
+                    value: vec![index as u8; 200_000].as_slice().into(),
                     version: Version::new(index, 0),
                     expires_at_ms: index,
                     continues: index.is_multiple_of(2),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::{BYTES_PER_WORK, Call, Held, Outcome, count, reply};
+use super::{BYTES_PER_WORK, Call, Outcome, count, reply};
 use crate::number::parse_i64;
 use crate::value::{Error, Value};
 use crate::word::integer;
@@ -11,16 +11,11 @@ use crate::word::integer;
 /// The bytes of a string that are read in one piece.
 const PIECE_BYTES: usize = 64 << 10;
 
+/// About what any write into a long string copies. Fields that are no further apart are written together.
+const JOINED_BYTES: usize = 4 << 10;
+
 /// What one operation of `BITFIELD` counts as, in Lua instructions.
 const FIELD_WORK: usize = 200;
-
-fn string<'s>(call: &'s Call<'_>, key: usize) -> Result<Option<&'s [u8]>, Error> {
-    match call.held(key) {
-        Held::Absent => Ok(None),
-        Held::String(string) => Ok(Some(string)),
-        Held::Collection(..) => Err(Error::WRONG_TYPE),
-    }
-}
 
 /// Reads the offset of a bit. After `#` it counts in fields of this width, if it has one.
 fn offset(text: &[u8], width: Option<u32>) -> Result<u64, Error> {
@@ -30,31 +25,46 @@ fn offset(text: &[u8], width: Option<u32>) -> Result<u64, Error> {
         .ok_or(Error::new("ERR bit offset is not an integer or out of range"))
 }
 
-fn byte_at(string: &[u8], bit: u64) -> u8 {
-    string.get((bit / 8) as usize).copied().unwrap_or(0)
+/// The byte of the first key's string that has a bit, if it is so long.
+fn byte_at(call: &Call<'_>, bit: u64) -> Option<u8> {
+    let at = (bit / 8) as usize;
+    call.read(0, at..at + 1).first().copied()
 }
 
 const fn mask(bit: u64) -> u8 {
     0x80 >> (bit % 8)
 }
 
-/// Writes into the first key's string, whose whole length that copies.
+/// Writes into the first key's string.
 fn write(call: &mut Call<'_>, at: usize, bytes: &[u8]) -> Result<(), Error> {
     call.check_len(at + bytes.len())?;
-    call.spend(string(call, 0)?.map_or(0, <[u8]>::len).max(at) / BYTES_PER_WORK);
+    let len = call.string_len(0)?.unwrap_or(0);
+    call.spend((len.min(JOINED_BYTES) + at.saturating_sub(len) + bytes.len()) / BYTES_PER_WORK);
     call.edit(|keys| keys.write(0, Some(at as u32), bytes))
+}
+
+/// Writes and drains the bytes that come before `end`, which are given backwards.
+fn write_reversed(call: &mut Call<'_>, end: usize, bytes: &mut Vec<u8>) -> Result<(), Error> {
+    if !bytes.is_empty() {
+        bytes.reverse();
+        write(call, end - bytes.len(), bytes)?;
+        bytes.clear();
+    }
+    Ok(())
 }
 
 pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
     let bit = offset(call.args.at(2), None)?;
-    count(byte_at(string(call, 0)?.unwrap_or_default(), bit) & mask(bit) != 0)
+    call.string_len(0)?;
+    count(byte_at(call, bit).unwrap_or(0) & mask(bit) != 0)
 }
 
 pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
     let bit = offset(call.args.at(2), None)?;
     let is_set = parse_i64(call.args.at(3)).filter(|value| matches!(value, 0 | 1));
     let is_set = is_set.ok_or(Error::new("ERR bit is not an integer or out of range"))? == 1;
-    let old = string(call, 0)?.unwrap_or_default().get((bit / 8) as usize).copied();
+    call.string_len(0)?;
+    let old = byte_at(call, bit);
     let new = old.unwrap_or(0) & !mask(bit) | if is_set { mask(bit) } else { 0 };
     if old != Some(new) {
         write(call, (bit / 8) as usize, &[new])?;
@@ -77,8 +87,8 @@ fn bounds(call: &Call<'_>, at: usize) -> Result<(i64, i64, u64), Error> {
 }
 
 /// The bits within such bounds. An end before the string means its first unit, as in Redis.
-fn bits((start, end, unit): (i64, i64, u64), string: &[u8]) -> Range<u64> {
-    let len = string.len() as u64 * 8 / unit;
+fn bits((start, end, unit): (i64, i64, u64), len_bytes: usize) -> Range<u64> {
+    let len = len_bytes as u64 * 8 / unit;
     let place = |index: i64| u64::try_from(index).unwrap_or_else(|_| len.saturating_sub(index.unsigned_abs()));
     place(start).min(len) * unit..(place(end) + 1).min(len) * unit
 }
@@ -95,7 +105,7 @@ fn within(
     let filled = |byte: &mut u8, inside: u8| *byte = *byte & inside | fill & !inside;
     for start in (first..end).step_by(PIECE_BYTES).take_while(|_| !bits.is_empty()) {
         call.pace()?;
-        let mut piece = string(call, 0)?.unwrap_or_default()[start..end.min(start + PIECE_BYTES)].to_vec();
+        let mut piece = call.read(0, start..end.min(start + PIECE_BYTES)).into_owned();
         call.spend_bytes(piece.len());
         if start == first {
             filled(&mut piece[0], u8::MAX >> (bits.start % 8));
@@ -111,11 +121,11 @@ fn within(
 }
 
 pub(crate) fn count_ones(call: &mut Call<'_>) -> Outcome {
-    let (bounds, string) = (bounds(call, 2)?, string(call, 0)?.unwrap_or_default());
+    let (bounds, len) = (bounds(call, 2)?, call.string_len(0)?.unwrap_or(0));
     if bounds.1 < bounds.0 && bounds.0 < 0 {
         return count(0);
     }
-    let (bits, mut ones) = (bits(bounds, string), 0);
+    let (bits, mut ones) = (bits(bounds, len), 0);
     within(call, bits, 0, |_, piece| {
         let (words, rest) = piece.as_chunks();
         ones += u64::from(
@@ -136,10 +146,10 @@ pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
         1 => 0,
         _ => return Err(Error::new("ERR The bit argument must be 1 or 0.")),
     };
-    let (bounds, Some(string)) = (bounds(call, 3)?, string(call, 0)?) else {
+    let (bounds, Some(len)) = (bounds(call, 3)?, call.string_len(0)?) else {
         return count(if flip == 0 { -1 } else { 0 });
     };
-    let (bits, mut found) = (bits(bounds, string), None);
+    let (bits, mut found) = (bits(bounds, len), None);
     within(call, bits.clone(), flip, |start, piece| {
         let skipped = 16
             * piece
@@ -185,7 +195,7 @@ pub(crate) fn combine(call: &mut Call<'_>) -> Outcome {
     let (sources, mut shortest, mut len) = (1..call.args.len() - 2, usize::MAX, 0);
     for key in sources.clone() {
         call.open(key)?;
-        let own = string(call, key)?.map_or(0, <[u8]>::len);
+        let own = call.string_len(key)?.unwrap_or(0);
         (shortest, len) = (shortest.min(own), len.max(own));
     }
     // Zeros follow each source.
@@ -195,11 +205,11 @@ pub(crate) fn combine(call: &mut Call<'_>) -> Outcome {
         let end = if is_and {
             shortest
         } else {
-            string(call, key)?.map_or(0, <[u8]>::len)
+            call.string_len(key)?.unwrap_or(0)
         };
         for (piece, start) in result[..end].chunks_mut(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
             call.pace()?;
-            let other = &string(call, key)?.unwrap_or_default()[start..start + piece.len()];
+            let other = &*call.read(key, start..start + piece.len());
             call.spend_bytes(other.len());
             if is_and && key == 1 {
                 piece.copy_from_slice(other);
@@ -321,13 +331,15 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
     if !may_write && fields.iter().any(|field| field.change.is_some()) {
         return Err(Error::new("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    string(call, 0)?;
+    call.string_len(0)?;
     let (mut patches, mut results) = (BTreeMap::new(), call.rows());
     for field in fields {
         call.pace()?;
         call.spend(FIELD_WORK);
-        let string = string(call, 0)?.unwrap_or_default();
-        let byte = |bit: u64| patches.get(&(bit / 8)).copied().unwrap_or_else(|| byte_at(string, bit));
+        let first = (field.start / 8) as usize;
+        let held = call.read(0, first..field.bits().end.div_ceil(8) as usize);
+        let stored = |bit: u64| held.get((bit / 8) as usize - first).copied().unwrap_or(0);
+        let byte = |bit: u64| patches.get(&(bit / 8)).copied().unwrap_or_else(|| stored(bit));
         let old = field.wrap(
             field
                 .bits()
@@ -340,7 +352,7 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
         // A write that fails still makes the string long enough.
         let new = field.written(old, change);
         for (place, bit) in field.bits().rev().enumerate() {
-            let byte = patches.entry(bit / 8).or_insert_with(|| byte_at(string, bit));
+            let byte = patches.entry(bit / 8).or_insert_with(|| stored(bit));
             *byte = *byte & !mask(bit)
                 | if new.unwrap_or(old) >> place & 1 == 1 {
                     mask(bit)
@@ -353,19 +365,21 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
             &new.map_or(Value::Nil, |new| Value::count(if change.1 { new } else { old })),
         )?;
     }
-    if let Some((&first, &last)) = patches.keys().next().zip(patches.keys().next_back()) {
-        call.check_len(last as usize + 1)?;
-        let mut bytes = vec![0; (last - first) as usize + 1];
-        let old = string(call, 0)?
-            .and_then(|string| string.get(first as usize..))
-            .unwrap_or_default();
-        let kept = old.len().min(bytes.len());
-        bytes[..kept].copy_from_slice(&old[..kept]);
-        for (at, byte) in patches {
-            call.proceed(1);
-            bytes[(at - first) as usize] = byte;
+    // The last comes first, so that a string that would become too long stays as it is.
+    let (mut end, mut bytes) = (0, Vec::new());
+    for (at, byte) in patches.into_iter().rev().map(|(at, byte)| (at as usize, byte)) {
+        call.proceed(1);
+        if !bytes.is_empty() && end - bytes.len() > at + JOINED_BYTES {
+            write_reversed(call, end, &mut bytes)?;
         }
-        write(call, first as usize, &bytes)?;
+        if bytes.is_empty() {
+            end = at + 1;
+        }
+        let gap = at + 1..end - bytes.len();
+        let kept = call.read(0, gap.clone());
+        bytes.resize(bytes.len() + gap.len() - kept.len(), 0);
+        bytes.extend(kept.iter().rev().chain([&byte]));
     }
+    write_reversed(call, end, &mut bytes)?;
     reply(results.array())
 }

@@ -22,10 +22,10 @@ pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
     let mut body = Vec::new();
     let head = match call.held(0) {
         Held::Absent => return reply(Value::Nil),
-        Held::String(string) => {
-            call.expect(string.len() / BYTES_PER_WORK)?;
-            call.spend_bytes(string.len());
-            body.extend_from_slice(string);
+        Held::String(len) => {
+            call.expect(len / BYTES_PER_WORK)?;
+            call.spend_bytes(len);
+            body = call.read(0, 0..len).into_owned();
             Head::of_string(&body)
         }
         Held::Collection(kind, count) => {

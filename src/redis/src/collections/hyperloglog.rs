@@ -8,7 +8,7 @@
 //!
 //! `PFCOUNT` is a read here: it uses a cached count, and stores none.
 
-use super::{Call, Held, Outcome, count, reply};
+use super::{Call, Outcome, count, reply};
 use crate::value::{Error, Value};
 
 /// The bits of a hash that choose a register, and the others.
@@ -34,20 +34,22 @@ const ELEMENT_WORK: usize = 4;
 const INVALID: Error = Error::new("WRONGTYPE Key is not a valid HyperLogLog string value.");
 const CORRUPTED: Error = Error::new("INVALIDOBJ Corrupted HLL object detected");
 
-/// A key's string, with a valid head.
-fn string<'s>(call: &'s Call<'_>, key: usize) -> Result<Option<&'s [u8]>, Error> {
-    match call.held(key) {
-        Held::Absent => Ok(None),
-        Held::Collection(..) => Err(Error::WRONG_TYPE),
-        Held::String(string) if has_head(string) => Ok(Some(string)),
-        Held::String(_) => Err(INVALID),
-    }
+/// The head and the length of a key's string, which must be valid.
+fn head(call: &Call<'_>, key: usize) -> Result<Option<([u8; HEAD_LEN], usize)>, Error> {
+    let Some(len) = call.string_len(key)? else {
+        return Ok(None);
+    };
+    let head = call.read(key, 0..HEAD_LEN).first_chunk().copied();
+    head.filter(|head| has_head(head, len))
+        .map(|head| Some((head, len)))
+        .ok_or(INVALID)
 }
 
-const fn has_head(string: &[u8]) -> bool {
-    match string {
-        [b'H', b'Y', b'L', b'L', 0, ..] => string.len() == DENSE_LEN,
-        [b'H', b'Y', b'L', b'L', 1, ..] => string.len() >= HEAD_LEN,
+/// Whether a string of this length begins as it should.
+const fn has_head(start: &[u8], len: usize) -> bool {
+    match start {
+        [b'H', b'Y', b'L', b'L', 0, ..] => len == DENSE_LEN,
+        [b'H', b'Y', b'L', b'L', 1, ..] => len >= HEAD_LEN,
         _ => false,
     }
 }
@@ -55,7 +57,7 @@ const fn has_head(string: &[u8]) -> bool {
 /// Whether two strings are the same `HyperLogLog`. The same commands can leave different bytes on two servers.
 pub fn is_same_hyperloglog(left: &[u8], right: &[u8]) -> bool {
     let registers = |string: &[u8]| {
-        let mut sketch = has_head(string).then(Sketch::empty)?;
+        let mut sketch = has_head(string, string.len()).then(Sketch::empty)?;
         sketch.merge(string).map(|()| sketch.registers)
     };
     registers(left).is_some_and(|left| registers(right) == Some(left))
@@ -119,9 +121,9 @@ impl Sketch {
         let mut sketch = Self::empty();
         for key in 0..keys {
             call.open(key)?;
-            if let Some(string) = string(call, key)? {
+            if let Some((_, len)) = head(call, key)? {
                 call.spend(PASS_WORK);
-                sketch.merge(string).ok_or(CORRUPTED)?;
+                sketch.merge(&call.read(key, 0..len)).ok_or(CORRUPTED)?;
             }
         }
         Ok(sketch)
@@ -185,7 +187,7 @@ impl Sketch {
 
     /// Stores it in the first key. A write keeps the key's expiry only if it does not shorten the string, so runs are split to keep its length.
     fn store(&self, call: &mut Call<'_>) -> Result<(), Error> {
-        let old_len = string(call, 0)?.map_or(0, <[u8]>::len);
+        let old_len = head(call, 0)?.map_or(0, |(_, len)| len);
         let may_be_sparse = !self.has_dense_source && self.registers.iter().all(|register| *register <= SPARSE_MAX);
         let (mut new, mut single) = (may_be_sparse.then(|| self.sparse(0)), 0);
         while let Some(lacking @ 1..) = new.as_ref().map(|new| old_len.saturating_sub(new.len()))
@@ -257,12 +259,12 @@ fn tau(mut share: f64) -> f64 {
 
 /// `PFADD`.
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
-    let old = string(call, 0)?;
+    let old = head(call, 0)?.map(|(head, _)| head);
     // The usual call writes three bytes, or none.
     if let Some(old) = old.filter(|old| is_dense(old) && call.args.len() == 3) {
         let (index, rank) = observe(call, call.args.at(2));
         let ((at, shift), stale) = (place_of(index), old[HEAD_LEN - 1] | HEAD[HEAD_LEN - 1]);
-        let (group, is_cached) = (group_at(old, at), stale != old[HEAD_LEN - 1]);
+        let (group, is_cached) = (group_at(&call.read(0, at..at + 3), 0), stale != old[HEAD_LEN - 1]);
         if group >> shift & 0x3f >= rank.into() {
             return count(0);
         }
@@ -289,10 +291,9 @@ pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
 
 /// `PFCOUNT`.
 pub(crate) fn estimate(call: &mut Call<'_>) -> Outcome {
-    let head = string(call, 0)?.and_then(<[u8]>::first_chunk::<HEAD_LEN>);
-    match head
-        .and_then(|head| head.last_chunk())
-        .map(|cached| i64::from_le_bytes(*cached))
+    match head(call, 0)?
+        .and_then(|(head, _)| head.last_chunk().copied())
+        .map(i64::from_le_bytes)
     {
         Some(cached @ 0..) if call.args.len() == 2 => count(cached),
         _ => count(Sketch::of(call, call.args.len() - 1)?.estimate()),

@@ -49,8 +49,8 @@ fn transfer(call: &mut Call<'_>, (target, replaces): (Option<u8>, bool), is_move
     let is_there = |key| !matches!(call.held(key), Held::Absent);
     let is_copied = is_there(0) && (replaces || !is_there(1));
     if is_copied {
-        if let Held::String(string) = call.held(0) {
-            call.spend_bytes(string.len());
+        if let Held::String(len) = call.held(0) {
+            call.spend_bytes(len);
         }
         call.edit(|keys| keys.copy(0, 1, is_move))?;
     }
@@ -69,8 +69,8 @@ pub(crate) fn object(call: &mut Call<'_>) -> Outcome {
     // These are Redis's names for its small and its large forms.
     let encoding = match (call.held(0), call.keys.get().footprint(0).1) {
         (Held::Absent, _) => return reply(Value::Nil),
-        (Held::String(string), _) if parse_i64(string).is_some() => "int",
-        (Held::String(string), _) if string.len() <= EMBEDDED_BYTES => "embstr",
+        (Held::String(len @ ..=EMBEDDED_BYTES), _) if parse_i64(&call.read(0, 0..len)).is_some() => "int",
+        (Held::String(..=EMBEDDED_BYTES), _) => "embstr",
         (Held::String(_), _) => "raw",
         (Held::Collection(Kind::Stream, _), _) => "stream",
         (Held::Collection(..), true) => "listpack",

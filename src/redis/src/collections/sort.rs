@@ -139,14 +139,14 @@ fn look_up<'e>(
             call.pace()?;
             call.spend(ELEMENT_WORK);
             let value = match (pattern, key.map(|key| (key, call.held(key)))) {
-                (Pattern::Itself, _) => Some(element),
-                (Pattern::Key(_, None), Some((_, Held::String(string)))) => Some(string),
+                (Pattern::Itself, _) => Some(element.into()),
+                (Pattern::Key(_, None), Some((key, Held::String(len)))) => Some(call.read(key, 0..len)),
                 (Pattern::Key(_, Some(field)), Some((key, Held::Collection(Kind::Hash, _)))) => {
-                    call.search(key, &name_of(&[], field)).1
+                    call.search(key, &name_of(&[], field)).1.map(Into::into)
                 }
                 _ => None,
             };
-            take(call, element, value)?;
+            take(call, element, value.as_deref())?;
         }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! A leader adds a unit's events to its result if the procedure [asks](super::program::Asks) for them.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use generation_proto::Limits;
@@ -253,8 +254,12 @@ impl Recorder<'_> {
 }
 
 impl Keyspace for Recorder<'_> {
-    fn held(&self, key: usize) -> Held<'_> {
+    fn held(&self, key: usize) -> Held {
         self.keys.held(key)
+    }
+
+    fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]> {
+        self.keys.read(key, range)
     }
 
     fn footprint(&self, key: usize) -> (u64, bool) {

@@ -178,7 +178,7 @@ async fn read(env: &SimEnv, common: &Rc<Shared>, op: &Op, shard: u16) -> Said {
         Said::Done(Reply {
             status: if entry.is_some() { "ok" } else { "not_found" }.to_owned(),
             version: entry.map_or(0, |entry| entry.version.get()),
-            value: entry.map(|entry| String::from_utf8_lossy(entry.value).into_owned()),
+            value: entry.map(|entry| String::from_utf8_lossy(&entry.value.to_cow()).into_owned()),
             shard,
             epoch: EPOCH,
             index: machine.shard().applied_index(),

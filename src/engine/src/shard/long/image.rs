@@ -4,6 +4,7 @@
 //! first chunk   u16 slot, u16 databases, u64 first version, u8 1 while it is being aborted; then records, as in the other chunks
 //! record        u8 1 if it begins a part, u64 the version that the part gave the key, and what the key held, as an entry of
 //!               `crate::snapshot_file::payload`: with version 0 if it was absent, and in several records if it was a large collection
+//!               or a very long string
 //! ```
 
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use std::sync::Arc;
 use super::{Long, Saved};
 use crate::atomic::Scope;
 use crate::codec::Reader;
-use crate::collection::{Collection, Elements, LAST_KIND, Scrap, element};
+use crate::collection::pages::{FLAT_BYTES, Pages, StringLoader};
+use crate::collection::{Collection, Elements, LAST_KIND, STRING, Scrap, element};
 use crate::entry::Form;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
@@ -27,7 +29,7 @@ use crate::version::Version;
 pub struct LongImage {
     long: Long,
     has_begun: bool,
-    /// The next part, its next record, and the next rank of that.
+    /// The next part, its next record, and the next rank or offset of that.
     next: (usize, usize, u64),
 }
 
@@ -42,6 +44,7 @@ pub struct LongLoader {
     long: Option<Long>,
     parts: Vec<Saved>,
     partial: Option<Collection>,
+    string: StringLoader,
 }
 
 impl Shard {
@@ -59,7 +62,8 @@ impl Shard {
     pub fn load_long(&mut self, loader: LongLoader) -> Result<(), LongImageError> {
         let parts = loader.parts.into_iter().map(Arc::new).collect();
         self.long = loader.long.map(|long| Long { parts, ..long });
-        loader.partial.map_or(Ok(()), |_| Err(LongImageError))
+        let is_whole = loader.partial.is_none() && !loader.string.has_begun();
+        is_whole.then_some(()).ok_or(LongImageError)
     }
 }
 
@@ -109,6 +113,13 @@ impl LongImage {
                 if !is_last {
                     self.next = (number, place, end);
                 }
+            } else if let Old::Paged { pages, .. } = earlier.old {
+                run.clear();
+                let (part, end) = Part::of_string(pages, rank as usize, &mut run);
+                (entry.value, entry.part) = (&run, part);
+                if end < pages.len() {
+                    self.next = (number, place, end as u64);
+                }
             }
             out.push((place == 0 && rank == 0).into());
             out.extend(part.versions[place].get().to_le_bytes());
@@ -149,7 +160,7 @@ impl LongLoader {
     }
 
     fn add(&mut self, written: Version, entry: &SnapshotEntry<'_>) -> Option<()> {
-        let is_in_order = self.partial.is_some() == entry.part.is_some_and(|part| !part.is_first);
+        let is_in_order = Part::may_follow(entry.part, self.partial.is_some(), &self.string);
         let is_possible = valid_key(entry.key) && (!entry.is_pinned || entry.expires_at_ms != 0);
         let saved = self.parts.last_mut().filter(|_| is_in_order && is_possible)?;
         let (name, expires_at_ms, is_pinned) = ((entry.database, entry.key), entry.expires_at_ms, entry.is_pinned);
@@ -162,6 +173,16 @@ impl LongLoader {
         };
         match entry.part {
             _ if entry.version.is_absent() => _ = saved.undo.push(name, Old::Absent, stamp),
+            None if entry.value.len() > FLAT_BYTES => {
+                saved.undo.push_pages(name, Pages::hashed_whole(entry.value), stamp)
+            }
+            Some(part) if part.kind == STRING => {
+                self.string.push(entry.value)?;
+                if !part.is_last {
+                    return Some(());
+                }
+                saved.undo.push_pages(name, self.string.finish()?, stamp);
+            }
             None => {
                 let bytes = saved.undo.push(name, Old::Whole(Form::String, None), stamp);
                 bytes.extend_from_slice(entry.value);

@@ -11,7 +11,9 @@ use crate::atomic::answer::bare_len;
 use crate::atomic::effects::{Effect, NewValue, Origin, Rework, Unchanged};
 use crate::atomic::{Action, Answer, Bounds, ExpireIf, Expiry, Program, Relation, Step, StepOutcome, StepResult, Test};
 use crate::collection::Size;
+use crate::collection::pages::{FLAT_BYTES, Pages, Text, put_patch};
 use crate::command::Victim;
+use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
 use crate::mutants::{Mutant, active};
 use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
 use crate::version::Version;
@@ -34,7 +36,17 @@ pub(in crate::shard) enum Value<'a> {
     Stored,
     /// With how much of it is as it was before the transaction.
     String(Cow<'a, [u8]>, Unchanged),
+    Patched(Box<Patched>),
     Collection(Box<Contents<'a>>),
+}
+
+/// A long string that was edited page by page, or moved.
+#[derive(Debug)]
+pub(in crate::shard) struct Patched {
+    pub(in crate::shard) pages: Pages,
+    /// What it was before the transaction. Another key is named by its row.
+    pub(in crate::shard) origin: Origin<usize>,
+    pub(in crate::shard) patches: Vec<u8>,
 }
 
 impl<'a> Value<'a> {
@@ -87,10 +99,11 @@ impl<'a> Row<'a> {
     }
 
     /// Its string, if it has one.
-    pub(in crate::shard) fn value<'s>(&'s self, shard: &'s Shard) -> Option<&'s [u8]> {
+    pub(in crate::shard) fn value<'s>(&'s self, shard: &'s Shard) -> Option<Text<'s>> {
         match &self.entry.as_ref()?.value {
             Value::Stored => self.stored.map(|entry| shard.store.view(entry).value),
-            Value::String(string, _) => Some(string),
+            Value::String(string, _) => Some(Text::Flat(string)),
+            Value::Patched(patched) => Some(patched.pages.text()),
             Value::Collection(_) => None,
         }
     }
@@ -98,7 +111,20 @@ impl<'a> Row<'a> {
     pub(in crate::shard) fn contents(&self) -> Option<&Contents<'a>> {
         match &self.entry.as_ref()?.value {
             Value::Collection(contents) => Some(contents),
-            Value::Stored | Value::String(..) => None,
+            Value::Stored | Value::String(..) | Value::Patched(_) => None,
+        }
+    }
+
+    /// The row of the key whose collection or long string it has taken.
+    pub(in crate::shard) fn source(&self) -> Option<usize> {
+        let origin = match &self.entry.as_ref()?.value {
+            Value::Collection(contents) => contents.origin,
+            Value::Patched(patched) => patched.origin,
+            Value::Stored | Value::String(..) => return None,
+        };
+        match origin {
+            Origin::Other(source) => Some(source),
+            Origin::Empty | Origin::Own => None,
         }
     }
 
@@ -106,7 +132,7 @@ impl<'a> Row<'a> {
     pub(in crate::shard) fn cost(&self, shard: &Shard) -> u64 {
         match self.contents() {
             Some(contents) => contents.size.cost(self.key.len()),
-            None => shard.cost(self.key.len(), self.value(shard).map_or(0, <[u8]>::len)),
+            None => shard.cost(self.key.len(), self.value(shard).map_or(0, Text::len)),
         }
     }
 
@@ -184,9 +210,10 @@ impl<'s, 'a> Draft<'s, 'a> {
                     .value(self.shard)
                     .filter(|old| old.len() >= front.max(back));
                 let old = old.ok_or(StepOutcome::NotFound)?;
-                Value::new([&old[..front], middle, &old[old.len() - back..]].concat())
+                Value::new([&*old.slice(0..front), middle, &old.slice(old.len() - back..old.len())].concat())
             }
             NewValue::Collection(rework) => self.rework(row, rework)?,
+            NewValue::Patched(..) => unreachable!("invariant: checked effects are decoded without patches"),
         };
         self.write(row, value, (new.expires_at_ms.min(MAX_EXPIRY_MS), new.pinned));
         Ok(())
@@ -267,7 +294,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         let previous = self.rows[at].version();
         let returned = if step.returns_value { self.len(at) } else { 0 };
         self.copy(returned, 0)?;
-        show(step.returns_value.then(|| self.rows[at].value(self.shard)).flatten());
+        let shown = step.returns_value.then(|| self.rows[at].value(self.shard)).flatten();
+        show(shown.map(Text::to_cow).as_deref());
         let mut number = 0;
         let result = if self.rows[at].contents().is_some() && needs_string(step) {
             Err(StepOutcome::WrongType)
@@ -320,7 +348,9 @@ impl<'s, 'a> Draft<'s, 'a> {
                 max,
             } => {
                 let value = self.rows[row].value(self.shard);
-                *number = value.map_or(Some(0), parse_counter).ok_or(StepOutcome::NotANumber)?;
+                *number = value
+                    .map_or(Some(0), |text| parse_counter(text.flat()?))
+                    .ok_or(StepOutcome::NotANumber)?;
                 let sum = number.checked_add(delta).ok_or(StepOutcome::Overflow)?;
                 if sum < min || sum > max {
                     return Err(StepOutcome::OutOfBounds);
@@ -370,8 +400,17 @@ impl<'s, 'a> Draft<'s, 'a> {
     /// Writes `part` into a value at `offset`.
     fn splice(&mut self, row: usize, offset: usize, part: &[u8]) -> Result<(), StepOutcome> {
         let end = offset + part.len();
-        self.check_len(end)?;
         let lifetime = self.rows[row].lifetime();
+        if self.shard.has_page_edits && end.max(self.len(row)) > FLAT_BYTES {
+            self.check_edited_len(end)?;
+            self.copy(0, end - offset.min(self.len(row)))?;
+            let mut patched = self.take_pages(row);
+            patched.pages.write(offset, part);
+            put_patch(&mut patched.patches, offset, Text::Flat(part));
+            self.write(row, Value::Patched(patched), lifetime);
+            return Ok(());
+        }
+        self.check_len(end)?;
         let (front, back) = (offset.min(self.len(row)), self.len(row).saturating_sub(end));
         let unchanged = match self.rows[row].entry.as_ref().map(|entry| &entry.value) {
             Some(Value::String(_, earlier)) => earlier.and(Unchanged { front, back }),
@@ -388,18 +427,39 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(self.rows[row].entry.take().ok_or(StepOutcome::NotFound)?.value)
     }
 
-    /// A key's value for another key. A collection is not copied.
+    /// A key's string as pages, for a step that is going to write or remove the key.
+    fn take_pages(&mut self, row: usize) -> Box<Patched> {
+        let (stored, mut patches) = (self.rows[row].stored, Vec::new());
+        let (pages, origin) = match (self.rows[row].entry.take().map(|entry| entry.value), stored) {
+            (Some(Value::Patched(earlier)), _) => return earlier,
+            (Some(Value::Stored), Some(entry)) => (self.shard.store.view(entry).value.to_pages(), Origin::Own),
+            (Some(Value::String(string, _)), _) => {
+                put_patch(&mut patches, 0, Text::Flat(&string));
+                (Pages::new(&string), Origin::Empty)
+            }
+            _ => (Pages::new(&[]), Origin::Empty),
+        };
+        Box::new(Patched { pages, origin, patches })
+    }
+
+    /// A key's value for another key. Neither a collection nor a string that is edited page by page is copied.
     fn take_for(&mut self, row: usize, target: usize) -> Result<Value<'a>, StepOutcome> {
+        let moved = |origin| match origin {
+            Origin::Own => Origin::Other(row),
+            Origin::Other(source) if source == target => Origin::Own,
+            origin => origin,
+        };
+        if self.shard.has_page_edits && self.len(row) > FLAT_BYTES {
+            let mut patched = self.take_pages(row);
+            patched.origin = moved(patched.origin);
+            return Ok(Value::Patched(patched));
+        }
         if self.rows[row].contents().is_none() {
             return self.take_value(row, 0).map(Value::new);
         }
         let mut value = self.take_entry(row)?;
         if let Value::Collection(contents) = &mut value {
-            contents.origin = match contents.origin {
-                Origin::Own => Origin::Other(row),
-                Origin::Other(source) if source == target => Origin::Own,
-                origin => origin,
-            };
+            contents.origin = moved(contents.origin);
         }
         Ok(value)
     }
@@ -407,6 +467,9 @@ impl<'s, 'a> Draft<'s, 'a> {
     /// A key's value, padded to `min_len`, for a step that is going to write or remove the key.
     fn take_value(&mut self, row: usize, min_len: usize) -> Result<Vec<u8>, StepOutcome> {
         let (old_len, len) = (self.len(row), self.len(row).max(min_len));
+        if len > MAX_VALUE_BYTES {
+            return Err(StepOutcome::TooLarge);
+        }
         let built = match &mut self.rows[row].entry {
             Some(Entry {
                 value: Value::String(Cow::Owned(built), _),
@@ -415,7 +478,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             _ => None,
         };
         self.copy(0, if built.is_some() { len - old_len } else { len })?;
-        let mut value = built.unwrap_or_else(|| self.rows[row].value(self.shard).unwrap_or_default().to_vec());
+        let mut value = built.unwrap_or_else(|| self.rows[row].value(self.shard).map_or_else(Vec::new, Text::to_vec));
         value.resize(len, 0);
         Ok(value)
     }
@@ -486,7 +549,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             }
             Some(Entry {
                 value: if view.is_collection {
-                    Value::own(view.value[0], Size::of_stored(view.value))
+                    Value::own(view.stored()[0], Size::of_stored(view.stored()))
                 } else {
                     Value::Stored
                 },
@@ -516,7 +579,11 @@ impl<'s, 'a> Draft<'s, 'a> {
             Test::Absent => row.entry.is_none(),
             Test::Present => row.entry.is_some(),
             Test::Version(relation, version) => relates(relation, Some(row.version().get().cmp(&version))),
-            Test::Value(relation, value) => relates(relation, row.value(self.shard).map(|held| held.cmp(value))),
+            Test::Value(relation, value) => {
+                // One more byte tells a longer string from an equal one.
+                let order = |held: Text<'_>| (*held.slice(0..value.len() + 1)).cmp(value);
+                relates(relation, row.value(self.shard).map(order))
+            }
         }
     }
 
@@ -540,8 +607,17 @@ impl<'s, 'a> Draft<'s, 'a> {
         (len <= limit).then_some(()).ok_or(StepOutcome::ValueTooLarge)
     }
 
+    /// [`Draft::check_len`] for a string that is edited page by page.
+    fn check_edited_len(&self, len: usize) -> Result<(), StepOutcome> {
+        if self.shard.config.max_value_bytes < MAX_VALUE_BYTES {
+            return self.check_len(len);
+        }
+        let limit = MAX_STRING_BYTES.min(self.bounds.max_value_len as usize);
+        (len <= limit).then_some(()).ok_or(StepOutcome::ValueTooLarge)
+    }
+
     fn len(&self, row: usize) -> usize {
-        self.rows[row].value(self.shard).map_or(0, <[u8]>::len)
+        self.rows[row].value(self.shard).map_or(0, Text::len)
     }
 
     fn len_as_number(&self, row: usize) -> i64 {

@@ -7,9 +7,11 @@ use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
 use crate::atomic::{Answer, Bounds, Step, StepContext, StepOutcome, StepResult, Txn};
 use crate::collection::element::{Element, MAX_ELEMENT_BYTES};
+use crate::collection::pages::{Pages, Text, put_patch};
 use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit};
+use crate::config::MAX_VALUE_BYTES;
 use crate::shard::opened::{Contents, Edited, Held, Opened};
-use crate::shard::txn::draft::{Draft, Row, Value};
+use crate::shard::txn::draft::{Draft, Patched, Row, Value};
 use crate::shard::undo::{Old, Stamp};
 use crate::shard::{Shard, view_digest};
 use crate::store::Lifetime;
@@ -17,6 +19,13 @@ use crate::version::Version;
 
 /// An edit that removes more elements keeps the old collection, and not a copy of them.
 const COPIED_ELEMENTS: u64 = 64;
+
+/// What a key takes from another. All but a string that is logged whole come with their source, and its edits or patches.
+enum Copied {
+    String(Vec<u8>),
+    Long(Pages, Source, Vec<u8>),
+    Collection(Collection, Source, Vec<u8>),
+}
 
 impl Unit {
     /// Runs a transaction. The versions that its answer gives for its writes are not those of their keys.
@@ -65,7 +74,7 @@ impl Unit {
             return Ok(());
         }
         Self::check_positions(shard, rows.len())?;
-        // Only a rename copies a collection, and only a write makes references stale.
+        // Only a rename copies a value, and only a write makes references stale.
         if let [only] = &rows[..] {
             if only.is_modified() {
                 self.write(shard, (only, only.stored), None, None);
@@ -75,10 +84,20 @@ impl Unit {
         let mut copies = shard.copies(&rows);
         let mut lineages = Vec::new();
         for row in &rows {
-            if let Some(Origin::Other(source)) = row.contents().map(|contents| contents.origin) {
-                let Row { database, key, .. } = rows[source];
-                let place = self.find(shard, (database, key), rows[source].hash, rows[source].stored);
-                lineages.push((row.changed, self.lineage((database, key), place)));
+            if let Some(source) = row.source() {
+                let Row {
+                    database,
+                    key,
+                    hash,
+                    stored,
+                    ..
+                } = rows[source];
+                let place = self.find(shard, (database, key), hash, stored);
+                let lineage = match stored.filter(|_| row.contents().is_none()) {
+                    Some(entry) => self.string_lineage((database, key), place, shard.store.view(entry).value),
+                    None => self.lineage((database, key), place),
+                };
+                lineages.push((row.changed, lineage));
             }
         }
         rows.retain(Row::is_modified);
@@ -96,7 +115,7 @@ impl Unit {
         Ok(())
     }
 
-    /// Gives a key, which has this entry, the state of its row. If it takes another's collection, that comes with its lineage.
+    /// Gives a key, which has this entry, the state of its row. If it takes another's collection or long string, that comes with its lineage.
     fn write(
         &mut self,
         shard: &mut Shard,
@@ -108,6 +127,10 @@ impl Unit {
         match (row.entry.as_ref().map(|entry| &entry.value), lineage) {
             (None, _) => self.has_removed = true,
             (Some(Value::String(string, unchanged)), _) => self.note_string(place, string.len(), *unchanged),
+            (Some(Value::Patched(patched)), _) => {
+                let old = stored.map_or(Text::EMPTY, |entry| shard.store.view(entry).value);
+                self.note_patches(place, old, patched, lineage);
+            }
             (Some(_), Some((source, edits))) => self.replace(place, source.clone(), edits),
             (Some(_), None) => {}
         }
@@ -208,8 +231,16 @@ impl Unit {
         };
         let source = self.find(shard, from.name(), from.hash, from.stored);
         let value = match from.held(shard) {
-            Held::Collection(elements) => Ok((elements.to_owned(), self.lineage(from.name(), source))),
-            Held::Absent | Held::String(_) => Err(shard.store.view(entry).value.to_vec()),
+            Held::Collection(elements) => {
+                let (source, edits) = self.lineage(from.name(), source);
+                Copied::Collection(elements.to_owned(), source, edits)
+            }
+            Held::String(text @ Text::Paged(_)) if shard.has_page_edits => {
+                let (pages, (source, patches)) = (text.to_pages(), self.string_lineage(from.name(), source, text));
+                Copied::Long(pages, source, patches)
+            }
+            Held::String(text) if text.len() > MAX_VALUE_BYTES => return Err(UnitLimit::String),
+            Held::Absent | Held::String(_) => Copied::String(shard.store.view(entry).value.to_vec()),
         };
         if is_move {
             self.remove(shard, from)?;
@@ -217,14 +248,18 @@ impl Unit {
         let (place, version) = self.touch(shard, to.name(), to.hash, to.stored);
         let (hash, key, found) = (to.hash, to.key, to.stored);
         shard.in_database(to.database, |shard| match value {
-            Ok((collection, (source, edits))) => {
+            Copied::Collection(collection, source, edits) => {
                 self.replace(place, source, &edits);
                 shard.store_collection((hash, key, found), (Some(collection), &[]), version, lifetime);
             }
-            Err(string) => {
+            Copied::Long(pages, source, patches) => {
+                self.replace(place, source, &patches);
+                self.met.has_produced = true;
+                shard.store_string((hash, key, found), pages.text(), Stamp { version, lifetime });
+            }
+            Copied::String(string) => {
                 self.note_string(place, string.len(), Unchanged::default());
-                let old = found.map(|old| (old, shard.store.cost(old), view_digest(hash, &shard.store.view(old))));
-                shard.store_entry(version, hash, old, key, &string, lifetime);
+                shard.store_string((hash, key, found), Text::Flat(&string), Stamp { version, lifetime });
             }
         });
         to.refresh(shard);
@@ -312,11 +347,45 @@ impl Unit {
         let kept = match self.touched[place].source {
             Source::Same => unchanged,
             Source::String(earlier) => earlier.and(unchanged),
-            Source::Collection(_) => Unchanged::default(),
+            Source::Collection(_) | Source::Patched(_) => Unchanged::default(),
         };
         self.replace(place, Source::String(kept), &[]);
         self.len_bytes += len - unchanged.front - unchanged.back;
         self.met.has_produced = true;
+    }
+
+    /// Notes that a key, which holds `old`, gets a long string. One that is another key's comes with its lineage.
+    fn note_patches(&mut self, place: usize, old: Text<'_>, patched: &Patched, lineage: Option<&(Source, Vec<u8>)>) {
+        match (lineage, patched.origin, &self.touched[place].source) {
+            (Some((source, earlier)), ..) => self.replace(place, source.clone(), earlier),
+            (None, Origin::Own, Source::Patched(_)) => {}
+            (None, Origin::Own, Source::Same) => self.replace(place, Source::Patched(Origin::Own), &[]),
+            (None, Origin::Own, _) => {
+                // The unit has written all of it, or it was short.
+                let touched = &mut self.touched[place];
+                touched.source = Source::Patched(Origin::Empty);
+                put_patch(&mut touched.edits, 0, old);
+                self.len_bytes += touched.edits.len();
+            }
+            (None, ..) => self.replace(place, Source::Patched(Origin::Empty), &[]),
+        }
+        self.touched[place].edits.extend_from_slice(&patched.patches);
+        self.len_bytes += patched.patches.len();
+        self.met.has_produced = true;
+    }
+
+    /// How another key gets `text`, the string of one that has this place, or that the unit has not written.
+    fn string_lineage(&mut self, name: (u8, &[u8]), place: Option<usize>, text: Text<'_>) -> (Source, Vec<u8>) {
+        let touched = place.map(|place| &self.touched[place]);
+        let mut patches = touched.map(|touched| touched.edits.clone()).unwrap_or_default();
+        match touched.map(|touched| &touched.source) {
+            Some(source @ Source::Patched(Origin::Empty | Origin::Other(_))) => (source.clone(), patches),
+            Some(Source::String(_) | Source::Collection(_)) => {
+                put_patch(&mut patches, 0, text);
+                (Source::Patched(Origin::Empty), patches)
+            }
+            _ => (Source::Patched(Origin::Other(self.name(name))), patches),
+        }
     }
 
     /// How another key gets the collection of one that has this place, or that the unit has not written.

@@ -1,9 +1,10 @@
 //! Ends a unit, or a part of a long one: checks that its writes fit, and encodes their net effect.
 
-use super::{Source, Touched, Unit};
+use super::{Name, Source, Touched, Unit};
 use crate::arena::Ref;
 use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Rework};
 use crate::atomic::{EffectsWriter, Scope, StepOutcome};
+use crate::collection::pages::Text;
 use crate::collection::put_whole;
 use crate::command::Victim;
 use crate::config::DATABASES;
@@ -166,7 +167,8 @@ impl Unit {
             self.growth.deltas[usize::from(database)].add(old, new);
             self.growth.databases |= 1 << database;
             let added_cost = new.unwrap_or_default().0.saturating_sub(old.unwrap_or_default().0);
-            let entry = found.map(|found| touched.new_entry(shard, found, &self.names, added_cost));
+            let mut buffer = Vec::new();
+            let entry = found.map(|found| touched.new_entry(shard, found, &self.names, added_cost, &mut buffer));
             out.push(&Effect { database, key, entry });
         }
         let added = |now: u64, before: u64| now.cast_signed() - before.cast_signed();
@@ -240,7 +242,7 @@ impl Unit {
 }
 
 impl Touched {
-    /// The effect that gives its key this entry.
+    /// The effect that gives its key this entry. The bytes of a long string are put together in `buffer`.
     #[inline]
     fn new_entry<'a>(
         &'a mut self,
@@ -248,6 +250,7 @@ impl Touched {
         (entry, view): (Ref, View<'a>),
         names: &'a [u8],
         added_cost: u64,
+        buffer: &'a mut Vec<u8>,
     ) -> NewEntry<'a> {
         if view.is_collection
             && let Some(elements) = (self.edits.len() > LONG_EDITS)
@@ -259,17 +262,31 @@ impl Touched {
             self.edits.clear();
             put_whole(&mut self.edits, elements);
         }
+        let lent = |origin: &Origin<Name>| match origin {
+            Origin::Empty => Origin::Empty,
+            Origin::Own => Origin::Own,
+            Origin::Other((database, key)) => Origin::Other((*database, &names[key.clone()])),
+        };
         let value = match &self.source {
             Source::Same => NewValue::Same,
-            Source::String(kept) => NewValue::String(*kept, &view.value[kept.front..view.value.len() - kept.back]),
+            Source::String(kept) => {
+                let changed = kept.front..view.value.len() - kept.back;
+                NewValue::String(
+                    *kept,
+                    match view.value {
+                        Text::Flat(bytes) => &bytes[changed],
+                        Text::Paged(_) => {
+                            view.value.read(changed, buffer);
+                            buffer
+                        }
+                    },
+                )
+            }
+            Source::Patched(origin) => NewValue::Patched(lent(origin), &self.edits),
             Source::Collection(origin) => NewValue::Collection(Rework {
-                kind: view.value[0],
-                origin: match origin {
-                    Origin::Empty => Origin::Empty,
-                    Origin::Own => Origin::Own,
-                    Origin::Other((database, key)) => Origin::Other((*database, &names[key.clone()])),
-                },
-                size: crate::collection::Size::of_stored(view.value),
+                kind: view.stored()[0],
+                origin: lent(origin),
+                size: crate::collection::Size::of_stored(view.stored()),
                 added_cost,
                 edits: &self.edits,
             }),

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Cursor, EntryRef, Shard, Version};
+use generation_engine::{Cursor, EntryRef, Shard, Text, Version};
 use generation_env::types::origin::Origin;
 use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
 use generation_proto::limits::FRAME_OVERHEAD;
@@ -65,7 +65,7 @@ impl Executor<'_> {
             let reader = &readers[place];
             let (status, version, expires_at_ms, value) = match entry {
                 Some(entry) => (Status::Ok, entry.version, entry.expires_at_ms, entry.value),
-                None => (Status::NotFound, Version::ABSENT, 0, &[][..]),
+                None => (Status::NotFound, Version::ABSENT, 0, Text::EMPTY),
             };
             if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
                 return late.push((place, version));
@@ -73,6 +73,7 @@ impl Executor<'_> {
             if entry.is_some_and(|entry| entry.is_collection) {
                 return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
             }
+            let value = &*value.to_cow();
             let done = match reader.origin {
                 Origin::Channel { channel, id, opcode } if reader.consistency == 0 && expires_at_ms == 0 => {
                     let what = (status, version.get());
@@ -192,10 +193,11 @@ impl Executor<'_> {
                 }
                 let code = [entry.kind()];
                 let value = match kind {
-                    _ if entry.is_collection => &code,
-                    PageKind::Entries => entry.value,
-                    _ => &[],
+                    _ if entry.is_collection => Text::Flat(&code),
+                    PageKind::Entries if resume.is_none() => entry.value,
+                    _ => Text::EMPTY,
                 };
+                let value = &*value.to_cow();
                 let found = PageEntry {
                     key,
                     value,

@@ -1,5 +1,6 @@
 //! A draft in memory that measures what it is asked to do, by prices of its own.
 
+use std::borrow::Cow;
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -123,11 +124,21 @@ impl Draft for Model {
 }
 
 impl Keyspace for Model {
-    fn held(&self, key: usize) -> Held<'_> {
+    fn held(&self, key: usize) -> Held {
         match self.open.get(key).and_then(|_| self.stored(key)) {
             None => Held::Absent,
-            Some(Stored::String(string)) => Held::String(string),
+            Some(Stored::String(string)) => Held::String(string.len()),
             Some(Stored::Collection(kind, elements)) => Held::Collection(*kind, elements.len() as u64),
+        }
+    }
+
+    fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]> {
+        match self.open.get(key).and_then(|_| self.stored(key)) {
+            Some(Stored::String(string)) => string
+                .get(range.start..range.end.min(string.len()))
+                .unwrap_or_default()
+                .into(),
+            _ => Cow::default(),
         }
     }
 
@@ -187,7 +198,7 @@ impl Keyspace for Model {
 
     fn write(&mut self, key: usize, offset: Option<u32>, bytes: &[u8]) -> Result<(), String> {
         let (mut string, at) = match (self.held(key), offset) {
-            (Held::String(string), Some(at)) => (string.to_vec(), at as usize),
+            (Held::String(len), Some(at)) => (self.read(key, 0..len).into_owned(), at as usize),
             (_, at) => (Vec::new(), at.unwrap_or(0) as usize),
         };
         string.resize(string.len().max(at + bytes.len()), 0);
