@@ -1,6 +1,6 @@
 //! The one seam between a node and the world: time, randomness, tasks, datagrams, disk, and the mesh between the cores of a node.
 //!
-//! Production implements it over glommio and io_uring (`generation-runtime`), tests over a deterministic simulator
+//! Production implements it over io_uring or epoll (`generation-runtime`), tests over a deterministic simulator
 //! (`generation-sim`). Nothing else in a node reads a clock, opens a socket, spawns a thread or draws a random number.
 //!
 //! [`Env`] is a handle over a trait object, and so are [`Disk`] and its files: the node is compiled once, and the server and the

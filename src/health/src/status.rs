@@ -71,6 +71,12 @@ impl Status {
         }
     }
 
+    /// What a node uses for files and TCP, if it answers and its release reports that.
+    fn io_backend(&self, node: u64) -> Option<&'static str> {
+        let uses_io_uring = self.survey.get(node, "node.io_uring")? == 1;
+        Some(if uses_io_uring { "io_uring" } else { "epoll" })
+    }
+
     /// The version and the age of a node's access policy.
     fn policy(&self, node: u64) -> Option<(u64, u64)> {
         let get = |counter| self.survey.get(node, counter);
@@ -141,6 +147,7 @@ impl Status {
                     "warnings": self.warnings(node.id),
                     "access_policy": self.policy(node.id).map(|(version, age_ms)| json!({ "version": version, "age_ms": age_ms })),
                     "cores": node.cores,
+                    "io_backend": self.io_backend(node.id),
                     "leads_for_clients": self.led_for_clients(node.id),
                     "records": sum("records"),
                     "used_bytes": sum("used_bytes"),
@@ -240,7 +247,14 @@ impl Status {
         for node in &map.nodes {
             let (id, address, cores, state) = (node.id, node.addr, node.cores, self.state(node));
             let led = views.iter().filter(|view| view.leader == Some(id)).count();
-            let _ = writeln!(text, "node {id}  {address}  {state}  {cores} cores, leads {led} shards");
+            let io = self
+                .io_backend(id)
+                .map(|name| format!(" on {name}"))
+                .unwrap_or_default();
+            let _ = writeln!(
+                text,
+                "node {id}  {address}  {state}  {cores} cores{io}, leads {led} shards"
+            );
             let for_clients = self.led_for_clients(id).len();
             if for_clients > 0 {
                 let _ = writeln!(

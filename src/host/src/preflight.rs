@@ -68,7 +68,7 @@ pub enum PreflightError {
     },
     /// Too little memory may be locked.
     #[error(
-        "a node needs {need} of locked memory, and this process may lock {have}; raise it with `ulimit -l {need_kib}`, \
+        "io_uring needs {need} of locked memory, and this process may lock {have}; raise it with `ulimit -l {need_kib}`, \
          LimitMEMLOCK={need_bytes} in the systemd unit or --ulimit memlock={need_bytes} of the container. A \
          Kubernetes pod inherits the limit: set LimitMEMLOCK in the unit of the machine's container runtime",
         need = ByteSize::b(*.need_bytes).display().iec(),
@@ -139,12 +139,15 @@ impl PreflightError {
             Self::Cores { .. } => Some("cores"),
             Self::Processor { .. } => Some("cpus"),
             Self::Memory { .. } => Some("memory.budget"),
+            Self::NoRing(_) | Self::RingForbidden(_) | Self::Ring(_) | Self::Operation(_) | Self::Locked { .. } => {
+                Some("io_backend")
+            }
             _ => None,
         }
     }
 }
 
-/// Checks all that can be checked without starting. The port and the files are checked as they are opened.
+/// Checks all that can be checked without starting, apart from [`io_uring()`]. The port and the files are checked as they are opened.
 pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
     let processors = cpus().len().clamp(1, 256) as u16;
     if config.pin && cores > processors {
@@ -176,11 +179,17 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
     if have < need {
         return Err(PreflightError::Files { cores, need, have });
     }
+    Ok(())
+}
+
+/// Checks that io_uring can be used.
+pub fn io_uring() -> Result<(), PreflightError> {
+    ring()?;
     let (need_bytes, have_bytes) = (LOCKED_BYTES, raise(Resource::Memlock));
     if have_bytes < need_bytes {
         return Err(PreflightError::Locked { need_bytes, have_bytes });
     }
-    ring()
+    Ok(())
 }
 
 /// A warning if the kernel grants smaller socket buffers than `network.socket_buffer`, which it does without an error.

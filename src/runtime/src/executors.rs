@@ -1,5 +1,7 @@
 //! The executors of a node: one per core, pinned where that makes sense, started together and stopped together.
 
+mod threads;
+
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
@@ -7,21 +9,15 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::thread::JoinHandle;
 
 use generation_node::env::{CoreId, Env};
-use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
 
-use crate::env::{CoreParts, GlommioEnv, MESH_CAPACITY, Shared, mesh};
+pub use self::threads::IdleCore;
+use self::threads::panic_message;
+use crate::backend::Backend;
+use crate::env::{CoreEnv, CoreIo, CoreParts, MESH_CAPACITY, Shared, mesh};
 use crate::net::port::Port;
-
-/// Memory that glommio registers with io_uring per executor, in bytes. It counts against `RLIMIT_MEMLOCK` and nothing here uses it, so
-/// this is the least that glommio takes.
-pub const IO_MEMORY_BYTES: usize = 64 << 10;
-
-/// glommio's preemption timer: never, in effect. When it fires between two steps of the executor, that sleeps although a task is
-/// runnable; [`GlommioEnv`] has the core look at its timers and files itself.
-const PREEMPT: Duration = Duration::from_hours(24);
 
 /// Why the executors could not be started, or how one ended.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +64,7 @@ pub fn core_directory(directory: &Path, core: CoreId) -> PathBuf {
 /// The running cores of a node.
 pub struct Executors<T: Send + 'static> {
     shared: Arc<Shared>,
-    handles: Vec<ExecutorJoinHandle<Option<T>>>,
+    handles: Vec<JoinHandle<Option<T>>>,
 }
 
 /// Tells that a core has ended, however it ended.
@@ -88,13 +84,14 @@ impl<E: Fn(CoreId)> Drop for Ended<E> {
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 /// A core's environment, and what runs on it.
-type Opened<T> = (GlommioEnv, Boxed<T>);
+type Opened<T> = (CoreEnv, Boxed<T>);
 
 /// Opens a core, and returns what runs there. Both futures are boxed: the stack frame that opening needs is over 100 KiB, and would
 /// otherwise be probed page by page at every poll of the running core.
 fn open_core<T, F, G, E>(
     parts: CoreParts,
-    open: impl FnOnce(GlommioEnv) -> F + 'static,
+    io: CoreIo,
+    open: impl FnOnce(CoreEnv) -> F + 'static,
 ) -> Boxed<Result<Opened<T>, StartFailure<E>>>
 where
     F: Future<Output = Result<G, E>> + 'static,
@@ -102,7 +99,7 @@ where
 {
     std::hint::black_box(Box::pin(async move {
         let core = parts.core;
-        let env = GlommioEnv::new(parts).map_err(|error| ExecutorError::Start { core, error })?;
+        let env = CoreEnv::new(parts, io).map_err(|error| ExecutorError::Start { core, error })?;
         let opened = env.drive(open(env.clone())).await;
         let running: Boxed<T> = Box::pin(opened.map_err(|error| StartFailure::Open { core, error })?);
         Ok((env, running))
@@ -110,8 +107,9 @@ where
 }
 
 impl<T: Send + 'static> Executors<T> {
-    /// As [`Executors::open`], with nothing to open.
+    /// As [`Executors::open`], with nothing to open, on new threads without TCP.
     pub fn start<F, M, N>(
+        backend: Backend,
         port: Port,
         cpus: Option<&[usize]>,
         directory: &Path,
@@ -123,35 +121,39 @@ impl<T: Send + 'static> Executors<T> {
         F: Future<Output = T> + 'static,
         N: Fn(CoreId) + Clone + Send + 'static,
     {
-        let open = move |env: GlommioEnv| {
+        let open = move |env: CoreEnv| {
             let running = main(env.handle());
             async { Ok::<_, Infallible>(running) }
         };
-        Self::open(port, cpus, directory, open, ended).map_err(|failure| match failure {
+        let idle = IdleCore::start_all(backend, port.sockets.len() as CoreId, cpus, false)?;
+        Self::open(idle, port, directory, open, ended).map_err(|failure| match failure {
             StartFailure::Executor(error) => error,
             StartFailure::Open { error, .. } => match error {},
         })
     }
 
-    /// Starts one executor per socket of `port`, pinned to `cpus` by core, or where the operating system likes without them; each has
-    /// a directory of its own in `directory`. `open` is run on each and returns what runs there. Returns when every core has been
-    /// opened and runs; if one was not, the others have been stopped. `ended` is called on a core's thread when that core has ended,
-    /// however it did; the other cores have been asked to stop by then.
+    /// Gives each of the `idle` cores a socket of `port` and a directory of its own in `directory`. `open` is run on each and returns
+    /// what runs there. Returns when every core has been opened and runs; if one was not, the others have been stopped. `ended` is called
+    /// on a core's thread when that core has ended, however it did; the other cores have been asked to stop by then.
+    ///
+    /// # Panics
+    /// Unless there are as many sockets as cores.
     pub fn open<F, G, M, E, N>(
+        idle: Vec<IdleCore<T>>,
         port: Port,
-        cpus: Option<&[usize]>,
         directory: &Path,
         open: M,
         ended: N,
     ) -> Result<Self, StartFailure<E>>
     where
-        M: Fn(GlommioEnv) -> F + Clone + Send + 'static,
+        M: Fn(CoreEnv) -> F + Clone + Send + 'static,
         F: Future<Output = Result<G, E>> + 'static,
         G: Future<Output = T> + 'static,
         E: Send + 'static,
         N: Fn(CoreId) + Clone + Send + 'static,
     {
-        let cores = port.sockets.len() as CoreId;
+        assert_eq!(idle.len(), port.sockets.len(), "each core has one socket");
+        let cores = idle.len() as CoreId;
         let start = |core, error| StartFailure::Executor(ExecutorError::Start { core, error });
         let shared = Shared::new(cores).map_err(|error| start(0, error))?;
         let (ready_tell, ready) = mpsc::channel();
@@ -159,11 +161,8 @@ impl<T: Send + 'static> Executors<T> {
             shared: Arc::clone(&shared),
             handles: Vec::new(),
         };
-        for ((core, socket), end) in (0..cores).zip(port.sockets).zip(mesh(cores, MESH_CAPACITY)) {
-            let placement = match cpus {
-                Some(cpus) => Placement::Fixed(cpus[usize::from(core)]),
-                None => Placement::Unbound,
-            };
+        let ends = port.sockets.into_iter().zip(mesh(cores, MESH_CAPACITY));
+        for ((core, thread), (socket, end)) in (0..cores).zip(idle).zip(ends) {
             let parts = CoreParts {
                 core,
                 socket,
@@ -177,14 +176,11 @@ impl<T: Send + 'static> Executors<T> {
                 tell: ended.clone(),
             };
             let (open, ready_tell) = (open.clone(), ready_tell.clone());
-            let handle = LocalExecutorBuilder::new(placement)
-                .name(&format!("core-{core}"))
-                .io_memory(IO_MEMORY_BYTES)
-                .preempt_timer(PREEMPT)
-                .spawn(move || async move {
+            let main = move |io| -> Boxed<Option<T>> {
+                Box::pin(async move {
                     let _ended = ended;
                     // The starter waits for exactly one report of each core.
-                    let (env, running) = match open_core(parts, open).await {
+                    let (env, running) = match open_core(parts, io, open).await {
                         Ok(opened) => opened,
                         Err(failure) => {
                             let _ = ready_tell.send((core, Err(failure)));
@@ -194,11 +190,9 @@ impl<T: Send + 'static> Executors<T> {
                     let _ = ready_tell.send((core, Ok(())));
                     drop(ready_tell);
                     Some(env.drive(running).await)
-                });
-            match handle {
-                Ok(handle) => executors.handles.push(handle),
-                Err(error) => return Err(executors.abandon(start(core, io::Error::other(error.to_string())))),
-            }
+                })
+            };
+            executors.handles.push(thread.run(Box::new(main)));
         }
         drop(ready_tell);
         for _ in 0..cores {
@@ -206,7 +200,7 @@ impl<T: Send + 'static> Executors<T> {
                 Ok((_, Ok(()))) => {}
                 Ok((_, Err(failure))) => return Err(executors.abandon(failure)),
                 Err(mpsc::RecvError) => {
-                    // An executor failed before it ran anything. Its thread has the reason.
+                    // A core panicked while it was opened. Its thread has the reason.
                     executors.shared.stop();
                     let (core, reason) = match executors.join() {
                         Err(ExecutorError::Panicked { core, message }) => (core, message),
@@ -241,8 +235,8 @@ impl<T: Send + 'static> Executors<T> {
             match handle.join() {
                 Ok(Some(result)) => results.push(result),
                 Ok(None) => {}
-                Err(error) => {
-                    let message = error.to_string();
+                Err(panic) => {
+                    let message = panic_message(&*panic);
                     first_error.get_or_insert(ExecutorError::Panicked { core, message });
                 }
             }

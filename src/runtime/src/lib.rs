@@ -1,10 +1,11 @@
-//! The runtime of a node: the only crate with glommio. It gives `generation_node` an `Env` per core, over UDP and io_uring, and starts
-//! the cores, gossip, the listeners and the backup schedule.
+//! The runtime of a node: the only crate with glommio. It gives `generation_node` an `Env` per core, over UDP and io_uring or epoll, and
+//! starts the cores, gossip, the listeners and the backup schedule.
 //!
 //! It knows nothing of keys, shards or frames. Replacing glommio touches this crate alone.
 
 pub mod addresses;
 pub mod allocator;
+pub mod backend;
 mod backups;
 pub mod env;
 pub mod executors;

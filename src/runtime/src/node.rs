@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use generation_backup::destination::Destination;
-use generation_host::config::{self, Config, ConfigError, JournalShare};
+use generation_host::config::{self, Config, ConfigError, IoBackend, JournalShare};
 use generation_host::directory::{DataDirectory, DirectoryError};
 use generation_host::policy_file::{self, PolicyFileError, Reloaded};
 use generation_host::preflight::{self, PreflightError};
@@ -32,9 +32,10 @@ use generation_node::{
 use generation_quic::{ClientCrypto, ServerCrypto};
 
 use crate::addresses::{self, Addresses};
+use crate::backend::{Backend, Choice};
 use crate::backups::{self, Backups};
 use crate::env::Shared;
-use crate::executors::{ExecutorError, Executors, StartFailure, core_directory};
+use crate::executors::{ExecutorError, Executors, IdleCore, StartFailure, core_directory};
 use crate::gossip::keys::{KeyFileError, KeyRing};
 use crate::gossip::{GossipError, UdpGossip};
 use crate::http::{Http, HttpError, Unstarted};
@@ -196,6 +197,8 @@ pub struct Prepared {
     pub layout: Layout,
     /// The most memory that it will take.
     pub memory_bound: generation_node::MemoryBound,
+    /// The backend that its cores are to use.
+    pub io: Choice,
     /// With how many cores it is to serve.
     cores: u16,
     /// What its journals take, if it has any.
@@ -223,6 +226,7 @@ impl Prepared {
         }
         .validate()?;
         preflight::check(config, cores)?;
+        let io = Choice::of(config.io_backend)?;
         if let Some(path) = &config.gossip.key_file {
             KeyRing::load(path)?;
         }
@@ -261,6 +265,7 @@ impl Prepared {
                 shards: config.shards,
                 epoch: config.cluster.epoch,
             },
+            io,
             cores,
             journal,
             destination,
@@ -328,6 +333,7 @@ impl Node {
             certificates,
             warning,
             layout,
+            io,
             cores,
             journal,
             destination,
@@ -350,6 +356,7 @@ impl Node {
         let address = port.address;
         let identity = directory.identity()?;
         let clustered = !config.cluster.nodes.is_empty() || config.cluster.is_managed();
+        let (idle, backend) = start_cores(config, cores, io)?;
         let start = Start {
             epoch: match journal {
                 None => directory.next_epoch(config.cluster.epoch)?,
@@ -360,6 +367,7 @@ impl Node {
             secret: directory.secret()?,
             journal,
             cores,
+            backend,
         };
         let mut core = core_config(config, &certificates, address, &start)?;
         let gossip = gossip(config, &directory, &core, address)?;
@@ -377,10 +385,9 @@ impl Node {
         let listener = Listener::bind(config, (&written.advertised(core.node), core.addr), cores, &redis_tls)?;
         let redis = listener.clone().map(|listener| (listener, redis_tls));
         let data = directory.path().to_owned();
-        let cpus = preflight::pinned(config, cores);
         let executors = Executors::open(
+            idle,
             port,
-            cpus.as_deref(),
             directory.path(),
             move |env| {
                 let mut core = core.clone();
@@ -479,6 +486,23 @@ impl Node {
     }
 }
 
+/// Starts the cores' threads, and logs their backend. The rings of all cores may fail where the one ring of the probe did not.
+fn start_cores(config: &Config, cores: u16, mut io: Choice) -> Result<(Vec<IdleCore<()>>, Backend), ExecutorError> {
+    let cpus = preflight::pinned(config, cores);
+    let start = |backend| IdleCore::start_all(backend, cores, cpus.as_deref(), config.redis.listen.is_some());
+    let idle = match start(io.backend) {
+        Err(error) if io.backend == Backend::IoUring && config.io_backend == IoBackend::Auto => {
+            let remedy = preflight::shortage::remedy(&error.to_string());
+            let remedy = remedy.map(|remedy| format!("; {remedy}")).unwrap_or_default();
+            io = Choice::fallback(&format_args!("io_uring fails ({error}){remedy}"));
+            start(io.backend)?
+        }
+        started => started?,
+    };
+    tracing::info!("I/O backend: {io}");
+    Ok((idle, io.backend))
+}
+
 /// `written` with the node's layout, and with the address of its advertised name.
 fn effective(written: &Config, layout: Layout, node: u64, directory: &DataDirectory) -> Result<Config, NodeError> {
     let mut config = written.clone();
@@ -530,6 +554,7 @@ struct Start {
     secret: [u8; 32],
     journal: Option<JournalShare>,
     cores: u16,
+    backend: Backend,
 }
 
 fn other_nodes(config: &Config, node: u64) -> Vec<PeerNode> {
@@ -643,6 +668,7 @@ fn core_config(
         gossip: None,
         restarter: None,
         software: concat!("generation ", env!("CARGO_PKG_VERSION")).to_owned(),
+        uses_io_uring: start.backend == Backend::IoUring,
         backup_schedule: None,
         bridge: None,
         forward_native: false,

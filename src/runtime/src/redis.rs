@@ -12,7 +12,7 @@ use generation_node::env::{CoreId, Environment as _};
 use generation_node::{RedisEndpoint, RedisEndpoints, RedisListener};
 use rustls::ServerConfig;
 
-use crate::env::GlommioEnv;
+use crate::env::CoreEnv;
 
 const LISTEN: &str = "redis.listen";
 const CLUSTER_LISTEN: &str = "redis.cluster_listen";
@@ -91,7 +91,7 @@ impl Listener {
     }
 
     /// Gives a core its sockets.
-    pub(crate) fn open(&self, env: &GlommioEnv) -> Result<RedisListener, ListenError> {
+    pub(crate) fn open(&self, env: &CoreEnv) -> Result<RedisListener, ListenError> {
         let core = usize::from(env.core());
         let sockets = std::mem::take(&mut self.sockets.lock().unwrap_or_else(PoisonError::into_inner)[core]);
         Ok(RedisListener {

@@ -4,4 +4,4 @@
 pub mod cli;
 
 pub use generation_host::{config, directory, logging, policy_file, preflight, tls};
-pub use generation_runtime::{addresses, allocator, env, executors, gossip, http, layout, net, node, redis};
+pub use generation_runtime::{addresses, allocator, backend, env, executors, gossip, http, layout, net, node, redis};

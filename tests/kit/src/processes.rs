@@ -25,6 +25,8 @@ pub struct Cluster {
     directory: TempDir,
     ports: Block,
     options: Vec<String>,
+    /// The nodes' setting `io_backend`. `None`: that of the test's own environment.
+    io_backend: Option<&'static str>,
     pids: Vec<Pid>,
     /// The URLs of the nodes' HTTP listeners.
     urls: Vec<Value>,
@@ -35,11 +37,17 @@ pub struct Cluster {
 impl Cluster {
     /// Bootstraps a cluster with these options of `generation dev`.
     pub fn start(options: &[&str]) -> Self {
+        Self::start_on(None, options)
+    }
+
+    /// As [`Cluster::start`], with a value for the nodes' setting `io_backend`.
+    pub fn start_on(io_backend: Option<&'static str>, options: &[&str]) -> Self {
         let defaults = DEFAULTS.iter().filter(|[name, _]| !options.contains(name)).flatten();
         let mut cluster = Self {
             directory: scratch_directory(),
             ports: Block::reserve(),
             options: options.iter().chain(defaults).map(ToString::to_string).collect(),
+            io_backend,
             dev: None,
             pids: Vec::new(),
             urls: Vec::new(),
@@ -75,6 +83,7 @@ impl Cluster {
             .args(["dev", "--json", "--port", &self.ports.first().to_string(), "--data"])
             .arg(self.data())
             .args(&self.options)
+            .envs(self.io_backend.map(|name| ("GENERATION_IO_BACKEND", name)))
             .stdin(Stdio::null());
         command
     }

@@ -420,6 +420,7 @@ impl Sim {
             gossip: None,
             restarter: None,
             software: "generation-sim".to_owned(),
+            uses_io_uring: false,
             backup_schedule: None,
             bridge: None,
             forward_native: setup.forwards,

@@ -92,9 +92,9 @@ pub(super) fn start(
         SocketAddr::new(wanted.ip(), if is_free { wanted.port() } else { 0 })
     });
     let mut command = Command::new(program);
-    // Its configuration file decides everything but its limits.
-    for variable in generation_host::config::Sources::variables().filter(|name| !name.starts_with("GENERATION_LIMITS_"))
-    {
+    // Its configuration file decides everything but its limits and its I/O backend.
+    let is_passed_on = |name: &str| name.starts_with("GENERATION_LIMITS_") || name == "GENERATION_IO_BACKEND";
+    for variable in generation_host::config::Sources::variables().filter(|name| !is_passed_on(name)) {
         command.env_remove(variable);
     }
     let mut child = command

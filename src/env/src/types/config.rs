@@ -321,6 +321,8 @@ pub struct CoreConfig {
     pub restarter: Option<Arc<dyn Restarter>>,
     /// Name and version of the software, for the reply to `Hello`.
     pub software: String,
+    /// Whether the cores reach files and TCP through io_uring, for `Stats`.
+    pub uses_io_uring: bool,
     /// The node's backup schedule, if it has one.
     pub backup_schedule: Option<ScheduleReport>,
     /// The bridge to front ends on other threads, if there are any.

@@ -18,6 +18,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "pin",
             "cpus",
             "balance_cores",
+            "io_backend",
             "shards",
             "durability",
             "cluster",

@@ -72,6 +72,8 @@ pub struct Config {
     pub cpus: Option<Vec<usize>>,
     /// Whether shards move from busy cores to idle ones.
     pub balance_cores: bool,
+    /// How the cores reach files and TCP.
+    pub io_backend: IoBackend,
     /// Number of shards; 0 = automatic.
     pub shards: u16,
     /// What an acknowledged write has survived.
@@ -106,6 +108,18 @@ pub struct Config {
     pub monitoring: Monitoring,
     /// `[log]`.
     pub log: Log,
+}
+
+/// The interface of the kernel that the cores use for files and TCP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IoBackend {
+    /// io_uring where it works, and otherwise epoll.
+    Auto,
+    /// io_uring. A node without it does not start.
+    IoUring,
+    /// epoll, and threads for files.
+    Epoll,
 }
 
 /// `[tls]`: where the certificates are.
@@ -226,6 +240,7 @@ impl Default for Config {
             pin: true,
             cpus: None,
             balance_cores: true,
+            io_backend: IoBackend::Auto,
             shards: 0,
             durability: Durability::default(),
             cluster: Cluster::default(),

@@ -33,6 +33,7 @@ pub(super) struct Counters {
     process_times: Option<fn() -> [Duration; 2]>,
     /// 48 bits that stand for the identity of the data directory. That may seed the key hashes, so it is not shown whole.
     directory_id: u64,
+    uses_io_uring: bool,
     core: CoreId,
     databases: Rc<KnownDatabases>,
     peers: Peers,
@@ -51,6 +52,7 @@ impl Counters {
             resident_bytes: config.node_limits.memory_probe.map(|probe| probe.resident_bytes),
             process_times: config.node_limits.process_times,
             directory_id: (config.peers.directory ^ config.peers.directory >> 64) as u64 & ((1 << 48) - 1),
+            uses_io_uring: config.uses_io_uring,
             core,
             databases,
             peers,
@@ -153,6 +155,7 @@ impl Counters {
                 }
             }
             stats::encode_of_node("directory_id", self.directory_id, out);
+            stats::encode_of_node("io_uring", self.uses_io_uring.into(), out);
             stats::encode_of_node("clock_step_ms", self.clock_step_ms, out);
             if let Some(context) = &context {
                 stats::encode_of_node("format", context.agreement.get().format.into(), out);

@@ -1,4 +1,4 @@
-//! A core's directory over its [`Ring`]: files are opened with `O_DIRECT` where the file system knows it, so what was written never
+//! A core's directory over its [`Files`]: files are opened with `O_DIRECT` where the file system knows it, so what was written never
 //! sits in a page cache that a failed sync could lose behind our back.
 //!
 //! Listing a directory, making one, its length and asking for free space block for microseconds; all happen at the start, or seldom.
@@ -12,13 +12,14 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use generation_node::env::defer;
 use generation_node::env::disk::{BLOCK_BYTES, Blocks, Directory, File, Open, OpenFile, ReadBytes, Reading};
 use rustix::fs::{OFlags, fcntl_setfl, fstat, fstatfs, statvfs};
 
-use super::ring::{Ring, is_open_once};
+use super::files::{Files, is_open_once};
 
 /// Longest write in one piece, in bytes.
 const PIECE_BYTES: usize = 4 << 20;
@@ -31,27 +32,27 @@ const RELEASE_BYTES: u64 = 1 << 20;
 
 /// A directory of the core's own.
 #[derive(Clone)]
-pub struct RingDisk {
-    ring: Ring,
+pub struct CoreDisk {
+    files: Files,
     root: Rc<Path>,
 }
 
-impl std::fmt::Debug for RingDisk {
+impl std::fmt::Debug for CoreDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RingDisk")
+        f.debug_struct("CoreDisk")
             .field("root", &self.root)
             .finish_non_exhaustive()
     }
 }
 
-impl RingDisk {
+impl CoreDisk {
     /// Of this directory, which is made if it does not exist.
-    pub(super) fn new(ring: Ring, root: PathBuf) -> io::Result<Self> {
+    pub(super) fn new(files: Files, root: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&root)?;
         // Whatever becomes of the process's own directory.
         let root = std::path::absolute(root)?;
         Ok(Self {
-            ring,
+            files,
             root: root.into(),
         })
     }
@@ -59,7 +60,7 @@ impl RingDisk {
     /// The directory that holds this one.
     pub(super) fn parent(&self) -> Option<Self> {
         Some(Self {
-            ring: self.ring.clone(),
+            files: self.files.clone(),
             root: self.root.parent()?.into(),
         })
     }
@@ -72,7 +73,7 @@ impl RingDisk {
         Ok(self.root.join(path))
     }
 
-    /// As [`RingDisk::path`]; empty is the root.
+    /// As [`CoreDisk::path`]; empty is the root.
     fn directory(&self, directory: &str) -> io::Result<PathBuf> {
         match directory {
             "" => Ok(self.root.to_path_buf()),
@@ -86,16 +87,18 @@ fn c_string(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)
 }
 
-impl RingDisk {
+impl CoreDisk {
     async fn sync(&self, directory: &Path) -> io::Result<()> {
-        let opened = self.ring.open(c_string(directory)?, libc::O_RDONLY | libc::O_DIRECTORY);
-        let directory = Rc::new(opened.await?);
-        self.ring.sync(&directory, false).await
+        let opened = self
+            .files
+            .open(c_string(directory)?, libc::O_RDONLY | libc::O_DIRECTORY);
+        let directory = Arc::new(opened.await?);
+        self.files.sync(&directory, false).await
     }
 
     /// Gives the space of a file that was removed from `directory` back piece by piece, unless somebody may still read it: a follower that is sent
     /// it, a backup. All at once keeps the journal's writes waiting, some 20 ms for 100 MB.
-    async fn release(&self, file: &Rc<OwnedFd>, directory: &Path) -> io::Result<()> {
+    async fn release(&self, file: &Arc<OwnedFd>, directory: &Path) -> io::Result<()> {
         let stat = fstat(file)?;
         let len = stat.st_size.cast_unsigned();
         if len <= RELEASE_BYTES || stat.st_nlink > 0 || !is_open_once(file) {
@@ -104,7 +107,7 @@ impl RingDisk {
         // No crash may bring it back with holes.
         self.sync(directory).await?;
         for offset in (0..len).step_by(RELEASE_BYTES as usize) {
-            self.ring.punch_hole(file, offset, RELEASE_BYTES).await?;
+            self.files.punch_hole(file, offset, RELEASE_BYTES).await?;
             // It may have completed at once.
             defer().await;
         }
@@ -113,7 +116,7 @@ impl RingDisk {
 }
 
 #[async_trait(?Send)]
-impl Directory for RingDisk {
+impl Directory for CoreDisk {
     async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(self.directory(directory)?) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -144,34 +147,34 @@ impl Directory for RingDisk {
             Open::Write => libc::O_RDWR,
             Open::CreateNew => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
         };
-        let file = self.ring.open(c_string(&self.path(path)?)?, flags).await?;
+        let file = self.files.open(c_string(&self.path(path)?)?, flags).await?;
         // A file system in memory has no way past the cache, and says so.
         let _ = fcntl_setfl(&file, OFlags::DIRECT);
-        Ok(File::new(RingFile {
-            ring: self.ring.clone(),
+        Ok(File::new(CoreFile {
+            files: self.files.clone(),
             is_in_memory: fstatfs(&file).is_ok_and(|stat| stat.f_type == libc::TMPFS_MAGIC),
-            file: Some(Rc::new(file)),
+            file: Some(Arc::new(file)),
         }))
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (from, to) = (c_string(&self.path(from)?)?, c_string(&self.path(to)?)?);
-        self.ring.rename(from, to).await
+        self.files.rename(from, to).await
     }
 
     async fn remove(&self, path: &str) -> io::Result<()> {
         let path = self.path(path)?;
-        let file = self.ring.open(c_string(&path)?, libc::O_RDWR | libc::O_NOFOLLOW).await;
-        self.ring.remove(c_string(&path)?).await?;
-        let (Ok(file), Some(directory)) = (file.map(Rc::new), path.parent()) else {
+        let file = self.files.open(c_string(&path)?, libc::O_RDWR | libc::O_NOFOLLOW).await;
+        self.files.remove(c_string(&path)?).await?;
+        let (Ok(file), Some(directory)) = (file.map(Arc::new), path.parent()) else {
             return Ok(());
         };
         if let Err(error) = self.release(&file, directory).await {
             tracing::debug!(path = %path.display(), %error, "freeing a removed file's space all at once");
         }
-        if let Some(file) = Rc::into_inner(file) {
+        if let Some(file) = Arc::into_inner(file) {
             // The name is gone, which is all that was asked for.
-            let _ = self.ring.close(file).await;
+            let _ = self.files.close(file).await;
         }
         Ok(())
     }
@@ -187,41 +190,41 @@ impl Directory for RingDisk {
 }
 
 /// A file that is read and written past the page cache, where that can be.
-pub struct RingFile {
-    ring: Ring,
-    /// It is on tmpfs, where a write is a copy and waits for nothing. The ring would pass each one to a kernel thread.
+pub struct CoreFile {
+    files: Files,
+    /// It is on tmpfs, where a write is a copy and waits for nothing. Otherwise each one would go to another thread.
     is_in_memory: bool,
     /// `None` only while this is dropped.
-    file: Option<Rc<OwnedFd>>,
+    file: Option<Arc<OwnedFd>>,
 }
 
-impl Drop for RingFile {
+impl Drop for CoreFile {
     fn drop(&mut self) {
         // A snapshot that was replaced while it was being sent.
-        if let Some(file) = self.file.take().and_then(Rc::into_inner)
+        if let Some(file) = self.file.take().and_then(Arc::into_inner)
             && fstat(&file).is_ok_and(|stat| stat.st_nlink == 0)
         {
-            drop(self.ring.close(file));
+            drop(self.files.close(file));
         }
     }
 }
 
-impl std::fmt::Debug for RingFile {
+impl std::fmt::Debug for CoreFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RingFile")
+        f.debug_struct("CoreFile")
             .field("file", &self.file)
             .finish_non_exhaustive()
     }
 }
 
-/// What was read from a [`RingFile`], in the buffer that the kernel has filled.
-pub struct RingBytes {
-    ring: Ring,
+/// What was read from a [`CoreFile`], in the buffer that the kernel has filled.
+pub struct FileBytes {
+    files: Files,
     buffer: Blocks,
     wanted: Range<usize>,
 }
 
-impl Deref for RingBytes {
+impl Deref for FileBytes {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -229,20 +232,20 @@ impl Deref for RingBytes {
     }
 }
 
-impl Drop for RingBytes {
+impl Drop for FileBytes {
     fn drop(&mut self) {
-        self.ring.recycle(std::mem::take(&mut self.buffer));
+        self.files.recycle(std::mem::take(&mut self.buffer));
     }
 }
 
 #[async_trait(?Send)]
-impl OpenFile for RingFile {
+impl OpenFile for CoreFile {
     async fn len(&self) -> io::Result<u64> {
         Ok(fstat(self.file())?.st_size.cast_unsigned())
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
-        match self.ring.allocate(self.file(), len).await {
+        match self.files.allocate(self.file(), len).await {
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => self.fill(len).await,
             allocated => allocated,
         }
@@ -253,20 +256,20 @@ impl OpenFile for RingFile {
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
         let (begin, end) = (offset - skipped as u64, skipped + len);
         // At once: a stream that reads ahead polls its newest reads only when it has run out of older ones.
-        let first = self.ring.read(self.file(), self.ring.buffer(end), 0, begin);
+        let first = self.files.read(self.file(), self.files.buffer(end), 0, begin);
         Box::pin(async move {
             let (mut filled, mut buffer) = first.await?;
             while filled < end {
                 let from = filled - filled % BLOCK_BYTES;
                 let count;
-                (count, buffer) = self.ring.read(self.file(), buffer, from, begin + from as u64).await?;
+                (count, buffer) = self.files.read(self.file(), buffer, from, begin + from as u64).await?;
                 if from + count <= filled {
                     break;
                 }
                 filled = from + count;
             }
-            Ok(ReadBytes::new(RingBytes {
-                ring: self.ring.clone(),
+            Ok(ReadBytes::new(FileBytes {
+                files: self.files.clone(),
                 buffer,
                 wanted: skipped..filled.clamp(skipped, end),
             }))
@@ -278,10 +281,10 @@ impl OpenFile for RingFile {
     }
 
     fn blocks(&self, len: usize) -> Blocks {
-        self.ring.buffer(len)
+        self.files.buffer(len)
     }
 
-    /// One operation instead of two: each costs a lone write a wake-up of the core, and of a thread of the kernel's.
+    /// One operation instead of two: each costs a lone write a wake-up of the core, and of another thread.
     async fn write_blocks(&self, offset: u64, blocks: Blocks, written: fn()) -> io::Result<()> {
         let writing = async {
             if blocks.is_empty() || blocks.len() > PIECE_BYTES || !offset.is_multiple_of(BLOCK_BYTES as u64) {
@@ -289,7 +292,7 @@ impl OpenFile for RingFile {
             }
             let (count, blocks) = self.write_piece(offset, blocks, true).await?;
             let rest = self.write(offset + count as u64, &blocks[count..], true).await;
-            self.ring.recycle(blocks);
+            self.files.recycle(blocks);
             rest
         };
         let result = writing.await;
@@ -298,12 +301,12 @@ impl OpenFile for RingFile {
     }
 
     async fn sync_data(&self) -> io::Result<()> {
-        self.ring.sync(self.file(), true).await
+        self.files.sync(self.file(), true).await
     }
 }
 
-impl RingFile {
-    fn file(&self) -> &Rc<OwnedFd> {
+impl CoreFile {
+    fn file(&self) -> &Arc<OwnedFd> {
         self.file.as_ref().expect("invariant: it is open until it is dropped")
     }
 
@@ -335,10 +338,10 @@ impl RingFile {
         while written < bytes.len() {
             let left = &bytes[written..];
             let piece = &left[..left.len().min(PIECE_BYTES)];
-            let mut buffer = self.ring.buffer(piece.len());
+            let mut buffer = self.files.buffer(piece.len());
             buffer.copy_from_slice(piece);
             let (count, buffer) = self.write_piece(offset + written as u64, buffer, is_durable).await?;
-            self.ring.recycle(buffer);
+            self.files.recycle(buffer);
             written += count;
         }
         Ok(())
@@ -350,7 +353,7 @@ impl RingFile {
             let count = rustix::io::retry_on_intr(|| rustix::io::pwrite(self.file(), &buffer, offset))?;
             (count, buffer)
         } else {
-            self.ring.write(self.file(), buffer, offset, is_durable).await?
+            self.files.write(self.file(), buffer, offset, is_durable).await?
         };
         // What goes on from the middle of a block cannot bypass the page cache.
         if count == 0 || !count.is_multiple_of(BLOCK_BYTES) {

@@ -1,31 +1,27 @@
-//! [`GlommioEnv`]: one core's world, over glommio and one UDP socket.
+//! [`CoreEnv`]: one core's world, over one UDP socket and either [`Backend`].
 //!
 //! # How a core waits
 //! Everything that a core can wait for is looked at by the core itself, between its turns: its socket, its mesh rings, its files'
-//! completions ([`ring`]) and the few timers that are not the loop's own ([`timers`]). glommio gives the core its thread; its reactor, and
+//! completions ([`files`]) and the few timers that are not the loop's own ([`timers`]). The [`executor`] only polls tasks: glommio's reactor, and
 //! the three rings that has, are never visited. When there is nothing to do and no task can run ([`tasks`]), a park first
-//! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's bell and the rings' descriptors.
+//! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's bell, and one descriptor each for files and TCP.
 //! Nothing can become runnable that this would hold up.
 //!
 //! A park that ends for another reason than a datagram, just after the socket was seen empty, spares the next turn its receive call. One
 //! observation spares one call, so a core that never sleeps still reads its socket in every other turn.
-//!
-//! # A defect of glommio, avoided here
-//! Its `run_task_queues` reports "nothing ran" when the preemption timer fires before the first queue has run, and the executor
-//! then sleeps, although a task is runnable, until anything else completes. So that timer never fires ([`crate::executors`]), and
-//! the executor never sleeps of its own: the core's own task is always runnable, or blocks the thread where it knows that it may.
 
 mod disk;
+mod executor;
+mod files;
 mod mesh;
 mod purge;
-mod ring;
 mod spin;
 mod tasks;
 mod tcp;
 mod timers;
 mod wake;
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -41,19 +37,20 @@ use generation_node::env::disk::Disk;
 use generation_node::env::tcp::Tcp;
 use generation_node::env::{CoreId, Datagram, Env, Environment, Task, Transmit, defer};
 use generation_node::mesh::MeshMessage;
-use glommio::TaskQueueHandle;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-pub use disk::{RingBytes, RingDisk, RingFile};
+pub use disk::{CoreDisk, CoreFile, FileBytes};
+pub use executor::Executor;
 pub use mesh::{MeshEnd, mesh};
 pub use wake::Bell;
 
+use crate::backend::Backend;
 use crate::net::port::CoreSocket;
 use crate::net::probe::Probe;
-use ring::Ring;
+use files::Files;
 use spin::Spin;
 use tasks::Runnable;
-use tcp::TcpRing;
+use tcp::Sockets;
 use timers::Timers;
 
 /// Messages each ring of the mesh holds. With requests of a few kilobytes a full ring is some megabytes.
@@ -106,7 +103,25 @@ impl Shared {
     }
 }
 
-/// What one core is made from. It is moved to the core's thread and becomes a [`GlommioEnv`] there.
+/// What a core takes from the kernel for its files and TCP sockets. It stays on the thread that made it.
+pub struct CoreIo {
+    backend: Backend,
+    files: Files,
+    tcp: Option<Sockets>,
+}
+
+impl CoreIo {
+    /// `has_tcp`: the core will [listen](CoreEnv::listen).
+    pub fn new(backend: Backend, has_tcp: bool) -> io::Result<Self> {
+        Ok(Self {
+            backend,
+            files: Files::new(backend)?,
+            tcp: has_tcp.then(|| Sockets::new(backend)).transpose()?,
+        })
+    }
+}
+
+/// What one core is made from. It is moved to the core's thread and becomes a [`CoreEnv`] there.
 pub struct CoreParts {
     /// Which core.
     pub core: CoreId,
@@ -122,7 +137,7 @@ pub struct CoreParts {
 
 /// One core's world. A handle: clones are the same core.
 #[derive(Clone)]
-pub struct GlommioEnv {
+pub struct CoreEnv {
     core: Rc<Core>,
 }
 
@@ -131,9 +146,10 @@ struct Core {
     socket: CoreSocket,
     mesh: MeshEnd<MeshMessage>,
     shared: Arc<Shared>,
-    disk: RingDisk,
-    ring: Ring,
-    tcp: OnceCell<Rc<TcpRing>>,
+    backend: Backend,
+    disk: CoreDisk,
+    files: Files,
+    tcp: Option<Sockets>,
     timers: Rc<Timers>,
     runnable: Runnable,
     /// Spawned tasks that have not ended.
@@ -162,20 +178,20 @@ enum SocketState {
     Empty,
 }
 
-impl GlommioEnv {
-    /// Makes the environment of a core. Must be called on the executor that will use it.
-    pub fn new(parts: CoreParts) -> io::Result<Self> {
+impl CoreEnv {
+    /// Makes the environment of a core. It must be used on an [`Executor`] of the same backend as `io`.
+    pub fn new(parts: CoreParts, io: CoreIo) -> io::Result<Self> {
         let socket = CoreSocket::new(parts.socket)?;
-        let ring = Ring::new()?;
         Ok(Self {
             core: Rc::new(Core {
                 id: parts.core,
                 socket,
                 mesh: parts.mesh,
                 shared: parts.shared,
-                disk: RingDisk::new(ring.clone(), parts.directory)?,
-                ring,
-                tcp: OnceCell::new(),
+                backend: io.backend,
+                disk: CoreDisk::new(io.files.clone(), parts.directory)?,
+                files: io.files,
+                tcp: io.tcp,
                 timers: Rc::default(),
                 runnable: Runnable::default(),
                 under_way: Cell::new(0),
@@ -214,12 +230,11 @@ impl GlommioEnv {
         output.expect("invariant: a task that has ended has its output")
     }
 
-    /// Takes the core's TCP listeners, once. Their events end a park, so they must be polled in every turn.
+    /// Takes the core's TCP listeners. Their events end a park, so they must be polled in every turn.
     pub fn listen(&self, listeners: Vec<TcpListener>) -> io::Result<Rc<dyn Tcp>> {
-        let tcp = Rc::new(TcpRing::new(listeners)?);
-        let taken = self.core.tcp.set(Rc::clone(&tcp));
-        taken.map_err(|_| io::Error::other("the core has its TCP listeners already"))?;
-        Ok(tcp)
+        let tcp = self.core.tcp.as_ref();
+        tcp.ok_or_else(|| io::Error::other("the core was started without TCP"))?
+            .listen(listeners)
     }
 
     /// This core as the node takes it.
@@ -249,7 +264,7 @@ impl Drop for UnderWay {
     }
 }
 
-impl Environment for GlommioEnv {
+impl Environment for CoreEnv {
     fn node_disk(&self) -> Option<Disk> {
         self.core.disk.parent().map(Disk::new)
     }
@@ -292,9 +307,7 @@ impl Environment for GlommioEnv {
             task.await;
             drop(under_way);
         });
-        // Into a queue by name: otherwise glommio would poll it within this call.
-        let spawned = glommio::spawn_local_into(task, TaskQueueHandle::default());
-        spawned.expect("invariant: an executor has its default queue").detach();
+        executor::spawn(self.core.backend, task);
     }
 
     fn sleep_until(&self, deadline: Instant) -> Task {
@@ -410,14 +423,14 @@ impl Core {
                 self.timers.fire(now);
             }
         }
-        self.ring.advance()
+        self.files.advance()
     }
 
     /// Whether there is anything to do that needs no look at the socket.
     fn has_work(&self) -> bool {
         self.mesh.has_ready()
             || self.socket.has_ready()
-            || self.tcp.get().is_some_and(|tcp| tcp.has_work())
+            || self.tcp.as_ref().is_some_and(Sockets::has_work)
             || self.shared.notified[usize::from(self.id)].load(Ordering::Relaxed)
             || (!self.stop_seen.get() && self.shared.stopping.load(Ordering::Acquire))
     }
@@ -480,6 +493,7 @@ impl Core {
         }
         let mut before = start;
         while before < end {
+            self.tcp.iter().for_each(Sockets::refresh);
             if self.socket.fill_ready() || self.has_work() {
                 return true;
             }
@@ -493,17 +507,17 @@ impl Core {
         false
     }
 
-    /// Blocks the thread until an operation of the ring completes or the first timer is due.
+    /// Blocks the thread until an operation on a file completes or the first timer is due.
     fn sleep_without_socket(&self, behind: bool) {
         let now = Instant::now();
         let offer = behind.then(|| now + OFFER_AGAIN);
         let until = self.timers.first().into_iter().chain(offer).min();
         let timeout = until.map(|until| timespec(until.saturating_duration_since(now)));
         // An error (a signal came) is an early return.
-        let _ = poll(&mut [self.ring.poll_fd()], timeout.as_ref());
+        let _ = poll(&mut [self.files.poll_fd()], timeout.as_ref());
     }
 
-    /// Blocks the thread until the socket is readable (or writable, if that is waited for), the bell rings, an operation of the ring
+    /// Blocks the thread until the socket is readable (or writable, if that is waited for), the bell rings, an operation on a file
     /// completes, a TCP event arrives or the timeout elapses.
     fn sleep(&self, timeout: Option<Duration>) -> Ready {
         let bell = &self.shared.bells[usize::from(self.id)];
@@ -512,11 +526,11 @@ impl Core {
             interest |= PollFlags::OUT;
         }
         let timeout = timeout.map(timespec);
-        let tcp = self.tcp.get().map(|tcp| tcp.descriptor());
+        let tcp = self.tcp.as_ref().map(Sockets::descriptor);
         let mut descriptors = [
             PollFd::from_borrowed_fd(self.socket.descriptor(), interest),
             PollFd::from_borrowed_fd(bell.descriptor(), PollFlags::IN),
-            self.ring.poll_fd(),
+            self.files.poll_fd(),
             // Without a listener this one is left out below.
             PollFd::from_borrowed_fd(tcp.unwrap_or_else(|| bell.descriptor()), PollFlags::IN),
         ];

@@ -1,6 +1,6 @@
 //! How a core knows whether a task of it can run: before it blocks its thread, nobody may be left who could.
 //!
-//! glommio does not say. So each task is wrapped ([`Tracked`]): it counts as runnable from the moment it is woken to the moment it is
+//! The executor does not say. So each task is wrapped ([`Tracked`]): it counts as runnable from the moment it is woken to the moment it is
 //! polled.
 
 use std::future::Future;
@@ -47,7 +47,7 @@ const ENDED: u8 = 2;
 struct Tracker {
     runnable: Arc<AtomicUsize>,
     state: AtomicU8,
-    /// Who is to be told: glommio, once the task was polled.
+    /// Who is to be told: the executor, once the task was polled.
     inner: AtomicWaker,
 }
 

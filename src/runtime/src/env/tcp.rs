@@ -1,43 +1,25 @@
-//! A core's TCP listeners and connections, on an io_uring of their own. One system call starts all sends of a turn.
-//!
-//! A connection with short requests has a *multishot* receive, which stays armed and fills the buffers of the core's [`pool`]. One that
-//! fills such a buffer, or finds the pool empty, receives into a buffer of its own, one operation at a time, until its requests are short
-//! again. So do all before Linux 6.0.
-//!
-//! # Invariants
-//! - A socket has at most one receive and one send in flight. Its descriptor and their buffers stay in the slab, untouched, until both
-//!   completions are seen. If the ring is dropped before that, the buffers are leaked.
-//! - What arrives before it is asked for is held in the pool's buffers, in order, and from [`MAX_HELD`] of them on the receive is
-//!   cancelled. So a paused connection takes no memory beyond the pool.
+//! A core's TCP listeners and connections, on a [`ring`] or on [`epoll`], and what both do alike.
 
-mod pool;
+mod epoll;
+mod ring;
 #[cfg(test)]
 mod tests;
 
-use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::io;
-use std::net::{Shutdown, TcpListener};
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::net::{Shutdown, SocketAddr, TcpListener};
+use std::os::fd::BorrowedFd;
+use std::rc::Rc;
 use std::time::Duration;
 
-use generation_node::env::tcp::{Event, SocketId, Tcp};
-use io_uring::{IoUring, cqueue, opcode, squeue, types};
-use slab::Slab;
+use generation_node::env::tcp::Tcp;
 use socket2::{Socket, TcpKeepalive};
 
-use self::pool::{Filled, Pool};
+use self::epoll::TcpEpoll;
+use self::ring::TcpRing;
+use crate::backend::Backend;
 
-/// Operations that one system call starts, and completions that the ring holds. The kernel keeps further ones aside.
-const SUBMISSIONS: u32 = 256;
-const COMPLETIONS: u32 = 4_096;
-
-/// A connection's own buffer doubles when it is filled, and halves when it is mostly empty.
-const MIN_BUFFER_BYTES: usize = pool::BUFFER_BYTES;
+/// Most bytes of one receive.
 const MAX_BUFFER_BYTES: usize = 64 << 10;
-
-/// Arrivals that a connection may hold before its receive is cancelled.
-const MAX_HELD: usize = 2;
 
 /// Memory for sends that a socket keeps between them, in bytes.
 const KEPT_BYTES: usize = 32 << 10;
@@ -45,461 +27,74 @@ const KEPT_BYTES: usize = 32 << 10;
 /// The silence after which a peer is probed, so that the connections of dead hosts end.
 const KEEPALIVE: Duration = Duration::from_mins(5);
 
-/// The low bits of an operation's user data. The others are its socket, or the index of its listener.
-const ACCEPT: u64 = 0;
-const RECEIVE: u64 = 1;
-const SEND: u64 = 2;
-const CANCEL: u64 = 3;
-
-/// A connection's receive operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Receiving {
-    No,
-    /// Into its own buffer.
-    Once,
-    Multishot,
-    /// A multishot receive, until its last completion.
-    Cancelled,
+/// What the core's loop needs of either implementation of [`Tcp`].
+pub(super) enum Sockets {
+    Ring(Rc<TcpRing>),
+    Epoll(Rc<TcpEpoll>),
 }
 
-/// What a multishot receive has reported.
-enum Arrival {
-    Bytes(Filled),
-    Ended,
-    Broken,
-}
-
-struct Connection {
-    socket: Socket,
-    /// Empty while it receives into the pool.
-    input: Vec<u8>,
-    output: Vec<u8>,
-    sent: usize,
-    receiving: Receiving,
-    /// An [`Event::Received`] is asked for.
-    is_asked: bool,
-    held: VecDeque<Arrival>,
-    is_sending: bool,
-    is_closed: bool,
-}
-
-struct Inner {
-    ring: IoUring,
-    /// Each with whether an accept is in flight. Empty once they are closed.
-    listeners: Vec<(Socket, bool)>,
-    connections: Slab<Connection>,
-    /// Operations that the ring had no room for.
-    backlog: Vec<squeue::Entry>,
-    completed: Vec<cqueue::Entry>,
-    /// `None`: the kernel has no multishot receives.
-    pool: Option<Pool>,
-    /// Connections that have asked for what they hold.
-    due: Vec<SocketId>,
-}
-
-/// See the module.
-pub(super) struct TcpRing {
-    inner: RefCell<Inner>,
-    /// The ring's descriptor once more, to be polled.
-    descriptor: OwnedFd,
-}
-
-impl TcpRing {
-    pub(super) fn new(listeners: Vec<TcpListener>) -> io::Result<Self> {
-        // From Linux 5.19 on, an arrival need not interrupt a core that is awake: its next system call completes the receive.
-        let mut builder = IoUring::builder();
-        builder.setup_cqsize(COMPLETIONS);
-        let ring = builder.clone().setup_coop_taskrun().build(SUBMISSIONS);
-        let ring = ring.or_else(|_| builder.build(SUBMISSIONS))?;
-        // SAFETY: the ring is open, and is not moved or closed before its descriptor has been copied.
-        let descriptor = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) }.try_clone_to_owned()?;
-        let mut inner = Inner {
-            pool: has_multishot(&ring).then(|| Pool::register(&ring).ok()).flatten(),
-            due: Vec::new(),
-            ring,
-            listeners: listeners.into_iter().map(|socket| (socket.into(), false)).collect(),
-            connections: Slab::new(),
-            backlog: Vec::new(),
-            completed: Vec::new(),
-        };
-        inner.accept();
-        Ok(Self {
-            inner: RefCell::new(inner),
-            descriptor,
+impl Sockets {
+    pub(super) fn new(backend: Backend) -> io::Result<Self> {
+        Ok(match backend {
+            Backend::IoUring => Self::Ring(Rc::new(TcpRing::new()?)),
+            Backend::Epoll => Self::Epoll(Rc::new(TcpEpoll::new()?)),
         })
     }
 
-    /// Readable while there are events.
+    /// Accepts connections from these listeners too.
+    pub(super) fn listen(&self, listeners: Vec<TcpListener>) -> io::Result<Rc<dyn Tcp>> {
+        match self {
+            Self::Ring(ring) => {
+                ring.listen(listeners);
+                Ok(Rc::clone(ring) as _)
+            }
+            Self::Epoll(epoll) => epoll.listen(listeners).map(|()| Rc::clone(epoll) as _),
+        }
+    }
+
+    /// Readable while the kernel has events.
     pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
-        self.descriptor.as_fd()
+        match self {
+            Self::Ring(ring) => ring.descriptor(),
+            Self::Epoll(epoll) => epoll.descriptor(),
+        }
     }
 
-    /// Whether there are events, or operations that the kernel has not taken.
+    /// Whether there is work that can be seen without a system call.
+    #[inline]
     pub(super) fn has_work(&self) -> bool {
-        let inner = &mut *self.inner.borrow_mut();
-        inner.has_events() || inner.is_behind()
-    }
-}
-
-/// Whether the kernel has multishot receives. They cannot be probed for, but came in Linux 6.0 with an operation that can.
-fn has_multishot(ring: &IoUring) -> bool {
-    let mut probe = io_uring::Probe::new();
-    ring.submitter().register_probe(&mut probe).is_ok() && probe.is_supported(opcode::SendZc::CODE)
-}
-
-impl Tcp for TcpRing {
-    fn poll(&self, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        let inner = &mut *self.inner.borrow_mut();
-        if !inner.has_events() {
-            return;
-        }
-        while let Some(id) = inner.due.pop() {
-            inner.report_held(id, handle);
-        }
-        let mut completed = std::mem::take(&mut inner.completed);
-        completed.extend(inner.ring.completion());
-        for completion in &completed {
-            let (data, result) = (completion.user_data(), completion.result());
-            match (data & 3, (data >> 2) as usize) {
-                (ACCEPT, listener) => inner.accepted(listener, result, handle),
-                (SEND, id) => inner.sent(id, result, handle),
-                (RECEIVE, id) if inner.connections[id].receiving == Receiving::Once => {
-                    inner.received_once(id, result, handle);
-                }
-                (RECEIVE, id) => inner.received(id, completion, handle),
-                // The receive that was cancelled reports its end itself.
-                _ => {}
-            }
-        }
-        completed.clear();
-        inner.completed = completed;
-    }
-
-    fn receive(&self, socket: SocketId) {
-        let inner = &mut *self.inner.borrow_mut();
-        let connection = &mut inner.connections[socket];
-        if std::mem::replace(&mut connection.is_asked, true) {
-            return;
-        }
-        if connection.held.is_empty() {
-            inner.receive(socket);
-        } else {
-            inner.due.push(socket);
+        match self {
+            Self::Ring(ring) => ring.has_work(),
+            Self::Epoll(epoll) => epoll.has_work(),
         }
     }
 
-    fn send(&self, socket: SocketId, bytes: &mut Vec<u8>) {
-        let inner = &mut *self.inner.borrow_mut();
-        let connection = &mut inner.connections[socket];
-        assert!(!connection.is_sending, "the kernel still reads the previous buffer");
-        std::mem::swap(&mut connection.output, bytes);
-        bytes.clear();
-        connection.sent = 0;
-        inner.send(socket);
-    }
-
-    fn close(&self, socket: SocketId, last: &[u8]) {
-        let inner = &mut *self.inner.borrow_mut();
-        let connection = &mut inner.connections[socket];
-        // Errors mean that the peer is gone already.
-        if !last.is_empty() && !connection.is_sending {
-            let _ = connection
-                .socket
-                .send_with_flags(last, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL);
-        }
-        // This completes the operations in flight.
-        let _ = connection.socket.shutdown(Shutdown::Both);
-        connection.is_closed = true;
-        if !connection.held.is_empty() {
-            for arrival in std::mem::take(&mut connection.held) {
-                inner.report(socket, arrival, &mut |_, _| ());
-            }
-            inner.due.retain(|due| *due != socket);
-        }
-        inner.remove_if_done(socket);
-    }
-
-    fn flush(&self) -> bool {
-        let inner = &mut *self.inner.borrow_mut();
-        if inner.is_behind() {
-            for entry in std::mem::take(&mut inner.backlog) {
-                inner.push(entry);
-            }
-            inner.submit();
-        }
-        inner.has_events()
-    }
-
-    fn resume(&self) {
-        self.inner.borrow_mut().accept();
-    }
-
-    fn stop_accepting(&self) {
-        let inner = &mut *self.inner.borrow_mut();
-        // A queued accept names the descriptor, which is about to be closed.
-        inner.backlog.retain(|entry| entry.get_user_data() & 3 != ACCEPT);
-        inner.submit();
-        for (listener, _) in inner.listeners.drain(..) {
-            let _ = listener.shutdown(Shutdown::Both);
+    /// Lets [`Sockets::has_work`] see the kernel's events, for a core that spins. A ring's are in memory already.
+    pub(super) fn refresh(&self) {
+        if let Self::Epoll(epoll) = self {
+            epoll.refresh();
         }
     }
 }
 
-impl Inner {
-    fn accept(&mut self) {
-        for index in 0..self.listeners.len() {
-            let (listener, is_accepting) = &mut self.listeners[index];
-            if std::mem::replace(is_accepting, true) {
-                continue;
-            }
-            let accept = opcode::Accept::new(
-                types::Fd(listener.as_raw_fd()),
-                std::ptr::null_mut(),
-                std::ptr::null_mut(),
-            );
-            let data = ((index as u64) << 2) | ACCEPT;
-            self.push(accept.flags(libc::SOCK_CLOEXEC).build().user_data(data));
-        }
-    }
-
-    fn accepted(&mut self, listener: usize, result: i32, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        if let Some((_, is_accepting)) = self.listeners.get_mut(listener) {
-            *is_accepting = false;
-        }
-        if result < 0 {
-            tracing::debug!(error = %io::Error::from_raw_os_error(-result), "cannot accept a TCP connection");
-            return;
-        }
-        self.accept();
-        // SAFETY: the kernel has just opened it for this operation, and nobody else knows its number.
-        let socket = unsafe { Socket::from_raw_fd(result) };
-        let prepared = socket
-            .set_tcp_nodelay(true)
-            .and_then(|()| socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE)));
-        let Ok(Some(remote)) = prepared
-            .and_then(|()| socket.peer_addr())
-            .map(|address| address.as_socket())
-        else {
-            return;
-        };
-        let id = self.connections.insert(Connection {
-            socket,
-            input: Vec::new(),
-            output: Vec::new(),
-            sent: 0,
-            receiving: Receiving::No,
-            is_asked: false,
-            held: VecDeque::new(),
-            is_sending: false,
-            is_closed: false,
-        });
-        handle(id, Event::Accepted(remote, listener));
-    }
-
-    /// Starts a receive, if one is asked for and none is in flight.
-    #[inline]
-    fn receive(&mut self, id: SocketId) {
-        let connection = &mut self.connections[id];
-        if connection.receiving != Receiving::No || !connection.is_asked {
-            return;
-        }
-        let (socket, input) = (types::Fd(connection.socket.as_raw_fd()), &mut connection.input);
-        let receive = if input.is_empty() && self.pool.is_some() {
-            connection.receiving = Receiving::Multishot;
-            opcode::RecvMulti::new(socket, pool::GROUP).build()
-        } else {
-            connection.receiving = Receiving::Once;
-            if input.is_empty() {
-                *input = vec![0; MIN_BUFFER_BYTES];
-            }
-            opcode::Recv::new(socket, input.as_mut_ptr(), input.len() as u32).build()
-        };
-        self.push(receive.user_data(((id as u64) << 2) | RECEIVE));
-    }
-
-    fn send(&mut self, id: SocketId) {
-        let connection = &mut self.connections[id];
-        connection.is_sending = true;
-        let (socket, rest) = (
-            types::Fd(connection.socket.as_raw_fd()),
-            &connection.output[connection.sent..],
-        );
-        let send = opcode::Send::new(socket, rest.as_ptr(), rest.len().min(1 << 30) as u32).flags(libc::MSG_NOSIGNAL);
-        self.push(send.build().user_data(((id as u64) << 2) | SEND));
-    }
-
-    fn sent(&mut self, id: SocketId, result: i32, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        let connection = &mut self.connections[id];
-        connection.is_sending = false;
-        match usize::try_from(result) {
-            _ if connection.is_closed => self.remove_if_done(id),
-            Err(_) if is_transient(result) => self.send(id),
-            Err(_) | Ok(0) => handle(id, Event::Broken),
-            Ok(len) => {
-                connection.sent += len;
-                let left = connection.output.len() - connection.sent;
-                handle(id, Event::Sent(left));
-                if left > 0 {
-                    self.send(id);
-                } else if connection.output.capacity() > KEPT_BYTES {
-                    connection.output = Vec::new();
-                }
-            }
-        }
-    }
-
-    /// Handles the completion of a receive into the connection's own buffer.
-    fn received_once(&mut self, id: SocketId, result: i32, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        let connection = &mut self.connections[id];
-        connection.receiving = Receiving::No;
-        if connection.is_closed {
-            return self.remove_if_done(id);
-        }
-        if is_transient(result) {
-            return self.receive(id);
-        }
-        connection.is_asked = false;
-        match usize::try_from(result) {
-            Err(_) => handle(id, Event::Broken),
-            Ok(0) => handle(id, Event::Ended),
-            Ok(len) => {
-                handle(id, Event::Received(&connection.input[..len]));
-                let size = connection.input.len();
-                if len == size && size < MAX_BUFFER_BYTES {
-                    connection.input = vec![0; size * 2];
-                } else if len < size && size == MIN_BUFFER_BYTES && self.pool.is_some() {
-                    connection.input = Vec::new();
-                } else if len < size / 8 && size > MIN_BUFFER_BYTES {
-                    connection.input = vec![0; size / 2];
-                }
-            }
-        }
-    }
-
-    /// Handles a completion of a multishot receive.
-    fn received(&mut self, id: SocketId, completion: &cqueue::Entry, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        let (connection, result) = (&mut self.connections[id], completion.result());
-        if !cqueue::more(completion.flags()) {
-            connection.receiving = Receiving::No;
-        }
-        let filled = Filled::of(completion);
-        let is_long = filled.as_ref().is_some_and(|filled| filled.len() == pool::BUFFER_BYTES);
-        if is_long || result == -libc::ENOBUFS {
-            let size = MIN_BUFFER_BYTES << usize::from(is_long);
-            connection.input.resize(size.max(connection.input.len()), 0);
-        }
-        let arrival = match filled {
-            Some(filled) if result > 0 => Some(Arrival::Bytes(filled)),
-            unused => {
-                if let Some((pool, unused)) = self.pool.as_mut().zip(unused) {
-                    pool.give_back(unused);
-                }
-                let is_broken = result < 0 && result != -libc::ENOBUFS && !is_transient(result);
-                (result == 0)
-                    .then_some(Arrival::Ended)
-                    .or(is_broken.then_some(Arrival::Broken))
-            }
-        };
-        if connection.is_closed {
-            if let Some(arrival) = arrival {
-                self.report(id, arrival, &mut |_, _| ());
-            }
-            return self.remove_if_done(id);
-        }
-        match arrival {
-            None => return self.receive(id),
-            // Nothing is held then, because the connections that were due have come first.
-            Some(arrival) if std::mem::take(&mut connection.is_asked) => self.report(id, arrival, handle),
-            Some(arrival) => connection.held.push_back(arrival),
-        }
-        let connection = &mut self.connections[id];
-        if connection.receiving == Receiving::Multishot && (is_long || connection.held.len() >= MAX_HELD) {
-            connection.receiving = Receiving::Cancelled;
-            let cancel = opcode::AsyncCancel::new(completion.user_data());
-            self.push(cancel.build().user_data(CANCEL));
-        }
-    }
-
-    /// Reports as much of what a connection holds as one receive into its own buffer could take.
-    fn report_held(&mut self, id: SocketId, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        self.connections[id].is_asked = false;
-        for count in 0..MAX_BUFFER_BYTES / pool::BUFFER_BYTES {
-            // An end is reported by itself, after the bytes before it were processed.
-            let is_next = |arrival: &Arrival| count == 0 || matches!(arrival, Arrival::Bytes(_));
-            let held = &mut self.connections[id].held;
-            let Some(arrival) = held.front().is_some_and(is_next).then(|| held.pop_front()).flatten() else {
-                return;
-            };
-            self.report(id, arrival, handle);
-        }
-    }
-
-    #[inline]
-    fn report(&mut self, id: SocketId, arrival: Arrival, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        match arrival {
-            Arrival::Bytes(filled) => {
-                let pool = self.pool.as_mut().expect("invariant: the buffer is the pool's");
-                handle(id, Event::Received(pool.bytes(&filled)));
-                pool.give_back(filled);
-            }
-            Arrival::Ended => handle(id, Event::Ended),
-            Arrival::Broken => handle(id, Event::Broken),
-        }
-    }
-
-    fn has_events(&mut self) -> bool {
-        !self.due.is_empty() || !self.ring.completion().is_empty()
-    }
-
-    fn remove_if_done(&mut self, id: SocketId) {
-        if !self.connections[id].is_in_flight() {
-            self.connections.remove(id);
-        }
-    }
-
-    fn push(&mut self, entry: squeue::Entry) {
-        if self.ring.submission().is_full() {
-            self.submit();
-        }
-        // SAFETY: the entry points only to the heap buffers of a connection or the pool, which the module's invariant keeps valid.
-        if unsafe { self.ring.submission().push(&entry) }.is_err() {
-            self.backlog.push(entry);
-        }
-    }
-
-    fn is_behind(&mut self) -> bool {
-        let queue = self.ring.submission();
-        !queue.is_empty() || queue.cq_overflow() || !self.backlog.is_empty()
-    }
-
-    fn submit(&mut self) {
-        // What the kernel does not take stays queued for the next turn.
-        if let Err(error) = self.ring.submit() {
-            tracing::debug!(%error, "the kernel took no TCP operations");
-        }
-    }
+/// Sets the options of a new connection, and returns its peer's address. `None`: the peer is gone already.
+fn prepare(socket: &Socket) -> Option<SocketAddr> {
+    socket.set_tcp_nodelay(true).ok()?;
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
+    socket.set_tcp_keepalive(&keepalive).ok()?;
+    socket.peer_addr().ok()?.as_socket()
 }
 
-impl Connection {
-    fn is_in_flight(&self) -> bool {
-        self.receiving != Receiving::No || self.is_sending
-    }
+/// Sends as much of `bytes` as the socket takes at once.
+fn send_now(socket: &Socket, bytes: &[u8]) -> io::Result<usize> {
+    socket.send_with_flags(bytes, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL)
 }
 
-/// Whether an operation with this result should be repeated. A cancellation may hit the receive after the one that it was for.
-const fn is_transient(result: i32) -> bool {
-    matches!(-result, libc::EINTR | libc::EAGAIN | libc::ECANCELED)
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        // The ring holds on to its sockets for a while after it is closed.
-        let open = self.connections.iter().map(|(_, connection)| &connection.socket);
-        for socket in open.chain(self.listeners.iter().map(|(socket, _)| socket)) {
-            let _ = socket.shutdown(Shutdown::Both);
-        }
-        for connection in self.connections.drain().filter(Connection::is_in_flight) {
-            std::mem::forget((connection.input, connection.output, self.pool.take()));
-        }
+/// Ends a connection after `last`, which is left out if it would cut into a send.
+fn shut_down(socket: &Socket, last: &[u8], is_sending: bool) {
+    // Errors mean that the peer is gone already.
+    if !last.is_empty() && !is_sending {
+        let _ = send_now(socket, last);
     }
+    let _ = socket.shutdown(Shutdown::Both);
 }

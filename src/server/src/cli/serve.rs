@@ -117,8 +117,9 @@ fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             "budget_bytes": bound.budget_bytes.to_string(),
             "parts": serde_json::Value::Object(parts.collect()),
         });
-        let checked =
+        let mut checked =
             serde_json::json!({ "ok": true, "identity": identity.to_string(), "warnings": warnings, "memory": memory });
+        checked["io_backend"] = prepared.io.backend.to_string().into();
         return print(&format!("{checked}\n"));
     }
     for warning in warnings {
@@ -126,8 +127,9 @@ fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     }
     let iec = |bytes| ByteSize::b(bytes).display().iec();
     print(&format!(
-        "{}: configuration is valid for {identity}\nmemory: at most {}, with a budget of {} for entries\n",
+        "{}: configuration is valid for {identity}\nI/O backend: {}\nmemory: at most {}, with a budget of {} for entries\n",
         sources.name().display(),
+        prepared.io,
         iec(bound.total_bytes()),
         iec(bound.budget_bytes)
     ))

@@ -16,23 +16,32 @@ const WRITES: usize = 8;
 
 #[test]
 fn native_writes_survive_kills_and_restarts() {
-    writes_survive(protocols::native);
+    writes_survive(protocols::native, None);
 }
 
 #[test]
 fn redis_writes_survive_kills_and_restarts() {
-    writes_survive(protocols::redis);
+    writes_survive(protocols::redis, None);
 }
 
 #[test]
 fn http_writes_survive_kills_and_restarts() {
-    writes_survive(protocols::http);
+    writes_survive(protocols::http, None);
 }
 
-fn writes_survive(connect: Connect) {
-    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
+/// Redis clients use both things that differ between the backends: files and TCP.
+#[test]
+fn redis_writes_survive_kills_and_restarts_on_epoll() {
+    writes_survive(protocols::redis, Some("epoll"));
+}
+
+fn writes_survive(connect: Connect, io_backend: Option<&'static str>) {
+    let mut cluster = Cluster::start_on(io_backend, &["--nodes", "3", "--shards", "4"]);
     let mut workload = Workload { connect, written: 0 };
     cluster.wait_until_alike(3);
+    if let Some(name) = io_backend {
+        wait_until(name, || cluster.status()["nodes"][0]["io_backend"] == name);
+    }
     for node in 1..=3 {
         workload.write(&cluster, node);
     }

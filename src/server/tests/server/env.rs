@@ -12,9 +12,29 @@ use std::time::{Duration, Instant};
 
 use generation_node::env::disk::{BLOCK_BYTES, Open};
 use generation_node::env::{Env, Transmit};
+use generation_server::backend::Backend;
 use generation_server::executors::Executors;
 use generation_server::net::port::{self, Port, PortError};
 use tempfile::TempDir;
+
+use crate::backends::{failing, filtered, on_each_backend};
+
+on_each_backend!(
+    datagrams_go_to_the_core_their_connection_id_names,
+    a_datagram_without_a_connection_id_still_reaches_some_core,
+    parking_ends_at_the_deadline_and_never_before,
+    tasks_go_on_while_the_core_is_parked,
+    a_busy_core_still_serves_its_timers,
+    a_request_to_stop_wakes_every_core,
+    a_notice_from_another_thread_ends_the_park_under_way_or_the_next_one,
+    files_are_written_in_blocks_read_anywhere_and_renamed,
+    a_core_is_pinned_to_its_processor,
+    operations_that_nobody_waits_for_do_no_harm,
+    a_read_ends_with_its_file_whatever_its_buffer_held_before,
+    tasks_and_timers_go_on_while_a_core_is_parked,
+    a_panic_on_one_core_stops_the_node_and_is_reported,
+    a_core_does_not_sleep_on_a_runnable_task_under_contention,
+);
 
 /// Far longer than anything here takes, even on a busy machine: what lasts this long has failed.
 const HANG: Duration = Duration::from_secs(20);
@@ -70,13 +90,12 @@ fn ask(client: &UdpSocket, payload: &[u8]) -> Vec<u8> {
     answer[..length].to_vec()
 }
 
-#[test]
-fn datagrams_go_to_the_core_their_connection_id_names() {
+fn datagrams_go_to_the_core_their_connection_id_names(backend: Backend) {
     let cores = 3;
     let port = open(cores);
     assert!(port.steered);
     let address = port.address;
-    let executors = Executors::start(port, None, scratch().path(), echo, |_| ()).unwrap();
+    let executors = Executors::start(backend, port, None, scratch().path(), echo, |_| ()).unwrap();
     for id in 0..=255_u8 {
         // A new socket each time: by the hash of the addresses they would be scattered.
         let client = client(address);
@@ -92,11 +111,10 @@ fn datagrams_go_to_the_core_their_connection_id_names() {
     executors.join().unwrap();
 }
 
-#[test]
-fn a_datagram_without_a_connection_id_still_reaches_some_core() {
+fn a_datagram_without_a_connection_id_still_reaches_some_core(backend: Backend) {
     let port = open(2);
     let address = port.address;
-    let executors = Executors::start(port, None, scratch().path(), echo, |_| ()).unwrap();
+    let executors = Executors::start(backend, port, None, scratch().path(), echo, |_| ()).unwrap();
     let client = client(address);
     for packet in [
         &[0x40][..],
@@ -128,10 +146,10 @@ fn a_port_in_use_is_refused_with_its_remedy() {
     assert!(matches!(elsewhere, PortError::NotLocal(_)), "{elsewhere}");
 }
 
-#[test]
-fn parking_ends_at_the_deadline_and_never_before() {
+fn parking_ends_at_the_deadline_and_never_before(backend: Backend) {
     for with_task in [false, true] {
         let executors = Executors::start(
+            backend,
             open(1),
             None,
             scratch().path(),
@@ -156,9 +174,9 @@ fn parking_ends_at_the_deadline_and_never_before() {
     }
 }
 
-#[test]
-fn tasks_go_on_while_the_core_is_parked() {
+fn tasks_go_on_while_the_core_is_parked(backend: Backend) {
     let executors = Executors::start(
+        backend,
         open(1),
         None,
         scratch().path(),
@@ -187,9 +205,9 @@ fn tasks_go_on_while_the_core_is_parked() {
     executors.join().unwrap();
 }
 
-#[test]
-fn a_busy_core_still_serves_its_timers() {
+fn a_busy_core_still_serves_its_timers(backend: Backend) {
     let executors = Executors::start(
+        backend,
         open(1),
         None,
         scratch().path(),
@@ -215,10 +233,10 @@ fn a_busy_core_still_serves_its_timers() {
     executors.join().unwrap();
 }
 
-#[test]
-fn a_request_to_stop_wakes_every_core() {
+fn a_request_to_stop_wakes_every_core(backend: Backend) {
     for with_task in [false, true] {
         let executors = Executors::start(
+            backend,
             open(3),
             None,
             scratch().path(),
@@ -240,13 +258,13 @@ fn a_request_to_stop_wakes_every_core() {
     }
 }
 
-#[test]
-fn a_notice_from_another_thread_ends_the_park_under_way_or_the_next_one() {
+fn a_notice_from_another_thread_ends_the_park_under_way_or_the_next_one(backend: Backend) {
     const NOTICES: u64 = 2_000;
     let put_down = Arc::new(AtomicU64::new(0));
     let found = Arc::new(AtomicU64::new(0));
     let (to_find, report) = (Arc::clone(&put_down), Arc::clone(&found));
     let executors = Executors::start(
+        backend,
         open(1),
         None,
         scratch().path(),
@@ -281,20 +299,19 @@ fn a_notice_from_another_thread_ends_the_park_under_way_or_the_next_one() {
 }
 
 /// Runs a future on a core with a directory of its own, and gives back what it returns.
-fn on_a_core<T, F>(work: impl Fn(Env) -> F + Clone + Send + 'static) -> T
+fn on_a_core<T, F>(backend: Backend, work: impl Fn(Env) -> F + Clone + Send + 'static) -> T
 where
     T: Send + 'static,
     F: Future<Output = T> + 'static,
 {
     // Not in /tmp, which may be a file system that does not know O_DIRECT.
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let executors = Executors::start(open(1), None, directory.path(), work, |_| ()).unwrap();
+    let executors = Executors::start(backend, open(1), None, directory.path(), work, |_| ()).unwrap();
     executors.join().unwrap().remove(0)
 }
 
-#[test]
-fn files_are_written_in_blocks_read_anywhere_and_renamed() {
-    on_a_core(async |env: Env| {
+fn files_are_written_in_blocks_read_anywhere_and_renamed(backend: Backend) {
+    on_a_core(backend, async |env: Env| {
         let disk = env.disk();
         disk.create_directory("a/b").await.unwrap();
         let file = disk.open("a/b/file", Open::CreateNew).await.unwrap();
@@ -332,9 +349,37 @@ fn files_are_written_in_blocks_read_anywhere_and_renamed() {
     });
 }
 
+/// A write is durable by a flag or by a sync. With both failing it must fail, and with only the flag missing it must not.
 #[test]
-fn operations_that_nobody_waits_for_do_no_harm() {
-    on_a_core(async |env: Env| {
+fn a_durable_write_on_epoll_is_synced() {
+    let write = || {
+        on_a_core(Backend::Epoll, async |env: Env| {
+            let file = env.disk().open("file", Open::CreateNew).await.unwrap();
+            file.write_at(0, &[1; BLOCK_BYTES]).await.unwrap();
+            // Longer than what a core writes itself to a file in memory.
+            let written = file.write_blocks(0, file.blocks(1 << 20), || ()).await;
+            written.map_err(|error| error.raw_os_error())
+        })
+    };
+    let with_failing_sync = || filtered(&[libc::SYS_fdatasync], failing(libc::EIO), write);
+    let without_flag = |write: &(dyn Fn() -> _ + Sync)| filtered(&[libc::SYS_pwritev2], failing(libc::ENOSYS), write);
+    assert_eq!(
+        filtered(&[libc::SYS_pwritev2], failing(libc::EIO), write),
+        Err(Some(libc::EIO))
+    );
+    assert_eq!(without_flag(&with_failing_sync), Err(Some(libc::EIO)));
+    assert_eq!(without_flag(&write), Ok(()));
+}
+
+fn a_core_is_pinned_to_its_processor(backend: Backend) {
+    let cpu = *generation_server::preflight::cpus().last().unwrap();
+    let allowed = async |_| generation_server::preflight::cpus();
+    let executors = Executors::start(backend, open(1), Some(&[cpu]), scratch().path(), allowed, |_| ());
+    assert_eq!(executors.unwrap().join().unwrap(), [[cpu]]);
+}
+
+fn operations_that_nobody_waits_for_do_no_harm(backend: Backend) {
+    on_a_core(backend, async |env: Env| {
         let disk = env.disk();
         let file = disk.open("file", Open::CreateNew).await.unwrap();
         let bytes = vec![7; 16 * BLOCK_BYTES];
@@ -354,9 +399,8 @@ fn operations_that_nobody_waits_for_do_no_harm() {
     });
 }
 
-#[test]
-fn a_read_ends_with_its_file_whatever_its_buffer_held_before() {
-    on_a_core(async |env: Env| {
+fn a_read_ends_with_its_file_whatever_its_buffer_held_before(backend: Backend) {
+    on_a_core(backend, async |env: Env| {
         let file = env.disk().open("file", Open::CreateNew).await.unwrap();
         let mut bytes: Vec<u8> = (0..9_usize << 20).map(|place| (place % 251) as u8).collect();
         file.write_at(0, &bytes).await.unwrap();
@@ -383,9 +427,8 @@ fn a_read_ends_with_its_file_whatever_its_buffer_held_before() {
     });
 }
 
-#[test]
-fn tasks_and_timers_go_on_while_a_core_is_parked() {
-    on_a_core(async |env: Env| {
+fn tasks_and_timers_go_on_while_a_core_is_parked(backend: Backend) {
+    on_a_core(backend, async |env: Env| {
         let begin = Instant::now();
         let count = Rc::new(Cell::new(0));
         for number in 0..10_u64 {
@@ -418,10 +461,10 @@ fn tasks_and_timers_go_on_while_a_core_is_parked() {
     });
 }
 
-#[test]
-fn a_panic_on_one_core_stops_the_node_and_is_reported() {
+fn a_panic_on_one_core_stops_the_node_and_is_reported(backend: Backend) {
     let (tell, ended) = mpsc::channel();
     let executors = Executors::start(
+        backend,
         open(2),
         None,
         scratch().path(),
@@ -442,8 +485,7 @@ fn a_panic_on_one_core_stops_the_node_and_is_reported() {
 
 /// glommio sleeps on a runnable task when its preemption timer fires between two steps of its executor, as happens on a machine
 /// short of processors. With that timer at 5 µs, 22 answers of 3,000 came only with the next completion of anything.
-#[test]
-fn a_core_does_not_sleep_on_a_runnable_task_under_contention() {
+fn a_core_does_not_sleep_on_a_runnable_task_under_contention(backend: Backend) {
     const ROUNDS: u64 = 500;
     let port = open(1);
     let address = port.address;
@@ -460,6 +502,7 @@ fn a_core_does_not_sleep_on_a_runnable_task_under_contention() {
         })
         .collect();
     let executors = Executors::start(
+        backend,
         port,
         Some(&[0]),
         scratch().path(),

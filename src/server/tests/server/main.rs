@@ -1,5 +1,6 @@
 //! One node and its command line. They are one binary, because each binary links the server again.
 
+mod backends;
 mod certs;
 mod env;
 mod kv;

@@ -20,6 +20,8 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 use serde_json::Value;
 
+use crate::backends::{failing, filtered, has_io_uring};
+
 /// Far longer than anything here takes, even on a busy machine.
 const HANG: Duration = Duration::from_secs(30);
 const BINARY: &str = env!("CARGO_BIN_EXE_generation");
@@ -635,8 +637,11 @@ fn what_the_machine_lacks_is_named_with_its_remedy() {
 
 #[test]
 fn too_little_locked_memory_is_named_with_its_remedy() {
+    if !has_io_uring() {
+        return;
+    }
     let deployment = Deployment::new();
-    let script = format!("ulimit -l 64 && exec {BINARY} serve --config node.toml");
+    let script = format!("ulimit -l 64 && GENERATION_IO_BACKEND=io_uring exec {BINARY} serve --config node.toml");
     let mut command = if rustix::process::geteuid().is_root() {
         // The limit does not bind who has the capability.
         let mut command = Command::new("setpriv");
@@ -676,26 +681,11 @@ fn too_few_addresses_are_named_with_their_remedy() {
     assert!(message.contains("4.0 GiB") && message.contains("LimitAS="), "{message}");
 }
 
-/// Runs `serve` where `io_uring_setup` fails with `errno`, by a seccomp filter that the process inherits.
+/// Runs `serve`, set to io_uring, where `io_uring_setup` fails with `errno`.
 fn serve_without_io_uring(deployment: &Deployment, errno: i32) -> String {
-    use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
-    let rules = std::iter::once((libc::SYS_io_uring_setup, Vec::new())).collect();
-    let filter = SeccompFilter::new(
-        rules,
-        SeccompAction::Allow,
-        SeccompAction::Errno(errno.cast_unsigned()),
-        std::env::consts::ARCH.try_into().unwrap(),
-    )
-    .unwrap();
-    let program: BpfProgram = filter.try_into().unwrap();
-    // A filter binds its thread and what it starts, and cannot be taken off: so the thread ends with the test.
-    std::thread::scope(|scope| {
-        let refuse = scope.spawn(|| {
-            seccompiler::apply_filter(&program).unwrap();
-            refused(&mut deployment.serve())
-        });
-        refuse.join().unwrap()
-    })
+    let mut serve = deployment.serve();
+    serve.env("GENERATION_IO_BACKEND", "io_uring");
+    filtered(&[libc::SYS_io_uring_setup], failing(errno), || refused(&mut serve))
 }
 
 #[test]

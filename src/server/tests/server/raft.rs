@@ -17,14 +17,21 @@ use generation_node::raft::journal::{Identity, Journal, JournalConfig, LogStore}
 use generation_node::raft::machine::{MachineConfig, StateMachine};
 use generation_node::raft::runtime::{Driver, Runtime, ambient, current, with_driver, within};
 use generation_node::raft::types::Types;
-use generation_server::env::{CoreParts, GlommioEnv, MESH_CAPACITY, Shared, mesh};
-use generation_server::executors::IO_MEMORY_BYTES;
+use generation_server::backend::Backend;
+use generation_server::env::{self, CoreEnv, CoreIo, CoreParts, MESH_CAPACITY, Shared, mesh};
 use generation_server::net::port;
-use glommio::{LocalExecutorBuilder, Placement};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite as StoreSuite};
 use openraft_rt::testing::Suite as RuntimeSuite;
 use tempfile::TempDir;
+
+use crate::backends::on_each_backend;
+
+on_each_backend!(
+    the_runtime_suite_passes,
+    the_store_suite_passes_on_the_real_disk,
+    a_removed_file_stays_whole_for_whoever_can_still_read_it,
+);
 
 thread_local! {
     /// The disk of the core that runs on this thread.
@@ -33,25 +40,23 @@ thread_local! {
 
 /// Runs each future on an executor of its own, with a core's environment.
 struct Executor {
+    backend: Backend,
     directory: PathBuf,
 }
 
 impl Driver for Executor {
     fn drive(&self, future: Pin<&mut dyn Future<Output = ()>>) {
-        let executor = LocalExecutorBuilder::new(Placement::Unbound)
-            .io_memory(IO_MEMORY_BYTES)
-            .make()
-            .unwrap();
+        let executor = env::Executor::new(self.backend, None).unwrap();
         executor.run(async {
             let mut port = port::open(([127, 0, 0, 1], 0).into(), 1, 1 << 20).unwrap();
-            let env = GlommioEnv::new(CoreParts {
+            let parts = CoreParts {
                 core: 0,
                 socket: port.sockets.remove(0),
                 mesh: mesh(1, MESH_CAPACITY).remove(0),
                 shared: Shared::new(1).unwrap(),
                 directory: self.directory.clone(),
-            });
-            let env = env.unwrap();
+            };
+            let env = CoreEnv::new(parts, CoreIo::new(self.backend, false).unwrap()).unwrap();
             DISK.set(Some(env.disk()));
             env.drive(within(ambient(env.handle()), future)).await;
             DISK.take();
@@ -59,16 +64,15 @@ impl Driver for Executor {
     }
 }
 
-fn driver() -> (TempDir, Rc<Executor>) {
+fn driver(backend: Backend) -> (TempDir, Rc<Executor>) {
     // Not in /tmp, which may be a file system that does not know O_DIRECT.
     let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let directory = scratch.path().to_owned();
-    (scratch, Rc::new(Executor { directory }))
+    (scratch, Rc::new(Executor { backend, directory }))
 }
 
-#[test]
-fn the_runtime_suite_passes() {
-    let (_scratch, driver) = driver();
+fn the_runtime_suite_passes(backend: Backend) {
+    let (_scratch, driver) = driver(backend);
     with_driver(driver, RuntimeSuite::<Runtime>::test_all);
 }
 
@@ -110,12 +114,11 @@ impl StoreBuilder<Types, LogStore, StateMachine> for Stores {
     }
 }
 
-#[test]
-fn the_store_suite_passes_on_the_real_disk() {
+fn the_store_suite_passes_on_the_real_disk(backend: Backend) {
     // Unoptimised, the frames of the suite hold all of its cases' state machines.
     let thread = std::thread::Builder::new().stack_size(16 << 20);
-    let suite = thread.spawn(|| {
-        let (_scratch, driver) = driver();
+    let suite = thread.spawn(move || {
+        let (_scratch, driver) = driver(backend);
         let stores = Stores {
             count: AtomicU32::new(0),
         };
@@ -128,9 +131,8 @@ fn the_store_suite_passes_on_the_real_disk() {
 }
 
 /// Its space is given back in pieces, which must not show to anybody.
-#[test]
-fn a_removed_file_stays_whole_for_whoever_can_still_read_it() {
-    let (scratch, driver) = driver();
+fn a_removed_file_stays_whole_for_whoever_can_still_read_it(backend: Backend) {
+    let (scratch, driver) = driver(backend);
     let path = |name: &str| scratch.path().join(name);
     let bytes = vec![7; 3 << 20];
     let names = ["open", "linked", "alone"];

@@ -1,142 +1,195 @@
-use std::io::Write as _;
+//! The contract of [`Tcp`], which both backends keep.
+
+use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
+use generation_node::env::tcp::{Event, SocketId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::SockRef;
 
 use super::*;
 
 /// A listener, and what its connections have reported.
 struct Server {
-    ring: TcpRing,
-    address: std::net::SocketAddr,
+    sockets: Sockets,
+    tcp: Rc<dyn Tcp>,
+    address: SocketAddr,
     accepted: Vec<SocketId>,
-    received: Vec<Vec<u8>>,
-    ended: Vec<SocketId>,
+    received: Vec<u8>,
+    left: Option<usize>,
+    is_ended: bool,
+    is_broken: bool,
+}
+
+fn on_each_backend(test: impl Fn(Server)) {
+    for backend in [Backend::Epoll, Backend::IoUring] {
+        if backend == Backend::IoUring && lacks_io_uring() {
+            return;
+        }
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let sockets = Sockets::new(backend).unwrap();
+        test(Server {
+            address: listener.local_addr().unwrap(),
+            tcp: sockets.listen(vec![listener]).unwrap(),
+            sockets,
+            accepted: Vec::new(),
+            received: Vec::new(),
+            left: None,
+            is_ended: false,
+            is_broken: false,
+        });
+    }
+}
+
+/// Reports the test as skipped if so.
+pub(super) fn lacks_io_uring() -> bool {
+    let probed = generation_host::preflight::io_uring();
+    probed.is_err_and(|error| {
+        generation_testkit::skip(&error.to_string());
+        true
+    })
+}
+
+pub(super) fn pattern(len: usize) -> Vec<u8> {
+    let mut bytes = (0..251).collect::<Vec<u8>>().repeat(len.div_ceil(251));
+    bytes.truncate(len);
+    bytes
 }
 
 impl Server {
-    fn new(has_pool: bool) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let ring = TcpRing::new(vec![listener]).unwrap();
-        if !has_pool {
-            std::mem::forget(ring.inner.borrow_mut().pool.take());
-        }
-        Self {
-            ring,
-            address,
-            accepted: Vec::new(),
-            received: Vec::new(),
-            ended: Vec::new(),
-        }
-    }
-
     fn connect(&mut self) -> (TcpStream, SocketId) {
         let (client, count) = (TcpStream::connect(self.address).unwrap(), self.accepted.len());
-        client.set_nodelay(true).unwrap();
-        self.until(&[], |server| server.accepted.len() > count);
-        let id = self.accepted[count];
-        self.received.resize(self.received.len().max(id + 1), Vec::new());
-        (client, id)
+        self.until(None, |server| server.accepted.len() > count);
+        (client, self.accepted[count])
     }
 
-    /// Takes turns, in which the `reading` connections ask for more, until a condition holds.
-    fn until(&mut self, reading: &[SocketId], holds: impl Fn(&Self) -> bool) {
+    /// Whether there is work, or some arrives in time.
+    fn wakes(&self, within_s: i64) -> bool {
+        let mut descriptors = [PollFd::from_borrowed_fd(self.sockets.descriptor(), PollFlags::IN)];
+        let timeout = Timespec {
+            tv_sec: within_s,
+            tv_nsec: 0,
+        };
+        self.sockets.has_work() || poll(&mut descriptors, Some(&timeout)) != Ok(0)
+    }
+
+    fn poll(&mut self) {
+        self.tcp.poll(&mut |id, event| match event {
+            Event::Accepted(..) => self.accepted.push(id),
+            Event::Received(bytes) => self.received.extend_from_slice(bytes),
+            Event::Sent(left) => self.left = Some(left),
+            Event::Ended => self.is_ended = true,
+            Event::Broken => self.is_broken = true,
+        });
+    }
+
+    /// Takes turns, in which the `reading` connection asks for more, until a condition holds.
+    fn until(&mut self, reading: Option<SocketId>, holds: impl Fn(&Self) -> bool) {
         while !holds(self) {
-            for id in reading {
-                self.ring.receive(*id);
+            if let Some(id) = reading {
+                self.tcp.receive(id);
             }
-            self.ring.flush();
-            while !self.ring.has_work() {
-                let mut descriptors = [PollFd::from_borrowed_fd(self.ring.descriptor(), PollFlags::IN)];
-                let never = Timespec { tv_sec: 60, tv_nsec: 0 };
-                assert_ne!(poll(&mut descriptors, Some(&never)), Ok(0), "nothing happens");
-            }
-            self.ring.poll(&mut |id, event| match event {
-                Event::Accepted(..) => self.accepted.push(id),
-                Event::Received(bytes) => self.received[id].extend_from_slice(bytes),
-                Event::Ended | Event::Broken => self.ended.push(id),
-                Event::Sent(_) => {}
-            });
+            self.tcp.flush();
+            assert!(self.wakes(60), "nothing happens");
+            self.poll();
         }
     }
 
-    fn receiving(&self, id: SocketId) -> Receiving {
-        self.ring.inner.borrow().connections[id].receiving
+    /// Takes turns until the core would sleep.
+    fn settle(&mut self) {
+        for _ in 0..1_000 {
+            self.tcp.flush();
+            if !self.wakes(0) {
+                return;
+            }
+            self.poll();
+        }
+        panic!("the core never sleeps");
     }
-
-    fn has_pool(&self) -> bool {
-        self.ring.inner.borrow().pool.is_some()
-    }
-}
-
-fn pattern(len: usize) -> Vec<u8> {
-    (0..len).map(|place| (place % 251) as u8).collect()
 }
 
 #[test]
-fn short_and_long_requests_arrive_whole_and_in_order() {
-    for has_pool in [true, false] {
-        let mut server = Server::new(has_pool);
+fn bytes_and_an_end_that_arrive_unasked_wait_and_let_the_core_sleep() {
+    for len in [5, MAX_BUFFER_BYTES, MAX_BUFFER_BYTES + 5] {
+        on_each_backend(|mut server| {
+            let (mut client, id) = server.connect();
+            client.write_all(&pattern(len)).unwrap();
+            drop(client);
+            server.settle();
+            assert!(server.received.is_empty() && !server.is_ended);
+            server.until(Some(id), |server| server.is_ended);
+            assert!(server.received == pattern(len));
+        });
+    }
+}
+
+#[test]
+fn bytes_behind_urgent_data_arrive() {
+    on_each_backend(|mut server| {
         let (mut client, id) = server.connect();
-        let mut sent = Vec::new();
-        let lens = [10, pool::BUFFER_BYTES, 20, 50_000, 3_000].into_iter().chain([30; 12]);
-        for bytes in lens.map(pattern) {
-            client.write_all(&bytes).unwrap();
-            sent.extend(bytes);
-            server.until(&[id], |server| server.received[id].len() >= sent.len());
-        }
-        assert_eq!(server.received[id], sent);
-        assert_eq!(server.receiving(id) == Receiving::Multishot, server.has_pool());
+        client.set_nodelay(true).unwrap();
+        client.write_all(b"one").unwrap();
+        SockRef::from(&client).send_out_of_band(b"!").unwrap();
+        client.write_all(b"two").unwrap();
+        server.settle();
+        server.until(Some(id), |server| server.received == b"onetwo");
+    });
+}
+
+#[test]
+fn a_long_send_waits_for_its_reader_and_breaks_without_one() {
+    const LEN: usize = 16 << 20;
+    on_each_backend(|mut server| {
+        let (mut client, id) = server.connect();
+        server.tcp.send(id, &mut pattern(LEN));
+        server.settle();
+        assert_ne!(server.left, Some(0));
+        let reader = std::thread::spawn(move || {
+            let mut bytes = vec![0; LEN];
+            client.read_exact(&mut bytes).unwrap();
+            (client, bytes)
+        });
+        server.until(None, |server| server.left == Some(0));
+        let (client, bytes) = reader.join().unwrap();
+        assert!(bytes == pattern(LEN));
+        server.tcp.send(id, &mut vec![0; 4 * LEN]);
+        server.settle();
         drop(client);
-        server.until(&[id], |server| server.ended == [id]);
-    }
+        server.until(None, |server| server.is_broken);
+    });
 }
 
 #[test]
-fn a_connection_that_does_not_ask_is_paused_and_loses_nothing() {
-    let mut server = Server::new(true);
-    let (mut client, id) = server.connect();
-    client.write_all(b"first").unwrap();
-    server.until(&[id], |server| !server.received[id].is_empty());
-    let rest = pattern(40_000);
-    client.write_all(&rest).unwrap();
-    drop(client);
-    server.until(&[], |server| server.receiving(id) == Receiving::No);
-    assert_eq!((&server.received[id][..], server.ended.len()), (&b"first"[..], 0));
-    server.until(&[id], |server| server.ended == [id]);
-    assert_eq!(server.received[id][5..], rest);
-}
-
-#[test]
-fn paused_connections_that_hold_the_whole_pool_stop_nobody_and_give_it_back() {
-    let mut server = Server::new(true);
-    if !server.has_pool() {
-        return;
-    }
-    let held = |server: &Server| {
-        let inner = server.ring.inner.borrow();
-        inner.connections.iter().map(|(_, it)| it.held.len()).sum::<usize>()
-    };
-    let mut paused = Vec::new();
-    while held(&server) < 1_024 {
+fn a_closed_connection_gets_its_last_bytes_and_leaves_no_event_to_the_next() {
+    on_each_backend(|mut server| {
         let (mut client, id) = server.connect();
-        client.write_all(b"x").unwrap();
-        server.until(&[id], |server| !server.received[id].is_empty());
-        client.write_all(&pattern(32_000)).unwrap();
-        server.until(&[], |server| server.receiving(id) == Receiving::No);
-        paused.push((client, id));
-    }
-    let (mut client, id) = server.connect();
-    let mut exchange = |server: &mut Server| {
-        let len = server.received[id].len();
-        client.write_all(b"ping").unwrap();
-        server.until(&[id], |server| server.received[id].len() == len + 4);
-        server.receiving(id)
-    };
-    assert_eq!(exchange(&mut server), Receiving::No);
-    for (_, id) in &paused {
-        server.ring.close(*id, &[]);
-    }
-    assert_eq!(exchange(&mut server), Receiving::Multishot);
+        server.tcp.send(id, &mut b"reply, ".to_vec());
+        server.until(None, |server| server.left == Some(0));
+        server.tcp.receive(id);
+        server.tcp.close(id, b"last");
+        let mut text = String::new();
+        client.read_to_string(&mut text).unwrap();
+        assert_eq!(text, "reply, last");
+
+        let (_client, id) = server.connect();
+        server.left = None;
+        server.tcp.send(id, &mut b"unreported".to_vec());
+        server.tcp.flush();
+        server.tcp.close(id, &[]);
+        let (_client, id) = server.connect();
+        server.tcp.receive(id);
+        server.settle();
+        assert!(server.left.is_none() && !server.is_ended && !server.is_broken);
+    });
+}
+
+#[test]
+fn a_burst_of_connections_is_accepted_until_the_listener_stops() {
+    on_each_backend(|mut server| {
+        let clients: Vec<_> = (0..50).map(|_| TcpStream::connect(server.address).unwrap()).collect();
+        server.until(None, |server| server.accepted.len() == clients.len());
+        server.tcp.stop_accepting();
+        server.settle();
+        assert!(TcpStream::connect(server.address).is_err());
+    });
 }

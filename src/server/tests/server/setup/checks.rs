@@ -175,6 +175,9 @@ fn a_short_resource_is_named_with_its_remedy() {
 
 #[test]
 fn several_cores_need_no_more_locked_memory_than_one() {
+    if !crate::backends::has_io_uring() {
+        return;
+    }
     let site = Site::new(1, "");
     // The limit does not bind a process that has the capability.
     let is_root = rustix::process::geteuid().is_root();
@@ -189,6 +192,7 @@ fn several_cores_need_no_more_locked_memory_than_one() {
         &format!("ulimit -l 512 && exec {without} \"$0\" {SERVE} --cores 4"),
         BINARY,
     ]);
+    limited.env("GENERATION_IO_BACKEND", "io_uring");
     site.launch(limited.current_dir(site.path("")), "log");
 }
 

@@ -1,15 +1,10 @@
 //! The core's own io_uring, for its files.
 //!
-//! Whoever waits for an operation is a task of the core; the core looks for completions between its turns and sleeps on the
-//! ring's descriptor beside its socket, so that nothing else has to be waited for elsewhere.
-//!
 //! # What holds
 //! - **What the kernel reads and writes outlives the operation.** Buffers, paths and files belong to the operation's record until its
 //!   completion was seen, even if nobody waits any more; a ring that is dropped with operations under way leaks them.
 //! - An operation is submitted when it is asked for. One that completes at once, as on a file system in memory, has completed when
 //!   it is first polled.
-//!
-//! Not here: paths and their meaning, alignment.
 
 use std::cell::RefCell;
 use std::ffi::CString;
@@ -17,22 +12,16 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use futures_util::TryFutureExt as _;
 use generation_node::env::disk::Blocks;
 use io_uring::{IoUring, opcode, squeue, types};
-use rustix::event::{PollFd, PollFlags};
 use slab::Slab;
 
 /// Operations submitted and not completed that the kernel takes without waiting.
 const ENTRIES: u32 = 128;
-
-/// Buffers kept for the next operations.
-const SPARE_BUFFERS: usize = 8;
-
-/// Buffers longer than this are not kept.
-const SPARE_BYTES: usize = 1 << 20;
 
 /// Longest read in one operation, in bytes: its result is an `i32`.
 const READ_BYTES: usize = 1 << 30;
@@ -45,15 +34,15 @@ const READ_BYTES: usize = 1 << 30;
 )]
 struct Held {
     /// The file, which must not be closed meanwhile: its number could be another's.
-    file: Option<Rc<OwnedFd>>,
+    file: Option<Arc<OwnedFd>>,
     buffer: Blocks,
     paths: Vec<CString>,
 }
 
 impl Held {
-    fn of(file: &Rc<OwnedFd>) -> Self {
+    fn of(file: &Arc<OwnedFd>) -> Self {
         Self {
-            file: Some(Rc::clone(file)),
+            file: Some(Arc::clone(file)),
             ..Self::default()
         }
     }
@@ -74,12 +63,11 @@ struct Operation {
 struct Inner {
     ring: IoUring,
     operations: Slab<Operation>,
-    spare: Vec<Blocks>,
     /// Of whom something has completed, and who has not been woken yet.
     woken: Vec<Waker>,
 }
 
-/// See the module's documentation. A handle: clones are the same ring.
+/// See the module, and [`super::Files`] for the operations. A handle: clones are the same ring.
 #[derive(Clone)]
 pub(super) struct Ring {
     inner: Rc<RefCell<Inner>>,
@@ -98,20 +86,17 @@ impl Ring {
             inner: Rc::new(RefCell::new(Inner {
                 ring,
                 operations: Slab::new(),
-                spare: Vec::new(),
                 woken: Vec::new(),
             })),
             descriptor: Rc::new(descriptor),
         })
     }
 
-    /// What to poll for completions nobody has seen.
-    pub(super) fn poll_fd(&self) -> PollFd<'_> {
-        PollFd::from_borrowed_fd(self.descriptor.as_fd(), PollFlags::IN)
+    /// Readable while there are completions.
+    pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.descriptor.as_fd()
     }
 
-    /// Takes completions in and wakes who waits for them. `true`: the kernel has not taken everything it was given, and is to be
-    /// asked again soon.
     pub(super) fn advance(&self) -> bool {
         let mut inner = self.inner.borrow_mut();
         let behind = inner.is_behind();
@@ -134,25 +119,9 @@ impl Ring {
         behind
     }
 
-    /// A buffer of `len` bytes, rounded up to whole blocks. What is in it is anything.
-    pub(super) fn buffer(&self, len: usize) -> Blocks {
-        let mut buffer = self.inner.borrow_mut().spare.pop().unwrap_or_default();
-        buffer.resize(len);
-        buffer
-    }
-
-    /// Takes a buffer back.
-    pub(super) fn recycle(&self, buffer: Blocks) {
-        let spare = &mut self.inner.borrow_mut().spare;
-        if spare.len() < SPARE_BUFFERS && buffer.capacity() <= SPARE_BYTES {
-            spare.push(buffer);
-        }
-    }
-
-    /// Reads what is at `offset` into a buffer, from its byte `from` on. Returns how many bytes.
     pub(super) fn read(
         &self,
-        file: &Rc<OwnedFd>,
+        file: &Arc<OwnedFd>,
         mut buffer: Blocks,
         from: usize,
         offset: u64,
@@ -168,10 +137,9 @@ impl Ring {
         read.map_ok(|(count, held)| (count.cast_unsigned() as usize, held.buffer))
     }
 
-    /// Writes a buffer, and makes it durable before this returns if that `is_durable`. Returns how many bytes, and the buffer.
     pub(super) async fn write(
         &self,
-        file: &Rc<OwnedFd>,
+        file: &Arc<OwnedFd>,
         buffer: Blocks,
         offset: u64,
         is_durable: bool,
@@ -189,8 +157,7 @@ impl Ring {
         Ok((count.cast_unsigned() as usize, held.buffer))
     }
 
-    /// Makes the bytes of a file durable, with what is needed to find them, or everything about it.
-    pub(super) async fn sync(&self, file: &Rc<OwnedFd>, data_only: bool) -> io::Result<()> {
+    pub(super) async fn sync(&self, file: &Arc<OwnedFd>, data_only: bool) -> io::Result<()> {
         let flags = if data_only {
             types::FsyncFlags::DATASYNC
         } else {
@@ -200,25 +167,17 @@ impl Ring {
         self.run(&entry.build(), Held::of(file)).await.map(drop)
     }
 
-    /// Allocates the first `len` bytes of a file, and makes it that long.
-    pub(super) async fn allocate(&self, file: &Rc<OwnedFd>, len: u64) -> io::Result<()> {
-        let entry = opcode::Fallocate::new(types::Fd(file.as_raw_fd()), len);
-        self.run(&entry.build(), Held::of(file)).await.map(drop)
-    }
-
-    /// Gives back the space of `len` bytes of a file, which are zeros from then on.
-    pub(super) async fn punch_hole(&self, file: &Rc<OwnedFd>, offset: u64, len: u64) -> io::Result<()> {
+    pub(super) async fn fallocate(&self, file: &Arc<OwnedFd>, mode: i32, offset: u64, len: u64) -> io::Result<()> {
         let entry = opcode::Fallocate::new(types::Fd(file.as_raw_fd()), len)
             .offset(offset)
-            .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE);
+            .mode(mode);
         self.run(&entry.build(), Held::of(file)).await.map(drop)
     }
 
-    /// Opens a file; `flags` as of `open(2)`.
-    pub(super) async fn open(&self, path: CString, flags: i32) -> io::Result<OwnedFd> {
+    pub(super) async fn open(&self, path: CString, flags: i32, mode: u32) -> io::Result<OwnedFd> {
         let entry = opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), path.as_ptr())
-            .flags(flags | libc::O_CLOEXEC)
-            .mode(0o600);
+            .flags(flags)
+            .mode(mode);
         let held = Held {
             paths: vec![path],
             ..Held::default()
@@ -228,8 +187,6 @@ impl Ring {
         Ok(unsafe { OwnedFd::from_raw_fd(number) })
     }
 
-    /// Closes a file on a kernel worker, whether or not the future is polled. The last close of a removed file frees its blocks, and
-    /// may wait for the disk to discard them.
     pub(super) fn close(&self, file: OwnedFd) -> impl Future<Output = io::Result<()>> + use<> {
         // Without the flag the kernel would do it on this thread.
         let entry = opcode::Close::new(types::Fd(file.into_raw_fd())).build();
@@ -237,7 +194,6 @@ impl Ring {
             .map_ok(drop)
     }
 
-    /// Gives a file another name.
     pub(super) async fn rename(&self, from: CString, to: CString) -> io::Result<()> {
         let here = types::Fd(libc::AT_FDCWD);
         let entry = opcode::RenameAt::new(here, from.as_ptr(), here, to.as_ptr());
@@ -248,7 +204,6 @@ impl Ring {
         self.run(&entry.build(), held).await.map(drop)
     }
 
-    /// Removes a file.
     pub(super) async fn remove(&self, path: CString) -> io::Result<()> {
         let entry = opcode::UnlinkAt::new(types::Fd(libc::AT_FDCWD), path.as_ptr());
         let held = Held {
@@ -270,16 +225,6 @@ impl Ring {
             Err(error) => Poll::Ready(Err(io::Error::new(error.kind(), error.to_string()))),
         })
     }
-}
-
-/// Whether a file is open nowhere else, in any process: only then the kernel grants a write lease (`fcntl(2)`).
-pub(super) fn is_open_once(file: &OwnedFd) -> bool {
-    /// As `asm-generic/fcntl.h` has it.
-    const F_SETSIG: libc::c_int = 10;
-    // SAFETY: the descriptor is open, and these commands take an integer.
-    let set = |command, value: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, value) } == 0;
-    // Whoever opens it during the lease has this process signalled. SIGIO would end it; SIGURG is ignored.
-    set(F_SETSIG, libc::SIGURG) && set(libc::F_SETLEASE, libc::F_WRLCK) && set(libc::F_SETLEASE, libc::F_UNLCK)
 }
 
 impl Inner {
