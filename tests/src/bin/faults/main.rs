@@ -71,6 +71,16 @@ struct Args {
     /// How nodes are to keep what they acknowledge. With `memory` a blackout takes everything, which must be found.
     #[arg(long, value_name = "sync|memory", default_value = "sync")]
     durability: String,
+    /// The nodes' setting `io_backend`. Each seed runs once with each value; `auto` is io_uring where that is allowed.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', default_value = "auto,epoll")]
+    io_backend: Vec<String>,
+}
+
+/// The settings of all nodes in one run.
+#[derive(Debug, Clone, Copy)]
+struct Settings<'a> {
+    durability: &'a str,
+    io_backend: &'a str,
 }
 
 /// What a seed has come to.
@@ -130,32 +140,37 @@ fn perform(args: &Args) -> Result<bool, String> {
     let mut all = Tally::default();
     let mut seed = first;
     while seeds == 0 || began.elapsed().as_secs() < args.seconds {
-        let directory = tempfile::tempdir_in(&data).map_err(|error| failed(&data, error))?;
-        let (history, tally) = run(&ground, &program, directory.path(), &args.durability, seed, &stop)?;
-        println!(
-            "seed {seed}: {} faults, {} operations answered, {} refused, {} in doubt, {} states compared, {} violations",
-            tally.faults.values().sum::<u64>(),
-            tally.answered,
-            tally.refused,
-            tally.in_doubt,
-            tally.compared,
-            tally.violations.len()
-        );
-        if !tally.violations.is_empty() {
-            is_good = false;
-            let path = data.join(format!("{seed}.ndjson"));
-            std::fs::write(&path, history.to_text()).map_err(|error| failed(&path, error))?;
-            // What the nodes said goes with it.
-            let _ = directory.keep();
-            for violation in &tally.violations {
-                println!("  VIOLATION {violation}");
-            }
+        for io_backend in &args.io_backend {
+            let durability = &args.durability;
+            let settings = Settings { durability, io_backend };
+            let directory = tempfile::tempdir_in(&data).map_err(|error| failed(&data, error))?;
+            let (history, tally) = run(&ground, &program, directory.path(), settings, seed, &stop)?;
             println!(
-                "  the history is in {}; again: tests/faults --seed {seed} --seconds 0",
-                path.display()
+                "seed {seed} on {io_backend}: {} faults, {} operations answered, {} refused, {} in doubt, {} states \
+                 compared, {} violations",
+                tally.faults.values().sum::<u64>(),
+                tally.answered,
+                tally.refused,
+                tally.in_doubt,
+                tally.compared,
+                tally.violations.len()
             );
+            if !tally.violations.is_empty() {
+                is_good = false;
+                let path = data.join(format!("{seed}-{io_backend}.ndjson"));
+                std::fs::write(&path, history.to_text()).map_err(|error| failed(&path, error))?;
+                // What the nodes said goes with it.
+                let _ = directory.keep();
+                for violation in &tally.violations {
+                    println!("  VIOLATION {violation}");
+                }
+                println!(
+                    "  the history is in {}; again: tests/faults --seed {seed} --seconds 0 --io-backend {io_backend}",
+                    path.display()
+                );
+            }
+            all.add(tally);
         }
-        all.add(tally);
         seeds += 1;
         seed += 1;
     }
@@ -215,7 +230,12 @@ impl Tally {
 }
 
 /// Founds a cluster in this directory: its nodes, and its clients' configuration.
-fn found(ground: &Ground, program: &Path, directory: &Path, durability: &str) -> Result<(Vec<Node>, PathBuf), String> {
+fn found(
+    ground: &Ground,
+    program: &Path,
+    directory: &Path,
+    settings: Settings<'_>,
+) -> Result<(Vec<Node>, PathBuf), String> {
     let said = |error: LoadError| error.to_string();
     let program = Program {
         path: program.to_owned(),
@@ -233,7 +253,7 @@ fn found(ground: &Ground, program: &Path, directory: &Path, durability: &str) ->
         places: places.collect(),
         first: NODES,
         shards: SHARDS,
-        durability: durability.into(),
+        durability: settings.durability.into(),
         memory: "64MiB".into(),
         policy: "no-evict".into(),
     };
@@ -241,7 +261,7 @@ fn found(ground: &Ground, program: &Path, directory: &Path, durability: &str) ->
     let mut nodes = Vec::new();
     for (plan, machine) in plan.nodes.into_iter().zip(&ground.machines) {
         let id = plan.id;
-        let mut node = Node::new(&program.path, plan, machine.clone());
+        let mut node = Node::new(&program.path, plan, machine.clone(), settings.io_backend);
         node.disk = ground.disk(directory, id)?;
         node.limits = ground.limits(directory, id)?;
         node.clock = ground.clock(directory, id)?;
@@ -284,12 +304,12 @@ fn run(
     ground: &Ground,
     program: &Path,
     directory: &Path,
-    durability: &str,
+    settings: Settings<'_>,
     seed: u64,
     stop: &AtomicBool,
 ) -> Result<(History, Tally), String> {
     let mut dice = Dice::new(seed);
-    let (mut nodes, client) = found(ground, program, directory, durability)?;
+    let (mut nodes, client) = found(ground, program, directory, settings)?;
     let starts = nodes.iter().map(|node| node.starts.clone()).collect();
     let direction = Arc::new(Direction::new(starts, SHARDS));
     let (directed, config, agents_seed) = (direction.clone(), client.clone(), dice.roll());

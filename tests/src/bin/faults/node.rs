@@ -58,13 +58,14 @@ pub(crate) struct Node {
     /// How often it was started.
     pub(crate) starts: Arc<AtomicU32>,
     program: PathBuf,
+    io_backend: String,
     machine: Arc<Machine>,
     child: Option<Child>,
 }
 
 impl Node {
     /// One that does not run yet.
-    pub(crate) fn new(program: &Path, plan: NodePlan, machine: Arc<Machine>) -> Self {
+    pub(crate) fn new(program: &Path, plan: NodePlan, machine: Arc<Machine>, io_backend: &str) -> Self {
         Self {
             plan,
             disk: None,
@@ -72,6 +73,7 @@ impl Node {
             clock: None,
             starts: Arc::default(),
             program: program.to_owned(),
+            io_backend: io_backend.to_owned(),
             machine,
             child: None,
         }
@@ -86,8 +88,9 @@ impl Node {
     /// Starts it.
     pub(crate) fn launch(&mut self) -> Result<Output, String> {
         let (program, plan, clock) = (self.program.clone(), self.plan.clone(), self.clock.clone());
+        let io_backend = self.io_backend.clone();
         let started = self.machine.run(move || {
-            let environment: Vec<(&str, &OsStr)> = clock.as_ref().map_or_else(Vec::new, |clock| {
+            let mut environment: Vec<(&str, &OsStr)> = clock.as_ref().map_or_else(Vec::new, |clock| {
                 vec![
                     ("LD_PRELOAD", clock.library.as_os_str()),
                     ("FAKETIME_TIMESTAMP_FILE", clock.file.as_os_str()),
@@ -95,6 +98,7 @@ impl Node {
                     ("FAKETIME_DONT_FAKE_MONOTONIC", OsStr::new("1")),
                 ]
             });
+            environment.push(("GENERATION_IO_BACKEND", OsStr::new(&io_backend)));
             serve(&program, &plan, &environment)
         });
         let (child, ready) = started.map_err(|error| format!("{}: {error}", self.program.display()))?;
