@@ -30,17 +30,18 @@ def systemd_calls(group: str) -> list[str]:
 
 
 def confine(user: str, profile: dict[str, Any]) -> None:
-    """Makes this process `user`, a name or a number, and loads a profile in Docker's format that only allows calls."""
+    """Makes this process `user`, a name or a number, and loads a profile in Docker's format that allows or refuses calls."""
     library = ctypes.CDLL("libseccomp.so.2")
     library.seccomp_init.restype = ctypes.c_void_p
     context = ctypes.c_void_p(library.seccomp_init(ERRNO | profile["defaultErrnoRet"]))
     for rule in profile["syscalls"]:
         masks = [Comparison(arg["index"], MASKED_EQ, arg["value"], arg["valueTwo"]) for arg in rule.get("args", [])]
+        action = ERRNO | rule["errnoRet"] if "errnoRet" in rule else ALLOW
         for name in rule["names"]:
             number = library.seccomp_syscall_resolve_name(name.encode())
             # Runtimes too skip the calls that this architecture lacks.
             if number >= 0:
-                library.seccomp_rule_add_array(context, ALLOW, number, len(masks), (Comparison * len(masks))(*masks))
+                library.seccomp_rule_add_array(context, action, number, len(masks), (Comparison * len(masks))(*masks))
     uid, gid = (int(user), int(user)) if user.isdigit() else pwd.getpwnam(user)[2:4]
     os.setgroups([])
     os.setgid(gid)

@@ -9,6 +9,7 @@ It must be started in a mount namespace of its own. Volumes are directories belo
 """
 
 import base64
+import errno
 import json
 import os
 import re
@@ -41,6 +42,7 @@ class Container:
     environment: dict[str, str] = field(default_factory=dict)
     mounts: list[tuple[Path, str, bool]] = field(default_factory=list)
     pre_stop: list[str] = field(default_factory=list)
+    has_own_profile: bool = False
 
 
 def volume(name: str) -> Path:
@@ -51,10 +53,20 @@ def volume(name: str) -> Path:
     return path
 
 
+def seccomp_profile(is_own: bool) -> dict[str, Any]:
+    """The project's profile, or else a stand-in for a runtime's default one: the same, with io_uring denied."""
+    profile: dict[str, Any] = json.loads((DOCKER / "seccomp.json").read_text())
+    if not is_own:
+        (rule,) = (rule for rule in profile["syscalls"] if "io_uring_setup" in rule["names"])
+        rule["errnoRet"] = errno.EPERM
+    return profile
+
+
 def of_service(config: str, name: str) -> Container:
     """A service in the output of `docker compose config --format json`."""
     service = json.loads(Path(config).read_text())["services"][name]
     container = Container(service.get("entrypoint"), service.get("command"), service.get("environment", {}))
+    container.has_own_profile = any(option.startswith("seccomp") for option in service["security_opt"])
     for mount in service["volumes"]:
         source = volume(mount["source"]) / mount.get("volume", {}).get("subpath", "")
         container.mounts.append((source, mount["target"], mount.get("read_only", False)))
@@ -73,6 +85,7 @@ def of_pod(manifests: str, kind: str, ordinal: str) -> Container:
     (spec,) = pod["containers"]
     container = Container(spec.get("command"), spec.get("args"))
     container.pre_stop = spec.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", [])
+    container.has_own_profile = pod["securityContext"]["seccompProfile"]["type"] != "RuntimeDefault"
 
     def expand(text: str) -> str:
         return re.sub(r"\$\((\w+)\)", lambda name: container.environment[name[1]], text)
@@ -123,7 +136,7 @@ def main() -> None:
     if sys.argv[1] == "stop":
         command = ["sh", "-c", *arguments] if arguments else container.pre_stop
     os.chdir(instruction("WORKDIR"))
-    confine(str(USER), json.loads((DOCKER / "seccomp.json").read_text()))
+    confine(str(USER), seccomp_profile(container.has_own_profile))
     os.execvpe(command[0], command, {"PATH": "/usr/local/bin:/usr/bin:/bin", **container.environment})
 
 

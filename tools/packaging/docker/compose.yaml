@@ -9,14 +9,14 @@ x-generation: &generation
   pull_policy: never
   read_only: true
   cap_drop: [ALL]
-  security_opt: ["no-new-privileges:true", "seccomp=seccomp.json"]
+  security_opt: ["no-new-privileges:true"]
   depends_on:
     setup: {condition: service_completed_successfully}
 
 x-node: &node
   <<: *generation
   restart: unless-stopped
-  ulimits: {memlock: 268435456, nofile: 65536}
+  ulimits: {nofile: 65536}
   environment:
     # The nodes share a machine.
     GENERATION_CORES: "1"

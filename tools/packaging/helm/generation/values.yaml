@@ -59,12 +59,20 @@ zones:
 shareMachines: false
 nodeSelector: {}
 tolerations: []
+# Of the nodes' pods and the job's. They override the chart's own annotations for Prometheus.
+podAnnotations: {}
+priorityClassName: ""
 
-# The runtime's default profile forbids io_uring. Copy tools/packaging/docker/seccomp.json to
-# /var/lib/kubelet/seccomp/generation.json on each machine, or set `type: Unconfined`.
-#
-# A node also needs 512 KiB of locked memory, which a pod cannot set. Before Linux 5.16 the default is 64 KiB:
-# set LimitMEMLOCK=8M in the systemd unit of each machine's container runtime.
+# The job that forms the cluster and adds nodes.
+job:
+  resources:
+    requests: {cpu: 100m, memory: 64Mi}
+    limits: {memory: 256Mi}
+
+# The runtime's default profile denies io_uring, so the nodes use epoll. For io_uring, copy tools/packaging/docker/seccomp.json to
+# /var/lib/kubelet/seccomp/generation.json on each machine, and set `type: Localhost`.
 seccompProfile:
-  type: Localhost
-  localhostProfile: generation.json
+  # RuntimeDefault, Localhost or Unconfined. Empty: Localhost if `localhostProfile` is set, and otherwise RuntimeDefault.
+  type: ""
+  # Empty: generation.json.
+  localhostProfile: ""

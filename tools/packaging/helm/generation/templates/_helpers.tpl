@@ -40,6 +40,14 @@ app.kubernetes.io/component: node
 {{- end }}
 {{- end }}
 
+{{- define "generation.clientConfig" -}}
+cluster = {{ .Values.cluster | default .Release.Name | quote }}
+seeds = {{ include "generation.addresses" (list . 7400) }}
+ca = "/etc/generation/certs/ca.pem"
+certificate = "/etc/generation/certs/admin.pem"
+key = "/etc/generation/certs/admin.key"
+{{- end }}
+
 {{- define "generation.serviceAccount" -}}
 {{ (.Values.serviceAccount).name | default ((.Values.serviceAccount).create | default false | ternary .Release.Name "default") }}
 {{- end }}
@@ -80,6 +88,9 @@ enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ . | quote }}
+{{- end }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -87,9 +98,11 @@ securityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
-    type: {{ .Values.seccompProfile.type }}
-    {{- if eq .Values.seccompProfile.type "Localhost" }}
-    localhostProfile: {{ .Values.seccompProfile.localhostProfile | quote }}
+    {{- $profile := (.Values.seccompProfile).localhostProfile }}
+    {{- $type := (.Values.seccompProfile).type | default (empty $profile | ternary "RuntimeDefault" "Localhost") }}
+    type: {{ $type }}
+    {{- if eq $type "Localhost" }}
+    localhostProfile: {{ $profile | default "generation.json" | quote }}
     {{- end }}
 {{- end }}
 

@@ -6,8 +6,4 @@ data:
   node.toml: |
     {{- include "generation.config" . | trim | nindent 4 }}
   client.toml: |
-    cluster = {{ .Values.cluster | default .Release.Name | quote }}
-    seeds = {{ include "generation.addresses" (list . 7400) }}
-    ca = "/etc/generation/certs/ca.pem"
-    certificate = "/etc/generation/certs/admin.pem"
-    key = "/etc/generation/certs/admin.key"
+    {{- include "generation.clientConfig" . | nindent 4 }}

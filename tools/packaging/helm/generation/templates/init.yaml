@@ -2,24 +2,6 @@
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-init-{{ .Release.Revision }}
+  name: {{ include "generation.jobName" . }}
 spec:
-  backoffLimit: 10
-  template:
-    spec:
-      {{- include "generation.pod" . | nindent 6 }}
-      restartPolicy: OnFailure
-      containers:
-        - name: init
-          {{- include "generation.container" . | nindent 10 }}
-          args: [cluster, init, --join-seeds, --wait, 10m]
-          env:
-            - {name: GENERATION_CONFIG, value: /etc/generation/config/client.toml}
-          volumeMounts:
-            - {name: config, mountPath: /etc/generation/config, readOnly: true}
-            - {name: certs, mountPath: /etc/generation/certs, readOnly: true}
-      volumes:
-        - name: config
-          configMap: {name: {{ .Release.Name }}}
-        - name: certs
-          secret: {secretName: {{ .Release.Name }}-admin, defaultMode: 288}
+  {{- include "generation.job" . | nindent 2 }}

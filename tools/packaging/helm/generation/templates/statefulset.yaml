@@ -16,10 +16,9 @@ spec:
     metadata:
       labels:
         {{- include "generation.selector" . | nindent 8 }}
-      annotations:
-        checksum/config: {{ include "generation.config" . | sha256sum | quote }}
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9400"
+      {{- $own := dict "checksum/config" (include "generation.config" . | sha256sum) }}
+      {{- $defaults := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9400" }}
+      annotations: {{ merge $own (.Values.podAnnotations | default dict) $defaults | toJson }}
     spec:
       {{- include "generation.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add (include "generation.stopWait" .) 60 }}
