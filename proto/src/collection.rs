@@ -46,6 +46,9 @@ pub const BY_MEMBER: u8 = 1;
 /// The first byte of a query's program that asks for items.
 const ITEMS: u8 = 0;
 
+/// The first byte of the program that asks for a piece of a long value.
+const PIECE: u8 = 1;
+
 /// What a collection is. The numbers are stable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -193,6 +196,20 @@ impl<'a> Query<'a> {
         ))
     }
 
+    /// The program that asks for the bytes from `offset` on: of the first key's string, or of the [`ItemPage`] with only the item after
+    /// [`Resume::skip`] others. [`QueryReply::next`] is the next offset.
+    pub const fn piece(offset: u32) -> [u8; 5] {
+        let [a, b, c, d] = offset.to_le_bytes();
+        [PIECE, a, b, c, d]
+    }
+
+    /// The offset of a program that asks for a piece.
+    pub fn piece_offset(&self) -> Option<u32> {
+        Some(u32::from_le_bytes(
+            self.program.strip_prefix(&[PIECE])?.try_into().ok()?,
+        ))
+    }
+
     /// A query for some keys, which are encoded into `buffer`. They must be within the limits.
     pub fn new<'k>(keys: impl IntoIterator<Item = &'k [u8]>, program: &'a [u8], buffer: &'a mut Vec<u8>) -> Self {
         buffer.clear();
@@ -334,6 +351,10 @@ pub struct Load<'a> {
     pub expires_at_ms: u64,
     /// The first part is written only if the key is absent. Otherwise it is answered [`Loaded::Present`].
     pub if_absent: bool,
+    /// It has one [`LoadPiece`] of its items in their place.
+    pub is_piece: bool,
+    /// The key gets the value of the first item as a string.
+    pub is_string: bool,
     /// At least one item, and at most [`Load::MAX_ITEMS`].
     pub items: Items<'a>,
 }
@@ -350,7 +371,7 @@ impl<'a> Load<'a> {
         let key = take_key(&mut rest).ok_or(cut)?;
         check_key(key, limits)?;
         in_range("the kind", kind.into(), 1, Kind::ALL.len())?;
-        if flags > 1 {
+        if flags > 7 {
             return Err(RequestError::ReservedField(Opcode::Load));
         }
         let items = Items::new(rest).ok_or(cut)?;
@@ -360,7 +381,9 @@ impl<'a> Load<'a> {
             kind: Kind::from_code(kind).ok_or(cut)?,
             offset: offset.get(),
             expires_at_ms: expires_at_ms.get(),
-            if_absent: flags == 1,
+            if_absent: flags & 1 != 0,
+            is_piece: flags & 2 != 0,
+            is_string: flags & 4 != 0,
             items,
         })
     }
@@ -371,12 +394,56 @@ impl<'a> Load<'a> {
 
     /// Appends the body.
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_slice(&[self.kind as u8, self.if_absent.into()]);
+        let flags = u8::from(self.if_absent) | u8::from(self.is_piece) << 1 | u8::from(self.is_string) << 2;
+        out.put_slice(&[self.kind as u8, flags]);
         out.put_u64_le(self.offset);
         out.put_u64_le(self.expires_at_ms);
         out.put_u16_le(self.key.len() as u16);
         out.put_slice(self.key);
         out.put_slice(self.items.0);
+    }
+}
+
+/// A piece of the items of a `Load` that no frame holds. The shard's leader gathers the pieces, and writes the items with the last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LoadPiece<'a> {
+    /// A random number that all pieces have in common.
+    pub id: u64,
+    /// The length of all pieces.
+    pub total_bytes: u32,
+    /// The length of those before it.
+    pub offset: u32,
+    /// At least one byte.
+    pub bytes: &'a [u8],
+}
+
+impl<'a> LoadPiece<'a> {
+    /// Appends the item that carries it.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let lengths = u64::from(self.total_bytes) | u64::from(self.offset) << 32;
+        Items::put(out, [self.id, lengths].map(u64::to_le_bytes).as_flattened(), self.bytes);
+    }
+
+    /// Reads the first of some items.
+    pub fn decode(items: Items<'a>) -> Option<Self> {
+        let (mut name, bytes) = items.iter().next()?;
+        let id = take::<U64>(&mut name)?.get();
+        let [total_bytes, offset] = take::<[U32; 2]>(&mut name)?.map(U32::get);
+        let is_within = !bytes.is_empty() && offset as usize + bytes.len() <= total_bytes as usize;
+        is_within.then_some(Self {
+            id,
+            total_bytes,
+            offset,
+            bytes,
+        })
+    }
+
+    /// Whether the reply to a piece says that the leader has it and all earlier ones, if the reply is not that of the whole `Load`.
+    pub fn is_kept(body: &[u8]) -> Option<bool> {
+        match crate::procedure::ProcedureReply::decode(body).ok()?.results? {
+            [6, _, _, _, _, offset @ ..] => Some(offset != [0; 4]),
+            _ => None,
+        }
     }
 }
 

@@ -9,6 +9,9 @@ pub const DEFAULT_MAX_VALUE_LEN: usize = 8 << 20;
 /// Largest value length that can be configured, in bytes: a frame's length is 32-bit and must hold a key and a value.
 pub const MAX_VALUE_LEN: usize = 1 << 30;
 
+/// Longest string or element of a cluster that has no `max_value` set, in bytes. One that no frame holds travels in pieces.
+pub const MAX_LONG_VALUE_LEN: usize = 512 << 20;
+
 /// Room in a frame beside one key and one value: fixed parts and options.
 pub const FRAME_OVERHEAD: usize = 4096;
 

@@ -504,6 +504,17 @@ impl<'a> PageEntry<'a> {
     /// Bytes an entry takes beside its key and value.
     pub const OVERHEAD: usize = size_of::<EntryHead>();
 
+    /// What a page of `Entries` has in the place of a string that no frame holds. It passes over that as over a collection.
+    pub const fn long_value(len_bytes: u32) -> [u8; 5] {
+        let [a, b, c, d] = len_bytes.to_le_bytes();
+        [0, a, b, c, d]
+    }
+
+    /// The length of its string, if it is one that a page has [passed over](Page::collections).
+    pub fn long_len(&self) -> Option<u32> {
+        Some(u32::from_le_bytes(self.value.strip_prefix(&[0])?.try_into().ok()?))
+    }
+
     /// Appends the entry to a body.
     ///
     /// # Panics

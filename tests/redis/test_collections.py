@@ -215,7 +215,7 @@ class Sizes(Base):
         self.assertEqual(replies, [count, count, NIL, 1, count + 1, 1])
         self.assertEqual(wire("COPY", "{t}list", "{t}popped"), 1)
         self.assertEqual(len(wire("LPOP", "{t}popped", count)), count)
-        self.assertIn("exceeds maximum", wire("RPUSH", "{t}list", "a", b"x" * (9 << 20)))
+        self.assertEqual(wire("RPUSH", "{t}popped", "a", b"x" * (9 << 20)), 2)
         self.assertIn("may block on", wire("BLPOP", *range(2_000), 0))
         self.assertEqual([wire("LLEN", "{t}list"), wire("SCARD", "{t}set")], [count, count])
         # These take no time for each element.

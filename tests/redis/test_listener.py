@@ -141,8 +141,8 @@ class Limits(Base):
         values = [bytes([n]) * 600_000 for n in range(5)]
         self.wire.pipeline([["SET", n, value] for n, value in enumerate(values)])
         self.assertTrue(self.wire.pipeline([["GET", n % 5] for n in range(100)]) == values * 20)
-        self.assertRegex(self.wire("SET", "big", b"x" * (8 << 20 | 1)), "^ERR string exceeds")
-        self.assertRegex(self.wire("SETRANGE", "big", 8 << 20, "x"), "^ERR string exceeds")
+        self.assertEqual(self.wire("SET", "big", b"x" * (8 << 20 | 1)), "OK")
+        self.assertRegex(self.wire("SETRANGE", "big", 512 << 20, "x"), "^ERR string exceeds")
         self.assertRegex(self.wire("KEYS", "*" * 2_000), "^ERR a pattern")
 
     def test_bad_input_closes_the_connection_after_earlier_replies(self) -> None:

@@ -108,6 +108,8 @@ impl Owned {
                     offset: self.id,
                     expires_at_ms: self.number.cast_unsigned(),
                     if_absent: self.small.1.is_multiple_of(2),
+                    is_piece: self.small.1.is_multiple_of(3),
+                    is_string: self.small.1.is_multiple_of(5),
                     items: Items::new(&bytes).unwrap(),
                 })
             }

@@ -16,7 +16,7 @@ const PART_HEAD_LEN: usize = 6;
 pub struct Entry {
     /// 1 to 65,535 bytes.
     pub key: Bytes,
-    /// A string of any length up to the cluster's `max_value`, or a part of a collection.
+    /// A string of any length that the cluster stores, or a part of a collection.
     pub value: Bytes,
     /// The version in the cluster that was backed up.
     pub version: u64,

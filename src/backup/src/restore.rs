@@ -23,7 +23,7 @@ use generation_proto::Map;
 use generation_proto::backup::Backup;
 use serde::{Deserialize, Serialize};
 
-use self::capacity::Demand;
+use self::capacity::{Demand, max_value_len};
 use self::checkpoint::Checkpoint;
 pub use self::databases::occupied_databases;
 use self::databases::{Rounds, covered, occupied};
@@ -213,7 +213,13 @@ pub async fn restore(
             ..error.into()
         })?,
     };
-    let writer = Writer::new(client, options, target[0].clock, demand.entries(), observer);
+    let writer = Writer::new(
+        client,
+        options,
+        target[0].clock,
+        (demand.entries(), max_value_len(&target)),
+        observer,
+    );
     let written = write(&writer, source, &shards, checkpoint, settings.apply(client, options)).await;
     written.map_err(|error| RestoreError {
         error,

@@ -2,18 +2,20 @@
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::SnapshotEntry;
+use generation_engine::collection::STRING;
 use generation_engine::databases::Databases;
 use generation_engine::machine::{Head, HeadError};
 use generation_engine::slots::{Slots, slot_of};
-use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
+use generation_engine::snapshot_file::payload::{Fragments, decode_entry, decode_state};
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, ChunkKind, Decoder, SnapshotHeader, chunk_len};
 use generation_engine::split::Ownership;
 use generation_proto::collection::Kind;
+use generation_proto::limits::MAX_LONG_VALUE_LEN;
 
 use crate::entry::{Part, Sequence};
 use crate::{Entry, Error};
 
-/// A snapshot that is being read. It holds at most one incomplete chunk.
+/// A snapshot that is being read. It holds at most one incomplete chunk, and one long value.
 #[derive(Debug)]
 pub(crate) struct Parser {
     /// What errors call it.
@@ -30,6 +32,9 @@ pub(crate) struct Parser {
     /// The entries that the state announces and that have not come yet.
     outstanding: u64,
     sequence: Sequence,
+    /// What has come of a long element, and of a long string.
+    fragments: Fragments,
+    string: Vec<u8>,
     /// The collections that were returned.
     pub(crate) collections: u64,
     is_complete: bool,
@@ -47,6 +52,8 @@ impl Parser {
             taken: Vec::new(),
             outstanding: 0,
             sequence: Sequence::default(),
+            fragments: Fragments::default(),
+            string: Vec::new(),
             collections: 0,
             is_complete: false,
         }
@@ -95,6 +102,9 @@ impl Parser {
                         let (entry, rest) = decoded.ok_or_else(|| self.corrupt("its entries are malformed"))?;
                         payload = rest;
                         let entry = entry.plain();
+                        if self.fragments.absorb(&entry) || self.absorb_string(&entry) {
+                            continue;
+                        }
                         let mut taken = self
                             .take(&entry, &chunk)
                             .ok_or_else(|| self.corrupt("its entries are malformed"))?;
@@ -104,7 +114,8 @@ impl Parser {
                             taken.expires_at_ms = taken
                                 .expires_at_ms
                                 .map(|at_ms| at_ms.saturating_sub_signed(lead_ms).max(1));
-                            self.collections += u64::from(entry.part.is_some_and(|part| part.is_first));
+                            self.collections +=
+                                u64::from(entry.part.is_some_and(|part| part.is_first && part.kind != STRING));
                             entries.push(taken);
                         }
                     }
@@ -117,6 +128,20 @@ impl Parser {
         Ok(entries)
     }
 
+    /// Keeps the bytes of a long string's part, if it is one. Returns whether more follow.
+    fn absorb_string(&mut self, entry: &SnapshotEntry<'_>) -> bool {
+        let Some(part) = entry.part.filter(|part| part.kind == STRING) else {
+            return false;
+        };
+        let is_due = part.is_first == self.string.is_empty() && self.string.len() < MAX_LONG_VALUE_LEN;
+        if is_due {
+            self.string.extend_from_slice(entry.value);
+        } else {
+            self.string.clear();
+        }
+        is_due && !part.is_last
+    }
+
     /// Counts an entry of `chunk`, and converts it but for its expiry. `None`: it is a part that is damaged or out of its place.
     fn take(&mut self, entry: &SnapshotEntry<'_>, chunk: &Bytes) -> Option<Entry> {
         let mut taken = Entry {
@@ -127,12 +152,16 @@ impl Parser {
             database: entry.database,
             is_pinned: entry.is_pinned,
         };
-        if let Some(part) = entry.part {
+        if entry.part.is_some_and(|part| part.kind == STRING) {
+            taken.value = Some(std::mem::take(&mut self.string))
+                .filter(|string| !string.is_empty())?
+                .into();
+        } else if let Some(part) = entry.part {
             let part = Part {
                 kind: Kind::from_code(part.kind)?,
                 number: Some(self.sequence.next_number()).filter(|number| part.is_first == (*number == 0))?,
                 is_last: part.is_last,
-                elements: entry.value,
+                elements: &self.fragments.complete(entry.value),
             };
             (taken.value, taken.database, taken.is_pinned) = (part.encode(), entry.database | Entry::PART, false);
         }

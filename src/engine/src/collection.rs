@@ -369,6 +369,14 @@ impl<'a> Elements<'a> {
         rank
     }
 
+    /// Visits the runs from `rank` on, which begins one, each with the number of its elements, until `visit` returns `false`.
+    pub(crate) fn visit_runs(self, rank: u64, visit: &mut dyn FnMut(&[u8], u64) -> bool) {
+        match self.body {
+            Lent::Packed(count, run) => visit(run, count.into()),
+            Lent::Tree(tree) => tree.visit(&(rank..tree.sum.count), false, &mut |run, ranks| visit(run, ranks.end)),
+        };
+    }
+
     pub(crate) fn to_owned(self) -> Collection {
         let body = match self.body {
             Lent::Packed(count, run) => Body::Packed([&[self.kind, count], run].concat()),

@@ -9,6 +9,7 @@
 //! A large collection is not copied. The image shares its tree, and gives it in parts that follow one another. It shares the
 //! pages of a long string likewise.
 
+pub(crate) mod fragments;
 pub(crate) mod record;
 
 use std::collections::VecDeque;
@@ -261,9 +262,8 @@ impl Snapshot {
         {
             let ((key, mut value), mut part) = (image.bytes.split_at(image.key_len), image.part);
             if let (Some((tree, rank)), Some(part)) = (image.tree.as_deref_mut(), &mut part) {
-                part.is_first = *rank == 0;
-                *rank = tree.elements().copy_from(*rank, PART_BYTES, &mut run);
-                (part.is_last, value) = (*rank == tree.elements().size().count, &run);
+                (*part, *rank) = Part::of_collection(tree.elements(), *rank, PART_BYTES, &mut run);
+                value = &run;
             } else if let Some((pages, offset)) = image.string.as_deref_mut() {
                 (part, *offset) = Part::of_string(pages, *offset, &mut run);
                 value = &run;

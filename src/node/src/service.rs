@@ -65,8 +65,10 @@ use std::time::{Duration, Instant};
 
 use generation_access::{Permission, Policy};
 use generation_engine::databases::Retention;
+use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 use generation_placement::cluster::databases as record;
+use generation_proto::limits::DEFAULT_MAX_VALUE_LEN;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Operation, Request, Status};
 use generation_redis::procedure::Runner;
@@ -154,6 +156,8 @@ macro_rules! blocking_context {
 pub(crate) struct Service {
     limits: Limits,
     node_limits: NodeLimits,
+    /// [`NodeLimits::max_long_len`] as this node is configured.
+    own_long_len: usize,
     eviction_policy: String,
     databases: Rc<KnownDatabases>,
     access: Access,
@@ -325,6 +329,11 @@ impl Service {
         (self.limits, self.node_limits.session_window)
     }
 
+    /// As [`NodeLimits::max_long_len`], once the cluster allows it.
+    pub(crate) const fn max_long_len(&self) -> usize {
+        self.node_limits.max_long_len
+    }
+
     /// The state of the core's Raft groups, if it has any.
     pub(crate) fn groups(&self) -> Option<&Rc<GroupContext>> {
         self.shards.context()
@@ -374,8 +383,15 @@ impl Service {
         (core, cores): (CoreId, CoreId),
         peers: &Peers,
         groups: Option<(Rc<GroupContext>, Rc<Mailbox>)>,
-        runner: Runner,
+        mut runner: Runner,
     ) -> Self {
+        // With groups, it depends on what their nodes agree on.
+        let max_long_len = if groups.is_none() {
+            config.node_limits.max_long_len
+        } else {
+            0
+        };
+        runner.allow_long_values(max_long_len);
         let context = groups.as_ref().map(|(context, _)| Rc::clone(context));
         let (assignment, histories, is_managed) = match &context {
             Some(context) => (
@@ -390,6 +406,13 @@ impl Service {
                 false,
             ),
         };
+        histories.limit_values(
+            atomic::Lengths {
+                limits: config.limits,
+                max_long_len,
+            }
+            .in_reply(),
+        );
         let has_replicas = context
             .as_ref()
             .is_some_and(|context| !context.shards.resident().is_empty());
@@ -418,7 +441,11 @@ impl Service {
             procedures: Procedures::new(runner.unbounded()),
             blocking: Blocking::new((config.node, core), peers.clone(), mailbox),
             limits: config.limits,
-            node_limits: config.node_limits.clone(),
+            node_limits: NodeLimits {
+                max_long_len,
+                ..config.node_limits.clone()
+            },
+            own_long_len: config.node_limits.max_long_len,
             eviction_policy: match config.shard.policy {
                 generation_engine::Policy::Lru => "lru",
                 generation_engine::Policy::S3Fifo => "s3-fifo",
@@ -548,6 +575,7 @@ impl Service {
             limits: self.limits,
             session_window: self.node_limits.session_window,
             key_bytes: self.node_limits.key_bytes,
+            max_long_len: self.node_limits.max_long_len,
             admission: &self.admission,
             access: &mut self.access,
             clients: &mut self.clients,
@@ -747,6 +775,7 @@ impl Service {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
         self.tick_accounts(now);
+        self.procedures.runner().tick(now, self.shards.node_budget());
         self.shards.vacate();
         self.admin.tick(&mut self.shards, now);
         let attended = self.shards.tick(now, reading);
@@ -815,6 +844,18 @@ impl Service {
         }
         self.limits.max_value_len = agreed.effective.get(Key::MaxValue)? as usize;
         self.replies.set_limits(self.limits);
+        // Any other setting than the default limits all values.
+        let is_allowed = self.limits.max_value_len == DEFAULT_MAX_VALUE_LEN && agreed.supports(Feature::LongValues);
+        self.node_limits.max_long_len = if is_allowed { self.own_long_len } else { 0 };
+        self.procedures
+            .runner()
+            .allow_long_values(self.node_limits.max_long_len);
+        if let Some(context) = self.shards.context() {
+            let (limits, max_long_len) = (self.limits, self.node_limits.max_long_len);
+            context
+                .histories
+                .limit_values(atomic::Lengths { limits, max_long_len }.in_reply());
+        }
         Some(self.limits.max_value_len)
     }
 

@@ -29,6 +29,8 @@ const OVERHEAD: usize = 64;
 /// The state shared by the histories of a core.
 pub struct Histories {
     limit: Cell<usize>,
+    /// The longest value that is kept.
+    longest: Cell<usize>,
     used: Cell<usize>,
     count: Cell<usize>,
     /// Shards with a history that have applied new entries.
@@ -45,6 +47,7 @@ impl Histories {
     pub fn new(limit: usize, wake: impl Fn() + 'static) -> Rc<Self> {
         Rc::new(Self {
             limit: Cell::new(limit),
+            longest: Cell::new(generation_engine::MAX_VALUE_BYTES),
             used: Cell::new(0),
             count: Cell::new(0),
             news: RefCell::default(),
@@ -57,6 +60,11 @@ impl Histories {
     /// Changes the limit. A history that exceeds it shrinks with its next change.
     pub fn set_limit(&self, limit: usize) {
         self.limit.set(limit);
+    }
+
+    /// Has later changes kept without their values if those are longer than this.
+    pub fn limit_values(&self, len_bytes: usize) {
+        self.longest.set(len_bytes);
     }
 
     /// Bytes retained.
@@ -112,6 +120,8 @@ pub struct Remembered {
     pub expires_at_ms: u64,
     /// The next change belongs to the same transaction.
     pub continues: bool,
+    /// Its value was too long to be kept.
+    pub is_long: bool,
     key_len: u32,
     /// Key and value.
     bytes: Box<[u8]>,
@@ -128,16 +138,19 @@ impl Remembered {
         &self.bytes[self.key_len as usize..]
     }
 
-    fn of(change: &Change<'_>) -> Self {
-        let mut bytes = Vec::with_capacity(change.key.len() + change.value.len());
+    fn of(change: &Change<'_>, longest: usize) -> Self {
+        let is_long = change.value.len() > longest;
+        let kept = if is_long { 0 } else { change.value.len() };
+        let mut bytes = Vec::with_capacity(change.key.len() + kept);
         bytes.extend_from_slice(change.key);
-        change.value.read(0..change.value.len(), &mut bytes);
+        change.value.read(0..kept, &mut bytes);
         Self {
             kind: change.kind,
             database: change.database,
             version: change.version.get(),
             expires_at_ms: change.expires_at_ms,
             continues: change.continues,
+            is_long,
             key_len: change.key.len() as u32,
             bytes: bytes.into(),
         }
@@ -218,7 +231,7 @@ impl History {
 
     /// Records a change that the entry at `index` has made.
     pub fn hold(&mut self, index: u64, change: &Change<'_>) {
-        let change = Remembered::of(change);
+        let change = Remembered::of(change, self.histories.longest.get());
         self.count(change.cost(), 0);
         self.held.push_back((index, change));
         while self.histories.used.get() > self.histories.limit.get() && self.forget_one() {}

@@ -17,6 +17,7 @@ pub(crate) mod hyperloglog;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod load;
+pub(crate) mod long;
 mod members;
 pub(crate) mod pace;
 mod pile;
@@ -105,6 +106,11 @@ pub trait Keyspace {
     /// Replaces the elements of these ranks, in a key that is absent or of this kind. It is deleted with its last element.
     fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String>;
 
+    /// Logs the next bytes of the one element that the next splice adds: its name, and then its value.
+    fn stage(&mut self, _bytes: &[u8]) -> Result<(), String> {
+        Err(crate::procedure::NEEDS_UPGRADE.to_owned())
+    }
+
     /// Writes into a string from an offset on, or without one replaces whatever the key holds.
     fn write(&mut self, key: usize, offset: Option<u32>, bytes: &[u8]) -> Result<(), String>;
 
@@ -174,6 +180,20 @@ pub struct Setting {
     pub limits: Limits,
     /// Decides which elements are drawn. It need not be secret.
     pub seed: u64,
+    /// The longest string or element, if that is more than `limits` allow in one message.
+    pub max_long_len: usize,
+    /// The most that the entries of this node may take.
+    pub budget_bytes: u64,
+}
+
+impl Setting {
+    pub(crate) const fn has_long_values(self) -> bool {
+        self.max_long_len > self.limits.max_value_len
+    }
+
+    fn longest_value(self) -> usize {
+        self.max_long_len.max(self.limits.max_value_len)
+    }
 }
 
 /// One command while it runs.
@@ -194,6 +214,8 @@ pub(crate) struct Call<'a> {
     pub(crate) has_edited: bool,
     /// The keys on which it has had its optional effect, which has an event of its own: a trim by `XADD`, or a new consumer.
     pub(crate) noted: Vec<usize>,
+    /// The length of a value that it has [deferred](Call::defers), or 0.
+    deferred_bytes: Cell<usize>,
 }
 
 impl<'a> Call<'a> {
@@ -216,6 +238,7 @@ impl<'a> Call<'a> {
             budget,
             has_edited: false,
             noted: Vec::new(),
+            deferred_bytes: Cell::new(0),
         }
     }
 
@@ -317,14 +340,20 @@ impl<'a> Call<'a> {
 
     /// A copy of stored bytes, for a reply.
     fn copied(&self, bytes: &[u8]) -> Value<'static> {
+        if self.defers(bytes.len()) {
+            return Value::bulk("");
+        }
         self.spend_bytes(bytes.len());
         Value::bulk(bytes)
     }
 
     /// Checks the length of what the client wants stored as one element.
     fn check_len(&self, len: usize) -> Result<(), Error> {
-        let limit = self.setting.limits.max_value_len;
-        (len <= limit).then_some(()).ok_or_else(|| Error::too_long(limit))
+        if len <= self.setting.limits.max_value_len {
+            Ok(())
+        } else {
+            self.check_long_len(len)
+        }
     }
 
     fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), Error> {
@@ -332,6 +361,9 @@ impl<'a> Call<'a> {
             return Ok(());
         }
         let bytes: usize = added.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if bytes > self.setting.limits.max_value_len / 2 && self.in_pieces()? {
+            return self.splice_long((key, kind), ranks, added);
+        }
         self.spend(added.len() * COPY_WORK + bytes / BYTES_PER_WORK);
         let key = self.place(key);
         self.edit(|keys| keys.splice(key, kind, ranks, added))
@@ -360,6 +392,7 @@ impl<'a> Call<'a> {
     }
 
     fn edit(&mut self, edit: impl FnOnce(&mut dyn Keyspace) -> Result<(), String>) -> Result<(), Error> {
+        self.unless_deferred(Ok(()))?;
         self.has_edited = true;
         self.spend(EDIT_WORK);
         edit(self.keys.get_mut()).map_err(Error::from)

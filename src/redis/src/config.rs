@@ -14,6 +14,8 @@ pub struct Config {
     pub max_connections: usize,
     /// The longest command or `MULTI` block, in bytes; below 4 GiB.
     pub max_request_bytes: usize,
+    /// What a command or block may have beyond that where values may be long, in bytes.
+    pub long_request_bytes: usize,
     /// Unsent replies of one connection at which its commands wait, in bytes. Also the longest reply that is gathered from many keys.
     pub max_output_bytes: usize,
     /// Whether multi-key commands and blocks may span slots, without atomicity.
@@ -47,6 +49,7 @@ impl Default for Config {
         Self {
             max_connections: 10_000,
             max_request_bytes: 64 << 20,
+            long_request_bytes: generation_proto::limits::MAX_LONG_VALUE_LEN,
             max_output_bytes: 64 << 20,
             cross_slot: true,
             request_timeout: Duration::from_secs(10),

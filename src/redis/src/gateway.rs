@@ -27,9 +27,11 @@ mod frames;
 mod gather;
 mod info;
 mod input;
+mod intake;
 mod invalidations;
 mod legacy;
 mod listing;
+mod long;
 mod outbox;
 mod parts;
 mod pipeline;
@@ -66,6 +68,7 @@ use self::changes::Blindness;
 use self::connection::Connection;
 use self::delivery::Deliveries;
 use self::legacy::Rounds;
+pub(crate) use self::long::is_too_large;
 pub use self::outbox::{Broadcast, Scope};
 pub use self::pressure::Memory;
 use self::registry::Topic;
@@ -209,6 +212,12 @@ impl Gateway {
     #[inline]
     pub const fn set_upgraded(&mut self, is_upgraded: bool) {
         self.shared.is_upgraded = is_upgraded;
+    }
+
+    /// Sets the longest string or element, if that is more than one message may have.
+    #[inline]
+    pub const fn allow_long_values(&mut self, max_long_len: usize) {
+        self.shared.context.max_long_len = max_long_len;
     }
 
     /// Whether a client has asked where the nodes are. From then on the gateway needs a [topology](Self::set_topology) before each tick.
@@ -437,6 +446,7 @@ impl Gateway {
     pub fn release(&mut self, id: ConnectionId) {
         let connection = self.connections.remove(id);
         self.ticked.remove(&id);
+        self.shared.long_turn.take_if(|holder| *holder == id);
         self.numbers.remove(&connection.client.number);
         self.shared.pressure.forget(id, connection.awaits_memory);
         if connection.client.modes.is_tracking() {

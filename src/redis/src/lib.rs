@@ -30,6 +30,7 @@ mod number;
 mod parser;
 mod plan;
 pub mod procedure;
+mod rope;
 mod rows;
 mod scan;
 mod script;

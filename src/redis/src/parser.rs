@@ -2,7 +2,10 @@
 //!
 //! The parser resumes where it stopped, so its work is linear in the input however that is cut. Arrays do not nest.
 
+use bytes::Bytes;
+
 use crate::number::parse_i64;
+use crate::rope::{PIECE_BYTES, part_of};
 
 /// The longest inline command, in bytes.
 const MAX_INLINE_BYTES: usize = 64 << 10;
@@ -110,7 +113,20 @@ impl<'a> Args<'a> {
     pub(crate) fn owned(self) -> OwnedArgs {
         OwnedArgs {
             bytes: self.bytes.to_vec(),
+            shared: None,
             spans: self.spans.to_vec(),
+        }
+    }
+
+    /// [`Args::owned`], without a copy if they are long and lie in `source`.
+    pub(crate) fn kept_in(self, source: &Bytes) -> OwnedArgs {
+        match part_of(source, self.bytes).filter(|_| self.bytes.len() > PIECE_BYTES) {
+            None => self.owned(),
+            shared => OwnedArgs {
+                bytes: Vec::new(),
+                shared,
+                spans: self.spans.to_vec(),
+            },
         }
     }
 }
@@ -119,6 +135,8 @@ impl<'a> Args<'a> {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OwnedArgs {
     bytes: Vec<u8>,
+    /// The bytes, if they are not its own. Nothing is pushed then.
+    shared: Option<Bytes>,
     spans: Vec<Span>,
 }
 
@@ -145,7 +163,7 @@ impl OwnedArgs {
 
     pub(crate) fn args(&self) -> Args<'_> {
         Args {
-            bytes: &self.bytes,
+            bytes: self.shared.as_deref().unwrap_or(&self.bytes),
             spans: &self.spans,
         }
     }
@@ -153,6 +171,35 @@ impl OwnedArgs {
     /// The memory that it holds, in bytes.
     pub(crate) fn size(&self) -> usize {
         size_of::<Self>() + self.bytes.len() + size_of_val(&self.spans[..])
+    }
+}
+
+/// What has yet to arrive of a command that is skipped: some bytes, and then whole arguments.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Remainder {
+    bytes: usize,
+    arguments: usize,
+}
+
+impl Remainder {
+    /// Returns how many bytes at the start of `input` are of the command, and whether it ends with them.
+    pub(crate) fn skip(&mut self, input: &[u8]) -> Result<(usize, bool), ProtocolError> {
+        let mut used = 0;
+        loop {
+            let len = self.bytes.min(input.len() - used);
+            (used, self.bytes) = (used + len, self.bytes - len);
+            if self.arguments == 0 || used == input.len() {
+                return Ok((used, self.arguments == 0 && self.bytes == 0));
+            }
+            if input[used] != b'$' {
+                return Err(ProtocolError::NotBulk(input[used]));
+            }
+            let Some((len, line)) = length_line(&input[used..], ProtocolError::BulkLength)? else {
+                return Ok((used, false));
+            };
+            self.bytes = line + 2 + u32::try_from(len).map_err(|_| ProtocolError::BulkLength)? as usize;
+            self.arguments -= 1;
+        }
     }
 }
 
@@ -230,6 +277,20 @@ impl Parser {
     /// The bytes that the unfinished command is known to have, if it has stopped inside an argument; otherwise 0.
     pub(crate) const fn awaited(&self) -> usize {
         self.awaited
+    }
+
+    /// The name of the unfinished command at the start of `input`, if that has arrived.
+    pub(crate) fn name<'a>(&'a self, input: &'a [u8]) -> Option<&'a [u8]> {
+        Args::new(input, &self.spans).get(0)
+    }
+
+    /// Gives up the unfinished command, which has stopped inside an argument, and returns what is left of it from its start on.
+    pub(crate) fn abandon(&mut self) -> Remainder {
+        let parser = std::mem::take(self);
+        Remainder {
+            bytes: parser.awaited,
+            arguments: parser.missing.saturating_sub(1),
+        }
     }
 
     fn parse_inline(&mut self, input: &[u8], limits: ParseLimits) -> Result<Option<(Args<'_>, usize)>, ProtocolError> {

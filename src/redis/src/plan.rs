@@ -59,9 +59,31 @@ pub(crate) struct Context {
     pub(crate) routing: generation_proto::placement::Routing,
     pub(crate) limits: Limits,
     pub(crate) unix_ms: u64,
+    /// As [`Setting::max_long_len`], or 0.
+    pub(crate) max_long_len: usize,
+    /// As [`Setting::budget_bytes`].
+    pub(crate) budget_bytes: u64,
 }
 
 impl Context {
+    /// Whether values may be longer than one message.
+    #[inline]
+    pub(crate) const fn has_long_values(self) -> bool {
+        self.max_long_len > self.limits.max_value_len
+    }
+
+    /// The longest value of any kind.
+    pub(crate) fn longest_value(self) -> usize {
+        self.max_long_len.max(self.limits.max_value_len)
+    }
+
+    /// Whether a command has an argument that only a procedure can carry.
+    #[inline]
+    pub(crate) fn has_long_argument(self, args: Args<'_>) -> bool {
+        let limit = self.limits.max_value_len;
+        args.len_bytes() > limit && self.has_long_values() && args.iter().any(|argument| argument.len() > limit)
+    }
+
     /// What a command's function needs. `seed` decides its random choices.
     pub(crate) const fn setting(self, database: u8, seed: u64) -> Setting {
         Setting {
@@ -69,6 +91,8 @@ impl Context {
             unix_ms: self.unix_ms,
             limits: self.limits,
             seed,
+            max_long_len: self.max_long_len,
+            budget_bytes: self.budget_bytes,
         }
     }
 
@@ -83,11 +107,10 @@ impl Context {
 
     #[inline]
     fn value(self, value: &[u8]) -> Result<&[u8], Error> {
-        let limit = self.limits.max_value_len;
-        if value.len() <= limit {
+        if value.len() <= self.limits.max_value_len || value.len() <= self.max_long_len {
             Ok(value)
         } else {
-            Err(Error::too_long(limit))
+            Err(Error::too_long(self.longest_value()))
         }
     }
 
@@ -391,7 +414,7 @@ fn set_range(args: Args<'_>, cx: Context) -> Result<Action<'_>, Error> {
     let offset = usize::try_from(integer(args.at(2))?).map_err(|_| Error::new("ERR offset is out of range"))?;
     match args.at(3) {
         [] => Ok(Action::Get),
-        value if offset + value.len() > cx.limits.max_value_len => Err(Error::too_long(cx.limits.max_value_len)),
+        value if offset + value.len() > cx.longest_value() => Err(Error::too_long(cx.longest_value())),
         value => Ok(Action::SetRange {
             offset: offset as u32,
             value,
@@ -465,6 +488,49 @@ impl<'a> Options<'a> {
 }
 
 impl Shape {
+    /// The length of its encoding.
+    pub(crate) const LEN: usize = 17;
+
+    /// Those without a number, by their codes from 2 on.
+    const PLAIN: [Self; 10] = [
+        Self::Ok,
+        Self::Value,
+        Self::ValueOrNil,
+        Self::Values,
+        Self::Count,
+        Self::Number,
+        Self::Length,
+        Self::Type,
+        Self::Renamed,
+        Self::RenamedIfAbsent,
+    ];
+
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        let (code, numbers) = match self {
+            Self::Range(start, end) => (0, [start, end]),
+            Self::Ttl { unit_ms, is_absolute } => (1, [unit_ms.cast_signed(), is_absolute.into()]),
+            _ => (
+                2 + Self::PLAIN.iter().take_while(|plain| **plain != self).count() as u8,
+                [0; 2],
+            ),
+        };
+        out.push(code);
+        out.extend(numbers.map(i64::to_le_bytes).as_flattened());
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (code, numbers) = bytes.split_first()?;
+        let [first, second] = <[_; 2]>::try_from(numbers.as_chunks().0).ok()?.map(i64::from_le_bytes);
+        match code {
+            0 => Some(Self::Range(first, second)),
+            1 => Some(Self::Ttl {
+                unit_ms: first.cast_unsigned().max(1),
+                is_absolute: second != 0,
+            }),
+            _ => Self::PLAIN.get(usize::from(code - 2)).copied(),
+        }
+    }
+
     /// The reply for the results of a command's steps, of which there is at least one. `unix_ms` is when they were made.
     #[inline]
     pub(crate) fn render<'r>(self, results: &[StepResult<'r>], unix_ms: u64) -> Value<'r> {
@@ -492,7 +558,8 @@ impl Shape {
             (Self::Length, _) if first.number < 0 => Error::WRONG_TYPE.into(),
             (Self::Number | Self::Length, _) => Value::Integer(first.number),
             (Self::Range(start, end), _) => {
-                Value::Bulk(Cow::Borrowed(range(first.value.unwrap_or_default(), start, end)))
+                let value = first.value.unwrap_or_default();
+                Value::Bulk(Cow::Borrowed(&value[range(value.len(), start, end)]))
             }
             (Self::Type, Outcome::Done) => {
                 let kind = u8::try_from(-first.number).ok().and_then(Kind::from_code);
@@ -528,14 +595,12 @@ pub(crate) fn error_of(outcome: Outcome) -> Error {
     }
 }
 
-/// The bytes from `start` to `end` inclusive. Negative positions count from the end.
-fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
+/// The bytes from `start` to `end` inclusive, of a string of `len`. Negative positions count from the end.
+pub(crate) fn range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
     if end < 0 && start < 0 && start > end {
-        return &[];
+        return 0..0;
     }
-    let position =
-        |at: i64| usize::try_from(at).unwrap_or_else(|_| value.len().saturating_sub(at.unsigned_abs() as usize));
-    value
-        .get(position(start)..(position(end) + 1).min(value.len()))
-        .unwrap_or_default()
+    let position = |at: i64| usize::try_from(at).unwrap_or_else(|_| len.saturating_sub(at.unsigned_abs() as usize));
+    let end = (position(end) + 1).min(len);
+    position(start).min(end)..end
 }

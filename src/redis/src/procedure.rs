@@ -8,6 +8,7 @@
 pub(crate) mod calls;
 mod element;
 pub(crate) mod events;
+pub(crate) mod parcels;
 pub(crate) mod program;
 mod publish;
 pub(crate) mod query;
@@ -17,13 +18,15 @@ mod tests;
 mod uses;
 mod workers;
 
+use std::rc::Rc;
+
 use generation_proto::txn::{Outcome, Program, Step, StepResult, Txn, TxnReply};
 use generation_proto::{Limits, Status};
 
 pub use self::element::ElementChange;
 use self::program::UnitResult;
-pub use self::program::{commands_in, is_retry, program_of_load};
-pub use self::query::{Answered, answer};
+pub use self::program::{commands_in, is_retry, parcel_bytes, program_of_load, program_of_load_piece};
+pub use self::query::{Answered, Unanswered, answer};
 pub use self::run::{Finished, Run, Runner};
 pub use self::uses::{
     Use, command_of_operation, command_of_query, command_of_transaction, units_in, visit_some_uses, visit_uses,
@@ -31,6 +34,7 @@ pub use self::uses::{
 pub use self::workers::{is_requeued, is_results_key, is_workers_key};
 pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
+pub use crate::rope::LongString;
 
 /// The error for a command that a leader of an earlier release cannot run.
 pub(crate) const NEEDS_UPGRADE: &str =
@@ -73,6 +77,16 @@ pub trait Draft {
         let reply = TxnReply::decode(self.execute(database, txn)?).map_err(|error| stopped(&error))?;
         let reason = reply.abort.map_or(Outcome::TooLarge, |abort| abort.reason);
         Ok(reply.results.first().copied().ok_or(reason))
+    }
+
+    /// Runs a step that adds a piece to what the last one has written, and so needs no rights of its own.
+    fn continue_step(&mut self, _database: u8, _step: &Step<'_>) -> Result<StepResult<'static>, String> {
+        Err(NEEDS_UPGRADE.to_owned())
+    }
+
+    /// A key's string as the current unit sees it, if it has one. Later writes do not change it.
+    fn share(&mut self, _database: u8, _key: &[u8]) -> Result<Option<Rc<dyn LongString>>, String> {
+        Err(NEEDS_UPGRADE.to_owned())
     }
 
     /// Calls `run` with some keys as the current unit sees them, each given with its database and with what the caller must be allowed.
@@ -151,7 +165,11 @@ pub fn statuses(mut results: &[u8]) -> Vec<Status> {
         match result {
             UnitResult::Transaction(body) => TxnReply::statuses(body).for_each(&mut add),
             UnitResult::Reply(reply) | UnitResult::Published { reply, .. } => add(status_of(reply)),
-            UnitResult::NeedsFullProcedure | UnitResult::NeedsSlot(_) | UnitResult::NeedsCounts(_) => {}
+            UnitResult::NeedsFullProcedure
+            | UnitResult::NeedsSlot(_)
+            | UnitResult::NeedsCounts(_)
+            | UnitResult::NeedsPiece(_)
+            | UnitResult::Piece(_) => {}
         }
     }
     statuses

@@ -28,6 +28,8 @@ pub(crate) struct Rows {
     count: usize,
     protocol: Protocol,
     limits: Limits,
+    /// The bytes of its longest value. One long value may exceed the room.
+    longest_bytes: usize,
 }
 
 impl Rows {
@@ -37,7 +39,12 @@ impl Rows {
             count: 0,
             protocol,
             limits,
+            longest_bytes: 0,
         }
+    }
+
+    pub(crate) const fn protocol(&self) -> Protocol {
+        self.protocol
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -53,7 +60,10 @@ impl Rows {
         let before = self.out.len();
         value.encode(self.protocol, &mut self.out);
         self.count += 1;
-        check_room(self.out.len(), self.limits)?;
+        if self.out.len() - before > self.limits.max_txn_len() {
+            self.longest_bytes = self.longest_bytes.max(self.out.len() - before);
+        }
+        check_room(self.out.len() - self.longest_bytes, self.limits)?;
         let work = match value {
             // Printing takes the time.
             Value::Double(_) => 4 * VALUE_WORK,

@@ -679,6 +679,7 @@ fn core_config(
 fn node_limits(config: &Config, cores: u16) -> NodeLimits {
     NodeLimits {
         drain: config.limits.drain,
+        max_long_len: config.limits.max_long_len(),
         script_time: config.limits.script_time,
         connections_per_address: config.limits.connections_per_address,
         watch_history_bytes: usize::try_from(config.limits.watch_history.as_u64()).unwrap_or(usize::MAX),

@@ -41,6 +41,8 @@ pub(crate) fn load() -> Operation<'static> {
         offset: 7,
         expires_at_ms: 1_700_000_000_000,
         if_absent: true,
+        is_piece: false,
+        is_string: false,
         items: items(),
     })
 }

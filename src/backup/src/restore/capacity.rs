@@ -49,6 +49,8 @@ pub(super) struct Demand {
     parts: BTreeMap<(u16, u8), (Load, Load)>,
     databases: Databases,
     longest_value: usize,
+    /// The database and the key of that value.
+    longest_key: (u8, Vec<u8>),
     /// Whether any entry is pinned or in a database other than 0.
     pub(super) is_extended: bool,
     pub(super) has_collections: bool,
@@ -71,6 +73,7 @@ pub(super) async fn measure(
         parts: BTreeMap::new(),
         databases: settings.after,
         longest_value: 0,
+        longest_key: Default::default(),
         is_extended: false,
         has_collections: false,
         expired: 0,
@@ -80,7 +83,9 @@ pub(super) async fn measure(
         demand.expired += select(&mut batch, options, target[0].clock.now_ms());
         for entry in batch {
             let longest = entry.part().map_or(entry.value.len(), collections::max_value);
-            demand.longest_value = demand.longest_value.max(longest);
+            if longest > demand.longest_value {
+                (demand.longest_value, demand.longest_key) = (longest, (entry.database_number(), entry.key.to_vec()));
+            }
             demand.has_collections |= entry.part().is_some();
             let (database, key, Some(bytes)) = (entry.database_number(), &entry.key, costs.add(&entry)) else {
                 continue;
@@ -114,6 +119,12 @@ pub(super) fn select(batch: &mut Vec<Entry>, options: &RestoreOptions, now_ms: u
     drop_expired(batch, now_ms)
 }
 
+/// The longest value of one request to any of these shards.
+pub(super) fn max_value_len(target: &[Shard]) -> usize {
+    let limits = target.iter().filter_map(|shard| shard.settings.get(Key::MaxValue));
+    limits.min().map_or(usize::MAX, |limit| limit as usize)
+}
+
 /// Returns how many keys have expired.
 pub(super) fn drop_expired(batch: &mut Vec<Entry>, now_ms: u64) -> u64 {
     let selected = count_keys(batch);
@@ -143,13 +154,11 @@ impl Demand {
         target: &[Shard],
         observer: Observer<'_>,
     ) -> Result<bool, Error> {
-        let max_value = target
-            .iter()
-            .filter_map(|shard| shard.settings.get(Key::MaxValue))
-            .min();
-        if let Some(limit) = max_value.filter(|limit| self.longest_value as u64 > *limit) {
+        let (limit, (database, key)) = (max_value_len(target), &self.longest_key);
+        let ask = async || crate::takes_long_values(&client.in_database(*database), key).await;
+        if self.longest_value > limit && !persist(options.patience, ask).await? {
             return Err(Error::Refused(format!(
-                "{source} has a value of {} bytes, and the cluster's `max_value` is {limit}: raise it",
+                "{source} has a value of {} bytes, and the cluster's `max_value` is {limit}: raise it, or leave it unset",
                 self.longest_value
             )));
         }

@@ -43,6 +43,8 @@ pub(super) struct Writer<'a> {
     options: &'a RestoreOptions,
     clock: Clock,
     total: u64,
+    /// The longest string of one request.
+    max_value_len: usize,
     observer: Observer<'a>,
     limiter: RefCell<Limiter>,
     written: Cell<u64>,
@@ -55,7 +57,7 @@ impl<'a> Writer<'a> {
         client: &'a Client,
         options: &'a RestoreOptions,
         clock: Clock,
-        total: u64,
+        (total, max_value_len): (u64, usize),
         observer: Observer<'a>,
     ) -> Self {
         Self {
@@ -64,6 +66,7 @@ impl<'a> Writer<'a> {
             options,
             clock,
             total,
+            max_value_len,
             observer,
             limiter: RefCell::new(Limiter::new(options.rate)),
             written: Cell::new(0),
@@ -126,7 +129,10 @@ impl<'a> Writer<'a> {
                     self.load_part(entry, part, staging).await?;
                 }
             }
-            batch.retain(|entry| entry.part().is_none_or(collections::is_small));
+            for entry in batch.iter().filter(|entry| self.is_long(entry)) {
+                self.put_long(entry).await?;
+            }
+            batch.retain(|entry| entry.part().map_or(!self.is_long(entry), collections::is_small));
             Ok(stream::iter(split(batch, limit_bytes)).map(Ok))
         });
         let put = async |entries: Vec<Entry>| {
@@ -176,6 +182,41 @@ impl<'a> Writer<'a> {
                 "the parts of \"{key}\" were evicted or deleted while it was written"
             )));
         }
+        self.report(Stage::Restoring, &self.written, 1, self.total);
+        Ok(())
+    }
+
+    /// Whether an entry is a string that no request holds.
+    fn is_long(&self, entry: &Entry) -> bool {
+        entry.value.len() > self.max_value_len && entry.part().is_none()
+    }
+
+    async fn put_long(&self, entry: &Entry) -> Result<(), Error> {
+        let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
+        wait_for(start).await;
+        if entry.is_pinned {
+            tracing::warn!(key = %entry.key.escape_ascii(), "a long value is restored without its pin");
+        }
+        let (client, patience) = (self.client.in_database(entry.database), self.options.patience);
+        let put = async || {
+            let put = || {
+                crate::put_long(
+                    &client,
+                    (&entry.key, &entry.value),
+                    (entry.expires_at_ms, false),
+                    patience,
+                )
+            };
+            match put().await {
+                // The check of capacity has counted on the room of what is overwritten.
+                Err(ClientError::Rejected(Rejected::OutOfMemory)) => {
+                    client.delete(&entry.key).await?;
+                    put().await
+                }
+                result => result,
+            }
+        };
+        persist(patience, put).await?;
         self.report(Stage::Restoring, &self.written, 1, self.total);
         Ok(())
     }

@@ -78,9 +78,13 @@ pub(crate) fn put_bytes<M: serde::ser::SerializeMap>(
     encoded: &'static str,
     bytes: &[u8],
 ) -> Result<(), M::Error> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => map.serialize_entry(plain, text),
-        Err(_) => map.serialize_entry(encoded, &BASE64_STANDARD.encode(bytes)),
+    // Escapes could make a long value too long to be read again.
+    match std::str::from_utf8(bytes)
+        .ok()
+        .filter(|text| text.len() <= generation_engine::MAX_VALUE_BYTES)
+    {
+        Some(text) => map.serialize_entry(plain, text),
+        None => map.serialize_entry(encoded, &BASE64_STANDARD.encode(bytes)),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::future::IntoFuture;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use generation_proto::collection::{ItemPage, Items, Kind, Load, Loaded, Query, QueryReply, Resume};
 use generation_proto::reply::ReplyError;
 use generation_proto::{Operation, RequestOptions, Status};
@@ -13,6 +14,7 @@ use super::attempt::To;
 use super::dispatch::check_key;
 use super::handle::Client;
 use super::options::{Sending, common_options, in_database, read_options};
+use super::pieces;
 use super::placement::Route;
 use super::transaction::write;
 use crate::core::collection::{Collection, CollectionItem, parts};
@@ -122,9 +124,24 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
             let (to, options) = (To::Shard(route.shard), in_database(route.database));
             inner.call(to, Operation::Query(query), options, Some(consistency), timeout)
         };
-        let answer = inner.routed((self.client.database, key), self.timeout, send).await?;
+        let answer = match inner.routed((self.client.database, key), self.timeout, send).await {
+            Err(error) if pieces::is_too_long(&error) => return Box::pin(self.long_item(resume, consistency)).await,
+            answer => answer?,
+        };
         let page = answer.found.then(|| decode(&answer, resume.skip));
         page.transpose().map_err(|error| answer.malformed(&error))
+    }
+
+    /// The page with only an item that no frame holds.
+    async fn long_item(&self, resume: Resume, consistency: &Consistency) -> Result<Option<Collection>, Error> {
+        let name = (self.client.database, self.key.as_ref());
+        let Some((answer, bytes)) = pieces::read(&self.client.inner, name, resume, (consistency, self.timeout)).await?
+        else {
+            return Ok(None);
+        };
+        let page = page_of(&answer, &bytes, resume.skip).map_err(|error| answer.malformed(&error))?;
+        let next = Some(resume.skip + 1).filter(|next| *next < page.total);
+        Ok(Some(Collection { next, ..page }))
     }
 }
 
@@ -140,16 +157,27 @@ impl<'c, K: AsRef<[u8]> + Send + Sync + 'c> IntoFuture for ReadCollection<'c, K>
 fn decode(answer: &Answer, offset: u64) -> Result<Collection, ReplyError> {
     let body = answer.value();
     let reply = QueryReply::decode(&body)?;
-    let page = ItemPage::decode(reply.bytes)?;
-    let items = CollectionItem::decode_all(&body.slice_ref(page.items.bytes()));
-    let items = items.filter(|_| reply.next.is_none_or(|next| next > offset));
+    if reply.next.is_some_and(|next| next <= offset) {
+        return Err(ReplyError("items"));
+    }
+    let page = page_of(answer, &body.slice_ref(reply.bytes), offset)?;
+    Ok(Collection {
+        next: reply.next,
+        ..page
+    })
+}
+
+/// The page in these bytes, as if it were the last.
+fn page_of(answer: &Answer, bytes: &Bytes, offset: u64) -> Result<Collection, ReplyError> {
+    let page = ItemPage::decode(bytes)?;
+    let items = CollectionItem::decode_all(&bytes.slice_ref(page.items.bytes()));
     Ok(Collection {
         kind: page.kind,
         items: items.ok_or(ReplyError("items"))?,
         offset,
         total: page.total,
         len: page.len,
-        next: reply.next,
+        next: None,
         expires_at_ms: answer.expires_at_ms,
         meta: answer.meta,
     })
@@ -166,6 +194,7 @@ pub struct LoadCollection<'c, K> {
     offset: u64,
     expires_at_ms: u64,
     if_absent: bool,
+    is_string: bool,
     timeout: Option<Duration>,
 }
 
@@ -179,6 +208,7 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
             offset: 0,
             expires_at_ms: 0,
             if_absent: false,
+            is_string: false,
             timeout: None,
         }
     }
@@ -204,6 +234,34 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
         self
     }
 
+    /// Writes the value of its only item as a string, which may be longer than a frame. It is for Generation's own tools, and is not
+    /// part of the stable interface.
+    #[doc(hidden)]
+    pub const fn string(mut self) -> Self {
+        self.is_string = true;
+        self
+    }
+
+    /// Writes nothing, and returns whether the key could get a value that is longer than a frame. It is for Generation's own tools, and
+    /// is not part of the stable interface.
+    #[doc(hidden)]
+    pub async fn may_be_long(&self) -> Result<bool, Error> {
+        pieces::are_taken(self.client, self.load(0, Items::default())).await
+    }
+
+    fn load<'a>(&'a self, offset: u64, items: Items<'a>) -> Load<'a> {
+        Load {
+            key: self.key.as_ref(),
+            kind: self.kind,
+            offset,
+            expires_at_ms: self.expires_at_ms,
+            if_absent: self.if_absent && offset == 0,
+            is_piece: false,
+            is_string: self.is_string,
+            items,
+        }
+    }
+
     /// Sends the parts one after the other, and returns the reply to the last. After an error the earlier parts stay written.
     pub async fn send(self) -> Result<WriteReply, Error> {
         check_key(self.key.as_ref())?;
@@ -218,19 +276,21 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
     async fn send_part(&self, offset: u64, items: &[CollectionItem]) -> Result<WriteReply, Error> {
         let (client, key, encoded) = (self.client, self.key.as_ref(), CollectionItem::encode_all(items));
         let too_long = || Rejected::InvalidArgument("an item is longer than any node accepts".to_owned());
-        let load = Operation::Load(Load {
-            key,
-            kind: self.kind,
-            offset,
-            expires_at_ms: self.expires_at_ms,
-            if_absent: self.if_absent && offset == 0,
-            items: Items::new(&encoded).ok_or_else(too_long)?,
-        });
+        let load = self.load(offset, Items::new(&encoded).ok_or_else(too_long)?);
         let deadline = Instant::now() + client.inner.allowed(self.timeout);
         let mut timeout = self.timeout;
         loop {
-            let send = |route, timeout| write(client, route, load, RequestOptions::default(), timeout);
-            let answer = client.inner.routed((client.database, key), timeout, send).await?;
+            let send = |route, timeout| write(client, route, Operation::Load(load), RequestOptions::default(), timeout);
+            let answer = match client.inner.routed((client.database, key), timeout, send).await {
+                Err(refusal @ Error::Rejected(Rejected::ValueTooLarge { .. })) => {
+                    match Box::pin(pieces::load(client, load, self.timeout)).await {
+                        // The cluster has a limit, or runs an earlier release.
+                        Err(Error::Rejected(Rejected::Other { .. })) => return Err(refusal),
+                        answer => answer?,
+                    }
+                }
+                answer => answer?,
+            };
             let (body, meta) = (answer.body(), answer.meta);
             return match Loaded::decode(&body).map_err(|error| answer.malformed(&error))? {
                 Loaded::Done => Ok(WriteReply {

@@ -37,6 +37,7 @@ mod near;
 mod once;
 mod ops;
 mod options;
+mod pieces;
 mod placement;
 mod pool;
 mod prefix;

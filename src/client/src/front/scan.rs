@@ -20,6 +20,7 @@ use generation_proto::{Operation, RequestOptions, request};
 use super::answer::Answer;
 use super::attempt::To;
 use super::options::{common_options, database_option, read_options};
+use super::pieces;
 use super::state::Inner;
 use crate::core::collection::ListedCollection;
 use crate::core::consistency::Consistency;
@@ -266,12 +267,38 @@ impl Scan {
             meta: answer.meta,
         };
         let passed = self.with_values.then(|| Page::collections(&body));
+        let (long, collections): (Vec<_>, Vec<_>) = passed
+            .into_iter()
+            .flatten()
+            .partition(|entry| entry.long_len().is_some());
         let entries = entries.map(|entry| Ok((entry?, self.with_values)));
-        for entry in entries.chain(passed.into_iter().flatten().map(|entry| Ok((entry, false)))) {
+        for entry in entries.chain(collections.into_iter().map(|entry| Ok((entry, false)))) {
             let added = entry.and_then(|(entry, has_value)| listing.add(&entry, has_value, shard));
             added.map_err(|error| answer.malformed(&error))?;
         }
+        for entry in long {
+            listing
+                .strings
+                .extend(Box::pin(self.long_entry(entry.key, shard)).await?);
+        }
         Ok(listing)
+    }
+
+    /// Reads a string that a page has passed over for its length, unless it is gone.
+    async fn long_entry(&self, key: &[u8], shard: u16) -> Result<Option<ScanEntry>, Error> {
+        let consistency = self.consistency.as_ref().unwrap_or(&self.client.settings.consistency);
+        let start = generation_proto::collection::Resume {
+            version: 0,
+            skip: u64::MAX,
+        };
+        let found = pieces::read(&self.client, (self.database, key), start, (consistency, self.timeout)).await?;
+        Ok(found.map(|(answer, value)| ScanEntry {
+            key: Bytes::copy_from_slice(key),
+            value,
+            version: answer.meta.version,
+            expires_at_ms: answer.expires_at_ms,
+            shard,
+        }))
     }
 
     /// Learns of the splits of the shards before `end` that this scan has not listed. Another client may have listed them by a newer map.

@@ -7,6 +7,7 @@
 //! ```text
 //! operation  u8 0, [with code 8: stage], u64 index that the procedure read, u32 bytes and u32 entries that it adds at most,
 //!            u32 length and units, u8 1 if the reply follows, [u32 length and reply]
+//!            From format 8 on, a part may have bytes of a long element in the place of a reply. They are *staged*.
 //! stage      u8 0 whole, 1 first part, 2 later part, 3 end, 4 abort; of a part: u16 slot, u16 databases
 //! unit       u32 length, effects
 //! effect     u8 kind (0 delete, 1 write, 2 write of expiry and pin alone, 3 collection, 4 patched string), u8 database,
@@ -16,6 +17,8 @@
 //!            if a collection: u8 its kind, u8 what it begins as (0 empty, 1 the key's own, 2 that of a database and key that follow as
 //!                             above), varints of its elements and their bytes at the end, and of what it adds to the key's cost,
 //!                             u32 length and edits (`crate::collection`)
+//!                             From format 8 on, 128 added to its kind says that a varint precedes the edits' length: so many
+//!                             of the last staged bytes continue the edits.
 //!            if patched:      what it begins as, likewise; u32 length and patches (`crate::collection::pages`). From format 8 on
 //! ```
 
@@ -33,6 +36,9 @@ const WRITE: u8 = 1;
 const RETIME: u8 = 2;
 const COLLECTION: u8 = 3;
 const PATCHED: u8 = 4;
+
+/// The mark of a collection whose edits end with staged bytes.
+const STAGED: u8 = 128;
 
 /// What an operation takes beside its units and its reply.
 pub(super) const HEAD_LEN: usize = 30;
@@ -143,6 +149,8 @@ pub(crate) struct Rework<'a> {
     pub(crate) size: Size,
     pub(crate) added_cost: u64,
     pub(crate) edits: &'a [u8],
+    /// The staged bytes that continue them.
+    pub(crate) staged_bytes: u64,
 }
 
 /// The collection that edits begin with, or the string that patches do, as it was before their unit.
@@ -247,7 +255,9 @@ impl<'a> Effects<'a> {
             while unit.remaining() > 0 {
                 let effect = Effect::decode(&mut unit)?;
                 match effect.entry.map(|entry| entry.value) {
-                    Some(NewValue::Collection(rework)) => are_edits(rework.edits).then_some(())?,
+                    Some(NewValue::Collection(rework)) => {
+                        (rework.staged_bytes > 0 || are_edits(rework.edits)).then_some(())?;
+                    }
                     Some(NewValue::Patched(_, patches)) => (is_staged && are_patches(patches)).then_some(())?,
                     _ => {}
                 }
@@ -363,17 +373,21 @@ impl<'a> Origin<(u8, &'a [u8])> {
 
 impl<'a> Rework<'a> {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.kind);
+        out.push(self.kind | if self.staged_bytes > 0 { STAGED } else { 0 });
         self.origin.encode(out);
         for number in [self.size.count, self.size.bytes, self.added_cost] {
             put_varint(out, number);
+        }
+        if self.staged_bytes > 0 {
+            put_varint(out, self.staged_bytes);
         }
         put_counted(out, self.edits);
     }
 
     #[inline]
     fn decode(reader: &mut Reader<'a>) -> Option<Self> {
-        let kind = reader.u8().filter(|kind| (1..=LAST_KIND).contains(kind))?;
+        let code = reader.u8()?;
+        let kind = Some(code & !STAGED).filter(|kind| (1..=LAST_KIND).contains(kind))?;
         let origin = Origin::decode(reader)?;
         // No shard holds more, and sums of such numbers do not overflow.
         let mut number = || reader.with(take_varint).filter(|number| *number < 1 << 40);
@@ -383,6 +397,7 @@ impl<'a> Rework<'a> {
             origin,
             size: Size { count, bytes },
             added_cost,
+            staged_bytes: if code & STAGED == 0 { 0 } else { number()? },
             edits: counted(reader)?,
         })
     }

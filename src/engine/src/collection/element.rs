@@ -8,8 +8,11 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-/// The most bytes of one element, name and value together. With others beside it, it still fits an entry of a snapshot.
-pub const MAX_ELEMENT_BYTES: usize = 15 << 20;
+/// The most bytes of one element, name and value together: those of the longest string, and room for what its kind adds.
+pub const MAX_ELEMENT_BYTES: usize = 513 << 20;
+
+/// The most bytes of an element that is not staged. With others beside it, it still fits an entry of a snapshot.
+pub const MAX_WHOLE_BYTES: usize = 15 << 20;
 
 /// A name and a value. Either may be empty.
 pub type Element<'a> = (&'a [u8], &'a [u8]);

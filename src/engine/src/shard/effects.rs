@@ -42,11 +42,12 @@ impl Shard {
             }
             Stage::First(scope) | Stage::Part(scope) => {
                 let first = self.open_long(scope, matches!(effects.stage, Stage::First(_)))?;
-                let mut saved = Saved::default();
+                let mut saved = Saved::staging(effects.reply.unwrap_or_default());
                 for unit in effects.units() {
                     self.apply_unit(unit, effects.has_copies, Some((&mut saved, first)), None);
                 }
                 self.add_part(saved);
+                return Some((Answer::of_procedure(version, applied, None, None), true));
             }
             Stage::End => (version, applied) = (self.end_long(tell)?, 1),
             Stage::Abort => self.abort_part(),
@@ -164,7 +165,14 @@ impl Shard {
                     (Origin::Other(_), Some(Copied::Collection(collection))) => Some(collection),
                     (Origin::Other(_), _) => return None,
                 };
-                self.store_collection((hash, key, found), (base, rework.edits), version, lifetime);
+                let whole;
+                let edits = if rework.staged_bytes == 0 {
+                    rework.edits
+                } else {
+                    whole = self.with_staged(rework.edits, rework.staged_bytes as usize)?;
+                    &whole
+                };
+                self.store_collection((hash, key, found), (base, edits), version, lifetime);
             }
         }
         Some(())

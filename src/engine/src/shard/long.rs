@@ -9,6 +9,7 @@
 //! - A shard has at most one. It locks one slot of some databases from its first part on: those keys are not read, and its leader lets
 //!   nothing else write them.
 //! - What is saved is replicated state, and part of a [snapshot](image).
+//! - An element that is too long for a log entry is *staged* by earlier parts than its edit. Those bytes are replicated state too.
 //! - Watchers are told of each key once, at the end.
 
 mod image;
@@ -23,7 +24,8 @@ use super::rules::numbers;
 use super::undo::{Old, Stamp, Undo};
 use crate::arena::Ref;
 use crate::atomic::Scope;
-use crate::collection::Scrap;
+use crate::collection::element::MAX_ELEMENT_BYTES;
+use crate::collection::{Scrap, are_edits};
 use crate::digest;
 use crate::entry::Form;
 use crate::version::Version;
@@ -37,9 +39,18 @@ pub(super) struct Saved {
     undo: Undo,
     /// The version that the part gave each.
     versions: Vec<Version>,
+    /// The bytes of a long element that the part has brought.
+    pub(super) staged: Vec<u8>,
 }
 
 impl Saved {
+    pub(super) fn staging(bytes: &[u8]) -> Self {
+        Self {
+            staged: bytes.to_vec(),
+            ..Self::default()
+        }
+    }
+
     /// Saves a key that is about to get `version`, unless the unit has written it since `first`.
     #[inline]
     pub(super) fn add(&mut self, shard: &Shard, name: (u8, &[u8]), found: Option<Ref>, [first, version]: [Version; 2]) {
@@ -114,6 +125,9 @@ impl Shard {
             return 0;
         };
         let copied: u64 = long.parts.iter().map(|part| part.undo.copied_bytes()).sum();
+        // One element at a time is within the limits of requests.
+        let staged: usize = long.parts.iter().map(|part| part.staged.len()).sum();
+        let copied = copied + staged.saturating_sub(MAX_ELEMENT_BYTES) as u64;
         copied + self.store.scrap().shared_bytes.saturating_sub(hold.shared_bytes)
     }
 
@@ -195,9 +209,31 @@ impl Shard {
 
     /// Keeps what a part of the open unit has saved.
     pub(super) fn add_part(&mut self, saved: Saved) {
-        if let Some(long) = self.long.as_mut().filter(|_| !saved.versions.is_empty()) {
+        if let Some(long) = self
+            .long
+            .as_mut()
+            .filter(|_| !saved.versions.is_empty() || !saved.staged.is_empty())
+        {
             long.parts.push(Arc::new(saved));
         }
+    }
+
+    /// Edits that end with the last `len` staged bytes, if there are so many and they are edits.
+    #[cold]
+    pub(super) fn with_staged(&self, start: &[u8], len: usize) -> Option<Vec<u8>> {
+        let parts = &self.long.as_ref()?.parts;
+        let mut skipped = parts
+            .iter()
+            .map(|part| part.staged.len())
+            .sum::<usize>()
+            .checked_sub(len)?;
+        let mut edits = Vec::with_capacity(start.len() + len);
+        edits.extend_from_slice(start);
+        for part in parts {
+            edits.extend_from_slice(part.staged.get(skipped..).unwrap_or_default());
+            skipped = skipped.saturating_sub(part.staged.len());
+        }
+        are_edits(&edits).then_some(edits)
     }
 
     /// Makes the open unit final. Returns the version of that, or `None` if there is no such unit.

@@ -6,7 +6,7 @@ use super::Shard;
 use super::undo::Stamp;
 use crate::arena::Ref;
 use crate::collection::element::Bookmark;
-use crate::collection::pages::Text;
+use crate::collection::pages::{Pages, Text};
 use crate::collection::{Collection, Elements};
 use crate::command::Victim;
 use crate::version::Version;
@@ -31,6 +31,7 @@ pub(super) enum Contents {
     InStore,
     /// An earlier version is read in its place.
     Retained(Collection),
+    RetainedString(Pages),
     /// It has been taken out of the store for edits.
     Edited(Edited),
 }
@@ -85,6 +86,7 @@ impl<'k> Opened<'k> {
             (Contents::Retained(collection) | Contents::Edited(Edited { collection, .. }), _) => {
                 Held::Collection(collection.elements())
             }
+            (Contents::RetainedString(pages), _) => Held::String(pages.text()),
             (Contents::InStore, None) => Held::Absent,
             (Contents::InStore, Some(entry)) => {
                 let string = || Held::String(shard.store.view(entry).value);
@@ -154,7 +156,7 @@ impl Shard {
         };
         opened.refresh(self);
         match self.retained(database, key, version, now_ms) {
-            Some(collection) => opened.contents = Contents::Retained(collection),
+            Some(contents) => opened.contents = contents,
             None => _ = opened.stamp(self).filter(|stamp| stamp.0 == version)?,
         }
         Some(opened)

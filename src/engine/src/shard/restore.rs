@@ -9,6 +9,7 @@ use crate::digest;
 use crate::entry::Form;
 use crate::list::List;
 use crate::mutants::{Mutant, active};
+use crate::snapshot::fragments::Fragments;
 use crate::snapshot::{Part, SnapshotEntry, SnapshotHead};
 use crate::store::{LEVELS, Levels};
 
@@ -21,6 +22,7 @@ pub struct Restore {
     /// The collection whose parts are coming.
     partial: Option<Collection>,
     string: StringLoader,
+    fragments: Fragments,
 }
 
 /// A snapshot that does not add up. The shard it was to become is gone: fetch the snapshot again.
@@ -53,6 +55,7 @@ impl Shard {
             head,
             partial: None,
             string: StringLoader::default(),
+            fragments: Fragments::default(),
         }
     }
 }
@@ -85,6 +88,9 @@ impl Restore {
     }
 
     fn push_hashed(&mut self, hash: u64, entry: &SnapshotEntry<'_>) -> Result<(), RestoreError> {
+        if self.fragments.absorb(entry) {
+            return Ok(());
+        }
         let shard = &mut self.shard;
         let possible = valid_key(entry.key)
             && (entry.value.len() <= shard.config.max_value_bytes || entry.part.is_some())
@@ -113,11 +119,12 @@ impl Restore {
     }
 
     fn push_part(&mut self, hash: u64, entry: &SnapshotEntry<'_>, part: Part) -> Result<(), RestoreError> {
-        if !(1..=LAST_KIND).contains(&part.kind) || element::count(entry.value).is_none() {
+        let run = self.fragments.complete(entry.value);
+        if !(1..=LAST_KIND).contains(&part.kind) || element::count(&run).is_none() {
             return Err(RestoreError::Entry);
         }
         let mut collection = self.partial.take().unwrap_or_else(|| Collection::new(part.kind));
-        collection.append(entry.value, self.shard.store.scrap());
+        collection.append(&run, self.shard.store.scrap());
         if part.is_last {
             let (value, tree) = collection.into_stored();
             let added = self.add(hash, entry, (Form::of_collection(tree.is_some()), Text::Flat(&value)));

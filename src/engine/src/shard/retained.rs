@@ -1,10 +1,12 @@
-//! Versions of collections that are being read in parts. They are no part of the replicated state.
+//! Versions of collections and of long strings that are being read in parts. They are no part of the replicated state.
 //!
 //! A version shares its memory with the key's entry, and holds more of its own the more that changes. [`Shard::reclaim`] measures this, and
 //! the node [drops](Shard::drop_retained_version) versions while its core holds too much. Their readers start again, or fail.
 
 use super::Shard;
+use super::opened::Contents;
 use crate::collection::Collection;
+use crate::collection::pages::{Pages, Text};
 use crate::version::Version;
 
 /// Versions that are retained at once, and for how long one is after its last use, in milliseconds.
@@ -20,7 +22,7 @@ pub(super) struct Retained {
     database: u8,
     key: Box<[u8]>,
     version: Version,
-    collection: Collection,
+    value: Value,
     readers: usize,
     used_ms: u64,
     /// The cost of what it did not share with the key's entry when that had the version `compared`.
@@ -28,21 +30,32 @@ pub(super) struct Retained {
     compared: Version,
 }
 
+#[derive(Debug)]
+enum Value {
+    Collection(Collection),
+    String(Pages),
+}
+
 impl Shard {
-    /// Keeps a collection as it is, so that a reader can go on with it after it has changed.
+    /// Keeps a collection or a long string as it is, so that a reader can go on with it after it has changed.
     pub fn retain(&mut self, database: u8, key: &[u8], now_ms: u64) {
         let Some(entry) = self.store.find_in(database, self.hash_in(database, key), key) else {
             return;
         };
-        let (version, retained) = (self.store.view(entry).version, &mut self.readers.retained);
+        let (view, retained) = (self.store.view(entry), &mut self.readers.retained);
+        let version = view.version;
+        let value = || match view.value {
+            Text::Paged(pages) => Some(Value::String(pages.clone())),
+            Text::Flat(_) => Some(Value::Collection(self.store.elements(entry)?.to_owned())),
+        };
         if let Some(known) = retained.iter_mut().find(|known| known.version == version) {
             (known.readers, known.used_ms) = (known.readers + 1, now_ms);
-        } else if let Some(elements) = self.store.elements(entry) {
+        } else if let Some(value) = value() {
             retained.push(Retained {
                 database,
                 key: key.into(),
                 version,
-                collection: elements.to_owned(),
+                value,
                 readers: 1,
                 used_ms: now_ms,
                 held_bytes: key.len() as u64,
@@ -79,11 +92,15 @@ impl Shard {
             let version = entry.map_or(Version::ABSENT, |entry| self.store.view(entry).version);
             let current = entry.and_then(|entry| self.store.elements(entry));
             if version != known.compared && (work < COMPARED_PER_CALL || current.is_none()) {
-                let apart = known
-                    .collection
-                    .elements()
-                    .apart_from(current, COMPARED_PER_CALL, &mut work);
-                (known.held_bytes, known.compared) = (apart.cost(known.key.len()), version);
+                known.held_bytes = match (&known.value, entry.map(|entry| self.store.view(entry).value)) {
+                    (Value::Collection(collection), _) => {
+                        let apart = collection.elements().apart_from(current, COMPARED_PER_CALL, &mut work);
+                        apart.cost(known.key.len())
+                    }
+                    (Value::String(pages), Some(Text::Paged(current))) => pages.apart_from(current),
+                    (Value::String(pages), _) => pages.len() as u64,
+                };
+                known.compared = version;
             }
         }
     }
@@ -108,16 +125,22 @@ impl Shard {
     }
 
     /// A retained version of a key.
-    pub(super) fn retained(&mut self, database: u8, key: &[u8], version: Version, now_ms: u64) -> Option<Collection> {
+    pub(super) fn retained(&mut self, database: u8, key: &[u8], version: Version, now_ms: u64) -> Option<Contents> {
         let mut all = self.readers.retained.iter_mut();
         let known = all.find(|known| (known.version, known.database, &*known.key) == (version, database, key))?;
         known.used_ms = now_ms;
-        Some(known.collection.clone())
+        Some(match &known.value {
+            Value::Collection(collection) => Contents::Retained(collection.clone()),
+            Value::String(pages) => Contents::RetainedString(pages.clone()),
+        })
     }
 
     fn drop_retained(&mut self, is_done: impl Fn(&Retained) -> bool) {
         for known in self.readers.retained.extract_if(.., |known| is_done(known)) {
-            known.collection.discard(self.store.scrap());
+            match known.value {
+                Value::Collection(collection) => collection.discard(self.store.scrap()),
+                Value::String(pages) => pages.free(known.held_bytes, self.store.scrap()),
+            }
         }
     }
 }

@@ -43,7 +43,7 @@ pub enum UnitLimit {
     #[error("it wrote more than {POSITIONS} keys at once")]
     Keys,
     /// An element is too long.
-    #[error("an element may have {} MiB", crate::collection::element::MAX_ELEMENT_BYTES >> 20)]
+    #[error("an element may have {} MiB", crate::collection::element::MAX_WHOLE_BYTES >> 20)]
     Element,
     /// A string is too long for the cluster's format.
     #[error("a string of 16 MiB or more cannot be copied until every node has been upgraded")]
@@ -83,6 +83,8 @@ struct Touched {
     source: Source,
     /// The edits of a collection, or the patches of a long string.
     edits: Vec<u8>,
+    /// The staged bytes that continue them.
+    staged_bytes: usize,
 }
 
 /// What a unit has met.
@@ -121,6 +123,9 @@ pub struct Unit {
     /// What its encoded writes have added.
     growth: ending::Growth,
     buffers: Vec<Vec<u8>>,
+    /// The bytes that its next part stages, and how many all its parts have staged for the next edit.
+    staging: Vec<u8>,
+    staged_bytes: usize,
 }
 
 impl Shard {
@@ -151,7 +156,7 @@ impl Unit {
     pub fn begin(&mut self, shard: &mut Shard) {
         shard.store.maintain();
         self.used.clear();
-        (self.met, self.saved) = (Met::default(), None);
+        (self.met, self.saved, self.staged_bytes) = (Met::default(), None, 0);
         if self.has_written() {
             self.restart(shard);
         }
@@ -165,7 +170,21 @@ impl Unit {
 
     /// Whether it has writes that are not logged.
     pub const fn has_written(&self) -> bool {
-        !self.touched.is_empty()
+        !self.touched.is_empty() || !self.staging.is_empty()
+    }
+
+    /// Has its next part carry some bytes of the one element that its next [edit](Unit::splice) adds. The unit must be logged in parts
+    /// before and after that edit.
+    pub fn stage(&mut self, bytes: &[u8]) {
+        self.staging.extend_from_slice(bytes);
+        self.staged_bytes += bytes.len();
+        // However few they are, a part is due.
+        self.len_bytes += bytes.len().max(crate::snapshot::SLICE_BYTES);
+    }
+
+    /// The bytes for the reply's place in its next part, if it has staged any.
+    pub fn staging(&self) -> Option<&[u8]> {
+        Some(&self.staging[..]).filter(|bytes| !bytes.is_empty())
     }
 
     /// Whether some of its writes have been logged.
@@ -264,6 +283,9 @@ impl Unit {
             }
         }
         self.names.clear();
+        if !self.staging.is_empty() {
+            self.staging = Vec::new();
+        }
         if !self.by_hash.is_empty() {
             self.by_hash.clear();
         }
@@ -323,6 +345,7 @@ impl Unit {
                 was: Was::of(shard, stored),
                 source: Source::Same,
                 edits: self.buffers.pop().unwrap_or_default(),
+                staged_bytes: 0,
             };
             self.touched.push(touched);
             self.len_bytes += name.1.len() + size_of::<Touched>() / 4;

@@ -30,6 +30,7 @@ use crate::codec::Reader;
 use crate::codec::u64_at;
 use crate::machine::{Head, HeadError};
 use crate::mutants::{Mutant, active};
+pub use crate::snapshot::fragments::Fragments;
 pub use crate::snapshot::record::{ENTRY_BYTES, decode_entry, encode_entry};
 use crate::split::Ownership;
 use crate::{DATABASES, Rule, SnapshotHead, Tolerated};

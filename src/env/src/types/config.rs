@@ -87,6 +87,8 @@ pub struct NodeLimits {
     pub sweep_interval: Duration,
     /// Steps in one full sweep of a shard.
     pub sweep_steps: u64,
+    /// The longest string or element, if that may be more than one message has; otherwise 0.
+    pub max_long_len: usize,
     /// For how long one script, block or command may run.
     pub script_time: Duration,
     /// Client connections from one address to one core. An IPv6 /64 network counts as one address.
@@ -153,6 +155,7 @@ impl Default for NodeLimits {
             drain: Duration::from_millis(750),
             sweep_interval: Duration::from_millis(100),
             sweep_steps: 100,
+            max_long_len: 0,
             script_time: Duration::from_secs(5),
             connections_per_address: 4096,
             watch_history_bytes: 32 << 20,

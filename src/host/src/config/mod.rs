@@ -179,8 +179,11 @@ pub struct Sessions {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// Longest value.
+    /// Longest value in one message, and of all if it is set.
     pub max_value: ByteSize,
+    /// Whether the file, a variable or a flag has set `max_value`.
+    #[serde(skip)]
+    pub is_max_value_set: bool,
     /// Connections of one core.
     pub connections_per_core: usize,
     /// Connections of clients of one address to one core.
@@ -294,10 +297,22 @@ impl Default for Sessions {
     }
 }
 
+impl Limits {
+    /// The longest string or element of a Redis client, if that is more than `max_value`; otherwise 0.
+    pub const fn max_long_len(&self) -> usize {
+        if self.is_max_value_set {
+            0
+        } else {
+            generation_proto::limits::MAX_LONG_VALUE_LEN
+        }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
             max_value: ByteSize::mib(8),
+            is_max_value_set: false,
             connections_per_core: 16_384,
             connections_per_address: 4_096,
             script_time: Duration::from_secs(5),

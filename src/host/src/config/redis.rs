@@ -48,8 +48,8 @@ pub struct Redis {
     pub notify_keyspace_events: String,
     /// Open connections.
     pub max_connections: usize,
-    /// The longest command or `MULTI` block.
-    pub max_request: ByteSize,
+    /// The longest command or `MULTI` block. By default it has room for a long value.
+    pub max_request: Option<ByteSize>,
     /// Unread replies of one connection at which its commands wait.
     pub max_output: ByteSize,
     /// For how long a command is retried.
@@ -79,7 +79,7 @@ impl Default for Redis {
             cross_slot: defaults.cross_slot,
             notify_keyspace_events: String::new(),
             max_connections: defaults.max_connections,
-            max_request: ByteSize::b(defaults.max_request_bytes as u64),
+            max_request: None,
             max_output: ByteSize::b(defaults.max_output_bytes as u64),
             request_timeout: defaults.request_timeout,
             io_timeout: defaults.io_timeout,
@@ -90,9 +90,13 @@ impl Default for Redis {
 impl Redis {
     /// The settings of the cores' gateways.
     pub fn gateway(&self) -> RedisConfig {
+        let defaults = RedisConfig::default();
         RedisConfig {
             max_connections: self.max_connections,
-            max_request_bytes: self.max_request.as_u64() as usize,
+            max_request_bytes: self
+                .max_request
+                .map_or(defaults.max_request_bytes, |size| size.as_u64() as usize),
+            long_request_bytes: self.max_request.map_or(defaults.long_request_bytes, |_| 0),
             max_output_bytes: self.max_output.as_u64() as usize,
             cross_slot: self.cross_slot,
             request_timeout: self.request_timeout,
@@ -128,7 +132,10 @@ impl Redis {
         if !(1..=1_000_000).contains(&self.max_connections) {
             return wrong("redis.max_connections", "must be 1 to 1000000");
         }
-        if !(ByteSize::kib(64)..=ByteSize::gib(1)).contains(&self.max_request) {
+        if self
+            .max_request
+            .is_some_and(|size| !(ByteSize::kib(64)..=ByteSize::gib(1)).contains(&size))
+        {
             return wrong("redis.max_request", "must be \"64KiB\" to \"1GiB\"");
         }
         if !(ByteSize::kib(64)..=ByteSize::mib(128)).contains(&self.max_output) {

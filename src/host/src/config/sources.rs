@@ -125,6 +125,10 @@ impl Sources {
     pub fn config(&self) -> Result<Config, ConfigError> {
         let parsed = self.table.clone().try_into::<Config>();
         let mut config = parsed.map_err(|error| check::syntax_error(self.name(), "", &error))?;
+        config.limits.is_max_value_set = self
+            .table
+            .get("limits")
+            .is_some_and(|limits| limits.get("max_value").is_some());
         config.resolve(self.path.as_deref().and_then(Path::parent).unwrap_or(Path::new("")));
         Ok(config)
     }

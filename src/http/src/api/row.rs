@@ -65,7 +65,8 @@ pub(super) struct Row<'a> {
     /// For a collection: `list`, `set`, `hash`, `zset` or `stream`. It has no value; `/v1/items` reads it.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub(super) kind: Option<&'static str>,
-    /// In a list of keys: the length of the value, or the bytes of a collection.
+    /// In a list of keys: the length of the value, or the bytes of a collection. In a list of entries: the length of a
+    /// value that is left out, because it is too long for a response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value_bytes: Option<u32>,
     /// The entry's version; "0" if there is none.

@@ -322,7 +322,7 @@ impl Scanner {
             };
             let expires_at_ms = Some(entry.expires_at_ms).filter(|at| *at != 0);
             let mut row = Row::new(entry.key, content, expires_at_ms, &meta, &routes);
-            row.value_bytes = value_bytes;
+            row.value_bytes = value_bytes.or_else(|| entry.long_len().filter(|_| !has_value));
             let code = entry.value.first().filter(|_| !has_value);
             row.kind = code
                 .and_then(|code| CollectionKind::from_code(*code))

@@ -194,6 +194,7 @@ impl RedisFrontend {
         let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
         let format = service.groups().map(|groups| groups.agreement.get().format);
         let supports = |feature| format.is_none_or(|format| format::supports(format, feature));
+        gateway.allow_long_values(service.max_long_len());
         gateway.set_upgraded(supports(Feature::QueueCommands));
         gateway.begin(generation_redis::Moment {
             now,

@@ -14,7 +14,27 @@ const _: () = assert!(
     "the protocol states the engine's limits"
 );
 
-pub(super) fn txn<'a>(program: Body<'a>, limits: &Limits, time: ShardTime) -> Txn<'a> {
+/// How long values may be.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lengths {
+    /// In one message.
+    pub(super) limits: Limits,
+    /// In the store, if that is more.
+    pub(super) max_long_len: usize,
+}
+
+impl Lengths {
+    /// The longest value that a reply has. Without long values it may have been written under a higher limit.
+    pub(super) const fn in_reply(self) -> usize {
+        if self.max_long_len > 0 {
+            self.limits.max_value_len
+        } else {
+            generation_engine::MAX_VALUE_BYTES
+        }
+    }
+}
+
+pub(super) fn txn(program: Body<'_>, limits: Lengths, time: ShardTime) -> Txn<'_> {
     let Bounds {
         lead_ms,
         max_value_len,
@@ -28,15 +48,15 @@ pub(super) fn txn<'a>(program: Body<'a>, limits: &Limits, time: ShardTime) -> Tx
     }
 }
 
-pub(super) fn step_context(database: u8, limits: &Limits, time: ShardTime) -> StepContext {
+pub(super) fn step_context(database: u8, limits: Lengths, time: ShardTime) -> StepContext {
     let bounds = bounds(limits, time);
     StepContext { database, bounds }
 }
 
-fn bounds(limits: &Limits, time: ShardTime) -> Bounds {
+fn bounds(Lengths { limits, max_long_len }: Lengths, time: ShardTime) -> Bounds {
     Bounds {
         lead_ms: time.lead_ms(),
-        max_value_len: limits.max_value_len as u32,
+        max_value_len: limits.max_value_len.max(max_long_len) as u32,
         max_len: limits.max_txn_len() as u32,
     }
 }

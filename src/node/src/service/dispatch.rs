@@ -87,6 +87,7 @@ pub(super) struct Dispatcher<'s, 't> {
     pub(super) limits: Limits,
     pub(super) session_window: u64,
     pub(super) key_bytes: u64,
+    pub(super) max_long_len: usize,
     pub(super) admission: &'s Admission,
     pub(super) access: &'s mut Access,
     pub(super) clients: &'s mut Clients,
@@ -241,7 +242,7 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted, false),
             Operation::Txn(txn) => {
                 let time = self.shards.member_mut(shard).time(&self.moment.clock);
-                let txn = atomic::txn(txn.as_body(), &self.limits, time);
+                let txn = atomic::txn(txn.as_body(), self.lengths(), time);
                 self.write_atomic(admitted, shard, AtomicRequest::Txn(txn));
             }
             Operation::TxnRead(_) => self.read_keys(admitted, shard, What::Txn),

@@ -25,6 +25,7 @@ use generation_env::types::config::NodeLimits;
 use generation_env::types::stats::NodeStats;
 use generation_env::types::time::ShardTime;
 
+use super::atomic::Lengths;
 use super::batcher::{Batch, Reader};
 use super::inbox::{Incoming, Moment};
 use super::observe::Observer;
@@ -74,6 +75,13 @@ pub(super) struct Executor<'s> {
 }
 
 impl Executor<'_> {
+    pub(super) const fn lengths(&self) -> Lengths {
+        Lengths {
+            limits: self.limits,
+            max_long_len: self.node_limits.max_long_len,
+        }
+    }
+
     /// Executes a batch.
     pub(super) fn execute(&mut self, shard: u16, member: &mut Member, batch: &mut Batch<'_>) {
         self.time = member.time(&self.moment.clock);

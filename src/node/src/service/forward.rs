@@ -32,7 +32,8 @@ use generation_env::types::memory::Room;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
 use generation_peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
-use generation_proto::{Decoder, Frame, Opcode, OpcodeKind, Reply, Side, Status, reply};
+use generation_proto::{Decoder, Frame, Limits, Opcode, OpcodeKind, Operation, Reply, Side, Status, reply};
+use generation_redis::procedure::parcel_bytes;
 use slab::Slab;
 
 use self::bundle::Bundle;
@@ -42,6 +43,7 @@ use super::clients::Frontend;
 use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
 use super::observe::Observer;
+use super::procedures::{WAIT_FACTOR, time_for};
 use super::replies::Replies;
 use crate::shard::group::{GroupContext, Refused};
 
@@ -561,6 +563,7 @@ impl Forwarder {
             .any(|key| self.tickets[*key].frame.opcode == Opcode::Job.code());
         let timeout = cx.now
             + CALL_TIMEOUT
+            + time_for_parcel(&self.tickets[keys[0]].frame)
             + cx.procedure_time * has_procedure.into()
             + CALL_TIME_PER_BYTE * payload.len() as u32;
         let timeout = deadline.map_or(timeout, |deadline| deadline.max(timeout));
@@ -689,6 +692,16 @@ const CONGESTED: &str = "the link to the shard's leader is congested";
 
 fn congested(replies: &mut Replies, shard: u16, origin: Origin) {
     replies.fail(shard, origin, Status::Busy, CONGESTED);
+}
+
+/// What a request may take beyond any other because it completes a parcel.
+fn time_for_parcel(frame: &Frame) -> Duration {
+    let is_procedure = frame.opcode == Opcode::Job.code();
+    let request = is_procedure.then(|| generation_proto::Request::decode(frame, &Limits::default()).ok());
+    match request.flatten().map(|request| request.operation) {
+        Some(Operation::Job(procedure)) => WAIT_FACTOR * time_for(parcel_bytes(procedure.program)),
+        _ => Duration::ZERO,
+    }
 }
 
 fn is_about_whole_shard(opcode: u8) -> bool {

@@ -7,12 +7,11 @@ use std::ops::Range;
 use generation_engine::collection::{self, Elements};
 use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_env::types::time::ShardTime;
-use generation_proto::Limits;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
 use generation_redis::procedure::{Element, Held, Keyspace, Setting, stopped};
 
-use super::atomic;
+use super::atomic::{self, Lengths};
 
 const _: () = assert!(
     Kind::List as u8 == collection::LIST
@@ -35,7 +34,7 @@ pub(super) struct Keys<'a, 'k> {
     unit: Option<&'a mut Unit>,
     /// For each key, the first place at which it stands. Empty if none stands twice.
     firsts: Vec<usize>,
-    limits: Limits,
+    lengths: Lengths,
     time: ShardTime,
 }
 
@@ -44,7 +43,7 @@ impl<'a, 'k> Keys<'a, 'k> {
     pub(super) const fn new(
         shard: &'a mut Shard,
         opened: &'a mut [Opened<'k>],
-        limits: Limits,
+        lengths: Lengths,
         time: ShardTime,
     ) -> Self {
         Self {
@@ -52,7 +51,7 @@ impl<'a, 'k> Keys<'a, 'k> {
             opened,
             unit: None,
             firsts: Vec::new(),
-            limits,
+            lengths,
             time,
         }
     }
@@ -85,7 +84,9 @@ impl<'a, 'k> Keys<'a, 'k> {
         Setting {
             database: self.opened.first().map_or(0, |key| key.name().0),
             unix_ms: self.time.to_wall(self.time.now_ms),
-            limits: self.limits,
+            limits: self.lengths.limits,
+            max_long_len: self.lengths.max_long_len,
+            budget_bytes: u64::MAX,
             seed,
         }
     }
@@ -106,8 +107,8 @@ impl<'a, 'k> Keys<'a, 'k> {
     fn step(&mut self, key: usize, action: Action<'_>) -> Result<(), String> {
         let (database, key) = self.opened[key].name();
         let step = Step::new(key, action);
-        let context = atomic::step_context(database, &self.limits, self.time);
-        step.check(&self.limits).map_err(|error| stopped(&error))?;
+        let context = atomic::step_context(database, self.lengths, self.time);
+        step.check(&self.lengths.limits).map_err(|error| stopped(&error))?;
         let unit = self.unit.as_mut().ok_or(READ_ONLY)?;
         let outcome = unit.step_beside(self.shard, self.opened, context, &step);
         match outcome.map_err(|limit| stopped(&limit))? {
@@ -166,6 +167,11 @@ impl Keyspace for Keys<'_, '_> {
         let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
         let spliced = unit.splice(self.shard, (&mut self.opened[place], kind as u8), &ranks, added);
         spliced.map_err(|limit| stopped(&limit))
+    }
+
+    fn stage(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.unit.as_mut().ok_or(READ_ONLY)?.stage(bytes);
+        Ok(())
     }
 
     fn write(&mut self, key: usize, offset: Option<u32>, value: &[u8]) -> Result<(), String> {

@@ -47,8 +47,8 @@ use generation_redis::procedure::{Finished, Runner};
 use self::draft::{Terms, Work};
 use self::fairness::{Pace, Permit};
 use self::lines::{Lines, Total};
-pub(super) use self::long::WAIT_FACTOR;
 use self::long::{Basis, Long};
+pub(super) use self::long::{WAIT_FACTOR, time_for};
 use self::round::{Round, Turn};
 use self::running::{Running, Tools};
 use super::access::{Access, Caller};
@@ -176,6 +176,11 @@ impl Procedures {
         for long in self.queues.values_mut().filter_map(|queue| queue.long.as_mut()) {
             long.appetite.follow_pool(room);
         }
+    }
+
+    /// The runner, for its settings.
+    pub(super) const fn runner(&mut self) -> &mut Runner {
+        &mut self.runner
     }
 
     /// Stops the long procedures of an identity, or of all if that is empty. Returns how many there are.

@@ -79,6 +79,14 @@ impl Replies {
         self.refuse_with(origin, shard, status, ReplyOptions::message(message));
     }
 
+    /// Refuses a read of a value that no reply holds.
+    #[cold]
+    pub(super) fn too_long(&mut self, shard: u16, origin: Origin, len_bytes: usize) {
+        let message =
+            format!("the value has {len_bytes} bytes, more than one reply holds: read it with a Redis client");
+        self.fail(shard, origin, Status::ValueTooLarge, &message);
+    }
+
     pub(super) fn in_doubt(&mut self, shard: u16, origin: Origin) {
         let message = "the write was proposed, but its outcome is unknown";
         self.fail(shard, origin, Status::InDoubt, message);

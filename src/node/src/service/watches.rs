@@ -717,7 +717,11 @@ impl Delivery<'_> {
                 return false;
             }
             *self.scan_left = self.scan_left.saturating_sub(scan_cost);
-            if self.watcher.wants(change) {
+            if change.is_long && self.watcher.values && self.watcher.wants(change) {
+                // No notice holds its value, so the watcher has to read again.
+                self.mark(NoticeKind::Compacted, change.version);
+                has_sent = true;
+            } else if self.watcher.wants(change) {
                 let mut len = self.watcher.notice_len(change);
                 if change.continues && !is_within {
                     len += self.watcher.txn_len(changes.clone());

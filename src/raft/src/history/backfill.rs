@@ -9,7 +9,8 @@
 //! request:  u32 epoch, u64 after, u64 until
 //! reply:    u8 0: the changes after `after` are not retained; 1: `until` is not applied yet; 2: a page follows
 //! page:     u64 since, then all changes after `since` up to `until`, newest first
-//! change:   u64 version, u64 expiry, u8 kind, u8 1 if its transaction continues, u8 database, u32 key length,
+//! change:   u64 version, u64 expiry, u8 kind, u8 flags (1: its transaction continues, 2: its value was too long),
+//!           u8 database, u32 key length,
 //!           u32 value length, key, value
 //! ```
 
@@ -98,7 +99,7 @@ impl Page {
             newest = version.filter(|version| (since + 1..=newest).contains(version))?;
             let expires_at_ms = bytes.try_get_u64_le().ok()?;
             let kind = *KINDS.get(usize::from(bytes.try_get_u8().ok()?))?;
-            let continues = bytes.try_get_u8().ok()? == 1;
+            let flags = bytes.try_get_u8().ok()?;
             let database = bytes.try_get_u8().ok().filter(|database| *database < DATABASES)?;
             let (key_len, value_len) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
             let (own, rest) = bytes.split_at_checked(key_len as usize + value_len as usize)?;
@@ -107,7 +108,8 @@ impl Page {
                 kind,
                 version: newest,
                 expires_at_ms,
-                continues,
+                continues: flags & 1 != 0,
+                is_long: flags & 2 != 0,
                 database,
                 key_len,
                 bytes: own.into(),
@@ -210,7 +212,7 @@ pub fn answer(history: Option<&History>, epoch: u32, applied: u64, request: &[u8
                 .zip(KINDS)
                 .find_map(|(code, kind)| (kind == change.kind).then_some::<u8>(code)),
         );
-        out.put_u8(change.continues.into());
+        out.put_u8(u8::from(change.continues) | u8::from(change.is_long) << 1);
         out.put_u8(change.database);
         out.put_u32_le(change.key_len);
         out.put_u32_le(change.value().len() as u32);

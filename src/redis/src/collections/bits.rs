@@ -39,6 +39,7 @@ const fn mask(bit: u64) -> u8 {
 fn write(call: &mut Call<'_>, at: usize, bytes: &[u8]) -> Result<(), Error> {
     call.check_len(at + bytes.len())?;
     let len = call.string_len(0)?.unwrap_or(0);
+    call.approach(len, at)?;
     call.spend((len.min(JOINED_BYTES) + at.saturating_sub(len) + bytes.len()) / BYTES_PER_WORK);
     call.edit(|keys| keys.write(0, Some(at as u32), bytes))
 }
@@ -220,13 +221,11 @@ pub(crate) fn combine(call: &mut Call<'_>) -> Outcome {
     }
     call.pace()?;
     call.spend_bytes(len);
-    call.edit(|keys| {
-        if result.is_empty() {
-            keys.remove(0)
-        } else {
-            keys.write(0, None, &result)
-        }
-    })?;
+    if result.is_empty() {
+        call.remove(0)?;
+    } else {
+        call.put_string(&result)?;
+    }
     count(len)
 }
 

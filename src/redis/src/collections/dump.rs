@@ -78,7 +78,7 @@ pub(crate) fn restore(call: &mut Call<'_>) -> Outcome {
     }
     match shape {
         Shape::Collection(kind) => load::extend(call, kind, items())?,
-        _ => call.edit(|keys| keys.write(0, None, string))?,
+        _ => call.put_string(string)?,
     }
     if let Some(at_ms) = expires_at_ms {
         call.edit(|keys| keys.expire(0, at_ms))?;
@@ -116,7 +116,7 @@ fn decode(call: &mut Call<'_>, items: &mut Items) -> Result<Shape, Error> {
     let (bytes, setting, call) = (call.args.at(3), call.setting, RefCell::new(call));
     let decoded = payload::decode_in_steps(
         bytes,
-        (setting.limits.max_txn_len(), setting.unix_ms),
+        (setting.limits.max_txn_len().max(setting.max_long_len), setting.unix_ms),
         &mut |name, value| {
             let mut call = call.borrow_mut();
             call.pace()

@@ -24,6 +24,13 @@ pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
         Held::Collection(kind, len) if kind == load.kind => len,
         _ => return Err(OUT_OF_TURN),
     };
+    let string = load
+        .items
+        .iter()
+        .next()
+        .filter(|_| load.is_string)
+        .map(|(_, value)| value);
+    call.check_len(string.map_or(0, <[u8]>::len))?;
     if len == 0 {
         call.remove(0)?;
     }
@@ -31,6 +38,7 @@ pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
         return count(1);
     }
     match load.kind {
+        _ if load.is_string => call.put_string(string.unwrap_or_default())?,
         Kind::List if len == load.offset.saturating_add(load.items.iter().count() as u64) => {}
         Kind::List if len != load.offset => return Err(OUT_OF_TURN),
         kind => extend(call, kind, load.items.iter())?,
@@ -50,7 +58,7 @@ pub(super) fn extend<'e>(
     if kind != Kind::List {
         return items.try_for_each(|item| call.pace().and_then(|()| add(call, kind, item)));
     }
-    let (limit, len, mut longest) = (call.setting.limits.max_value_len, call.count(0, kind)?, 0);
+    let (limit, len, mut longest) = (call.setting.longest_value(), call.count(0, kind)?, 0);
     let values = items.map(|(_, value)| (&[][..], value)).take_while(|(_, value)| {
         longest = longest.max(value.len());
         longest <= limit

@@ -51,6 +51,9 @@ pub(super) fn whole(
 ) -> Result<Value<'static>, Error> {
     let mut rows = call.rows();
     call.walk(key, ranks, is_backwards, |call, element| {
+        if call.defers(element.0.len() + element.1.len()) {
+            return Ok(false);
+        }
         call.spend(match shape.show(element) {
             (name, Some(value)) if shape == Shape::Fields => rows.push(&name)? + rows.push(&value)?,
             (member, Some(score)) => rows.push_pair(&member, &score)?,
@@ -89,6 +92,10 @@ impl Span {
                 {
                     return false;
                 }
+                let shown = if self.shape == Shape::Names { 0 } else { value.len() };
+                if call.defers(name.len() + shown) {
+                    return false;
+                }
                 let (first, second) = self.shape.show((name, value));
                 if is_paired && is_resp3 {
                     put_length(out, b'*', 2);
@@ -114,11 +121,8 @@ pub(super) fn item_count(call: &Call<'_>, kind: Kind, count: u64) -> u64 {
     }
 }
 
-/// Appends a page of up to `limit` items of the first key, which is a collection. Returns what the next page must skip, if there is one.
-pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut Vec<u8>) -> Option<u64> {
-    let Held::Collection(kind, count) = call.held(0) else {
-        return None;
-    };
+/// Appends what precedes the items in a page of the first key, which has `count` stored elements. Returns how many items it has.
+pub(super) fn begin_page(call: &Call<'_>, kind: Kind, count: u64, out: &mut Vec<u8>) -> Option<u64> {
     let total = item_count(call, kind, count);
     let len = if kind == Kind::Stream {
         Head::of(call, 0).ok()??.len
@@ -133,6 +137,15 @@ pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut 
         items,
     }
     .encode(out);
+    Some(total)
+}
+
+/// Appends a page of up to `limit` items of the first key, which is a collection. Returns what the next page must skip, if there is one.
+pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut Vec<u8>) -> Option<u64> {
+    let Held::Collection(kind, count) = call.held(0) else {
+        return None;
+    };
+    let total = begin_page(call, kind, count, out)?;
     let mut done = skip;
     call.visit(
         0,
@@ -140,6 +153,9 @@ pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut 
         false,
         |name, value| {
             let has_room = done == skip || out.len() + name.len() + value.len() <= PART_BYTES;
+            if has_room && call.defers(name.len() + value.len()) {
+                return false;
+            }
             if has_room && let Some((name, value)) = kind.item(name, value) {
                 Items::put(out, name, &value);
             }

@@ -27,6 +27,7 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
     let head = pipeline.get(first)?;
     let (slot, is_procedure) = (head.slot, matches!(head.state, State::HeldProcedure(_)));
     let most = match shared.leaders {
+        _ if matches!(&head.state, State::HeldProcedure(unit) if unit.is_parcel()) => 1,
         Leaders::RunJobs if !head.is_alone => MAX_UNITS,
         Leaders::RunTransactions if slot != NO_SLOT => return None,
         _ => 1,

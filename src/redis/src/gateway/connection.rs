@@ -1,6 +1,7 @@
 //! One connection: its input and flow control, and the start and the end of its pipeline's entries.
 
 mod describe;
+mod long;
 mod memory;
 mod messages;
 mod waits;
@@ -19,6 +20,8 @@ use super::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::chain::{self, Fate};
 use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
 use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
+use super::intake::Intake;
+use super::long::{has_met_long_value, is_too_large, unit_of};
 use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::pressure::LONG_REPLY_BYTES;
@@ -27,7 +30,7 @@ use super::render::{Render, transaction};
 use super::shared::{Host, LegacyProcedure, Shared};
 use super::split::Split;
 use super::tasks::Advance;
-use crate::parser::{ParseLimits, Parser};
+use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::program::UnitResult;
 use crate::procedure::query::is_long;
 use crate::value::{Error, Value};
@@ -71,6 +74,11 @@ pub(super) struct Connection {
     backlog: Option<Box<Backlog>>,
     parser: Parser,
     input: Input,
+    intake: Intake,
+    /// The length up to which the unfinished command has been admitted, if it is long.
+    admitted_bytes: usize,
+    /// A command that was refused before it had arrived, and its error.
+    skipped: Option<Box<(Remainder, Error)>>,
     /// The rest of the input is not a whole command.
     is_starved: bool,
     phase: Phase,
@@ -100,6 +108,9 @@ impl Connection {
             backlog: None,
             parser: Parser::default(),
             input: Input::default(),
+            intake: Intake::Ordinary,
+            admitted_bytes: 0,
+            skipped: None,
             is_starved: true,
             phase: Phase::Open,
             is_broken: false,
@@ -132,6 +143,9 @@ impl Connection {
     pub(super) fn halt(&mut self) {
         self.phase = self.phase.max(Phase::Halted);
         (self.input, self.is_starved) = (Input::default(), true);
+        if self.intake != Intake::HasTurn {
+            self.intake = Intake::Ordinary;
+        }
     }
 
     /// Ends the connection at once, without its unsent replies.
@@ -176,7 +190,12 @@ impl Connection {
     /// Whether it only waits for its client's next command.
     #[inline]
     pub(super) fn is_at_rest(&self) -> bool {
-        self.phase == Phase::Open && self.is_starved && self.is_idle() && !self.client.is_busy() && self.unsent() == 0
+        self.phase == Phase::Open
+            && self.intake == Intake::Ordinary
+            && self.is_starved
+            && self.is_idle()
+            && !self.client.is_busy()
+            && self.unsent() == 0
     }
 
     #[inline]
@@ -200,13 +219,20 @@ impl Connection {
     }
 
     pub(super) fn wants_input(&self) -> bool {
-        self.phase == Phase::Open && !self.awaits_memory && (self.is_starved || self.input.rest().len() < BACKLOG_BYTES)
+        self.phase == Phase::Open
+            && !self.awaits_memory
+            && (self.is_starved || self.input.rest().len() < BACKLOG_BYTES)
+            && !matches!(self.intake, Intake::Waiting(_))
     }
 
-    /// Updates its share of `total`, the memory that all connections hold.
+    /// Updates its share of `total`, the memory that all connections hold but the one with the turn.
     #[inline]
     pub(super) fn account(&mut self, total: &mut usize) {
-        let buffered = self.buffered();
+        let buffered = if self.intake == Intake::HasTurn {
+            0
+        } else {
+            self.buffered()
+        };
         *total = *total + buffered - std::mem::replace(&mut self.accounted, buffered);
     }
 
@@ -295,6 +321,9 @@ impl Connection {
     /// Dispatches the commands at the start of `input`. Returns their bytes and their number.
     fn start_commands(&mut self, input: &[u8], shared: &mut Shared, host: &mut dyn Host) -> (usize, usize) {
         let (mut used, mut count) = (0, 0);
+        if self.skipped.is_some() {
+            used = self.skip(input, shared);
+        }
         while used < input.len()
             && count < COMMANDS_PER_RUN
             && self.can_run(shared)
@@ -302,7 +331,7 @@ impl Connection {
         {
             let trusted = ParseLimits {
                 arguments: MAX_ARGUMENTS,
-                bytes: shared.config.max_request_bytes,
+                bytes: shared.max_request_bytes(),
             };
             let limits = if self.client.identity.is_some() {
                 trusted
@@ -314,6 +343,9 @@ impl Connection {
                 Ok(Some(command)) => command,
                 Ok(None) => {
                     (self.is_starved, self.received_at) = (true, shared.now);
+                    if self.parser.awaited() > shared.context.limits.max_txn_len() && shared.context.has_long_values() {
+                        self.admit_long(&input[used..], shared);
+                    }
                     break;
                 }
                 Err(error) => {
@@ -341,6 +373,9 @@ impl Connection {
             }
         }
         self.is_starved |= used == input.len();
+        if count > 0 && self.parser.awaited() == 0 {
+            self.admitted_bytes = 0;
+        }
         shared.counters.commands += count as u64;
         (used, count)
     }
@@ -387,6 +422,9 @@ impl Connection {
         if self.is_ended() {
             self.unblock(shared);
         }
+        if self.intake == Intake::HasTurn {
+            self.review_turn(shared);
+        }
         if !self.client.publications.is_empty() {
             self.release_messages(shared);
         }
@@ -403,6 +441,15 @@ impl Connection {
 
     /// Enforces the timeouts. Returns whether anything has changed. Clears `is_ticked` if nothing can fall due before its next change.
     pub(super) fn tick(&mut self, shared: &mut Shared) -> bool {
+        if matches!(self.intake, Intake::Waiting(_)) {
+            self.received_at = shared.now;
+            let input = std::mem::take(&mut self.input);
+            self.admit_long(input.rest(), shared);
+            self.input = input;
+            if !matches!(self.intake, Intake::Waiting(_)) {
+                return true;
+            }
+        }
         let is_overdue = |since: Instant| since + shared.config.io_timeout <= shared.now;
         let is_stalled = (self.sending > 0 && is_overdue(self.sent_at))
             || (self.is_starved && !self.input.is_empty() && is_overdue(self.received_at))
@@ -567,7 +614,14 @@ impl Connection {
     }
 
     #[inline]
-    fn entry_ended(&mut self, seq: u64, request: Submission, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
+    fn entry_ended(
+        &mut self,
+        seq: u64,
+        mut request: Submission,
+        reply: &Reply<'_>,
+        ending: Ending,
+        shared: &mut Shared,
+    ) {
         let Some(entry) = self.pipeline.get(seq) else { return };
         if let Class::Read(_) = entry.class {
             let limit = shared.pressure.output_bytes;
@@ -600,6 +654,13 @@ impl Connection {
                 return self.begin_parts(seq, query, reply, shared);
             }
         }
+        if has_met_long_value(reply) && shared.context.has_long_values() {
+            match self.repeat_as_procedure(seq, request, shared) {
+                Some(kept) => request = kept,
+                None => return,
+            }
+        }
+        let Some(entry) = self.pipeline.get(seq) else { return };
         if ending == Ending::Executed
             && let Some(split) = Split::after(reply, &request, shared)
         {
@@ -650,9 +711,9 @@ impl Connection {
         if *ending == Ending::InDoubt || (self.is_ended() && !self.salvage_messages(first, count, reply, ending)) {
             shared.outbox.flush(true);
         }
-        let (mut seq, mut unsent) = (first, None);
+        let (mut seq, mut unsent, protocol) = (first, None, self.pipeline.protocol);
         for fate in chain::fates(reply).take(count) {
-            let Some(held) = self.pipeline.begin(seq).and_then(State::unchained) else {
+            let Some(mut held) = self.pipeline.begin(seq).and_then(State::unchained) else {
                 // The connection has ended.
                 return;
             };
@@ -660,16 +721,30 @@ impl Connection {
             let (this, next) = (seq, entry.next);
             seq = next;
             let value = match (ending, fate) {
-                (Ending::Executed, Fate::Result(UnitResult::Reply(bytes))) => Some(Value::Encoded(bytes.into())),
-                (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
-                    entry.render.body(body, reply.meta.server_time_ms)
-                }
-                (Ending::Executed, Fate::Result(UnitResult::Published { reply, messages })) => {
+                (Ending::Executed, Fate::Result(UnitResult::Reply(bytes))) => {
                     if let State::HeldProcedure(unit) = held {
                         shared.counters.scripts += unit.scripts.len() as u64;
                     }
-                    if !self.hold_messages(this, reply, messages) {
-                        self.finish(this, &Value::Encoded(reply.into()), shared);
+                    self.finish_unit(this, bytes, reply, shared);
+                    continue;
+                }
+                (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
+                    if let (true, State::Held(request)) =
+                        (is_too_large(body) && shared.context.has_long_values(), &held)
+                        && let Some(unit) = unit_of(entry, request, (shared.context, protocol))
+                    {
+                        self.pipeline.make_procedure(this, unit);
+                        unsent = unsent.or(Some(this));
+                        continue;
+                    }
+                    entry.render.body(body, reply.meta.server_time_ms)
+                }
+                (Ending::Executed, Fate::Result(UnitResult::Published { reply: bytes, messages })) => {
+                    if let State::HeldProcedure(unit) = held {
+                        shared.counters.scripts += unit.scripts.len() as u64;
+                    }
+                    if !self.hold_messages(this, bytes, messages) {
+                        self.finish_unit(this, bytes, reply, shared);
                     }
                     continue;
                 }
@@ -692,7 +767,13 @@ impl Connection {
                         // It is the connection's only entry.
                         entry.slot = slot;
                     }
-                    entry.resends += u8::from(this == first || matches!(fate, Fate::Result(_)));
+                    let has_advanced = match (&fate, &mut held) {
+                        (Fate::Result(UnitResult::NeedsPiece(offset)), State::HeldProcedure(unit)) => {
+                            unit.seek(*offset as usize)
+                        }
+                        _ => false,
+                    };
+                    entry.resends += u8::from(!has_advanced && (this == first || matches!(fate, Fate::Result(_))));
                     (entry.state, unsent) = (held, unsent.or(Some(this)));
                     continue;
                 }

@@ -133,7 +133,7 @@ impl Dispatcher<'_> {
 
     /// Adds a procedure to the pipeline. One without a slot is a barrier, because it may turn out to use a key.
     pub(super) fn procedure(&mut self, unit: Unit, slot: u16) -> Result<Progress, Error> {
-        let entry = Entry::of_procedure(unit, (slot, self.client.database))?;
+        let entry = self.shared.procedure(unit, (slot, self.client.database))?;
         if slot == NO_SLOT && !self.is_idle {
             return Ok(Progress::Postponed);
         }
@@ -144,7 +144,7 @@ impl Dispatcher<'_> {
 
     /// Adds the procedure of one command.
     fn command_procedure(&mut self, command: Command, args: Args<'_>, slot: u16) -> Result<Progress, Error> {
-        self.procedure(Unit::of(self.client.database, command, args), slot)
+        self.procedure(self.shared.unit(self.client.database, command, args), slot)
     }
 
     /// Runs plans key by key, each in its database, as a barrier.
@@ -155,8 +155,7 @@ impl Dispatcher<'_> {
         if !self.is_idle {
             return Ok(Progress::Postponed);
         }
-        let Shared { frames, context, .. } = self.shared;
-        self.client.barrier = Barrier::Gather(Box::new(Gather::new(plans, is_block, frames, *context)));
+        self.client.barrier = Barrier::Gather(Box::new(Gather::new(plans, is_block, self.shared)));
         Ok(Progress::Taken)
     }
 
@@ -205,6 +204,9 @@ impl Dispatcher<'_> {
                 .placement
                 .home(self.client.database)
                 .is_some();
+            if self.shared.context.has_long_argument(args) {
+                block.allow(args.len_bytes().min(self.shared.config.long_request_bytes));
+            }
             let room = (self.shared.config.max_request_bytes, !self.client.modes.any());
             block.add(command, args, is_unsharded, room)?;
             return Ok(self.reply(&Value::Encoded(b"+QUEUED\r\n".into())));
@@ -263,6 +265,13 @@ impl Dispatcher<'_> {
         let (database, limits) = (self.client.database, self.shared.context.limits);
         let slot_of = |this: &Self, key| this.shared.context.routing.placement.slot_of(database, key);
         match Plan::new(command, args, self.shared.context)? {
+            plan if self.shared.context.has_long_argument(args) && !matches!(plan, Plan::Call(_) | Plan::Reply(_)) => {
+                match self.common_slot(command.keys(args)) {
+                    Some(slot) => self.command_procedure(command, args, slot),
+                    None if matches!(plan, Plan::Many(..)) => self.gather(vec![(database, plan)], false),
+                    None => Err(Error::CROSS_SLOT),
+                }
+            }
             Plan::One(step, shape) => {
                 let slot = slot_of(self, step.key);
                 if matches!(command, Command::Rename | Command::RenameNx) && slot_of(self, args.at(2)) != slot {

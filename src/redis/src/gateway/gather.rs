@@ -2,20 +2,25 @@
 
 use std::collections::VecDeque;
 
+use generation_proto::limits::{DEFAULT_MAX_VALUE_LEN, FRAME_OVERHEAD};
 use generation_proto::submission::Submission;
-use generation_proto::txn::Step;
+use generation_proto::txn::{Action, Expiry, Step};
 
-use super::frames::Frames;
 use super::pipeline::{Entry, MAX_DEPTH, Pipeline};
 use super::render::Render;
+use super::shared::Shared;
+use crate::command::Command;
 use crate::number::parse_i64;
-use crate::plan::{Context, Plan, Shape};
+use crate::parser::OwnedArgs;
+use crate::plan::{Plan, Shape};
 use crate::value::{Error, Protocol, Value, put_length};
 
 #[derive(Debug)]
 enum Part {
     /// With its slot and its database.
     Request(Submission, Shape, (u16, u8)),
+    /// The procedure that writes a long value.
+    Long(Box<Entry>),
     Reply(Value<'static>),
 }
 
@@ -34,14 +39,16 @@ pub(super) struct Gather {
     has_written: bool,
     reply: Vec<u8>,
     is_too_long: bool,
+    /// The longest reply of one key, which may exceed the limit.
+    longest_bytes: usize,
     /// Some command writes.
     writes: bool,
 }
 
 impl Gather {
     /// Takes plans that consist of steps or are replies. Those of a block are answered with an array.
-    pub(super) fn new(plans: Vec<(u8, Plan<'_>)>, is_block: bool, frames: &mut Frames, cx: Context) -> Self {
-        let mut gather = Self::default();
+    pub(super) fn new(plans: Vec<(u8, Plan<'_>)>, is_block: bool, shared: &mut Shared) -> Self {
+        let (mut gather, cx) = (Self::default(), shared.context);
         if is_block {
             put_length(&mut gather.reply, b'*', plans.len());
         }
@@ -65,12 +72,18 @@ impl Gather {
             };
             for step in steps {
                 let place = (cx.routing.placement.slot_of(database, step.key), database);
-                let part = match frames.steps(place, &[*step], &cx.limits) {
-                    Ok(request) => {
+                let part = match long_put(step, place, shared)
+                    .ok_or_else(|| shared.frames.steps(place, &[*step], &cx.limits))
+                {
+                    Ok(entry) => {
+                        gather.part_bytes += entry.size();
+                        Part::Long(Box::new(entry))
+                    }
+                    Err(Ok(request)) => {
                         gather.part_bytes += request.payload().len();
                         Part::Request(request, shape, place)
                     }
-                    Err(error) => Part::Reply(error.into()),
+                    Err(Err(error)) => Part::Reply(error.into()),
                 };
                 gather.parts.push_back(part);
             }
@@ -94,6 +107,10 @@ impl Gather {
             for part in self.parts.drain(..room) {
                 match part {
                     Part::Reply(value) => pipeline.push_reply(&value),
+                    Part::Long(entry) => {
+                        self.part_bytes -= entry.size();
+                        pipeline.push(*entry);
+                    }
                     Part::Request(request, shape, place) => {
                         self.part_bytes -= request.payload().len();
                         pipeline.push(Entry::of_request(request, Render::Command(shape), place));
@@ -122,7 +139,10 @@ impl Gather {
                 put_length(&mut self.reply, b'*', parts);
             }
         }
-        self.is_too_long |= self.reply.len() + part.len() > max_bytes;
+        if part.len() > DEFAULT_MAX_VALUE_LEN + FRAME_OVERHEAD {
+            self.longest_bytes = self.longest_bytes.max(part.len());
+        }
+        self.is_too_long |= self.reply.len() + part.len() > max_bytes + self.longest_bytes;
         match (shape, part) {
             _ if self.is_too_long => {}
             (_, [b'-', text @ .., b'\r', b'\n']) => {
@@ -155,4 +175,26 @@ impl Gather {
         (self.seen, self.count, self.has_written) = (0, 0, false);
         self.commands.pop_front();
     }
+}
+
+/// The entry for a plain step that writes a long value, if it is one.
+#[inline]
+fn long_put(step: &Step<'_>, place: (u16, u8), shared: &mut Shared) -> Option<Entry> {
+    let Action::Put { value, expiry, .. } = step.action else {
+        return None;
+    };
+    if value.len() <= shared.context.limits.max_value_len {
+        return None;
+    }
+    let options = match expiry {
+        Expiry::Never => vec![],
+        Expiry::Keep => vec!["keepttl".to_owned()],
+        Expiry::After(ms) => vec!["px".to_owned(), ms.to_string()],
+        Expiry::At(ms) => vec!["pxat".to_owned(), ms.to_string()],
+    };
+    let options = options.iter().map(String::as_bytes);
+    let args: OwnedArgs = [b"set", step.key, value].into_iter().chain(options).collect();
+    shared
+        .procedure(shared.unit(place.1, Command::Set, args.args()), place)
+        .ok()
 }

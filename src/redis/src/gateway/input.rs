@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::frames::LONG_BYTES;
+use crate::rope::PIECE_BYTES;
 
 /// Unparsed input at which no more is read. It is also the memory that is kept between commands.
 pub(super) const BACKLOG_BYTES: usize = 64 << 10;
@@ -48,7 +49,12 @@ impl Input {
         self.bytes.drain(..std::mem::take(&mut self.parsed));
         let len = self.bytes.len() + bytes.len();
         if len > self.bytes.capacity() {
-            let wanted = len.max((awaited + TAIL_BYTES).min(GROWTH * len));
+            let wanted = if len > PIECE_BYTES && awaited > GROWTH * PIECE_BYTES {
+                // It is never copied, whatever follows it.
+                len.max(awaited + PIECE_BYTES)
+            } else {
+                len.max((awaited + TAIL_BYTES).min(GROWTH * len))
+            };
             self.bytes.reserve(wanted - self.bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
@@ -67,7 +73,8 @@ impl Input {
     /// Takes the memory itself, if the first `awaited` bytes have arrived, are many, and fill a good part of it. A request can then keep
     /// its value there.
     pub(super) fn take_if_long(&mut self, awaited: usize) -> Option<Bytes> {
-        let is_long = awaited >= LONG_BYTES && awaited >= self.bytes.capacity() / 4;
+        let is_long =
+            (awaited >= LONG_BYTES && awaited >= self.bytes.capacity() / 4) || self.bytes.len() > GROWTH * PIECE_BYTES;
         (is_long && self.parsed == 0 && self.bytes.len() >= awaited).then(|| std::mem::take(&mut self.bytes).into())
     }
 

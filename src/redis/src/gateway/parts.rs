@@ -1,4 +1,4 @@
-//! A reply that comes in parts, all of one version of a collection.
+//! A reply that comes in parts, all of one version of a collection or of one parcel.
 //!
 //! Parts are gathered until the reply is whole, so that it can start again if that version is lost with its replica. A reply that is too long
 //! for that goes out as it comes, and losing its version then ends the connection. Only a connection's first entry gathers.
@@ -6,14 +6,28 @@
 use std::collections::VecDeque;
 
 use generation_proto::collection::{QueryReply, Resume};
-use generation_proto::{Frame, Reply, Status};
+use generation_proto::procedure::{Procedure, ProcedureReply};
+use generation_proto::{Frame, Operation, Reply, RequestOptions, Status};
 
+use super::pipeline::NO_SLOT;
 use super::shared::Shared;
+use crate::procedure::parcels::Reference;
+use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
+use crate::rope::PIECE_BYTES;
+use crate::value::Protocol;
+
+/// Where the parts come from.
+#[derive(Debug)]
+pub(super) enum Source {
+    /// The query for the first part.
+    Query(Frame),
+    /// A parcel at the leader, and whether the unit that it answers has written.
+    Parcel(Reference, bool),
+}
 
 #[derive(Debug)]
 pub(super) struct Parts {
-    /// The query for the first part.
-    pub(super) query: Frame,
+    pub(super) source: Source,
     /// Where the next part starts, unless all have come.
     next: Option<Resume>,
     is_asking: bool,
@@ -29,10 +43,10 @@ impl Parts {
         QueryReply::decode(reply.body).is_ok_and(|part| part.next.is_some())
     }
 
-    pub(super) fn new(query: Frame) -> Self {
+    pub(super) fn new(source: Source) -> Self {
         Self {
-            query,
-            next: None,
+            next: matches!(source, Source::Parcel(..)).then_some(Resume { version: 0, skip: 0 }),
+            source,
             is_asking: false,
             waiting: VecDeque::new(),
             bytes: 0,
@@ -42,24 +56,70 @@ impl Parts {
 
     /// Takes a reply. Returns whether it has the next part.
     pub(super) fn add(&mut self, reply: &Reply<'_>) -> bool {
-        let part = QueryReply::decode(reply.body)
-            .ok()
-            .filter(|_| reply.meta.status() == Some(Status::Ok));
-        let Some(part) = part else { return false };
+        let part = match self.source {
+            _ if reply.meta.status() != Some(Status::Ok) => None,
+            Source::Query(_) => QueryReply::decode(reply.body).ok().map(|part| (part.bytes, part.next)),
+            Source::Parcel(parcel, _) => self.piece(parcel, reply),
+        };
+        let Some((bytes, next)) = part else { return false };
         let version = reply.meta.version;
-        (self.next, self.is_asking) = (part.next.map(|skip| Resume { version, skip }), false);
-        self.bytes += part.bytes.len();
-        self.waiting.push_back(part.bytes.to_vec());
+        (self.next, self.is_asking) = (next.map(|skip| Resume { version, skip }), false);
+        self.bytes += bytes.len();
+        if !bytes.is_empty() || next.is_none() {
+            self.waiting.push_back(bytes.to_vec());
+        }
         true
     }
 
+    /// The bytes that a fetch has brought, and the offset of the next. It brings none if the leader had no room for its reply.
+    fn piece<'r>(&self, parcel: Reference, reply: &Reply<'r>) -> Option<(&'r [u8], Option<u64>)> {
+        let bytes = match ProcedureReply::decode(reply.body).ok()?.results {
+            None => &[],
+            Some(mut results) => match UnitResult::take(&mut results)? {
+                UnitResult::Piece(bytes @ [_, ..]) => bytes,
+                _ => return None,
+            },
+        };
+        let next = self.next?.skip + bytes.len() as u64;
+        Some((bytes, (next < parcel.len_bytes as u64).then_some(next)))
+    }
+
+    /// The bytes that it gathers before they go out. A parcel cannot be read again, so it gathers only a few pieces.
+    pub(super) const fn window_bytes(&self, max_output_bytes: usize) -> usize {
+        match self.source {
+            Source::Query(_) => max_output_bytes,
+            Source::Parcel(..) => 4 * PIECE_BYTES,
+        }
+    }
+
+    /// All of it, once it has come.
+    pub(super) fn take_whole(&mut self) -> Option<(Vec<u8>, bool)> {
+        self.next
+            .is_none()
+            .then(|| (std::mem::take(&mut self.waiting).make_contiguous().concat(), true))
+    }
+
     /// The query for the next part, if one is due.
-    pub(super) fn request(&mut self, shared: &mut Shared) -> Option<Frame> {
-        let next = self
-            .next
-            .filter(|_| !self.is_asking && self.bytes < shared.pressure.output_bytes)?;
+    pub(super) fn request(&mut self, slot: u16, max_bytes: usize, shared: &mut Shared) -> Option<Frame> {
+        let next = self.next.filter(|_| !self.is_asking && self.bytes < max_bytes)?;
         self.is_asking = true;
-        Some(shared.frames.resumed(&self.query, next))
+        let parcel = match &self.source {
+            Source::Query(query) => return Some(shared.frames.resumed(query, next)),
+            Source::Parcel(parcel, _) => *parcel,
+        };
+        let mut program = ProgramWriter::default();
+        program.add_fetch(parcel, next.skip as usize);
+        let procedure = Procedure {
+            slot: (slot != NO_SLOT).then_some(slot),
+            databases: 0,
+            program: &program.finish(Protocol::Resp2, Asks::default()),
+            caller: &[],
+        };
+        Some(
+            shared
+                .frames
+                .request(Operation::Job(procedure), RequestOptions::default()),
+        )
     }
 
     /// The next part for the output, if one is due, and whether it is the last.

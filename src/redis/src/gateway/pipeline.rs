@@ -139,7 +139,7 @@ impl Entry {
     }
 
     pub(super) fn of_procedure(unit: Unit, place: (u16, u8)) -> Result<Self, Error> {
-        if unit.len_bytes() > MAX_PROCEDURE_BYTES {
+        if unit.len_bytes() > MAX_PROCEDURE_BYTES && !unit.is_parcel() {
             return Err(format!("ERR the arguments of a script, an atomic block or a command on a collection may have {MAX_PROCEDURE_BYTES} bytes").into());
         }
         Ok(Self::new(
@@ -242,6 +242,18 @@ impl Pipeline {
     pub(super) fn begin(&mut self, seq: u64) -> Option<State> {
         self.get_mut(seq)
             .map(|entry| std::mem::replace(&mut entry.state, State::Started))
+    }
+
+    /// Has an entry, which has been a request, run as a procedure.
+    pub(super) fn make_procedure(&mut self, seq: u64, unit: Unit) {
+        let Some(entry) = self.get_mut(seq) else { return };
+        entry.state = State::HeldProcedure(Box::new(unit));
+        (entry.class, entry.is_alone) = (Class::Write, true);
+        // A read that overlaps it would see an earlier state, so it is repeated.
+        let next = entry.next;
+        if let Some(next) = self.get_mut(next).filter(|next| matches!(next.state, State::Started)) {
+            next.min_index = u64::MAX;
+        }
     }
 
     /// Counts more memory for an entry, until it is done.

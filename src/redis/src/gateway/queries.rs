@@ -4,12 +4,11 @@ use generation_proto::Operation;
 use generation_proto::collection::Query;
 use generation_proto::submission::Submission;
 
-use super::pipeline::{Class, Entry, Pipeline, State};
+use super::pipeline::{Entry, Pipeline};
 use super::render::Render;
 use super::shared::{Leaders, Shared};
 use crate::command::{Command, Kind};
 use crate::parser::Args;
-use crate::procedure::program::Unit;
 use crate::procedure::{NEEDS_UPGRADE, query};
 use crate::value::{Error, Protocol};
 
@@ -23,16 +22,8 @@ pub(super) fn make_procedure(pipeline: &mut Pipeline, seq: u64, request: &Submis
     let (Some(entry), Ok(Operation::Query(read))) = (pipeline.get_mut(seq), operation) else {
         unreachable!("invariant: the entry is a query that was encoded here");
     };
-    entry.state = State::HeldProcedure(Box::new(query::unit_of(read.program, entry.database)));
-    (entry.class, entry.is_alone) = (Class::Write, true);
-    // A read that overlaps it would see an earlier state, so it is repeated.
-    let next = entry.next;
-    if let Some(next) = pipeline
-        .get_mut(next)
-        .filter(|next| matches!(next.state, State::Started))
-    {
-        next.min_index = u64::MAX;
-    }
+    let unit = query::unit_of(read.program, entry.database);
+    pipeline.make_procedure(seq, unit);
 }
 
 /// The entry for a command whose keys have been checked, and are in this slot of this database.
@@ -45,7 +36,10 @@ pub(super) fn entry(
     if shared.leaders == Leaders::RunTransactions {
         return Err(Error::new(NEEDS_UPGRADE));
     }
-    if command.spec().kind == Kind::Read && args.len() <= MAX_ARGUMENTS {
+    if command.spec().kind == Kind::Read
+        && args.len() <= MAX_ARGUMENTS
+        && args.len_bytes() < shared.context.limits.max_txn_len()
+    {
         let (program, mut keys) = (query::program(args, protocol), Vec::new());
         // Its keys are in it twice.
         if 2 * program.len() < shared.context.limits.max_txn_len() {
@@ -55,5 +49,5 @@ pub(super) fn entry(
             return Ok(Entry::of_request(frame.into(), Render::Query, (slot, database)));
         }
     }
-    Entry::of_procedure(Unit::of(database, command, args), (slot, database))
+    shared.procedure(shared.unit(database, command, args), (slot, database))
 }

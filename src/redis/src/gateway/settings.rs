@@ -101,7 +101,7 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
         ("port", config.port.to_string(), Edit("redis.listen")),
         (
             "proto-max-bulk-len",
-            shared.context.limits.max_value_len.to_string(),
+            shared.context.longest_value().to_string(),
             max_value,
         ),
         ("save", String::new(), Run("generation backup create DESTINATION")),

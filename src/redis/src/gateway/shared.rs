@@ -8,17 +8,20 @@ use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
 use super::outbox::Outbox;
+use super::pipeline::{Entry, MAX_PROCEDURE_BYTES};
 use super::pressure::Pressure;
 use super::registry::Registry;
 use super::tracking::Tracking;
+use crate::command::Command;
 use crate::config::{Config, Node};
 use crate::notifications::Switches;
+use crate::parser::Args;
 use crate::plan::Context;
 use crate::procedure::program::Unit;
 use crate::script::{Clock, Interpreter, Sharing};
 use crate::topology::Endpoint;
 use crate::usage::Usage;
-use crate::value::Protocol;
+use crate::value::{Error, Protocol};
 
 /// The work on scripts after which a turn starts no more of it, in Lua instructions.
 const WORK_PER_TURN: usize = 500_000;
@@ -252,6 +255,10 @@ pub(super) struct Shared {
     /// The interpreter's count at the start of this turn, and the turn's other work on procedures.
     instructions: usize,
     pub(super) work: usize,
+    /// The connection that may hold a long command or reply.
+    pub(super) long_turn: Option<ConnectionId>,
+    /// The name of the last parcel. The first is random.
+    last_parcel: u64,
 }
 
 impl Shared {
@@ -261,6 +268,8 @@ impl Shared {
                 routing: generation_proto::placement::Routing::default(),
                 limits: generation_proto::Limits::default(),
                 unix_ms,
+                max_long_len: 0,
+                budget_bytes: u64::MAX,
             },
             now,
             started: now,
@@ -286,6 +295,8 @@ impl Shared {
             counters: Counters::default(),
             instructions: 0,
             work: 0,
+            long_turn: None,
+            last_parcel: (node.seed >> 64) as u64,
             config,
             node,
         }
@@ -294,6 +305,36 @@ impl Shared {
     pub(super) fn begin(&mut self, now: Instant) {
         (self.now, self.deadline) = (now, now + self.config.request_timeout);
         self.renew_budget();
+    }
+
+    /// The longest command, in bytes.
+    #[inline]
+    pub(super) const fn max_request_bytes(&self) -> usize {
+        let long = if self.context.has_long_values() {
+            self.config.long_request_bytes
+        } else {
+            0
+        };
+        self.config.max_request_bytes + long
+    }
+
+    /// The unit of one command.
+    #[inline]
+    pub(super) fn unit(&self, database: u8, command: Command, args: Args<'_>) -> Unit {
+        if self.context.has_long_argument(args) {
+            return Unit::of_long(database, command, args, self.frames.input.as_ref());
+        }
+        Unit::of(database, command, args)
+    }
+
+    /// The entry for a unit in this slot of this database. A long one travels as a parcel.
+    #[inline]
+    pub(super) fn procedure(&mut self, mut unit: Unit, place: (u16, u8)) -> Result<Entry, Error> {
+        if unit.is_parcel() || (unit.len_bytes() > MAX_PROCEDURE_BYTES && self.context.has_long_values()) {
+            self.last_parcel = self.last_parcel.wrapping_add(1);
+            unit.make_parcel(self.last_parcel);
+        }
+        Entry::of_procedure(unit, place)
     }
 
     pub(super) fn renew_budget(&mut self) {

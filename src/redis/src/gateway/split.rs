@@ -6,14 +6,12 @@ use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Step, StepResult, TxnReply};
 use generation_proto::{Frame, Limits, Operation, Reply, Request};
 
+use super::long::ABORT_LEN;
 use super::render::Render;
 use super::shared::Shared;
 use crate::plan::{error_of, is_plain};
 use crate::procedure::calls::without_value;
 use crate::value::{Error, Value};
-
-/// The length of the reply to a transaction that has aborted.
-const ABORT_LEN: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct Split {

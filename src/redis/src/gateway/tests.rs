@@ -541,6 +541,48 @@ fn a_command_of_format_7_is_refused_until_the_cluster_has_that() {
     }
 }
 
+#[test]
+fn a_command_that_the_memory_cannot_hold_is_skipped_and_answered() {
+    let mut core = Core::new(0, &["PING\r\n*5\r\n$3\r\nSET\r\n$1\r\na\r\n$9000000\r\n"]);
+    core.gateway.allow_long_values(512 << 20);
+    core.gateway.follow_pool(super::Memory {
+        admitted_bytes: 1 << 20,
+        tolerated_bytes: 1 << 20,
+        node_free_bytes: 20 << 20,
+    });
+    let (piece, rest) = (
+        vec![b'*'; 100_000],
+        ["\r", "\n$", "2\r\nEX\r\n$1", "\r\n9\r\nPI", "NG\r\n"],
+    );
+    for bytes in std::iter::repeat_n(&piece[..], 90).chain(rest.map(str::as_bytes)) {
+        assert!(core.turn().is_empty() && core.gateway.buffered_bytes() < 1 << 10);
+        core.gateway.received(0, bytes);
+    }
+    core.turn();
+    let replies: Vec<_> = core.outputs[0].lines().collect();
+    assert_eq!((replies.len(), replies[0], replies[2]), (3, "+PONG", "+PONG"));
+    assert!(
+        replies[1].starts_with("-OOM ") && replies[1].contains("9000032 bytes"),
+        "{replies:?}"
+    );
+}
+
+#[test]
+fn one_connection_at_a_time_receives_a_command_above_the_ordinary_limit() {
+    let mut core = Core::new(0, &["*3\r\n$3\r\nSET\r\n$1\r\na\r\n$99000000\r\n"; 2]);
+    core.gateway.allow_long_values(512 << 20);
+    core.turn();
+    core.gateway.received(0, &vec![0; 2 << 20]);
+    core.turn();
+    let states = [0, 1].map(|id| core.gateway.state(id));
+    assert_eq!(states, [super::State::Reading, super::State::Full]);
+    core.gateway.ended(0, true);
+    core.turn();
+    core.gateway.release(0);
+    core.gateway.tick();
+    assert_eq!(core.gateway.state(1), super::State::Reading);
+}
+
 #[cfg(test)]
 mod clock {
     use std::time::Instant;

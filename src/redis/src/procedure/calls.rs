@@ -3,14 +3,16 @@
 mod each;
 mod function;
 mod keyspace;
+pub(crate) mod pieces;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use generation_proto::collection::Load;
 use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, Txn};
 
 use self::each::Steps;
 use self::function::{Function, Sliced};
 use self::keyspace::Walk;
+use self::pieces::{Origin, Pieces};
 use super::events::Log;
 use super::program::Asks;
 use super::{Draft, stopped};
@@ -22,6 +24,7 @@ use crate::command::{Change, Command, Flags, Kind, selected, unknown};
 use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::{Context, Each, Plan, Shape, error_of};
+use crate::rope::Insert;
 use crate::script::Commands;
 use crate::value::{Error, PAGE, Protocol, Value, shown};
 
@@ -62,6 +65,7 @@ pub(super) enum Pending {
     Function(Sliced),
     Steps(Steps, OwnedArgs),
     Walk(Walk),
+    Pieces(Origin, Pieces),
 }
 
 /// The draft of one procedure, as commands use it.
@@ -80,11 +84,23 @@ pub(super) struct Calls<'a> {
     /// What the current unit has published, and its keyspace events.
     pub(super) messages: Vec<u8>,
     pub(super) asks: Asks<'a>,
+    /// The program or the parcel that the units lie in.
+    pub(super) source: &'a Bytes,
+    /// The long strings that belong into the last reply. A script's command has none.
+    pub(super) inserts: Vec<Insert>,
+    pub(super) is_in_script: bool,
 }
 
 impl Calls<'_> {
     /// Starts a read, a write or a constant. Its own errors are its reply, which may be encoded in no other protocol than this.
     pub(super) fn command(&mut self, command: Command, args: Args<'_>, protocol: Protocol) -> Started {
+        if self.context.has_long_argument(args)
+            && command.spec().handler.is_none()
+            && command.spec().kind == Kind::Write
+            && command != Command::IncrByFloat
+        {
+            return self.in_pieces(Origin::Command(command, args.kept_in(self.source)), protocol);
+        }
         self.work += args.len() + args.len_bytes() / BYTES_PER_WORK;
         match (args.len() > 2)
             .then(|| Each::new(command, args, self.context))
@@ -101,7 +117,12 @@ impl Calls<'_> {
         Ok(Some(match plan {
             Err(error) => error.into(),
             Ok(Plan::Reply(value)) => value.into_owned(),
-            Ok(Plan::One(step, shape)) => self.rendered(step, shape)?,
+            Ok(Plan::One(step, shape)) => match self.rendered(step, shape) {
+                Err(halt) if self.is_long(&halt) => {
+                    return self.in_pieces(Origin::Command(command, args.owned()), protocol);
+                }
+                rendered => rendered?,
+            },
             Ok(Plan::AddFloat(key, delta)) => {
                 let logged = self.messages.len();
                 let sum = self.add_float(key, &delta)?;
@@ -138,15 +159,20 @@ impl Calls<'_> {
     /// Starts to write a part of a collection.
     pub(super) fn load(&mut self, body: &[u8], protocol: Protocol) -> Started {
         let part = Load::decode(body, &self.context.limits).map_err(|_| Halt::malformed())?;
-        let (args, handler, command) = (OwnedArgs::from_iter([part.key, body]), load::load, None);
-        self.work += body.len() / BYTES_PER_WORK;
+        let key_end = body.len() - part.items.bytes().len();
+        let spans = [
+            ((key_end - part.key.len()) as u32, key_end as u32),
+            (0, body.len() as u32),
+        ];
+        let (args, handler, command) = (Args::new(body, &spans), load::load, None);
+        self.work += body.len().min(self.context.limits.max_txn_len()) / BYTES_PER_WORK;
         self.start(
             Function {
                 handler,
                 command,
                 protocol,
             },
-            args.args(),
+            args,
         )
     }
 
@@ -156,9 +182,10 @@ impl Calls<'_> {
             Pending::Function(sliced) => self.advance(sliced),
             Pending::Walk(walk) => self.walk(walk),
             Pending::Steps(mut steps, args) => match self.run_steps(&mut steps, args.args())? {
-                None => self.postpone(Pending::Steps(steps, args)),
+                None if self.pending.is_none() => self.postpone(Pending::Steps(steps, args)),
                 reply => Ok(reply),
             },
+            Pending::Pieces(origin, pieces) => self.advance_pieces(origin, pieces),
         }
     }
 

@@ -100,12 +100,12 @@ impl<'a> Log<'a> {
         let mut units = Program::parse(program).map_or(&[][..], |program| program.units);
         let pairs = std::iter::from_fn(|| {
             take_string(&mut units)
-                .and_then(Parsed::new)
+                .map(Parsed::new)
                 .zip(UnitResult::take(&mut results))
         });
         for (unit, result) in pairs.take(applied) {
-            match (unit.kind, result) {
-                (program::Kind::Transaction, UnitResult::Transaction(body)) => {
+            match (unit, result) {
+                (Some(unit), UnitResult::Transaction(body)) if matches!(unit.kind, program::Kind::Transaction) => {
                     if let (Ok(txn), Ok(reply)) = (Txn::decode_spanning(unit.rest, limits), TxnReply::decode(body)) {
                         self.add_transaction(unit.database, txn, &reply);
                     }
@@ -282,6 +282,10 @@ impl Keyspace for Recorder<'_> {
 
     fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String> {
         self.edit(key).splice(key, kind, ranks, added)
+    }
+
+    fn stage(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.keys.stage(bytes)
     }
 
     fn write(&mut self, key: usize, offset: Option<u32>, bytes: &[u8]) -> Result<(), String> {

@@ -10,23 +10,32 @@
 //!          1 command      one item
 //!          2 block        u8 database of the watches, string of watches (key as a string, u64 version), items
 //!          3 load         its body, as in the native protocol
+//!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
+//!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
 //! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1
 //!          u8 1, u8 database: SELECT
 //!          u8 2, string: a reply that is known beforehand
+//!          u8 3, u8 shape with two i64, string: from format 8 on, a command as the body of a transaction with its steps
 //! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
 //!          [messages](crate::message). After them, if the next unit could not run:
 //!          2 (empty) it needs a full procedure, or 3 (u16 slot) it uses a key although the procedure has no slot,
-//!          or 5 (messages without payloads) it needs the counts of these channels
+//!          or 5 (messages without payloads) it needs the counts of these channels,
+//!          or 6 (u32 offset) it needs this piece, or 7 a piece of a reply, which is empty if that is gone
+//! reference  u8 '@', u64 name, u32 length. It also stands in the place of a long Redis reply.
 //! ```
 //! Sessions keep results, so their format is also a stored one.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use generation_proto::collection::Load;
+use generation_proto::collection::{Items, Load, LoadPiece};
 
+use super::parcels::{Piece, Reference};
 use crate::command::Command;
 use crate::parser::{Args, Span};
+use crate::plan::Shape;
+use crate::rope::{Insert, PIECE_BYTES, Rope, part_of};
 use crate::script::Script;
 use crate::value::{Protocol, Value};
 
@@ -43,6 +52,7 @@ const TRANSACTION: u8 = 0;
 const COMMAND: u8 = 1;
 const BLOCK: u8 = 2;
 const LOAD: u8 = 3;
+const PIECE: u8 = 4;
 
 const WANTS_EVENTS: u8 = 16;
 const NEEDS_COUNTS: u8 = 32;
@@ -51,6 +61,7 @@ const HAS_COUNTS: u8 = 64;
 const ITEM_COMMAND: u8 = 0;
 const ITEM_SELECT: u8 = 1;
 const ITEM_REPLY: u8 = 2;
+const ITEM_STEPS: u8 = 3;
 
 /// A key, and the version that `WATCH` saw.
 pub(crate) type Watch = (Vec<u8>, u64);
@@ -75,6 +86,18 @@ pub(crate) struct Unit {
     pub(crate) databases: u16,
     /// As [`Asks::counts`].
     pub(crate) counts: Vec<u8>,
+    /// `Some` if it travels as a parcel.
+    upload: Option<Box<Upload>>,
+}
+
+/// A unit on its way as a parcel.
+#[derive(Debug, Default)]
+struct Upload {
+    id: u64,
+    /// The offset of the next piece.
+    offset: usize,
+    /// The arguments that are still in their connection's input.
+    inserts: Vec<Insert>,
 }
 
 impl Unit {
@@ -88,6 +111,50 @@ impl Unit {
         let mut unit = Self::new(COMMAND, database, args.len_bytes() + 16);
         unit.add_command(command, args);
         unit
+    }
+
+    /// The unit of a command with long arguments. Those that lie in `input` are not copied.
+    #[cold]
+    pub(crate) fn of_long(database: u8, command: Command, args: Args<'_>, input: Option<&Bytes>) -> Self {
+        let (mut unit, mut inserts) = (Self::command(database), Vec::new());
+        put_command(&mut unit.bytes, args.len(), std::iter::empty());
+        for argument in args.iter() {
+            let long = input.filter(|_| argument.len() > PIECE_BYTES);
+            let Some(string) = long.and_then(|input| part_of(input, argument)) else {
+                put_string(&mut unit.bytes, argument);
+                continue;
+            };
+            unit.bytes.extend((argument.len() as u32).to_le_bytes());
+            inserts.push(Insert {
+                at: unit.bytes.len(),
+                string: Rc::new(string),
+                range: 0..argument.len(),
+            });
+        }
+        unit.databases |= command.target(args).map_or(0, |database| 1 << database);
+        unit.upload.get_or_insert_default().inserts = inserts;
+        unit
+    }
+
+    /// Has it travel as the parcel of this name.
+    pub(crate) fn make_parcel(&mut self, id: u64) {
+        self.upload.get_or_insert_default().id = id;
+    }
+
+    pub(crate) const fn is_parcel(&self) -> bool {
+        self.upload.is_some()
+    }
+
+    /// Chooses the piece that is sent next. Returns whether it comes after the last one.
+    pub(crate) fn seek(&mut self, offset: usize) -> bool {
+        let upload = self.upload.as_mut();
+        upload.is_some_and(|upload| std::mem::replace(&mut upload.offset, offset) < offset)
+    }
+
+    pub(crate) fn add_steps(&mut self, shape: Shape, body: &[u8]) {
+        self.bytes.push(ITEM_STEPS);
+        shape.encode(&mut self.bytes);
+        put_string(&mut self.bytes, body);
     }
 
     pub(crate) fn block(database: u8, watched_database: u8, watches: &[Watch]) -> Self {
@@ -136,8 +203,17 @@ impl Unit {
         end_string(&mut self.bytes, start);
     }
 
+    #[inline]
     pub(crate) fn len_bytes(&self) -> usize {
-        self.bytes.len()
+        self.rope().len_bytes()
+    }
+
+    #[inline]
+    fn rope(&self) -> Rope<'_> {
+        Rope {
+            bytes: &self.bytes,
+            inserts: self.upload.as_ref().map_or(&[], |upload| &upload.inserts),
+        }
     }
 
     pub(crate) fn parse(&self) -> Parsed<'_> {
@@ -152,6 +228,7 @@ impl Unit {
             scripts: Vec::new(),
             databases: 1 << database,
             counts: Vec::new(),
+            upload: None,
         }
     }
 }
@@ -174,6 +251,33 @@ pub fn program_of_load(database: u8, load: &Load<'_>) -> Bytes {
     out.freeze()
 }
 
+/// The program for a piece of a load's items. The first piece of its parcel begins with the rest of the load, so that no client chooses
+/// the unit.
+pub fn program_of_load_piece(database: u8, load: &Load<'_>, piece: LoadPiece<'_>) -> Bytes {
+    let (mut head, items) = (BytesMut::from(&[LOAD, database][..]), Items::default());
+    Load {
+        is_piece: false,
+        items,
+        ..*load
+    }
+    .encode(&mut head);
+    let (len, mut program) = (head.len() + piece.total_bytes as usize, ProgramWriter::default());
+    let (id, len_bytes) = (piece.id, len + 4);
+    let offset = if piece.offset == 0 {
+        0
+    } else {
+        4 + head.len() + piece.offset as usize
+    };
+    let start = program.begin_piece(Reference { id, len_bytes }, offset);
+    if offset == 0 {
+        program.units.extend((len as u32).to_le_bytes());
+        program.units.extend_from_slice(&head);
+    }
+    program.units.extend_from_slice(piece.bytes);
+    end_string(&mut program.units, start);
+    program.finish(Protocol::Resp2, Asks::default()).into()
+}
+
 /// Builds a program.
 #[derive(Debug, Default)]
 pub(crate) struct ProgramWriter {
@@ -194,7 +298,11 @@ impl ProgramWriter {
 
     /// Adds a unit and its short scripts. A *full* procedure has the long ones too, and names every database for them.
     pub(crate) fn add(&mut self, unit: &Unit, is_full: bool) {
-        put_string(&mut self.units, &unit.bytes);
+        match &unit.upload {
+            None => put_string(&mut self.units, &unit.bytes),
+            Some(upload) if self.add_piece(unit, upload) => {}
+            Some(_) => return,
+        }
         self.databases |= unit.databases;
         if is_full && !unit.scripts.is_empty() {
             self.databases = u16::MAX;
@@ -205,6 +313,35 @@ impl ProgramWriter {
                 self.scripts.push(Arc::clone(script));
             }
         }
+    }
+
+    /// Adds the next piece of a parcel. Returns whether it is the last.
+    #[cold]
+    fn add_piece(&mut self, unit: &Unit, upload: &Upload) -> bool {
+        let (len, offset) = (unit.len_bytes(), upload.offset);
+        let (id, len_bytes) = (upload.id, len + 4);
+        let start = self.begin_piece(Reference { id, len_bytes }, offset);
+        if offset == 0 {
+            self.units.extend((len as u32).to_le_bytes());
+        }
+        unit.rope()
+            .read(offset.saturating_sub(4)..offset + PIECE_BYTES - 4, &mut self.units);
+        end_string(&mut self.units, start);
+        offset + PIECE_BYTES >= len_bytes
+    }
+
+    /// Asks for a piece of a reply.
+    pub(crate) fn add_fetch(&mut self, parcel: Reference, offset: usize) {
+        let start = self.begin_piece(parcel, offset);
+        end_string(&mut self.units, start);
+    }
+
+    fn begin_piece(&mut self, parcel: Reference, offset: usize) -> usize {
+        let start = begin_string(&mut self.units);
+        self.units.extend([PIECE, 0]);
+        parcel.encode(&mut self.units);
+        self.units.extend((offset as u32).to_le_bytes());
+        start
     }
 
     /// The length of its units.
@@ -264,6 +401,13 @@ impl<'a> Program<'a> {
         })
     }
 
+    /// The piece that is its unit, if it has one.
+    #[inline]
+    pub(super) fn piece(&self) -> Option<Piece<'a>> {
+        self.units.get(4).filter(|kind| **kind == PIECE)?;
+        Piece::decode(self.units.get(6..)?)
+    }
+
     /// The source of a script, if it has come along.
     pub(super) fn source(&self, digest: &[u8]) -> Option<&'a [u8]> {
         let mut rest = self.sources;
@@ -281,6 +425,13 @@ pub fn is_retry(program: &[u8]) -> bool {
     Program::parse(program).is_some_and(|program| program.sources.starts_with(RETRY))
 }
 
+/// The length of the parcel that a program completes, or 0.
+pub fn parcel_bytes(program: &[u8]) -> usize {
+    let piece = Program::parse(program).and_then(|program| program.piece());
+    let last = piece.filter(|piece| piece.offset + piece.bytes.len() == piece.parcel.len_bytes);
+    last.map_or(0, |piece| piece.parcel.len_bytes)
+}
+
 /// A program with the mark of a [retry](is_retry). Leaders of format 6 pass over it.
 pub(crate) fn as_retry(mut program: &[u8]) -> Option<Vec<u8>> {
     let mut out = vec![*program.split_off_first()?];
@@ -291,10 +442,11 @@ pub(crate) fn as_retry(mut program: &[u8]) -> Option<Vec<u8>> {
 
 /// How many commands a procedure's program has. A script counts as one.
 pub fn commands_in(program: &[u8]) -> usize {
-    let (mut units, mut spans) = (
-        Program::parse(program).map_or(&[][..], |program| program.units),
-        Vec::new(),
-    );
+    let parsed = Program::parse(program);
+    if parsed.as_ref().is_some_and(|parsed| parsed.piece().is_some()) {
+        return usize::from(parcel_bytes(program) > 0);
+    }
+    let (mut units, mut spans) = (parsed.map_or(&[][..], |program| program.units), Vec::new());
     let mut commands = 0;
     while let Some(unit) = take_string(&mut units) {
         let block = Parsed::new(unit).filter(|unit| matches!(unit.kind, Kind::Block(_)));
@@ -362,6 +514,8 @@ pub(crate) enum Item<'a> {
     Command(Args<'a>),
     Select(u8),
     Reply(&'a [u8]),
+    /// With the body of a transaction.
+    Steps(Shape, &'a [u8]),
 }
 
 impl<'a> Item<'a> {
@@ -370,6 +524,10 @@ impl<'a> Item<'a> {
         match *rest.split_off_first()? {
             ITEM_SELECT => take_database(rest).map(Self::Select),
             ITEM_REPLY => take_string(rest).map(Self::Reply),
+            ITEM_STEPS => Some(Self::Steps(
+                Shape::decode(rest.split_off(..Shape::LEN)?)?,
+                take_string(rest)?,
+            )),
             ITEM_COMMAND => {
                 let whole = *rest;
                 spans.clear();
@@ -401,11 +559,15 @@ pub(crate) enum UnitResult<'a> {
     NeedsSlot(u16),
     /// It did not run, because a script needs the counts of the channels of these messages.
     NeedsCounts(&'a [u8]),
+    /// It did not run, because its parcel lacks the piece at this offset.
+    NeedsPiece(u32),
+    /// A piece of a reply, or nothing if that is gone.
+    Piece(&'a [u8]),
 }
 
 impl<'a> UnitResult<'a> {
     pub(super) fn encode(self, out: &mut Vec<u8>) {
-        let slot;
+        let (slot, offset);
         let (kind, bytes) = match self {
             Self::Transaction(body) => (0, body),
             Self::Reply(reply) => (1, reply),
@@ -417,6 +579,11 @@ impl<'a> UnitResult<'a> {
                 return end_string(out, start);
             }
             Self::NeedsCounts(channels) => (5, channels),
+            Self::NeedsPiece(number) => {
+                offset = number.to_le_bytes();
+                (6, &offset[..])
+            }
+            Self::Piece(bytes) => (7, bytes),
             Self::NeedsFullProcedure => (2, &[][..]),
             Self::NeedsSlot(number) => {
                 slot = number.to_le_bytes();
@@ -440,6 +607,8 @@ impl<'a> UnitResult<'a> {
                 messages: bytes,
             },
             5 => Self::NeedsCounts(bytes),
+            6 => Self::NeedsPiece(u32::from_le_bytes(bytes.try_into().ok()?)),
+            7 => Self::Piece(bytes),
             _ => return None,
         })
     }

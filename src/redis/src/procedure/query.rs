@@ -7,10 +7,10 @@
 //! It runs in one piece. One that turns out to be [long](is_long) says so, and its gateway sends it again as a procedure. Gateways of
 //! format 6 cannot do that. They leave out the last byte, and get more time.
 
-use generation_proto::Status;
 use generation_proto::collection::{Query, QueryReply};
 
 use super::program::{Item, Unit, put_command};
+use crate::collections::long::write_piece;
 use crate::collections::pace::{Keys, LONG, SLICE_WORK};
 use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
 use crate::command::{Command, Kind};
@@ -30,6 +30,19 @@ pub struct Answered {
     pub has_more: bool,
     /// What it has cost, in Lua instructions.
     pub work: usize,
+}
+
+/// Why a query has no reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unanswered {
+    /// Its key is absent.
+    Absent,
+    /// Its key holds a string.
+    String,
+    /// Its next item has so many bytes, which no reply holds.
+    Long(usize),
+    /// Its program cannot be read.
+    Malformed,
 }
 
 /// The program of a command that only reads.
@@ -54,26 +67,38 @@ pub(crate) fn unit_of(program: &[u8], database: u8) -> Unit {
     unit
 }
 
-/// Runs a query on its keys, and puts the body of its reply into `body`. The error is the status of a reply without one.
+/// Runs a query on its keys, and puts the body of its reply into `body`.
 pub fn answer(
     query: &Query<'_>,
     keys: &mut dyn Keyspace,
     setting: Setting,
     body: &mut Vec<u8>,
-) -> Result<Answered, Status> {
+) -> Result<Answered, Unanswered> {
     body.clear();
     body.resize(QueryReply::HEAD_LEN, 0);
+    if let Some(offset) = query.piece_offset() {
+        let next = write_piece(&Call::bare(keys, setting), query.resume.skip, offset as usize, body);
+        body[..QueryReply::HEAD_LEN].copy_from_slice(&next.ok_or(Unanswered::Absent)?.to_le_bytes());
+        // Its reader may go on with the items that follow.
+        return Ok(Answered {
+            has_more: true,
+            work: 0,
+        });
+    }
     let (next, is_retained, work) = if let Some(limit) = query.item_limit() {
         match keys.held(0) {
-            Held::Absent => return Err(Status::NotFound),
-            Held::String(_) => return Err(Status::WrongType),
+            Held::Absent => return Err(Unanswered::Absent),
+            Held::String(_) => return Err(Unanswered::String),
             Held::Collection(..) => {}
         }
         let call = Call::bare(keys, setting);
         let next = span::write_items(&call, (query.resume.skip, limit), body);
+        if let Some(len) = call.deferred_bytes() {
+            return Err(Unanswered::Long(len));
+        }
         (next, limit == u32::MAX, call.work.get())
     } else {
-        let (next, work) = command(query, keys, setting, body).ok_or(Status::Malformed)?;
+        let (next, work) = command(query, keys, setting, body).ok_or(Unanswered::Malformed)?;
         (next, true, work)
     };
     body[..QueryReply::HEAD_LEN].copy_from_slice(&next.unwrap_or(0).to_le_bytes());
@@ -111,7 +136,13 @@ fn command(
         Reply::Value(value) => value.encode(protocol, body),
     }
     let limit = setting.limits.max_txn_len();
-    if body.len() > limit && query.resume.skip == 0 {
+    if call.unless_deferred(Ok(())).is_err()
+        || (body.len() > limit && query.resume.skip == 0 && setting.has_long_values())
+    {
+        body.truncate(QueryReply::HEAD_LEN);
+        Value::from(LONG).encode(protocol, body);
+        next = None;
+    } else if body.len() > limit && query.resume.skip == 0 {
         body.truncate(QueryReply::HEAD_LEN);
         Value::from(Error::from(format!(
             "ERR the reply would be longer than {limit} bytes; ask for less"

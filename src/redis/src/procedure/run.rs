@@ -1,22 +1,28 @@
 //! Runs procedures in slices, so that a long one yields to the rest of its core.
 
+use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_proto::Limits;
 use generation_proto::placement::Routing;
 use siphasher::sip128::SipHasher13;
 
+use super::calls::pieces::Origin;
 use super::calls::{Calls, Halt, Pending, ScriptCalls};
+use super::parcels::{Parcels, Piece, Receipt};
 use super::program::{Item, Kind, Parsed, Program, UnitResult, Watches, take_string};
 use super::{Draft, stopped};
 use crate::collections::fiber::SpareStack;
 use crate::command::{self, Command, counted_keys};
+use crate::gateway::is_too_large;
+use crate::message::Message;
 use crate::parser::{Args, Span};
 use crate::plan::Context;
+use crate::rope::{Insert, Rope};
 use crate::script::{
     Clock, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
     ScriptCache, ScriptOwner,
@@ -35,8 +41,11 @@ const SLICE_WORK: usize = 200_000;
 /// The work of a block after which it is stopped, unless the runner is [unbounded](Runner::unbounded).
 const BLOCK_WORK: usize = 20_000_000;
 
-/// The longest reply of a unit, with its messages. It travels between nodes as one message.
+/// The longest reply of a unit with its messages, apart from long values. It can travel between nodes as one message.
 const MAX_REPLY_BYTES: usize = 32 << 20;
+
+/// What a piece of a parcel counts as, in Lua instructions.
+const PIECE_WORK: usize = 30_000;
 
 /// Bytes of results after which no further unit starts.
 const FULL_RESULT_BYTES: usize = 32 << 10;
@@ -56,6 +65,10 @@ pub struct Runner {
     spans: Vec<Span>,
     stack: SpareStack,
     is_bounded: bool,
+    parcels: Rc<RefCell<Parcels>>,
+    /// As in [`Context`].
+    max_long_len: usize,
+    budget_bytes: u64,
 }
 
 /// A procedure under way. Dropping it cancels it.
@@ -75,7 +88,16 @@ pub struct Run {
     has_paused: bool,
     work: usize,
     messages: Vec<u8>,
+    parcel: Option<Box<Delivered>>,
     _lane: Rc<()>,
+}
+
+/// A unit that has come as a parcel.
+struct Delivered {
+    unit: Bytes,
+    id: u64,
+    /// Where it is kept.
+    parcels: Rc<RefCell<Parcels>>,
 }
 
 /// A script between two slices.
@@ -95,6 +117,9 @@ struct Underway {
     /// The replies so far, and their number.
     replies: Vec<u8>,
     count: usize,
+    /// The stored strings that belong into them, and the bytes of those replies that have a long element.
+    inserts: Vec<Insert>,
+    long_bytes: usize,
     /// The procedure's work when it started.
     work: usize,
 }
@@ -126,7 +151,21 @@ impl Runner {
             spans: Vec::new(),
             stack: SpareStack::default(),
             is_bounded: true,
+            parcels: Rc::default(),
+            max_long_len: 0,
+            budget_bytes: u64::MAX,
         }
+    }
+
+    /// Sets [`Setting::max_long_len`](super::Setting::max_long_len) for later procedures.
+    pub const fn allow_long_values(&mut self, max_long_len: usize) {
+        self.max_long_len = max_long_len;
+    }
+
+    /// Drops the parcels that nobody has come for, and takes the memory budget of the node.
+    pub fn tick(&mut self, now: Instant, budget_bytes: u64) {
+        self.parcels.borrow_mut().expire(now);
+        self.budget_bytes = budget_bytes;
     }
 
     /// A runner that stops no unit for its work or its time. Its caller does that between slices.
@@ -168,6 +207,8 @@ impl Runner {
                 routing,
                 limits,
                 unix_ms,
+                max_long_len: self.max_long_len,
+                budget_bytes: self.budget_bytes,
             },
             left: None,
             unit: None,
@@ -178,6 +219,7 @@ impl Runner {
             has_paused: false,
             work: 0,
             messages: Vec::new(),
+            parcel: None,
             _lane: Rc::clone(&self.lanes),
         }
     }
@@ -185,9 +227,15 @@ impl Runner {
     /// Runs a procedure for one slice, on the same draft each time. Returns what it has done once it has ended.
     pub fn advance(&mut self, run: &mut Run, draft: &mut dyn Draft) -> Option<Finished> {
         let bytes = run.program.clone();
-        let Some(program) = Program::parse(&bytes) else {
+        let Some(mut program) = Program::parse(&bytes) else {
             return Some(Finished::default());
         };
+        let (parcel, mut source) = (program.piece().map(|piece| self.take_piece(piece, run, draft)), &bytes);
+        match &parcel {
+            None => {}
+            Some(Some(unit)) => (program.units, source) = (unit, unit),
+            Some(None) => return Some(std::mem::take(&mut run.finished)),
+        }
         let mut stack = std::mem::take(&mut self.stack);
         let mut slice = Slice {
             calls: Calls {
@@ -201,10 +249,13 @@ impl Runner {
                 work: 0,
                 messages: std::mem::take(&mut run.messages),
                 asks: program.asks,
+                source,
+                inserts: Vec::new(),
+                is_in_script: false,
             },
             runner: self,
             run,
-            bytes: &bytes,
+            bytes: source,
             program,
         };
         let has_ended = slice.units();
@@ -217,7 +268,43 @@ impl Runner {
             return None;
         }
         self.idle.extend(run.interpreter.take());
+        if run.finished.units > 0 {
+            run.drop_parcel();
+        }
         Some(std::mem::take(&mut run.finished))
+    }
+
+    /// Returns the unit that a piece completes. Otherwise the procedure has ended with the answer to the piece.
+    #[cold]
+    fn take_piece(&mut self, piece: Piece<'_>, run: &mut Run, draft: &mut dyn Draft) -> Option<Bytes> {
+        if let Some(parcel) = &run.parcel {
+            return Some(parcel.unit.clone());
+        }
+        let (now, results) = ((self.clock)(), &mut run.finished.results);
+        self.work = self.work.wrapping_add(PIECE_WORK);
+        if piece.bytes.is_empty() {
+            let bytes = self.parcels.borrow_mut().fetch(piece, now);
+            UnitResult::Piece(&bytes.unwrap_or_default()).encode(results);
+            return None;
+        }
+        let receipt = self.parcels.borrow_mut().receive(piece, now);
+        match receipt {
+            Ok(Receipt::Wants(offset)) => UnitResult::NeedsPiece(offset as u32).encode(results),
+            Ok(Receipt::Whole(unit)) => {
+                run.parcel = Some(Box::new(Delivered {
+                    unit: unit.clone(),
+                    id: piece.parcel.id,
+                    parcels: Rc::clone(&self.parcels),
+                }));
+                return Some(unit);
+            }
+            Err(error) => {
+                // An empty unit always fits.
+                let _ = draft.keep();
+                run.finished = run.cut(Some(&error.0));
+            }
+        }
+        None
     }
 
     /// Fresh bits that no script can derive from those of another.
@@ -253,8 +340,17 @@ impl Run {
             Value::Error(error.to_owned().into()).encode(Protocol::Resp2, &mut reply);
             UnitResult::Reply(&reply).encode(&mut finished.results);
             finished.units += 1;
+            self.drop_parcel();
         }
         finished
+    }
+
+    /// Frees the parcel of a unit that will not run again.
+    #[inline]
+    fn drop_parcel(&mut self) {
+        if let Some(parcel) = self.parcel.take() {
+            parcel.parcels.borrow_mut().remove(parcel.id);
+        }
     }
 }
 
@@ -286,6 +382,7 @@ impl<'a> Slice<'a> {
             self.calls.draft.discard();
             self.calls.messages.clear();
             self.calls.pending = None;
+            self.calls.inserts.clear();
             if self.calls.draft.is_put_off() {
                 return true;
             }
@@ -327,6 +424,8 @@ impl<'a> Slice<'a> {
         let is_block = match parsed.kind {
             Kind::Transaction => {
                 let body = self.calls.transaction(parsed.rest)?.to_vec();
+                // Its gateway may send it again in another form, which later units must not overtake.
+                self.run.has_paused |= self.run.context.has_long_values() && is_too_large(&body);
                 return self.end(UnitResult::Transaction(&body), body.len());
             }
             Kind::Load => {
@@ -356,6 +455,8 @@ impl<'a> Slice<'a> {
             is_block,
             replies: std::mem::take(&mut self.runner.replies),
             count: 0,
+            inserts: Vec::new(),
+            long_bytes: 0,
             work: self.work(),
         }
     }
@@ -374,6 +475,7 @@ impl<'a> Slice<'a> {
     fn items(&mut self, mut unit: Underway) -> Result<bool, Halt> {
         while self.run.script.is_some() || self.calls.pending.is_some() || !unit.items.is_empty() {
             self.calls.database = unit.database;
+            let before = unit.replies.len();
             let has_ended = match self.run.script.take() {
                 Some(paused) => {
                     self.calls.database = paused.database;
@@ -387,7 +489,10 @@ impl<'a> Slice<'a> {
                 }
                 None => self.item(&mut unit)?,
             };
-            if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES {
+            if unit.replies.len() - before > self.calls.context.limits.max_value_len || !self.calls.inserts.is_empty() {
+                self.note_long_reply(&mut unit, before)?;
+            }
+            if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES + unit.long_bytes {
                 return Err(stopped(&format_args!("its reply exceeded {MAX_REPLY_BYTES} bytes")).into());
             }
             if !has_ended {
@@ -401,6 +506,10 @@ impl<'a> Slice<'a> {
             put_length(&mut unit.replies, b'*', unit.count);
             let head_len = unit.replies.len() - len;
             unit.replies.rotate_right(head_len);
+            unit.inserts.iter_mut().for_each(|insert| insert.at += head_len);
+        }
+        if unit.long_bytes > 0 || !unit.inserts.is_empty() {
+            self.post(&mut unit)?;
         }
         let (reply, messages) = (&unit.replies[..], &std::mem::take(&mut self.calls.messages)[..]);
         let result = match messages {
@@ -415,11 +524,61 @@ impl<'a> Slice<'a> {
         ended
     }
 
+    /// Takes note of the long values in the reply that starts at this position.
+    #[cold]
+    fn note_long_reply(&mut self, unit: &mut Underway, start: usize) -> Result<(), Halt> {
+        let most = self.calls.context.max_long_len;
+        if self.calls.context.has_long_values() && unit.replies.len() - start > self.calls.context.limits.max_value_len
+        {
+            unit.long_bytes = most.min(unit.long_bytes + unit.replies.len() - start);
+        }
+        let inserts = self.calls.inserts.drain(..);
+        unit.inserts.extend(inserts.map(|insert| Insert {
+            at: start + insert.at,
+            ..insert
+        }));
+        let limit = 2 * most + MAX_REPLY_BYTES;
+        if unit.rope().len_bytes() > limit {
+            return Err(stopped(&format_args!("its reply exceeded {limit} bytes")).into());
+        }
+        Ok(())
+    }
+
+    /// Makes a parcel of a unit's reply and puts a reference in its place, unless it is short. The counts of a unit's messages are
+    /// written into its reply, which therefore has to be whole.
+    #[cold]
+    fn post(&mut self, unit: &mut Underway) -> Result<(), Halt> {
+        let (len, mut reply) = (unit.rope().len_bytes(), Vec::new());
+        let publishes = Message::decode_all(&self.calls.messages).next().is_some();
+        if publishes && len + self.calls.messages.len() > MAX_REPLY_BYTES {
+            return Err(stopped(&format_args!(
+                "it publishes, and its reply exceeded {MAX_REPLY_BYTES} bytes"
+            ))
+            .into());
+        }
+        if publishes && !unit.inserts.is_empty() && unit.is_block {
+            return Err(stopped(&"a block that publishes cannot return a long string: use a separate command").into());
+        }
+        if publishes || len <= self.calls.context.limits.max_value_len {
+            unit.rope().read(0..len, &mut reply);
+        } else {
+            let (id, now) = (self.runner.draw_seed() as u64, (self.runner.clock)());
+            let contents = (std::mem::take(&mut unit.replies), std::mem::take(&mut unit.inserts));
+            let posted = self.runner.parcels.borrow_mut().post(id, contents, now);
+            posted.map_err(Halt::Failed)?.encode(&mut reply);
+        }
+        unit.replies = reply;
+        Ok(())
+    }
+
     /// Starts a unit's next item. Returns whether that has ended.
     fn item(&mut self, unit: &mut Underway) -> Result<bool, Halt> {
         let (mut rest, mut spans) = (&self.bytes[unit.items.clone()], std::mem::take(&mut self.runner.spans));
         let value = match Item::take(&mut rest, &mut spans).ok_or_else(Halt::malformed)? {
             Item::Reply(reply) => Some(Value::Encoded(reply.into())),
+            Item::Steps(shape, body) => self
+                .calls
+                .in_pieces(Origin::Steps(shape, body.to_vec()), self.program.protocol)?,
             Item::Select(database) => {
                 unit.database = database;
                 Some(Value::OK)
@@ -486,6 +645,7 @@ impl<'a> Slice<'a> {
             let idle = runner.idle.pop();
             idle.unwrap_or_else(|| Interpreter::new(Rc::clone(&runner.clock)).bounded(runner.is_bounded))
         });
+        self.calls.is_in_script = true;
         let mut calls = ScriptCalls {
             pause_at: self.calls.work + SLICE_WORK,
             calls: &mut self.calls,
@@ -495,6 +655,7 @@ impl<'a> Slice<'a> {
         let before = interpreter.instructions();
         let progress = go(interpreter, &mut calls);
         let halt = calls.halt;
+        self.calls.is_in_script = false;
         self.calls.work += interpreter.instructions().wrapping_sub(before);
         match (progress, halt) {
             (_, Some(halt)) => Err(halt),
@@ -533,6 +694,13 @@ impl<'a> Slice<'a> {
 }
 
 impl Underway {
+    fn rope(&self) -> Rope<'_> {
+        Rope {
+            bytes: &self.replies,
+            inserts: &self.inserts,
+        }
+    }
+
     /// Takes an item's reply, and returns whether there was one.
     fn add(&mut self, value: Option<Value<'_>>, protocol: Protocol) -> bool {
         let Some(value) = value else { return false };

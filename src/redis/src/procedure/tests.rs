@@ -187,6 +187,8 @@ impl Bench {
         let read = Query::new(command.keys(args.args()), &program, &mut buffer);
         let keys: Vec<_> = read.keys().map(|key| (0, key, Access::Read)).collect();
         let setting = Setting {
+            max_long_len: 0,
+            budget_bytes: u64::MAX,
             database: 0,
             unix_ms: 1_000,
             limits: Limits::default(),

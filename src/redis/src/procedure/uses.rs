@@ -86,7 +86,7 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
                         base.database = database;
                         None
                     }
-                    Item::Reply(_) => None,
+                    Item::Reply(_) | Item::Steps(..) => None,
                 };
                 let Some((command, args)) = found else { continue };
                 let spec = command.spec();
@@ -112,7 +112,7 @@ pub fn command_of_query(program: &[u8]) -> Option<&'static str> {
     let (mut rest, mut spans) = (program.get(1..).filter(|_| program[0] != 0)?, Vec::new());
     match Item::take(&mut rest, &mut spans)? {
         Item::Command(args) => Some(Command::of(args).ok()?.spec().name),
-        Item::Select(_) | Item::Reply(_) => None,
+        Item::Select(_) | Item::Reply(_) | Item::Steps(..) => None,
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use generation_client::CollectionItem;
-use generation_engine::MAX_VALUE_BYTES;
+use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_rdb::{HEADER_LEN, Loss, Problem, Reader, Shape, is_dump};
 use indicatif::HumanCount;
 
@@ -22,8 +22,8 @@ use crate::kv::progress::Progress;
 use crate::kv::records::{Collected, Expiry};
 use crate::{Exit, Failure};
 
-/// The longest string or packed node that is read. A node can hold several of the longest values.
-const MAX_STRING_BYTES: usize = 4 * MAX_VALUE_BYTES;
+/// The longest string or packed node that is read. A node can hold the longest value among others.
+const MAX_STRING_BYTES: usize = MAX_LONG_VALUE_LEN + (1 << 20);
 
 /// Most databases with keys that a dump may have.
 const MAX_DATABASES: usize = 1 << 16;
@@ -339,7 +339,7 @@ impl Dump {
             let too_long = reader.value(&mut |name, value| {
                 match &mut items {
                     Some(items) => spooled = items.push(CollectionItem::new(arena.keep(name), arena.keep(value))),
-                    None if value.len() > MAX_VALUE_BYTES => longest = value.len() as u64,
+                    None if value.len() > MAX_LONG_VALUE_LEN => longest = value.len() as u64,
                     None => string = arena.keep(value),
                 }
                 spooled.is_ok()

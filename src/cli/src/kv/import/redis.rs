@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use generation_client::CollectionKind;
-use generation_engine::MAX_VALUE_BYTES;
+use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use redis::{FromRedisValue as _, RedisError, Value};
 
 use self::collections::Fetched;
@@ -131,7 +131,7 @@ impl Reader<'_> {
         let mut chunk = Chunk::new(database);
         for (key, len) in keys.into_iter().zip(lengths) {
             match len {
-                Ok(len) if len > MAX_VALUE_BYTES => chunk.refuse_long(&key, len as u64),
+                Ok(len) if len > MAX_LONG_VALUE_LEN => chunk.refuse_long(&key, len as u64),
                 Ok(len) => {
                     bytes += key.len() + len;
                     strings.push(key);

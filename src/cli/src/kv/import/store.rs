@@ -7,7 +7,7 @@ use std::cell::{Cell, OnceCell};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, stream};
-use generation_backup::Staging;
+use generation_backup::{Staging, put_long, takes_long_values};
 use generation_client::{Client, Error, Item, Rejected};
 use generation_proto::{Operation, RequestOptions};
 use tokio::sync::Mutex;
@@ -129,11 +129,7 @@ impl<'a> Store<'a> {
 
     /// Writes a collection, which appears whole or not at all.
     async fn load(&self, database: u8, entry: &Entry, collection: &Collected, timeout: Duration) -> Outcome {
-        let expires_at_ms = match entry.expiry.or(self.args.ttl.map(|ttl| Expiry::After(millis(ttl)))) {
-            Some(Expiry::After(ttl_ms)) => Some(self.read_clock().await?.saturating_add(ttl_ms)),
-            Some(Expiry::At(at_ms)) => Some(at_ms),
-            None => None,
-        };
+        let expires_at_ms = self.expires_at_ms(entry).await?;
         let unreadable = |failure: crate::Failure| Error::from(Rejected::InvalidArgument(failure.message));
         let mut parts = collection.parts().map(|items| items.map_err(unreadable));
         if collection.is_one_part() {
@@ -182,8 +178,13 @@ impl<'a> Store<'a> {
         Ok(self.now_ms())
     }
 
-    async fn put(&self, database: u8, strings: impl Iterator<Item = &Entry>, timeout: Duration) -> Vec<Outcome> {
-        let items = strings.map(|entry| Item {
+    async fn put(
+        &self,
+        database: u8,
+        strings: impl Iterator<Item = &Entry> + Clone,
+        timeout: Duration,
+    ) -> Vec<Outcome> {
+        let items = strings.clone().map(|entry| Item {
             key: &entry.key[..],
             value: &entry.value[..],
             ttl: match entry.expiry {
@@ -198,7 +199,42 @@ impl<'a> Store<'a> {
         } else {
             request
         };
-        request.await.into_iter().map(|result| result.map(drop)).collect()
+        let mut outcomes: Vec<Outcome> = request.await.into_iter().map(|result| result.map(drop)).collect();
+        for (entry, outcome) in strings.zip(&mut outcomes) {
+            if matches!(outcome, Err(Error::Rejected(Rejected::ValueTooLarge { .. }))) {
+                *outcome = self
+                    .put_long(database, entry, timeout)
+                    .await
+                    .unwrap_or_else(|| outcome.clone());
+            }
+        }
+        outcomes
+    }
+
+    /// Writes a string that no request holds, unless the cluster has a limit.
+    async fn put_long(&self, database: u8, entry: &Entry, timeout: Duration) -> Option<Outcome> {
+        let (_alone, client) = (self.loading.lock().await, self.ordered.in_database(database));
+        let put = async {
+            if !takes_long_values(&client, &entry.key).await? {
+                return Ok(None);
+            }
+            let lifetime = (self.expires_at_ms(entry).await?, self.args.if_absent);
+            put_long(&client, (&entry.key, &entry.value), lifetime, timeout)
+                .await
+                .map(Some)
+        };
+        put.await.transpose()
+    }
+
+    /// When an entry expires, by the cluster's clock.
+    async fn expires_at_ms(&self, entry: &Entry) -> Result<Option<u64>, Error> {
+        Ok(
+            match entry.expiry.or(self.args.ttl.map(|ttl| Expiry::After(millis(ttl)))) {
+                Some(Expiry::After(ttl_ms)) => Some(self.read_clock().await?.saturating_add(ttl_ms)),
+                Some(Expiry::At(at_ms)) => Some(at_ms),
+                None => None,
+            },
+        )
     }
 
     fn now_ms(&self) -> u64 {

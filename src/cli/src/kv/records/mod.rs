@@ -23,8 +23,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Bytes, BytesMut};
 use encoding_rs::Encoding;
-use generation_engine::MAX_VALUE_BYTES;
 use generation_proto::limits::MAX_KEY_LEN;
+use generation_proto::limits::MAX_LONG_VALUE_LEN;
 
 pub(crate) use self::collection::Collected;
 use self::csv::CsvReader;
@@ -34,8 +34,9 @@ pub(crate) use self::expiry::Expiry;
 use self::ndjson::NdjsonReader;
 use super::output::escape;
 
-/// Longest record read, in bytes: the largest key and value with every byte written as a six-byte escape.
-const MAX_RECORD_LEN: usize = 6 * (MAX_KEY_LEN + MAX_VALUE_BYTES) + 4096;
+/// Longest record read, in bytes: the largest value in base64, and the largest key with every byte written as a six-byte escape. Tests
+/// fill it, and get by with less.
+const MAX_RECORD_LEN: usize = 6 * MAX_KEY_LEN + MAX_LONG_VALUE_LEN / if cfg!(test) { 24 } else { 3 } * 4 + 4096;
 /// Most bytes of the input that a message quotes.
 const EXCERPT_LEN: usize = 60;
 
@@ -155,7 +156,7 @@ impl Batch {
         if key_len == 0 {
             return Err(format!("the key is empty; keys must be 1 to {MAX_KEY_LEN} bytes"));
         }
-        for (name, len, limit) in [("key", key_len, MAX_KEY_LEN), ("value", value_len, MAX_VALUE_BYTES)] {
+        for (name, len, limit) in [("key", key_len, MAX_KEY_LEN), ("value", value_len, MAX_LONG_VALUE_LEN)] {
             if len > limit {
                 return Err(format!("the {name} has {len} bytes, more than the limit of {limit}"));
             }

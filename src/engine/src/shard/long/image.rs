@@ -4,7 +4,7 @@
 //! first chunk   u16 slot, u16 databases, u64 first version, u8 1 while it is being aborted; then records, as in the other chunks
 //! record        u8 1 if it begins a part, u64 the version that the part gave the key, and what the key held, as an entry of
 //!               `crate::snapshot_file::payload`: with version 0 if it was absent, and in several records if it was a large collection
-//!               or a very long string
+//!               or a very long string. From format 8 on, a part may begin with u8 2, u32 length and the bytes that it has staged.
 //! ```
 
 use std::sync::Arc;
@@ -19,10 +19,14 @@ use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::shard::undo::{Old, Stamp};
 use crate::shard::{Shard, valid_key};
+use crate::snapshot::fragments::Fragments;
 use crate::snapshot::record::{decode_entry, encode_entry};
 use crate::snapshot::{Part, SnapshotEntry};
 use crate::store::Lifetime;
 use crate::version::Version;
+
+/// The first byte of a record with staged bytes.
+const STAGED: u8 = 2;
 
 /// What an image has yet to write.
 #[derive(Debug)]
@@ -45,6 +49,7 @@ pub struct LongLoader {
     parts: Vec<Saved>,
     partial: Option<Collection>,
     string: StringLoader,
+    fragments: Fragments,
 }
 
 impl Shard {
@@ -81,6 +86,17 @@ impl LongImage {
             if out.len() >= enough {
                 return Progress::More;
             }
+            let is_first = place == 0 && rank == 0;
+            if is_first && !part.staged.is_empty() {
+                out.push(STAGED);
+                out.extend((part.staged.len() as u32).to_le_bytes());
+                out.extend_from_slice(&part.staged);
+                if part.versions.is_empty() {
+                    self.next = (number + 1, 0, 0);
+                    continue;
+                }
+            }
+            let begins_part = is_first && part.staged.is_empty();
             let earlier = part.undo.get(place);
             let mut entry = SnapshotEntry {
                 database: earlier.database,
@@ -100,17 +116,9 @@ impl LongImage {
             if let Old::Whole(Form::Packed | Form::Tree, tree) = earlier.old {
                 let elements = Elements::of_stored(earlier.bytes, tree.as_deref());
                 run.clear();
-                let end = elements.copy_from(rank, max_bytes, &mut run);
-                let (kind, is_first, is_last) = (elements.kind(), rank == 0, end == elements.size().count);
-                (entry.value, entry.part) = (
-                    &run,
-                    Some(Part {
-                        kind,
-                        is_first,
-                        is_last,
-                    }),
-                );
-                if !is_last {
+                let (part, end) = Part::of_collection(elements, rank, max_bytes, &mut run);
+                (entry.value, entry.part) = (&run, Some(part));
+                if !part.is_last {
                     self.next = (number, place, end);
                 }
             } else if let Old::Paged { pages, .. } = earlier.old {
@@ -121,7 +129,7 @@ impl LongImage {
                     self.next = (number, place, end as u64);
                 }
             }
-            out.push((place == 0 && rank == 0).into());
+            out.push(begins_part.into());
             out.extend(part.versions[place].get().to_le_bytes());
             encode_entry(&entry, out);
         }
@@ -145,8 +153,14 @@ impl LongLoader {
             });
         }
         while reader.remaining() > 0 {
-            if reader.u8()? == 1 {
-                self.parts.push(Saved::default());
+            match reader.u8()? {
+                STAGED => {
+                    let len = reader.u32()?;
+                    self.parts.push(Saved::staging(reader.take(len as usize)?));
+                    continue;
+                }
+                1 => self.parts.push(Saved::default()),
+                _ => {}
             }
             let written = reader.version()?;
             let entry = reader.with(|rest| {
@@ -154,7 +168,9 @@ impl LongLoader {
                 *rest = after;
                 Some(entry)
             })?;
-            self.add(written, &entry)?;
+            if !self.fragments.absorb(&entry) {
+                self.add(written, &entry)?;
+            }
         }
         Some(())
     }
@@ -188,9 +204,10 @@ impl LongLoader {
                 bytes.extend_from_slice(entry.value);
             }
             Some(part) => {
-                element::count(entry.value).filter(|_| (1..=LAST_KIND).contains(&part.kind))?;
+                let run = self.fragments.complete(entry.value);
+                element::count(&run).filter(|_| (1..=LAST_KIND).contains(&part.kind))?;
                 let mut collection = self.partial.take().unwrap_or_else(|| Collection::new(part.kind));
-                collection.append(entry.value, &mut Scrap::default());
+                collection.append(&run, &mut Scrap::default());
                 if !part.is_last {
                     self.partial = Some(collection);
                     return Some(());

@@ -6,7 +6,7 @@ use super::{Source, Unit, UnitLimit};
 use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
 use crate::atomic::{Answer, Bounds, Step, StepContext, StepOutcome, StepResult, Txn};
-use crate::collection::element::{Element, MAX_ELEMENT_BYTES};
+use crate::collection::element::{Element, MAX_ELEMENT_BYTES, MAX_WHOLE_BYTES};
 use crate::collection::pages::{Pages, Text, put_patch};
 use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit};
 use crate::config::MAX_VALUE_BYTES;
@@ -163,10 +163,9 @@ impl Unit {
         ranks: &Range<u64>,
         added: &[Element<'_>],
     ) -> Result<(), UnitLimit> {
-        if added
-            .iter()
-            .any(|(name, value)| name.len() + value.len() > MAX_ELEMENT_BYTES)
-        {
+        let staged_bytes = std::mem::take(&mut self.staged_bytes);
+        let most_bytes = MAX_WHOLE_BYTES.max(staged_bytes.min(MAX_ELEMENT_BYTES));
+        if added.iter().any(|(name, value)| name.len() + value.len() > most_bytes) {
             return Err(UnitLimit::Element);
         }
         if !matches!(key.contents, Contents::Edited(_)) {
@@ -179,7 +178,7 @@ impl Unit {
         let ranks = ranks.start.min(count)..ranks.end.min(count);
         let edits = &mut self.touched[edited.place].edits;
         let (before, run_at) = (edits.len(), put_edit(edits, &ranks, added));
-        self.len_bytes += edits.len() - before;
+        self.len_bytes += edits.len() - before - staged_bytes;
         let undo = &mut shard.ahead.undo;
         let removed = if ranks.end - ranks.start > COPIED_ELEMENTS {
             undo.push_collection(name, &edited.collection, edited.stamp);
@@ -195,6 +194,10 @@ impl Unit {
             shard.store.scrap(),
             removed,
         );
+        if staged_bytes > 0 {
+            *edits = edits[..edits.len() - staged_bytes].to_vec();
+            self.touched[edited.place].staged_bytes = staged_bytes;
+        }
         if edited.collection.elements().size().count == 0 {
             self.close(shard, key);
         }

@@ -126,6 +126,7 @@ impl Unit {
     /// If the shard has another long unit.
     pub fn keep_part(&mut self, shard: &mut Shard, scope: Scope, part: &crate::atomic::Effects<'_>) {
         if let Some((saved, _)) = &mut self.saved {
+            saved.staged = part.reply.unwrap_or_default().to_vec();
             shard.add_part(std::mem::take(saved));
         } else {
             // Until now nothing was saved of the keys that it has written.
@@ -289,6 +290,7 @@ impl Touched {
                 size: crate::collection::Size::of_stored(view.stored()),
                 added_cost,
                 edits: &self.edits,
+                staged_bytes: self.staged_bytes as u64,
             }),
         };
         NewEntry {

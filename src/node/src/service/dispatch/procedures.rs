@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_env::types::origin::Origin;
-use generation_proto::collection::Load;
+use generation_proto::collection::{Load, LoadPiece};
 use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
-use generation_redis::procedure::program_of_load;
+use generation_redis::procedure::{program_of_load, program_of_load_piece};
 
 use super::{Admitted, Dispatcher};
 use crate::service::access::Caller;
+use crate::service::atomic::Lengths;
 use crate::service::clients::Frontend;
 use crate::service::inbox::{Incoming, Source};
 use crate::service::procedures::Queued;
@@ -73,6 +74,20 @@ impl Dispatcher<'_, '_> {
     /// Queues the procedure that writes a part of a collection. Admission has checked its key.
     pub(super) fn load(&mut self, admitted: &Admitted<'_>, shard: u16, load: &Load<'_>) {
         let (origin, options) = (admitted.origin, &admitted.request.options);
+        let program = match load.is_piece.then(|| LoadPiece::decode(load.items)) {
+            None => program_of_load(options.database, load),
+            Some(None) => return self.reject(origin, Status::Malformed, "the piece of a load cannot be read"),
+            // A stream's entry has a length before each of its fields and values.
+            Some(Some(piece)) if piece.total_bytes as usize > self.max_long_len + self.max_long_len / 512 => {
+                let limit = self.max_long_len.max(self.limits.max_value_len);
+                let message = format!(
+                    "the value has {} bytes, more than the limit of {limit}",
+                    piece.total_bytes
+                );
+                return self.reject(origin, Status::ValueTooLarge, &message);
+            }
+            Some(Some(piece)) => program_of_load_piece(options.database, load, piece),
+        };
         let session = options
             .session
             .map(|session| self.numbered(origin, session, options.idempotency));
@@ -82,7 +97,7 @@ impl Dispatcher<'_, '_> {
                 origin,
                 slot: Some(self.router.routing().placement.slot_of(options.database, load.key)),
                 databases: 1 << options.database,
-                program: program_of_load(options.database, load),
+                program,
                 account: account.unwrap_or_else(|| self.clients.accounts.of("")),
                 caller: None,
                 session: session.flatten(),
@@ -92,6 +107,13 @@ impl Dispatcher<'_, '_> {
                 is_load: true,
             };
             self.procedures.submit(Some(shard), queued, self.replies);
+        }
+    }
+
+    pub(super) const fn lengths(&self) -> Lengths {
+        Lengths {
+            limits: self.limits,
+            max_long_len: self.max_long_len,
         }
     }
 

@@ -52,7 +52,7 @@ impl Executor<'_> {
         let mut meta = self.replies.meta(Status::Ok);
         meta.shard = shard;
         meta.index = state.applied_index();
-        let time = self.time;
+        let (time, longest) = (self.time, self.lengths().in_reply());
         let (replies, late, deferred, reads) = (
             &mut *self.replies,
             &mut self.scratch.expired,
@@ -69,6 +69,9 @@ impl Executor<'_> {
             };
             if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
                 return late.push((place, version));
+            }
+            if value.len() > longest {
+                return replies.too_long(shard, reader.origin, value.len());
             }
             if entry.is_some_and(|entry| entry.is_collection) {
                 return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
@@ -174,6 +177,7 @@ impl Executor<'_> {
         let coarse_bits = if kind == PageKind::Scan { Cursor::COARSE_BITS } else { 0 };
         // A page may exceed its byte budget by its last entry, and must still fit a frame.
         let most = self.limits.max_frame_len() - FRAME_OVERHEAD / 2;
+        let longest = self.lengths().in_reply();
         let page = &mut self.scratch.page;
         page.clear();
         page.resize(Page::LEN, 0);
@@ -191,9 +195,11 @@ impl Executor<'_> {
                     late = true;
                     return;
                 }
-                let code = [entry.kind()];
+                let (code, long) = ([entry.kind()], PageEntry::long_value(entry.value.len() as u32));
+                let is_long = kind == PageKind::Entries && entry.value.len() > longest;
                 let value = match kind {
                     _ if entry.is_collection => Text::Flat(&code),
+                    _ if is_long => Text::Flat(&long),
                     PageKind::Entries if resume.is_none() => entry.value,
                     _ => Text::EMPTY,
                 };
@@ -209,7 +215,7 @@ impl Executor<'_> {
                     && page.len() + trailer.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
                 if resume.is_some() || is_full {
                     resume.get_or_insert_with(|| Cursor::from(state.hash(key)));
-                } else if entry.is_collection && kind == PageKind::Entries {
+                } else if is_long || (entry.is_collection && kind == PageKind::Entries) {
                     found.encode(&mut trailer);
                 } else {
                     found.encode(page);

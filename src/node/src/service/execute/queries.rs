@@ -3,6 +3,7 @@
 use generation_engine::{Shard, Version, Victim};
 use generation_proto::collection::Query;
 use generation_proto::{Limits, ReplyOptions, Status};
+use generation_redis::procedure::Unanswered;
 
 use super::Executor;
 use super::lookups::Freshness;
@@ -50,7 +51,7 @@ impl Executor<'_> {
             return None;
         };
         let (version, expires_at_ms) = first.stamp(state).unwrap_or_default();
-        let mut keys = Keys::new(state, &mut opened, self.limits, self.time);
+        let mut keys = Keys::new(state, &mut opened, self.lengths(), self.time);
         let setting = keys.setting(self.time.now_ms ^ self.stats.reads.rotate_left(41));
         let mut reply = std::mem::take(&mut self.scratch.query);
         match generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply) {
@@ -75,11 +76,12 @@ impl Executor<'_> {
                     _ => {}
                 }
             }
-            Err(status) => {
-                let message = match status {
-                    Status::NotFound => "the key is absent",
-                    Status::WrongType => "the key holds a string, and not a collection",
-                    _ => "the query's program cannot be read",
+            Err(Unanswered::Long(len)) => self.replies.too_long(shard, reader.origin, len),
+            Err(reason) => {
+                let (status, message) = match reason {
+                    Unanswered::Absent => (Status::NotFound, "the key is absent"),
+                    Unanswered::String => (Status::WrongType, "the key holds a string, and not a collection"),
+                    _ => (Status::Malformed, "the query's program cannot be read"),
                 };
                 self.replies.fail(shard, reader.origin, status, message);
             }

@@ -43,7 +43,7 @@ impl Executor<'_> {
         body: &[u8],
     ) -> Option<Victim> {
         let program = Program::parse(body).expect("invariant: the body of a valid request is well formed");
-        let (txn, now_ms) = (atomic::txn(program, &self.limits, self.time), self.time.now_ms);
+        let (txn, now_ms) = (atomic::txn(program, self.lengths(), self.time), self.time.now_ms);
         let first = txn.program.keys().next();
         if first.is_some_and(|key| !self.may_read((shard, state), reader, key)) || !self.has_room_for(reader) {
             return None;

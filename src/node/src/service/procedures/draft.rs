@@ -1,20 +1,24 @@
 //! A shard as one procedure may use it: checks the caller's rights to each key, and ends the procedure's units.
 
+use std::ops::Range;
+use std::rc::Rc;
+
 use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Admission, Claim, Cursor, DATABASES, Misfit, Need, Shard, Unit};
+use generation_engine::{Admission, Claim, Cursor, DATABASES, Held, Misfit, Need, Pages, Shard, Unit};
 use generation_env::types::stats::NodeStats;
 use generation_env::types::time::ShardTime;
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
 use generation_redis::procedure::{
-    Access as KeyAccess, Draft, Keyspace, Listing, is_requeued, is_results_key, is_workers_key, out_of_memory, stopped,
+    Access as KeyAccess, Draft, Keyspace, Listing, LongString, is_requeued, is_results_key, is_workers_key,
+    out_of_memory, stopped,
 };
 
 use super::Queued;
 use crate::cluster::databases::KnownDatabases;
 use crate::service::access::{Access, Caller, UNKNOWN_ADDRESS};
-use crate::service::atomic;
+use crate::service::atomic::{self, Lengths};
 use crate::service::keyspace::Keys;
 use crate::service::refusals::MISPLACED;
 use crate::shard::entry::Entry;
@@ -127,7 +131,7 @@ pub(super) struct ProcedureDraft<'a, 'e> {
     pub(super) procedure: &'a Queued,
     pub(super) work: &'a mut Work,
     pub(super) time: ShardTime,
-    pub(super) limits: Limits,
+    pub(super) lengths: Lengths,
     /// The answer to the last transaction.
     pub(super) answer: Option<Answer>,
     /// The value that the last step has returned.
@@ -162,6 +166,19 @@ impl ProcedureDraft<'_, '_> {
     }
 }
 
+/// A stored string in a reply.
+struct SharedString(Pages);
+
+impl LongString for SharedString {
+    fn len_bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    fn read(&self, range: Range<usize>, out: &mut Vec<u8>) {
+        self.0.text().read(range, out);
+    }
+}
+
 /// Whether a loan or evictions could make room for a unit that has been executed.
 fn may_fit(shard: &Shard, need: &Need) -> bool {
     let is_over_quota = |number: u8| need.by_database[usize::from(number)] > 0 && shard.exceeds_fixed_quota(number);
@@ -181,7 +198,7 @@ fn claim_of((key, edits): (&[u8], &[u8])) -> Claim {
 
 impl Draft for ProcedureDraft<'_, '_> {
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
-        let logged = atomic::txn(txn.as_body(), &self.limits, self.time);
+        let logged = atomic::txn(txn.as_body(), self.lengths, self.time);
         let (unit, shard) = self.admit((database, txn.key()), |caller| caller.check(database, txn))?;
         let answer = unit.execute(shard, database, &logged);
         Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
@@ -193,7 +210,11 @@ impl Draft for ProcedureDraft<'_, '_> {
         step: &Step<'_>,
         limits: &Limits,
     ) -> Result<Result<StepResult<'_>, Outcome>, String> {
-        let (context, mut returned) = (atomic::step_context(database, limits, self.time), None);
+        let lengths = Lengths {
+            limits: *limits,
+            ..self.lengths
+        };
+        let (context, mut returned) = (atomic::step_context(database, lengths, self.time), None);
         let (unit, shard) = self.admit((database, step.key), |caller| caller.check_step(database, step))?;
         let result = unit.step(shard, context, step, |value| {
             returned = value.map(<[u8]>::to_vec);
@@ -203,12 +224,32 @@ impl Draft for ProcedureDraft<'_, '_> {
         Ok(result.map(|result| StepResult { value, ..result }))
     }
 
+    fn continue_step(&mut self, database: u8, step: &Step<'_>) -> Result<StepResult<'static>, String> {
+        let context = atomic::step_context(database, self.lengths, self.time);
+        let (unit, shard) = self.admit((database, step.key), |_| Ok(()))?;
+        let result = unit
+            .step(shard, context, step, |_| ())
+            .map_err(|limit| stopped(&limit))?;
+        result.map_err(|reason| stopped(&reason.message()))
+    }
+
+    fn share(&mut self, database: u8, key: &[u8]) -> Result<Option<Rc<dyn LongString>>, String> {
+        let (unit, shard) = self.admit((database, key), |caller| {
+            caller.check_key(database, key, KeyAccess::Read)
+        })?;
+        let opened = unit.open(shard, (database, key), false);
+        Ok(match opened.held(shard) {
+            Held::String(string) => Some(Rc::new(SharedString(string.to_pages()))),
+            Held::Absent | Held::Collection(_) => None,
+        })
+    }
+
     fn with_keys(
         &mut self,
         keys: &[(u8, &[u8], KeyAccess)],
         run: &mut dyn FnMut(&mut dyn Keyspace),
     ) -> Result<(), String> {
-        let (limits, time) = (self.limits, self.time);
+        let (limits, time) = (self.lengths, self.time);
         if let [(database, key, access)] = *keys {
             let (unit, shard) = self.admit((database, key), |caller| caller.check_key(database, key, access))?;
             let mut opened = unit.open(shard, (database, key), access == KeyAccess::Read);
@@ -287,7 +328,11 @@ impl Draft for ProcedureDraft<'_, '_> {
         if !self.terms.has_long_units {
             // No leader of format 6 logs a larger unit, so its replicas are not given one.
             let is_within = work.effects.changes() + work.unit.unlogged().0 <= MAX_EFFECTS;
-            let most_bytes = if is_within { self.limits.max_txn_len() } else { 0 };
+            let most_bytes = if is_within {
+                self.lengths.limits.max_txn_len()
+            } else {
+                0
+            };
             max_bytes = max_bytes.min(most_bytes);
         }
         let max_bytes = if work.unit.has_written() { max_bytes } else { usize::MAX };

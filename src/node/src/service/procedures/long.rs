@@ -19,7 +19,7 @@ use generation_engine::Misfit;
 use generation_engine::atomic::{Effects, Scope, Stage};
 use generation_engine::machine::Reply;
 use generation_env::types::config::NodeLimits;
-use generation_redis::procedure::{Finished, Runner, out_of_memory, stopped};
+use generation_redis::procedure::{Finished, Runner, out_of_memory, parcel_bytes, stopped};
 
 use super::appetite::Appetite;
 use super::draft::Fate;
@@ -86,9 +86,15 @@ pub(super) struct Long {
     unchecked: Option<bool>,
 }
 
+/// The running time that a procedure gets beyond its limit for a parcel of this length, which allows for 20 MB/s.
+pub(in crate::service) const fn time_for(parcel_bytes: usize) -> Duration {
+    Duration::from_nanos(50 * parcel_bytes as u64)
+}
+
 /// The error for a procedure that has exceeded its time, if it has.
 pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<String> {
-    let (limit, now) = (tools.executor.node_limits.script_time, tools.executor.moment.now);
+    let limit = tools.executor.node_limits.script_time + time_for(parcel_bytes(&running.procedure.program));
+    let now = tools.executor.moment.now;
     // Its work bounds it under a clock that stands still.
     let spent = Some(running.spent).filter(|spent| !spent.is_zero());
     let spent = spent.unwrap_or_else(|| Runner::time_of(running.run.work()));
@@ -173,8 +179,11 @@ impl Long {
                 Stage::First(scope)
             };
             unit.encode_part(entry.shard(), &mut work.effects);
-            let part = work.effects.finish(stage, entry.shard().current_index() - 1, None);
-            let fits = work.effects.len_bytes() <= tools.terms.room_bytes(entry);
+            let staged = unit.staging().map(<[u8]>::to_vec);
+            let part = work
+                .effects
+                .finish(stage, entry.shard().current_index() - 1, staged.as_deref());
+            let fits = work.effects.len_bytes() + staged.as_ref().map_or(0, Vec::len) <= tools.terms.room_bytes(entry);
             if !fits || entry.log(&of_procedure(part, None)).is_err() {
                 let error = tools
                     .terms

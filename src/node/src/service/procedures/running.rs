@@ -92,7 +92,7 @@ impl Running {
             procedure: &self.procedure,
             work: &mut self.work,
             time: self.time,
-            limits: executor.limits,
+            lengths: executor.lengths(),
             answer: None,
             value: None,
             access: tools.access,

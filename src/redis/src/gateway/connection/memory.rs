@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use super::{Connection, Phase};
+use crate::gateway::intake::Intake;
 use crate::gateway::pressure::{LONG_COMMAND_BYTES, PATIENCE};
 use crate::gateway::shared::Shared;
 
@@ -18,9 +19,12 @@ impl Connection {
         }
     }
 
-    /// Whether a long command has begun to arrive.
+    /// Whether a long command has begun to arrive. One that needs the [turn](Intake) has been admitted as a whole, or waits anyway.
     pub(in crate::gateway) fn is_uploading(&self) -> bool {
-        self.phase == Phase::Open && self.is_starved && self.input.size() >= LONG_COMMAND_BYTES
+        self.phase == Phase::Open
+            && self.intake == Intake::Ordinary
+            && self.is_starved
+            && self.input.size() >= LONG_COMMAND_BYTES
     }
 
     /// Whether its client has neither taken its replies nor continued its command for a while.

@@ -6,9 +6,11 @@ use super::{Connection, MAX_RESENDS, Phase};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::calls::{Ending, Owner, Target};
 use crate::gateway::clients::Interruption;
-use crate::gateway::parts::Parts;
-use crate::gateway::pipeline::State;
+use crate::gateway::parts::{Parts, Source};
+use crate::gateway::pipeline::{NO_SLOT, State};
+use crate::gateway::queries;
 use crate::gateway::shared::Shared;
+use crate::procedure::query::is_long;
 use crate::value::{Error, Value};
 
 const LOST: Error =
@@ -19,7 +21,12 @@ impl Connection {
     #[cold]
     pub(super) fn begin_parts(&mut self, seq: u64, query: Frame, reply: &Reply<'_>, shared: &mut Shared) {
         if seq == self.pipeline.seqs().start {
-            self.take_part((seq, Box::new(Parts::new(query))), reply, Ending::Executed, shared);
+            self.take_part(
+                (seq, Box::new(Parts::new(Source::Query(query)))),
+                reply,
+                Ending::Executed,
+                shared,
+            );
         } else {
             self.repeat(seq, query.into(), false, shared);
         }
@@ -35,33 +42,54 @@ impl Connection {
         let Some(entry) = self.pipeline.get_mut(seq) else {
             return;
         };
-        if ending == Ending::Executed && parts.add(reply) {
+        let has_met_long =
+            ending == Ending::Executed && matches!(parts.source, Source::Query(_)) && is_long(reply.body);
+        if ending == Ending::Executed && !has_met_long && parts.add(reply) {
             let next = entry.next;
             entry.state = State::Parts(parts);
             self.note_read_before(next, reply);
             return self.advance_parts(seq, shared);
         }
         entry.resends += 1;
-        match ending {
+        match (ending, parts.source) {
             _ if parts.has_begun => entry.state = State::Lost,
-            Ending::Executed if entry.resends <= MAX_RESENDS => self.repeat(seq, parts.query.into(), true, shared),
-            Ending::Executed => self.fail(seq, Ending::Refused(LOST), shared),
-            _ => self.fail(seq, ending, shared),
+            (_, Source::Parcel(_, true)) => self.fail(seq, Ending::InDoubt, shared),
+            (_, Source::Query(query)) if has_met_long => {
+                queries::make_procedure(&mut self.pipeline, seq, &query.into(), shared);
+                self.start(seq, shared);
+            }
+            (Ending::Executed, Source::Query(query)) if entry.resends <= MAX_RESENDS => {
+                self.repeat(seq, query.into(), true, shared);
+            }
+            (Ending::Executed, _) | (_, Source::Parcel(..)) => self.fail(seq, Ending::Refused(LOST), shared),
+            (ending, _) => self.fail(seq, ending, shared),
         }
     }
 
     /// Moves a part to the output if that is empty, and asks for the next.
     pub(super) fn advance_parts(&mut self, seq: u64, shared: &mut Shared) {
-        let has_room = self.pipeline.output.is_empty();
+        let (has_room, is_gathering) = (self.pipeline.output.is_empty(), self.pipeline.is_gathering);
         let Some(entry) = self.pipeline.get_mut(seq) else {
             return;
         };
         let State::Parts(parts) = &mut entry.state else { return };
-        let part = has_room.then(|| parts.take(shared.pressure.output_bytes)).flatten();
-        if let Some(frame) = parts.request(shared) {
+        // A reply that is a part of another does not go to the output.
+        let (part, max_bytes) = if is_gathering && matches!(parts.source, Source::Parcel(..)) {
+            self.intake.take_turn(self.client.id, shared);
+            (parts.take_whole(), usize::MAX)
+        } else {
+            let max_bytes = parts.window_bytes(shared.pressure.output_bytes);
+            (has_room.then(|| parts.take(max_bytes)).flatten(), max_bytes)
+        };
+        if let Some(frame) = parts.request(entry.slot, max_bytes, shared) {
+            let target = if entry.slot == NO_SLOT {
+                Target::Node
+            } else {
+                Target::Slot(entry.slot)
+            };
             self.pending += 1;
             let (owner, times) = ((self.client.id, Owner::Part(seq)), (shared.now, shared.deadline));
-            shared.calls.start(owner, Target::Slot(entry.slot), frame.into(), times);
+            shared.calls.start(owner, target, frame.into(), times);
         }
         match part {
             Some((last, true)) => self.finish(seq, &Value::Encoded(last.into()), shared),

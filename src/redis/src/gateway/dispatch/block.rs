@@ -89,13 +89,15 @@ impl<'a> Part<'a> {
 
 /// The commands between `MULTI` and `EXEC`.
 #[derive(Debug, Default)]
-pub(super) struct Block {
+pub(in crate::gateway) struct Block {
     commands: Vec<Stored>,
     /// The other commands, each run with the number of those that come before it.
     bulks: Vec<(usize, Bulk)>,
     /// It has selected a database.
     has_selected: bool,
     bytes: usize,
+    /// The bytes that it may have beyond the limit, for its longest value.
+    long_bytes: usize,
     /// A command was refused, so `EXEC` will be.
     is_spoiled: bool,
     /// The positions of its `INFO` commands, and their replies so far. `EXEC` gets those first.
@@ -120,6 +122,11 @@ impl Block {
     /// Takes the reply to its next `INFO`.
     pub(super) fn add_figures(&mut self, reply: Value<'static>) {
         self.figures.push(reply);
+    }
+
+    /// Makes room for a long value. A block has room for one.
+    pub(super) fn allow(&mut self, len_bytes: usize) {
+        self.long_bytes = self.long_bytes.max(len_bytes);
     }
 
     pub(super) fn spoil(&mut self) {
@@ -160,7 +167,7 @@ impl Block {
             self.commands.push(Stored { command, args });
             self.has_selected |= command == Command::Select;
         }
-        if self.bytes > max_bytes {
+        if self.bytes > max_bytes + self.long_bytes {
             self.spoil();
             return Err(format!(
                 "ERR a transaction may have {max_bytes} bytes: split it, or raise `redis.max_request`"
@@ -283,7 +290,7 @@ impl Dispatcher<'_> {
             (count + 1, reads || step.returns_value)
         });
         if self.shared.is_upgraded && !reads {
-            return unit.len_bytes() > MAX_PROCEDURE_BYTES;
+            return unit.len_bytes() > MAX_PROCEDURE_BYTES && !self.shared.context.has_long_values();
         }
         count > MAX_ATOMIC_STEPS || unit.len_bytes() + count * STEP_BYTES > self.shared.context.limits.max_txn_len()
     }
@@ -339,7 +346,10 @@ impl Dispatcher<'_> {
         let may_fail = self.shared.leaders == Leaders::RunTransactions
             || self.exceeds_procedure(&unit, steps())
             || (is_sharded && is_in_one_database && steps().any(|step| step.returns_value));
-        if may_gather && may_fail && self.shared.config.cross_slot {
+        let cx = self.shared.context;
+        let is_long =
+            |part: &Part<'_>| matches!(part, Part::Command(stored, ..) if cx.has_long_argument(stored.args.args()));
+        if may_gather && may_fail && !parts.iter().any(is_long) && self.shared.config.cross_slot {
             return gather(self, parts);
         }
         self.procedure(unit, slot)

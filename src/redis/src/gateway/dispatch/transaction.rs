@@ -22,7 +22,7 @@ impl Transaction {
     }
 
     /// The commands since `MULTI`.
-    pub(super) const fn block(&self) -> Option<&Block> {
+    pub(in crate::gateway) const fn block(&self) -> Option<&Block> {
         self.block.as_ref()
     }
 
@@ -41,7 +41,7 @@ impl Transaction {
     }
 
     /// Makes `EXEC` refuse the block, if there is one.
-    pub(super) fn spoil(&mut self) {
+    pub(in crate::gateway) fn spoil(&mut self) {
         self.block.iter_mut().for_each(Block::spoil);
     }
 

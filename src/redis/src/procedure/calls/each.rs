@@ -2,7 +2,9 @@
 
 use generation_proto::txn::{Outcome, Test};
 
+use super::pieces::Origin;
 use super::{Calls, Halt, Pending, Started};
+use crate::command::Command;
 use crate::parser::Args;
 use crate::plan::{Each, Shape, error_of};
 use crate::rows::Rows;
@@ -35,7 +37,7 @@ impl Calls<'_> {
             values: Rows::new(protocol, self.context.limits),
         };
         match self.run_steps(&mut steps, args)? {
-            None => self.postpone(Pending::Steps(steps, args.owned())),
+            None if self.pending.is_none() => self.postpone(Pending::Steps(steps, args.owned())),
             reply => Ok(reply),
         }
     }
@@ -60,13 +62,20 @@ impl Calls<'_> {
             let step = each.step(args, steps.executed);
             steps.executed += 1;
             self.check_slot(step.key)?;
-            let (outcome, added) = self.step(step, |result| {
+            let stepped = self.step(step, |result| {
                 let value = result.value.map_or(Value::Nil, |value| Value::Bulk(value.into()));
                 (
                     result.outcome,
                     (each.shape == Shape::Values).then(|| steps.values.push(&value)),
                 )
-            })?;
+            });
+            let (outcome, added) = match stepped {
+                // Only `MGET` returns values, and it can start again.
+                Err(halt) if each.shape == Shape::Values && self.is_long(&halt) => {
+                    return self.in_pieces(Origin::Command(Command::Mget, args.owned()), steps.values.protocol());
+                }
+                stepped => stepped?,
+            };
             self.work += added.transpose().map_err(Halt::Failed)?.unwrap_or(0);
             steps.done += usize::from(outcome == Outcome::Done);
             if outcome.is_error() && !(outcome == Outcome::WrongType && each.shape == Shape::Values) {

@@ -79,7 +79,7 @@ impl Function {
     fn run(self, call: &mut Call<'_>) -> Ended {
         let result = (self.handler)(call).and_then(|reply| reply.into_value(call));
         Ended {
-            result,
+            result: call.unless_deferred(result),
             has_edited: call.has_edited,
             work: call.work.get(),
             noted: std::mem::take(&mut call.noted),
@@ -127,8 +127,11 @@ impl Calls<'_> {
                 }
             }
         }
-        let events = self.asks.wants_events.then(|| (Edits::default(), args.owned()));
-        let (args, keys) = (args.owned(), window(keys, 0));
+        let events = self
+            .asks
+            .wants_events
+            .then(|| (Edits::default(), args.kept_in(self.source)));
+        let (args, keys) = (args.kept_in(self.source), window(keys, 0));
         let fiber = Fiber::new(self.stack, move |lease, budget| {
             let (args, keys) = (args.args(), function.keys(args.args(), setting.database));
             let mut call = Call::new(

@@ -134,6 +134,8 @@ pub(super) fn load(key: &'static [u8], element: &[u8]) -> Operation<'static> {
         offset: 0,
         expires_at_ms: 0,
         if_absent: false,
+        is_piece: false,
+        is_string: false,
         items: Items::new(items.leak()).unwrap(),
     })
 }

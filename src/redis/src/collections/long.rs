@@ -1,0 +1,147 @@
+//! Strings and elements that are too long for one log entry. A function writes them on a fiber, a piece in each slice, and a
+//! native client reads them in pieces.
+
+use std::ops::Range;
+
+use generation_proto::collection::Kind;
+
+use super::pace::{Keys, LONG, SLICE_WORK};
+use super::{Call, Element, Held, span};
+use crate::procedure::calls::pieces::check_budget;
+use crate::rope::{PADDING_BYTES, PIECE_BYTES};
+use crate::value::Error;
+
+impl Call<'_> {
+    /// Whether a value of this length is left for a second run on a fiber. The reply of this run is then void, and it edits nothing.
+    #[inline]
+    pub(super) fn defers(&self, len: usize) -> bool {
+        let defers = len > self.setting.limits.max_value_len + PIECE_BYTES / 16
+            && self.setting.has_long_values()
+            && matches!(self.keys, Keys::Whole(_))
+            && !self.has_edited;
+        if defers {
+            self.deferred_bytes.set(len);
+        }
+        defers
+    }
+
+    pub(crate) fn deferred_bytes(&self) -> Option<usize> {
+        Some(self.deferred_bytes.get()).filter(|len| *len > 0)
+    }
+
+    /// The result, or [`LONG`] if a value has been [deferred](Self::defers).
+    #[inline]
+    pub(crate) fn unless_deferred<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        if self.deferred_bytes.get() == 0 {
+            result
+        } else {
+            Err(LONG)
+        }
+    }
+
+    #[cold]
+    pub(super) fn check_long_len(&self, len: usize) -> Result<(), Error> {
+        if len > self.setting.max_long_len {
+            return Err(Error::too_long(self.setting.longest_value()));
+        }
+        check_budget(len, self.setting.budget_bytes)
+    }
+
+    /// Whether it can write in pieces. The error is [`LONG`] if it can once it has started again on a fiber.
+    pub(super) const fn in_pieces(&self) -> Result<bool, Error> {
+        match self.keys {
+            _ if !self.setting.has_long_values() => Ok(false),
+            Keys::Lent(..) => Ok(true),
+            Keys::Whole(_) if self.has_edited => Ok(false),
+            Keys::Whole(_) => Err(LONG),
+        }
+    }
+
+    /// [`Call::splice`] with an edit for each element. The bytes of a long one are logged before its edit.
+    #[cold]
+    pub(super) fn splice_long(
+        &mut self,
+        (key, kind): (usize, Kind),
+        mut ranks: Range<u64>,
+        added: &[Element<'_>],
+    ) -> Result<(), Error> {
+        for &(name, value) in added {
+            let is_long = name.len() + value.len() > PIECE_BYTES;
+            let pieces = name.chunks(PIECE_BYTES).chain(value.chunks(PIECE_BYTES));
+            for piece in pieces.take_while(|_| is_long) {
+                self.edit(|keys| keys.stage(piece))?;
+                self.end_slice()?;
+            }
+            let (place, next) = (self.place(key), ranks.start + 1);
+            self.edit(|keys| keys.splice(place, kind, ranks, &[(name, value)]))?;
+            ranks = next..next;
+            if is_long {
+                self.end_slice()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the first key a string of any length.
+    pub(super) fn put_string(&mut self, string: &[u8]) -> Result<(), Error> {
+        if string.len() <= self.setting.limits.max_value_len || !self.in_pieces()? {
+            return self.edit(|keys| keys.write(0, None, string));
+        }
+        for (piece, offset) in string.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
+            self.edit(|keys| keys.write(0, Some(offset).filter(|offset| *offset > 0), piece))?;
+            self.end_slice()?;
+        }
+        Ok(())
+    }
+
+    /// Pads the first key's string of `len` bytes with zeros, until one write can reach `end`.
+    #[inline]
+    pub(super) fn approach(&mut self, mut len: usize, end: usize) -> Result<(), Error> {
+        if end <= len + self.setting.limits.max_value_len || !self.in_pieces()? {
+            return Ok(());
+        }
+        while len + PADDING_BYTES < end {
+            len += PADDING_BYTES;
+            self.edit(|keys| keys.write(0, Some(len as u32 - 1), &[0]))?;
+            self.end_slice()?;
+        }
+        Ok(())
+    }
+
+    /// Pauses until what has been written is logged.
+    fn end_slice(&mut self) -> Result<(), Error> {
+        self.spend(self.budget.max(SLICE_WORK));
+        self.pace()
+    }
+}
+
+/// Appends the piece from `offset` on of the first key's string, or of the page with only its item of this rank. Returns the next offset
+/// or 0, unless there is no such thing.
+pub(crate) fn write_piece(call: &Call<'_>, rank: u64, offset: usize, out: &mut Vec<u8>) -> Option<u64> {
+    let (end, mut len) = (offset + PIECE_BYTES, 0);
+    let add = |bytes: &[u8]| {
+        let clamp = |at: usize| at.saturating_sub(len).min(bytes.len());
+        out.extend_from_slice(&bytes[clamp(offset)..clamp(end)]);
+        len += bytes.len();
+    };
+    match call.held(0) {
+        Held::Absent => return None,
+        Held::String(whole) => {
+            out.extend_from_slice(&call.read(0, offset.min(whole)..end.min(whole)));
+            len = whole;
+        }
+        Held::Collection(kind, count) => {
+            let mut head = Vec::new();
+            span::begin_page(call, kind, count, &mut head).filter(|total| rank < *total)?;
+            let (name, value) = call.element(0, rank);
+            let (name, value) = kind.item(name, value)?;
+            head.extend(
+                [name.len(), value.len()]
+                    .map(|len| (len as u32).to_le_bytes())
+                    .as_flattened(),
+            );
+            [&head, name, &value].into_iter().for_each(add);
+        }
+    }
+    Some(if end < len { end as u64 } else { 0 })
+}

@@ -1,0 +1,108 @@
+//! A connection's long commands and replies: their intake, and the entries that they become.
+
+use generation_proto::Reply;
+use generation_proto::submission::Submission;
+
+use super::Connection;
+use crate::command::Command;
+use crate::gateway::intake::{Intake, OTHER_COPIES, STRING_COPIES};
+use crate::gateway::long::unit_of;
+use crate::gateway::parts::{Parts, Source};
+use crate::gateway::pipeline::{Class, State};
+use crate::gateway::shared::Shared;
+use crate::procedure::parcels::Reference;
+use crate::value::Value;
+
+impl Connection {
+    /// Decides about the unfinished command, of which `input` has arrived. If it is refused, it is skipped from its start.
+    #[cold]
+    pub(super) fn admit_long(&mut self, input: &[u8], shared: &mut Shared) {
+        let len_bytes = self.parser.awaited();
+        // What has been admitted is not checked again, until it has grown by half.
+        if len_bytes <= self.admitted_bytes {
+            return;
+        }
+        let command = self.parser.name(input).and_then(Command::find);
+        let is_string = command.is_some_and(|command| command.spec().handler.is_none())
+            && self.client.transaction.block().is_none();
+        let needed_bytes = if is_string { STRING_COPIES } else { OTHER_COPIES } * len_bytes - input.len();
+        match self.intake.admit(self.client.id, (len_bytes, needed_bytes), shared) {
+            Ok(()) if matches!(self.intake, Intake::Waiting(_)) => {}
+            Ok(()) if len_bytes > shared.config.max_request_bytes => self.admitted_bytes = len_bytes + len_bytes / 2,
+            Ok(()) => self.admitted_bytes = shared.config.max_request_bytes.min(len_bytes + len_bytes / 2),
+            Err(error) => {
+                self.client.transaction.spoil();
+                self.skipped = Some(Box::new((self.parser.abandon(), error)));
+                self.is_starved = false;
+            }
+        }
+    }
+
+    /// Skips what `input` has of a command that was refused, and answers that at its end. Returns the number of those bytes.
+    #[cold]
+    pub(super) fn skip(&mut self, input: &[u8], shared: &Shared) -> usize {
+        let Some(mut skipped) = self.skipped.take() else {
+            return 0;
+        };
+        let outcome = skipped.0.skip(input);
+        if let Ok((used, false)) = outcome {
+            (self.skipped, self.is_starved, self.received_at) = (Some(skipped), true, shared.now);
+            return used;
+        }
+        self.admitted_bytes = 0;
+        self.pipeline.push_reply(&skipped.1.into());
+        outcome.map_or_else(
+            |_| {
+                self.halt();
+                input.len()
+            },
+            |(used, _)| used,
+        )
+    }
+
+    /// Gives up the turn once the connection is back within the ordinary limits.
+    #[cold]
+    pub(super) fn review_turn(&mut self, shared: &mut Shared) {
+        let limit = shared.config.max_request_bytes;
+        let is_receiving = self.parser.awaited() > limit && !self.input.is_empty();
+        let first = self.pipeline.get(self.pipeline.seqs().start);
+        let is_fetching = first.is_some_and(|entry| matches!(entry.state, State::Parts(_)));
+        if !is_receiving && !is_fetching && self.buffered() <= limit / 2 {
+            (self.intake, shared.long_turn) = (Intake::Ordinary, None);
+        }
+    }
+
+    /// Sends an entry again as a procedure, after its request has met a long value. A read waits until it is the first entry, so that
+    /// its reply is fetched at once. Returns the request if no procedure does the same.
+    #[cold]
+    pub(super) fn repeat_as_procedure(
+        &mut self,
+        seq: u64,
+        request: Submission,
+        shared: &mut Shared,
+    ) -> Option<Submission> {
+        let entry = self.pipeline.get(seq)?;
+        if entry.class != Class::Write && seq != self.pipeline.seqs().start {
+            self.repeat(seq, request, false, shared);
+            return None;
+        }
+        let Some(unit) = unit_of(entry, &request, (shared.context, self.pipeline.protocol)) else {
+            return Some(request);
+        };
+        self.pipeline.make_procedure(seq, unit);
+        self.start(seq, shared);
+        None
+    }
+
+    /// Answers an entry with the reply of its unit, or begins to fetch that.
+    #[inline]
+    pub(super) fn finish_unit(&mut self, seq: u64, bytes: &[u8], reply: &Reply<'_>, shared: &mut Shared) {
+        match Reference::decode(bytes).zip(self.pipeline.get_mut(seq)) {
+            None => self.finish(seq, &Value::Encoded(bytes.into()), shared),
+            Some((parcel, entry)) => {
+                let source = Source::Parcel(parcel, reply.meta.version != 0);
+                entry.state = State::Parts(Box::new(Parts::new(source)));
+            }
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Decides whether a connection may receive a long command, as soon as its length is known.
+//!
+//! One connection of a core at a time has the *turn*: it may hold more than a core's connections share. Others wait for it without being
+//! read from. A command that is refused is skipped, so that its client gets the error and keeps its connection.
+
+use std::time::Instant;
+
+use super::calls::ConnectionId;
+use super::shared::Shared;
+use crate::procedure::out_of_memory;
+use crate::procedure::parcels::crowded;
+use crate::value::Error;
+
+/// The copies of a long string that its node may hold at once: in the input, in the leader's parcel, and in the store.
+pub(super) const STRING_COPIES: usize = 3;
+
+/// Those of any other long argument. An element is also staged, and is in its edit. A block has a copy of its own.
+pub(super) const OTHER_COPIES: usize = 6;
+
+/// What a connection does about a long command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Intake {
+    #[default]
+    Ordinary,
+    /// It has waited for the turn since then.
+    Waiting(Instant),
+    HasTurn,
+}
+
+impl Intake {
+    /// Decides about a command of at least `len_bytes`, which needs `needed_bytes` of memory beyond what it holds.
+    #[cold]
+    pub(super) fn admit(
+        &mut self,
+        id: ConnectionId,
+        (len_bytes, needed_bytes): (usize, usize),
+        shared: &mut Shared,
+    ) -> Result<(), Error> {
+        let since = match std::mem::take(self) {
+            Self::Waiting(since) => since,
+            Self::Ordinary | Self::HasTurn => shared.now,
+        };
+        if len_bytes > shared.config.max_request_bytes {
+            self.take_turn(id, shared);
+        }
+        if shared.long_turn == Some(id) {
+            *self = Self::HasTurn;
+        } else if len_bytes > shared.config.max_request_bytes {
+            if since + shared.config.io_timeout <= shared.now {
+                return Err(crowded(len_bytes));
+            }
+            *self = Self::Waiting(since);
+            return Ok(());
+        }
+        check_memory(len_bytes, needed_bytes, shared)
+    }
+
+    /// Takes the turn if it is free.
+    pub(super) fn take_turn(&mut self, id: ConnectionId, shared: &mut Shared) {
+        if *shared.long_turn.get_or_insert(id) == id {
+            *self = Self::HasTurn;
+        }
+    }
+}
+
+/// Refuses a command of `len_bytes` that needs more memory than the node has free.
+fn check_memory(len_bytes: usize, needed_bytes: usize, shared: &Shared) -> Result<(), Error> {
+    let free_bytes = shared.pressure.node_free_bytes;
+    if needed_bytes <= free_bytes {
+        return Ok(());
+    }
+    let reason = format!(
+        "a command of {len_bytes} bytes needs {needed_bytes} bytes of memory, and the node has {free_bytes} free: raise `memory.limit`"
+    );
+    Err(out_of_memory(&reason).into())
+}
