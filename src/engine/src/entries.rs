@@ -9,6 +9,8 @@ use crate::cpu;
 use crate::entry::{self, Cell, Form, Header};
 use crate::hash::KeyHasher;
 use crate::index;
+use crate::progress::Progress;
+use crate::repack::Repack;
 use crate::version::Version;
 
 /// What is held under a reference, beside the key.
@@ -97,6 +99,10 @@ pub(crate) struct Entries {
     trees: Vec<Option<Tree>>,
     tree_bytes: u64,
     pub(crate) scrap: Scrap,
+    /// An extent or a tree has changed since this was last taken.
+    pub(crate) has_freed: bool,
+    /// The extent that the round has reached, and the rank within its tree or its pages.
+    round: (usize, u64),
 }
 
 impl Entries {
@@ -111,6 +117,8 @@ impl Entries {
             trees: Vec::new(),
             tree_bytes: 0,
             scrap: Scrap::default(),
+            has_freed: false,
+            round: (0, 0),
         }
     }
 
@@ -203,6 +211,7 @@ impl Entries {
     pub(crate) fn take_tree(&mut self, entry: Ref) -> Option<Tree> {
         let number = self.tree_number(entry)?;
         let tree = self.trees.get_mut(number)?.take()?;
+        self.has_freed = true;
         self.tree_bytes -= Size::of_tree(&tree).cost(0);
         Some(tree)
     }
@@ -345,6 +354,7 @@ impl Entries {
         let Some(held) = number.and_then(|number| self.extents[number].as_mut()?.pages.as_deref_mut()) else {
             return false;
         };
+        self.has_freed = true;
         self.extent_bytes = self.extent_bytes - held.len() as u64 + pages.len() as u64;
         std::mem::replace(held, pages.clone()).discard(Some(pages), &mut self.scrap);
         true
@@ -420,6 +430,33 @@ impl Entries {
             pages.discard(None, &mut self.scrap);
         }
         self.vacant_extents.push(number);
+        self.has_freed = true;
+    }
+
+    /// Goes on with a [round](crate::repack).
+    pub(crate) fn repack(&mut self, step: &mut Repack) -> Progress {
+        if self.vacant_extents.len() == self.extents.len() {
+            (self.extents, self.vacant_extents, self.trees) = Default::default();
+        }
+        while let Some(extent) = self.extents.get_mut(self.round.0) {
+            if step.is_spent() {
+                return Progress::More;
+            }
+            let (number, from) = self.round;
+            let tree = self.trees.get_mut(number).and_then(Option::as_mut);
+            let mut rest = tree.and_then(|tree| tree.repack(from, step));
+            step.spend();
+            if let Some(Extent { bytes, pages }) = extent {
+                step.offer(bytes);
+                if let Some(pages) = pages {
+                    step.offer(pages);
+                    rest = pages.repack(from, step);
+                }
+            }
+            self.round = rest.map_or((number + 1, 0), |rank| (number, rank));
+        }
+        self.round = (0, 0);
+        Progress::Done
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {

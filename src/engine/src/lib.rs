@@ -34,6 +34,7 @@ mod list;
 mod memo;
 mod memory;
 mod progress;
+mod repack;
 mod segment;
 mod sequence;
 mod shard;
@@ -65,6 +66,7 @@ pub use config::{
 };
 pub use databases::Rule;
 pub use progress::Progress;
+pub use repack::{IsSparse, Repack};
 pub use shard::{
     Admission, ByDatabase, Change, ChangeKind, Claim, Cursor, EntryRef, Held, LongImage, LongImageError, LongLoader,
     Mark, Met, Misfit, Need, Obstacle, Opened, Restore, RestoreError, Shard, Surveyed, Tell, Unit, UnitLimit, Weight,

@@ -195,6 +195,12 @@ impl fmt::Debug for Region {
     }
 }
 
+/// Returns the memory behind some bytes to the system, as far as they fill its pages. They may be anything afterwards.
+#[cold]
+pub(crate) fn give_back(bytes: &mut [u8]) {
+    system::give_back(bytes);
+}
+
 /// Gives up as the standard library does where there is no memory.
 fn refuse(len_bytes: usize) -> ! {
     let layout = Layout::from_size_align(len_bytes, CHUNK_BYTES);
@@ -256,6 +262,17 @@ mod tests {
         assert_eq!(region.chunks(), 1);
         assert!(region.add_chunk());
         assert_eq!(region.get::<u64>(CHUNK_BYTES), &0);
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", not(miri)))]
+    fn bytes_that_are_given_back_lose_their_pages_and_their_neighbours_nothing() {
+        let mut bytes = vec![7; 300_000];
+        give_back(&mut bytes[10..299_990]);
+        assert_eq!(
+            (&bytes[..10], bytes[150_000], &bytes[299_990..]),
+            (&[7; 10][..], 0, &[7; 10][..])
+        );
     }
 
     #[test]

@@ -38,6 +38,7 @@ use crate::entry::Form;
 use crate::hash::KeyHasher;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
+use crate::repack::Repack;
 use crate::snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 use crate::split::Ownership;
 use crate::stats::{DatabaseStats, ShardStats};
@@ -714,6 +715,20 @@ impl Shard {
         } else {
             Progress::Done
         }
+    }
+
+    /// Whether it may have freed memory since the last call, so that a round of [`Shard::repack`] is due.
+    pub fn has_freed(&mut self) -> bool {
+        self.store.has_freed() || !self.is_settled() || !self.readers.retained.is_empty()
+    }
+
+    /// Goes on with a round that moves its memory out of sparse pages, until the step is spent or the round is [`Progress::Done`]. A shard in
+    /// which a procedure is paused is passed over.
+    pub fn repack(&mut self, step: &mut Repack) -> Progress {
+        if self.is_held() {
+            return Progress::Done;
+        }
+        self.store.repack(step)
     }
 
     /// Says whether nobody waits for this core, as when a node reads back what it has: memory is taken in huge pages then, which is

@@ -15,6 +15,7 @@
 mod coldest;
 mod collections;
 mod own;
+mod packing;
 mod recency;
 
 pub(crate) use coldest::Coldest;
@@ -71,9 +72,6 @@ pub(crate) const LEVELS: usize = SnapshotEntry::HOTTEST as usize + 1;
 
 /// The entries of a snapshot by their recency: those of the shared lists, and those of each database with a list.
 pub(crate) type Levels = [[List; LEVELS]; 1 + DATABASES as usize];
-
-/// Entries moved per write while memory is being packed.
-const MOVES_PER_WRITE: usize = 4;
 
 /// Strict LRU's approximate ages, for snapshots: entries carry the number (modulo 8) of the generation that last used them, and a
 /// generation is over when a quarter of all entries have been used in it.
@@ -138,6 +136,8 @@ pub(crate) struct Store {
     snapshot: Option<Snapshot>,
     /// The page at which the expiry sweep goes on.
     sweep: u32,
+    /// The sum of costs at the last [`Store::has_freed`].
+    seen_bytes: u64,
 }
 
 impl Store {
@@ -163,6 +163,7 @@ impl Store {
             parity: 0,
             snapshot: None,
             sweep: 0,
+            seen_bytes: 0,
         }
     }
 
@@ -895,29 +896,6 @@ impl Store {
     /// Entries in hash order from `hash` on, in groups: this one, as (hash, entry), and the last hash it covers.
     pub(crate) fn group_from(&self, hash: u64) -> (Vec<(u64, Ref)>, u64) {
         self.index.group_from(hash, &self.entries)
-    }
-
-    /// Moves a few entries, if memory is spread too thinly over pages. References are stale afterwards.
-    #[inline]
-    pub(crate) fn maintain(&mut self) {
-        if !self.entries.arena.is_packed() {
-            self.pack();
-        }
-    }
-
-    #[cold]
-    fn pack(&mut self) {
-        for _ in 0..MOVES_PER_WRITE {
-            let Some(from) = self.entries.arena.next_to_move() else {
-                return;
-            };
-            self.preserve(from);
-            let hash = self.entries.hash(from);
-            let to = self.entries.duplicate(from);
-            self.index.replace(hash, from, to);
-            self.moved(from, to);
-            self.entries.release_moved(from);
-        }
     }
 
     /// One step of what makes memory faster to reach; `false` if there is none left to do.

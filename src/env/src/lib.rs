@@ -106,6 +106,11 @@ pub trait Environment: 'static {
         0
     }
 
+    /// How to ask the allocator whether a block had better move; `None` where it cannot tell.
+    fn is_sparse(&self) -> Option<generation_engine::IsSparse> {
+        None
+    }
+
     /// Queues `message` for another core of this node and makes sure that the core will see it. Gives the message back when that
     /// core's queue is full: the caller answers `Busy`.
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage>;

@@ -484,7 +484,7 @@ impl Core {
         let control = self.control.as_mut();
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
         self.set_agreed(agreed.as_ref());
-        self.service.tick(now, &clock);
+        self.service.tick(now, &clock, self.env.is_sparse());
         self.review_peers(now, clock.wall_ms);
         if let Some(control) = &mut self.control {
             control.tick(&mut self.service, now, stopping);

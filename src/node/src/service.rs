@@ -44,6 +44,7 @@ mod messages;
 mod observe;
 mod openings;
 mod outcome;
+mod packing;
 mod parts;
 mod principal;
 mod procedures;
@@ -175,6 +176,7 @@ pub(crate) struct Service {
     /// `None` on a node without Raft groups.
     forwarder: Option<Forwarder>,
     sweeper: Sweeper,
+    packer: packing::Packer,
     map: ShardMap,
     watches: Watches,
     admin: Admin,
@@ -462,6 +464,7 @@ impl Service {
             router,
             replies,
             forwarder,
+            packer: packing::Packer::default(),
             sweeper: Sweeper::new(config.node_limits.sweep_steps),
             map: ShardMap::new(config, cores, is_managed, peers.clone()),
             watches: Watches::new(config.shards, &config.node_limits, histories),
@@ -771,7 +774,7 @@ impl Service {
     }
 
     /// The periodic work of the shards, and the start of a sweep step.
-    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading) {
+    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading, is_sparse: Option<generation_engine::IsSparse>) {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
         self.tick_accounts(now);
@@ -782,6 +785,7 @@ impl Service {
         retained::enforce(&mut self.shards, &attended, self.node_limits.old_version_bytes);
         self.tick_affinity(now);
         self.observer.tick(now, &mut self.shards);
+        self.packer.tick(&mut self.shards, &attended, is_sparse);
         self.sweeper.begin(&mut self.shards, &attended, self.inbox.submitted());
         self.publish((!self.shards.is_full_pass()).then_some(attended));
         self.follow_databases(Some(now));
@@ -828,10 +832,11 @@ impl Service {
         }
     }
 
-    /// Advances the expiry sweep. Returns whether more is left.
+    /// Advances the expiry sweep, and after it the packing of memory. Returns whether more is left.
     #[inline]
     pub(crate) fn sweep(&mut self, now: Instant, reading: &Reading) -> bool {
-        self.sweeper.has_work() && self.sweeper.advance(&mut self.shards, now, reading)
+        (self.sweeper.has_work() && self.sweeper.advance(&mut self.shards, now, reading))
+            || (self.packer.has_work() && self.packer.advance(&mut self.shards))
     }
 
     /// Applies the cluster's settings. Returns the longest value, if one is set.

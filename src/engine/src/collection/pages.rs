@@ -21,6 +21,7 @@ use super::element::{self, Bookmark, put_varint, take_varint};
 use super::tree::{Cut, Order, Scrap, Tree};
 use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
 use crate::digest;
+use crate::repack::Repack;
 
 /// The longest string that the store holds in one piece.
 pub(crate) const FLAT_BYTES: usize = 8 << 10;
@@ -157,6 +158,11 @@ impl Pages {
         if own_bytes > MAX_VALUE_BYTES as u64 {
             scrap.free_later(self.tree);
         }
+    }
+
+    /// [`Tree::repack`] for its pages.
+    pub(crate) fn repack(&mut self, from: u64, step: &mut Repack) -> Option<u64> {
+        self.tree.repack(from, step)
     }
 
     /// Panics on a broken invariant.

@@ -8,12 +8,15 @@
 //! - A leaf has at most [`LEAF_ELEMENTS`] elements, and at most [`LEAF_BYTES`] unless it has only one.
 //! - A [`Sum`] depends on the elements and their order, never on the shape of the tree.
 
+mod block;
 mod difference;
+mod repack;
 mod sum;
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use self::block::Block;
 pub(super) use self::sum::Order;
 use self::sum::{Exchange, Sum};
 use super::element::{self, Bookmark};
@@ -28,7 +31,7 @@ const FANOUT: usize = 16;
 #[derive(Debug, Clone)]
 enum Node {
     /// A run as long as its sum says, and room for it to grow.
-    Leaf(Arc<[u8]>),
+    Leaf(Block),
     Branch(Arc<Vec<Tree>>),
 }
 
@@ -216,7 +219,7 @@ impl Tree {
         Self {
             prefix: first_prefix(run),
             sum,
-            node: Node::Leaf(run.into()),
+            node: Node::Leaf(Block(run.into())),
         }
     }
 
@@ -397,7 +400,7 @@ impl Tree {
             run[..span.start].copy_from_slice(&block[..span.start]);
             run[span.start..end].copy_from_slice(added);
             run[end..len].copy_from_slice(&block[span.end..old_len]);
-            *block = new;
+            *block = Block(new);
         }
         if span.start == 0 {
             self.prefix = first_prefix(&block[..len]);

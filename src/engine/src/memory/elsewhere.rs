@@ -50,3 +50,5 @@ pub(super) unsafe fn allow_huge(_: NonNull<u8>) {}
 pub(super) unsafe fn make_huge(_: NonNull<u8>) -> bool {
     false
 }
+
+pub(super) const fn give_back(_: &mut [u8]) {}

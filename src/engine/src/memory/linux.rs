@@ -89,3 +89,14 @@ pub(super) unsafe fn make_huge(chunk: NonNull<u8>) -> bool {
     // SAFETY: promised by the caller; what is there stays.
     unsafe { libc::madvise(chunk.as_ptr().cast(), CHUNK_BYTES, MADV_COLLAPSE) == 0 }
 }
+
+/// Gives back the memory of the pages that lie within some bytes, which are zero then.
+pub(super) fn give_back(bytes: &mut [u8]) {
+    // SAFETY: it only reads a number.
+    let page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(CHUNK_BYTES);
+    let skipped = bytes.as_ptr().align_offset(page_bytes).min(bytes.len());
+    let pages = &mut bytes[skipped..];
+    let len_bytes = pages.len() / page_bytes * page_bytes;
+    // SAFETY: these are whole pages that nobody else refers to, and zeros are bytes like any others.
+    unsafe { libc::madvise(pages.as_mut_ptr().cast(), len_bytes, libc::MADV_DONTNEED) };
+}

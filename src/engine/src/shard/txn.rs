@@ -210,10 +210,10 @@ impl Shard {
         match &entry.value {
             Value::Stored => _ = self.touch(version, hash, key, entry.expires_at_ms),
             Value::String(string, _) => {
-                self.store_string((hash, key, found), Text::Flat(string), Stamp { version, lifetime })
+                self.store_string((hash, key, found), Text::Flat(string), Stamp { version, lifetime });
             }
             Value::Patched(patched) => {
-                self.store_string((hash, key, found), patched.pages.text(), Stamp { version, lifetime })
+                self.store_string((hash, key, found), patched.pages.text(), Stamp { version, lifetime });
             }
             Value::Collection(contents) if contents.origin == Origin::Own && contents.edits.is_empty() => {
                 let found = found.expect("invariant: the draft has found it");

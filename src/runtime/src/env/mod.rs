@@ -353,6 +353,10 @@ impl Environment for CoreEnv {
         crate::allocator::allocations()
     }
 
+    fn is_sparse(&self) -> Option<fn(usize) -> bool> {
+        Some(purge::is_sparse)
+    }
+
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage> {
         self.core.mesh.send(to, message)?;
         self.core.shared.bells[usize::from(to)].ring();

@@ -190,7 +190,7 @@ impl LongLoader {
         match entry.part {
             _ if entry.version.is_absent() => _ = saved.undo.push(name, Old::Absent, stamp),
             None if entry.value.len() > FLAT_BYTES => {
-                saved.undo.push_pages(name, Pages::hashed_whole(entry.value), stamp)
+                saved.undo.push_pages(name, Pages::hashed_whole(entry.value), stamp);
             }
             Some(part) if part.kind == STRING => {
                 self.string.push(entry.value)?;

@@ -208,6 +208,9 @@ impl Pair {
     fn during_a_snapshot(&mut self, work: impl FnOnce(&mut Self)) {
         let (head, before) = (self.leader.shard_mut().snapshot_begin().unwrap(), self.model.clone());
         work(self);
+        for shard in [self.leader.shard_mut(), self.follower.shard_mut()] {
+            while shard.repack(&mut crate::Repack::new(|_| true, 5)) == Progress::More {}
+        }
         let (mut restore, shard) = (Shard::restore(config(), head), self.leader.shard_mut());
         let mut push = |entry: crate::SnapshotEntry<'_>| {
             let mut bytes = Vec::new();
