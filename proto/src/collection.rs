@@ -19,6 +19,7 @@
 //! hash        name position, field                                value its value
 //! sorted set  name 0, u64 score in sortable form, member          value empty         (in the order of ranks)
 //!             name 1, position, member                            value that u64      (an index)
+//!             From format 8 on, the index has a hash and the start of a long member in its place.
 //! stream      its records, then an index of its pending entries by consumer, whose names begin with 5
 //! ```
 

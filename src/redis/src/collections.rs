@@ -88,6 +88,9 @@ pub trait Keyspace {
     /// The bytes of a range in a key's string, as far as it has them.
     fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]>;
 
+    /// Whether writes follow format 8: they copy only the pages that they change, and a sorted set holds a long member once.
+    fn has_page_edits(&self) -> bool;
+
     /// What a key counts against its shard's budget, and whether it is stored in one piece.
     fn footprint(&self, key: usize) -> (u64, bool);
 
@@ -543,6 +546,10 @@ impl Keyspace for NoKeys {
 
     fn read(&self, _: usize, _: Range<usize>) -> Cow<'_, [u8]> {
         Cow::default()
+    }
+
+    fn has_page_edits(&self) -> bool {
+        false
     }
 
     fn footprint(&self, _: usize) -> (u64, bool) {

@@ -208,6 +208,12 @@ impl Gateway {
         self.connections[id].client.modes.set_port(port);
     }
 
+    /// Says whether all replicas can cut a part out of a string, as from format 8 on.
+    #[inline]
+    pub const fn allow_partial_reads(&mut self, has_partial_reads: bool) {
+        self.shared.context.has_partial_reads = has_partial_reads;
+    }
+
     /// Says whether the cluster uses format 7.
     #[inline]
     pub const fn set_upgraded(&mut self, is_upgraded: bool) {

@@ -63,6 +63,8 @@ pub(crate) struct Context {
     pub(crate) max_long_len: usize,
     /// As [`Setting::budget_bytes`].
     pub(crate) budget_bytes: u64,
+    /// The replica that serves a read can cut a part out of a string.
+    pub(crate) has_partial_reads: bool,
 }
 
 impl Context {
@@ -176,6 +178,9 @@ impl<'a> Plan<'a> {
             Command::IncrByFloat => {
                 let delta = Box::new(Decimal::parse(args.at(2)).ok_or(Error::NOT_A_FLOAT)?);
                 Ok(Self::AddFloat(cx.key(args.at(1))?, delta))
+            }
+            Command::GetRange | Command::Substr if !(cx.has_partial_reads && is_short_range(args)) => {
+                single(command, args, cx).map(|(step, shape)| Self::One(step, shape))
             }
             _ => match command.spec().handler {
                 None => match Each::new(command, args, cx) {
@@ -408,6 +413,16 @@ fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Sh
         Command::RenameNx => (rename(true)?, Shape::RenamedIfAbsent),
         _ => unreachable!("invariant: only reads and writes of one key are left"),
     })
+}
+
+/// Whether `GETRANGE` asks for so little, whatever the string's length, that its shard answers with only that.
+fn is_short_range(args: Args<'_>) -> bool {
+    const SHORT_BYTES: i64 = 256 << 10;
+    let (Ok(start), Ok(end)) = (integer(args.at(2)), integer(args.at(3))) else {
+        return false;
+    };
+    let last = if start < 0 { end.min(-1) } else { end };
+    (start < 0 || end >= 0) && last.saturating_sub(start) < SHORT_BYTES
 }
 
 fn set_range(args: Args<'_>, cx: Context) -> Result<Action<'_>, Error> {

@@ -196,6 +196,7 @@ impl RedisFrontend {
         let supports = |feature| format.is_none_or(|format| format::supports(format, feature));
         gateway.allow_long_values(service.max_long_len());
         gateway.set_upgraded(supports(Feature::QueueCommands));
+        gateway.allow_partial_reads(supports(Feature::LongValues));
         gateway.begin(generation_redis::Moment {
             now,
             unix_ms,

@@ -137,6 +137,10 @@ impl Keyspace for Keys<'_, '_> {
         }
     }
 
+    fn has_page_edits(&self) -> bool {
+        self.shard.has_page_edits()
+    }
+
     fn footprint(&self, key: usize) -> (u64, bool) {
         let key_len = self.opened.get(key).map_or(0, |key| key.name().1.len());
         match self.stored(key) {

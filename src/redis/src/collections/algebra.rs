@@ -3,9 +3,10 @@
 //! Both keep their members in the order of the same names, so no member is hashed again. Inputs are used one after the other, which
 //! suits the [window](super::pace) of open keys.
 
-use generation_proto::collection::{BY_MEMBER, Kind, score_of, sortable};
+use generation_proto::collection::{BY_MEMBER, Kind, POSITION_LEN, score_of, sortable};
 
 use super::pile::Pile;
+use super::zset::index;
 use super::{Call, Held, Operation};
 use crate::value::Error;
 
@@ -50,16 +51,27 @@ impl Input {
             first + skipped..first + self.len,
             false,
             |call, (name, value)| {
-                let head: &[u8] = if self.is_plain { &[BY_MEMBER] } else { &[] };
-                batch.push(call, &[head, name], sortable(number(self.weighted(value))))?;
+                let parts = if self.is_plain {
+                    [&[BY_MEMBER], name]
+                } else {
+                    [
+                        &name[..=POSITION_LEN],
+                        index::member(call, self.key, (&name[1..], value)),
+                    ]
+                };
+                batch.push(
+                    call,
+                    &parts,
+                    sortable(number(self.weighted(value.first_chunk().copied()))),
+                )?;
                 Ok(batch.has_room())
             },
         )?;
         Ok(batch)
     }
 
-    fn weighted(self, value: &[u8]) -> f64 {
-        value.try_into().map_or(1.0, score_of) * self.weight
+    fn weighted(self, score: Option<[u8; 8]>) -> f64 {
+        score.map_or(1.0, score_of) * self.weight
     }
 }
 
@@ -170,7 +182,12 @@ impl Combination {
                 }
                 call.open(other.key)?;
                 batch.retain(call, |call, name, sum| {
-                    match call.search(other.key, &name[usize::from(other.is_plain)..]).1 {
+                    let found = if other.is_plain {
+                        call.search(other.key, &name[1..]).1.map(|_| None)
+                    } else {
+                        index::find(call, other.key, name).1.map(Some)
+                    };
+                    match found {
                         Some(value) => {
                             is_common.then(|| sortable((self.aggregate)(score_of(sum), other.weighted(value))))
                         }

@@ -11,8 +11,8 @@ use crate::word::integer;
 /// The bytes of a string that are read in one piece.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// About what any write into a long string copies. Fields that are no further apart are written together.
-const JOINED_BYTES: usize = 4 << 10;
+/// About what a write into a long string copies from format 8 on.
+const PAGE_BYTES: usize = 4 << 10;
 
 /// What one operation of `BITFIELD` counts as, in Lua instructions.
 const FIELD_WORK: usize = 200;
@@ -35,12 +35,21 @@ const fn mask(bit: u64) -> u8 {
     0x80 >> (bit % 8)
 }
 
+/// The most of a string that any write into it copies.
+fn copied_bytes(call: &Call<'_>) -> usize {
+    if call.keys.get().has_page_edits() {
+        PAGE_BYTES
+    } else {
+        usize::MAX
+    }
+}
+
 /// Writes into the first key's string.
 fn write(call: &mut Call<'_>, at: usize, bytes: &[u8]) -> Result<(), Error> {
     call.check_len(at + bytes.len())?;
     let len = call.string_len(0)?.unwrap_or(0);
     call.approach(len, at)?;
-    call.spend((len.min(JOINED_BYTES) + at.saturating_sub(len) + bytes.len()) / BYTES_PER_WORK);
+    call.spend((len.min(copied_bytes(call)) + at.saturating_sub(len) + bytes.len()) / BYTES_PER_WORK);
     call.edit(|keys| keys.write(0, Some(at as u32), bytes))
 }
 
@@ -58,6 +67,15 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
     let bit = offset(call.args.at(2), None)?;
     call.string_len(0)?;
     count(byte_at(call, bit).unwrap_or(0) & mask(bit) != 0)
+}
+
+/// `GETRANGE`.
+pub(crate) fn substring(call: &mut Call<'_>) -> Outcome {
+    let (start, end) = (integer(call.args.at(2))?, integer(call.args.at(3))?);
+    let range = crate::plan::range(call.string_len(0)?.unwrap_or(0), start, end);
+    call.expect(range.len() / BYTES_PER_WORK)?;
+    call.spend_bytes(range.len());
+    reply(Value::bulk(call.read(0, range).into_owned()))
 }
 
 pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
@@ -364,11 +382,11 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
             &new.map_or(Value::Nil, |new| Value::count(if change.1 { new } else { old })),
         )?;
     }
-    // The last comes first, so that a string that would become too long stays as it is.
+    // The last comes first, so that a string that would become too long stays as it is. Those that are close are one write.
     let (mut end, mut bytes) = (0, Vec::new());
     for (at, byte) in patches.into_iter().rev().map(|(at, byte)| (at as usize, byte)) {
         call.proceed(1);
-        if !bytes.is_empty() && end - bytes.len() > at + JOINED_BYTES {
+        if !bytes.is_empty() && end - bytes.len() - at > copied_bytes(call) {
             write_reversed(call, end, &mut bytes)?;
         }
         if bytes.is_empty() {

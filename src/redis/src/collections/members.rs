@@ -8,7 +8,7 @@ use generation_proto::glob::Glob;
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
-use super::{Call, Element, Outcome, negatable, reply};
+use super::{Call, Element, Outcome, negatable, reply, zset};
 use crate::rows::check_room;
 use crate::scan::{INVALID_CURSOR, matches};
 use crate::value::{Error, Value};
@@ -30,12 +30,18 @@ const EMPTY_MEMBER_BYTES: usize = 6;
 /// The longest name that needs no allocation.
 const SHORT_NAME: usize = 64;
 
+/// The hash whose lower half is the position of a member.
+#[inline]
+pub(super) fn hash_of(member: &[u8]) -> u64 {
+    SipHasher13::new().hash(member)
+}
+
 /// The stored name of a member, after `head`.
 ///
 /// The hash has a fixed key, so stored elements and cursors mean the same in every cluster. Members that collide cost a search nothing.
 #[inline]
 pub(super) fn name_of(head: &[u8], member: &[u8]) -> SmallVec<[u8; SHORT_NAME]> {
-    let position = SipHasher13::new().hash(member) as u32;
+    let position = hash_of(member) as u32;
     let len = head.len() + POSITION_LEN + member.len();
     let mut name = if len <= SHORT_NAME {
         SmallVec::from_buf_and_len([0; SHORT_NAME], len)
@@ -106,13 +112,16 @@ pub(super) fn scan(call: &mut Call<'_>, cursor: u64, mut scanned: Scanned) -> Ou
     call.walk(0, from..end, false, |call, (name, value)| {
         let name = name.get(scanned.head.len()..).unwrap_or_default();
         let position = name.first_chunk().copied().map_or(0, u32::from_be_bytes);
-        bytes += name.len() + value.len();
+        let member = match scanned.head {
+            [] => member_of(name),
+            _ => zset::index::member(call, 0, (name, value)),
+        };
+        bytes += POSITION_LEN + member.len() + value.len();
         if seen > 0 && (seen >= count || bytes > PAGE_BYTES) && position != last {
             next = position;
             return Ok(false);
         }
         (seen, last) = (seen + 1, position);
-        let member = member_of(name);
         if glob
             .as_ref()
             .map_or(Ok(true), |glob| matches(glob, member, |work| call.spend(work)))?

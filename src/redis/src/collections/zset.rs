@@ -1,7 +1,8 @@
 //! The commands of sorted sets. A member is two elements: the first half of the collection is in the order of scores, and the second is
-//! an index by member.
+//! an [index] by member.
 
 pub(crate) mod combine;
+pub(super) mod index;
 pub(crate) mod range;
 
 use std::ops::Range;
@@ -27,11 +28,11 @@ fn ranked_name(score: [u8; 8], member: &[u8]) -> Vec<u8> {
 
 /// The score in an element of the index.
 fn indexed(value: &[u8]) -> f64 {
-    value.try_into().map_or(0.0, score_of)
+    value.first_chunk().copied().map_or(0.0, score_of)
 }
 
 pub(super) fn score(call: &Call<'_>, key: usize, member: &[u8]) -> Option<f64> {
-    call.search(key, &name_of(&[BY_MEMBER], member)).1.map(indexed)
+    index::find(call, key, &name_of(&[BY_MEMBER], member)).1.map(score_of)
 }
 
 /// How many members have a lower score.
@@ -46,15 +47,11 @@ pub(super) fn put(
     decide: impl FnOnce(Option<f64>) -> Result<Option<f64>, Error>,
 ) -> Result<(Option<f64>, Option<f64>), Error> {
     let name = name_of(&[BY_MEMBER], member);
-    let (rank, old) = call.search(0, &name);
-    let old = old.map(indexed);
+    let found = index::find(call, 0, &name);
+    let old = found.1.map(score_of);
     let new = decide(old)?;
     if let Some(score) = new.map(sortable).filter(|new| Some(*new) != old.map(sortable)) {
-        call.splice(0, SortedSet, rank..rank + u64::from(old.is_some()), &[(&name, &score)])?;
-        if let Some(old) = old {
-            call.delete(0, SortedSet, &ranked_name(sortable(old), member))?;
-        }
-        call.put(0, SortedSet, (&ranked_name(score, member), &[]))?;
+        index::put(call, 0, &name, found, score)?;
     }
     Ok((old, new))
 }
@@ -82,7 +79,7 @@ fn take(
         call.cut(key, SortedSet, &taken)?;
         for (member, ()) in batch.iter() {
             call.pace()?;
-            call.delete(key, SortedSet, &name_of(&[BY_MEMBER], member))?;
+            index::remove(call, key, member)?;
         }
         removed += taken.len() as u64;
     }
@@ -115,6 +112,18 @@ pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Ou
     members.sort(call, |left, right| left.0.cmp(right.0))?;
     call.open(key)?;
     call.remove(key)?;
+    // The long ones are added one by one, because each depends on its neighbours.
+    let (len, mut long) = (members.len(), Members::new());
+    for (name, score) in members.iter() {
+        call.proceed(1);
+        if index::is_long(name) {
+            long.push(call, &[name], *score)?;
+            call.pace()?;
+        }
+    }
+    if !long.is_empty() {
+        members.retain(call, |_, name, score| (!index::is_long(name)).then_some(score))?;
+    }
     call.insert(
         (key, SortedSet),
         0,
@@ -131,7 +140,11 @@ pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Ou
         call.pace()?;
         rank += batch.len() as u64;
     }
-    count(members.len())
+    for (name, score) in long.iter() {
+        call.pace()?;
+        index::put(call, key, name, index::find(call, key, name), *score)?;
+    }
+    count(len)
 }
 
 #[expect(clippy::float_cmp, reason = "a score has changed unless it is the same number")]
@@ -194,8 +207,8 @@ pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
     let mut removed = 0_usize;
     for member in call.args.from(2) {
         call.pace()?;
-        if let (rank, Some(value)) = call.search(0, &name_of(&[BY_MEMBER], member)) {
-            let name = ranked_name(sortable(indexed(value)), member);
+        if let (rank, Some(score)) = index::find(call, 0, &name_of(&[BY_MEMBER], member)) {
+            let name = ranked_name(score, member);
             call.splice(0, SortedSet, rank..rank + 1, &[])?;
             removed += usize::from(call.delete(0, SortedSet, &name)?);
         }
@@ -248,12 +261,10 @@ pub(crate) fn rank(call: &mut Call<'_>, from: End) -> Outcome {
 fn pop_one(call: &mut Call<'_>, (key, len): (usize, u64), end: End) -> Result<[Value<'static>; 2], Error> {
     let ranks = end_of(len, 1, end == End::Back);
     let (member, score) = ranked(call.element(key, ranks.start).0);
-    let (name, popped) = (
-        name_of(&[BY_MEMBER], member),
-        [call.copied(member), Value::Double(score)],
-    );
+    call.spend_bytes(member.len());
+    let member = member.to_vec();
     call.splice(key, SortedSet, ranks, &[])?;
-    call.delete(key, SortedSet, &name).map(|_| popped)
+    index::remove(call, key, &member).map(|()| [Value::Bulk(member.into()), Value::Double(score)])
 }
 
 /// `ZPOPMIN` and `ZPOPMAX`.

@@ -51,9 +51,9 @@ commands! {
     /// $key: Returns the length of a string.
     Strlen "strlen" 2 Read First Short [];
     /// $key #start #end: Returns a part of a string.
-    GetRange "getrange" 4 Read First Short [];
+    GetRange "getrange" 4 Read First Short [] .runs(bits::substring);
     /// $key #start #end: Returns a part of a string.
-    Substr "substr" 4 Read First Short [];
+    Substr "substr" 4 Read First Short [] .runs(bits::substring);
     /// $key...: Returns several strings.
     Mget "mget" -2 Read All Short [];
     /// $key value [NX|XX|IFEQ expected] [GET] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores a string.

@@ -265,6 +265,7 @@ impl Shared {
     pub(super) fn new(config: Config, node: Node, clock: Clock, now: Instant, unix_ms: u64) -> Self {
         Self {
             context: Context {
+                has_partial_reads: false,
                 routing: generation_proto::placement::Routing::default(),
                 limits: generation_proto::Limits::default(),
                 unix_ms,

@@ -204,6 +204,7 @@ impl Runner {
             program,
             slot,
             context: Context {
+                has_partial_reads: true,
                 routing,
                 limits,
                 unix_ms,

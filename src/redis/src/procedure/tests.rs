@@ -1,5 +1,6 @@
 //! Drives the commands of the table with hostile sizes, and measures each slice. The arguments come from the syntax of each row.
 
+mod long_members;
 mod model;
 
 use std::collections::BTreeSet;

@@ -31,11 +31,22 @@ pub(super) struct Model {
     /// The keys as a listing found them at its first page.
     listed: Vec<Vec<u8>>,
     reply: BytesMut,
+    pub(super) is_of_format_7: bool,
     /// In Lua instructions.
     pub(super) work: Cell<usize>,
 }
 
 impl Model {
+    /// The bytes of a collection's elements.
+    pub(super) fn len_bytes(&self, key: &[u8]) -> usize {
+        match self.entries.get(key).map(|stored| &**stored) {
+            Some(Stored::Collection(_, elements)) => {
+                elements.iter().map(|(name, value)| name.len() + value.len()).sum()
+            }
+            _ => 0,
+        }
+    }
+
     fn spend(&self, work: usize, bytes: usize) {
         self.work.set(self.work.get() + work + bytes / 16);
     }
@@ -142,6 +153,10 @@ impl Keyspace for Model {
         }
     }
 
+    fn has_page_edits(&self) -> bool {
+        !self.is_of_format_7
+    }
+
     fn footprint(&self, _: usize) -> (u64, bool) {
         (0, false)
     }
@@ -201,9 +216,11 @@ impl Keyspace for Model {
             (Held::String(len), Some(at)) => (self.read(key, 0..len).into_owned(), at as usize),
             (_, at) => (Vec::new(), at.unwrap_or(0) as usize),
         };
+        // A page, the zeros before the bytes, and those.
+        let paged = string.len().min(4 << 10) + at.saturating_sub(string.len()) + bytes.len();
         string.resize(string.len().max(at + bytes.len()), 0);
         string[at..at + bytes.len()].copy_from_slice(bytes);
-        self.spend(100, string.len());
+        self.spend(100, if self.is_of_format_7 { string.len() } else { paged });
         self.entries
             .insert(self.open[key].clone(), Rc::new(Stored::String(string)));
         Ok(())
