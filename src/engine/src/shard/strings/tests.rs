@@ -152,7 +152,9 @@ impl Pair {
     fn short(&mut self, is_marked: bool, edits: &[(usize, Edit)]) {
         let (index, mut effects) = (self.open(is_marked), EffectsWriter::default());
         self.unit.begin(self.leader.shard_mut());
-        edits.iter().for_each(|edit| self.run(*edit));
+        for edit in edits {
+            self.run(*edit);
+        }
         let admission = Admission {
             loan_bytes: u64::MAX,
             claim: Claim::None,
@@ -334,7 +336,7 @@ fn entries_without_the_mark_give_the_digests_of_earlier_releases() {
 /// So the backups of earlier releases can read it.
 #[test]
 fn a_string_that_was_written_whole_is_a_plain_entry_of_a_snapshot() {
-    let (mut shard, value, mut parts) = (Shard::new(config()), &[7; 20_000], Vec::new());
+    let (mut shard, value, mut parts) = (Shard::new(config()), &vec![7; 20_000], Vec::new());
     shard.set_page_edits(true);
     shard.begin(1, 1);
     let (key, expires_at_ms, condition) = (KEYS[0], 0, Condition::None);
