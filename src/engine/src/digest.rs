@@ -2,8 +2,6 @@
 
 use rapidhash::v3::{DEFAULT_RAPID_SECRETS, rapidhash_v3_nano_inline, rapidhash_v3_seeded};
 
-use crate::collection::pages::Text;
-
 /// Four words in 128 bits: two products of 64 by 64 bits, of which the second takes in both halves of the first.
 const fn of_words([a, b, c, d]: [u64; 4]) -> u128 {
     const fn product(a: u64, b: u64) -> u128 {
@@ -26,13 +24,9 @@ pub(crate) const fn value(value: &[u8]) -> u64 {
     rapidhash_v3_seeded(value, &DEFAULT_RAPID_SECRETS)
 }
 
-/// [`entry`] for a value as the store holds it.
+/// [`entry`] for a value that is known by its hash too.
 #[inline]
-pub(crate) fn stored(key_hash: u64, text: Text<'_>, version: u64, expires_at_ms: u64) -> u128 {
-    let value_hash = match text {
-        Text::Flat(bytes) => value(bytes),
-        Text::Paged(pages) => pages.digest(),
-    };
+pub(crate) const fn hashed(key_hash: u64, value_hash: u64, version: u64, expires_at_ms: u64) -> u128 {
     of_words([key_hash, value_hash, version, expires_at_ms])
 }
 

@@ -1207,7 +1207,7 @@ impl Shard {
 
 fn view_digest(hash: u64, view: &View<'_>) -> u128 {
     let lifetime = digest::lifetime(view.expires_at_ms, view.is_pinned());
-    digest::stored(hash, view.value, view.version.get(), lifetime)
+    digest::hashed(hash, view.value.digest(), view.version.get(), lifetime)
 }
 
 /// Reads a counter as `i64::to_string` writes it: no plus sign, no leading zero, no space.

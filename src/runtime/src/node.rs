@@ -238,7 +238,7 @@ impl Prepared {
             .then(|| config.journal_share(cores, preflight::raise_open_files()))
             .transpose()?;
         Ok(Self {
-            memory_bound: config.memory_limits(cores).memory_bound,
+            memory_bound: memory_bound(config, cores),
             https: Https::load(
                 "http",
                 config.http.certificate.as_deref(),
@@ -676,6 +676,14 @@ fn core_config(
     })
 }
 
+/// The limit of the process on this machine.
+fn memory_bound(config: &Config, cores: u16) -> generation_node::MemoryBound {
+    generation_node::MemoryBound {
+        machine_bytes: Some(preflight::memory_bytes()),
+        ..config.memory_bound(cores)
+    }
+}
+
 fn node_limits(config: &Config, cores: u16) -> NodeLimits {
     NodeLimits {
         drain: config.limits.drain,
@@ -689,6 +697,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         trace_ratio: config.monitoring.tracing(),
         balance_cores: config.balance_cores,
         leaders_follow_clients: config.cluster.leaders_follow_clients,
+        memory_bound: memory_bound(config, cores),
         memory_probe: Some(MemoryProbe {
             resident_bytes: generation_host::process::resident_bytes,
             release: crate::allocator::release,

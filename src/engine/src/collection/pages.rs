@@ -223,6 +223,15 @@ impl<'a> Text<'a> {
     /// The string without bytes.
     pub const EMPTY: Self = Self::Flat(&[]);
 
+    /// Its hash, for the digest of its entry.
+    #[inline]
+    pub(crate) fn digest(self) -> u64 {
+        match self {
+            Self::Flat(bytes) => digest::value(bytes),
+            Self::Paged(pages) => pages.digest(),
+        }
+    }
+
     /// Its length in bytes.
     #[inline]
     pub const fn len(self) -> usize {

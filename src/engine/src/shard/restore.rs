@@ -140,7 +140,7 @@ impl Restore {
     fn add(&mut self, hash: u64, entry: &SnapshotEntry<'_>, value: (Form, Text<'_>)) -> Ref {
         let shard = &mut self.shard;
         let lifetime = digest::lifetime(entry.expires_at_ms, entry.is_pinned);
-        let digest = digest::stored(hash, value.1, entry.version.get(), lifetime);
+        let digest = digest::hashed(hash, value.1.digest(), entry.version.get(), lifetime);
         shard.digest = shard.digest.wrapping_add(digest);
         shard.store.restore(hash, entry, value, &mut self.levels)
     }

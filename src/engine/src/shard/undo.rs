@@ -322,7 +322,7 @@ impl Shard {
         Stamp { version, lifetime }: Stamp,
     ) -> Ref {
         let lasts = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
-        let digest = digest::stored(hash, value.1, version.get(), lasts);
+        let digest = digest::hashed(hash, value.1.digest(), version.get(), lasts);
         self.digest = self.digest.wrapping_add(digest);
         match old {
             Some((old, old_cost)) => self

@@ -6,7 +6,7 @@ use generation_env::types::memory::{Footprint, MemoryBound};
 use generation_redis::Config as RedisConfig;
 
 use super::{Config, ConfigError, Durability, Http, Limits, Network, Redis, Sessions, wrong};
-use crate::{preflight, process};
+use crate::process;
 
 const MIB: u64 = 1 << 20;
 
@@ -171,10 +171,7 @@ impl Config {
             waiter_bytes: size(self.waiter_bytes(cores)),
             session_bytes: self.sessions.memory.as_u64(),
             key_bytes: self.idempotency_bytes() / u64::from(self.shards.max(1)),
-            memory_bound: MemoryBound {
-                machine_bytes: Some(preflight::memory_bytes()),
-                ..self.memory_bound(cores)
-            },
+            memory_bound: self.memory_bound(cores),
             process_times: Some(process::clock()),
             ..NodeLimits::default()
         }
