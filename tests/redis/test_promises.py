@@ -142,7 +142,7 @@ class Replicated(Base):
 
     def test_a_script_over_any_limit_changes_nothing(self) -> None:
         self.wire("MSET", "{t}a", 10, "{t}long", "x" * 1_000_000)
-        too_long = "pcall(redis.call, 'setrange', '{t}long', 9e6, 'x')"
+        too_long = "pcall(redis.call, 'setrange', '{t}long', 6e8, 'x')"
         for work in (
             "for i = 1, 12 do redis.call('set', '{t}' .. i, string.rep('x', 1e6)) end " + too_long,
             "for i = 1, 9000 do redis.call('set', '{t}' .. i, '') end " + too_long,

@@ -722,10 +722,10 @@ impl Connection {
             seq = next;
             let value = match (ending, fate) {
                 (Ending::Executed, Fate::Result(UnitResult::Reply(bytes))) => {
-                    if let State::HeldProcedure(unit) = held {
+                    if let State::HeldProcedure(unit) = &held {
                         shared.counters.scripts += unit.scripts.len() as u64;
                     }
-                    self.finish_unit(this, bytes, reply, shared);
+                    self.finish_unit((this, held), bytes, reply, shared);
                     continue;
                 }
                 (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
@@ -740,11 +740,11 @@ impl Connection {
                     entry.render.body(body, reply.meta.server_time_ms)
                 }
                 (Ending::Executed, Fate::Result(UnitResult::Published { reply: bytes, messages })) => {
-                    if let State::HeldProcedure(unit) = held {
+                    if let State::HeldProcedure(unit) = &held {
                         shared.counters.scripts += unit.scripts.len() as u64;
                     }
                     if !self.hold_messages(this, bytes, messages) {
-                        self.finish_unit(this, bytes, reply, shared);
+                        self.finish_unit((this, held), bytes, reply, shared);
                     }
                     continue;
                 }

@@ -12,8 +12,7 @@ use generation_proto::{Frame, Operation, Reply, RequestOptions, Status};
 use super::pipeline::NO_SLOT;
 use super::shared::Shared;
 use crate::procedure::parcels::Reference;
-use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
-use crate::rope::PIECE_BYTES;
+use crate::procedure::program::{Asks, ProgramWriter, Unit, UnitResult};
 use crate::value::Protocol;
 
 /// Where the parts come from.
@@ -21,8 +20,8 @@ use crate::value::Protocol;
 pub(super) enum Source {
     /// The query for the first part.
     Query(Frame),
-    /// A parcel at the leader, and whether the unit that it answers has written.
-    Parcel(Reference, bool),
+    /// A parcel at the leader, and the unit that it answers if that has written nothing, and so may run again.
+    Parcel(Reference, Option<Box<Unit>>),
 }
 
 #[derive(Debug)]
@@ -82,14 +81,6 @@ impl Parts {
         };
         let next = self.next?.skip + bytes.len() as u64;
         Some((bytes, (next < parcel.len_bytes as u64).then_some(next)))
-    }
-
-    /// The bytes that it gathers before they go out. A parcel cannot be read again, so it gathers only a few pieces.
-    pub(super) const fn window_bytes(&self, max_output_bytes: usize) -> usize {
-        match self.source {
-            Source::Query(_) => max_output_bytes,
-            Source::Parcel(..) => 4 * PIECE_BYTES,
-        }
     }
 
     /// All of it, once it has come.

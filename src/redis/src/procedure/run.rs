@@ -545,8 +545,8 @@ impl<'a> Slice<'a> {
         Ok(())
     }
 
-    /// Makes a parcel of a unit's reply and puts a reference in its place, unless it is short. The counts of a unit's messages are
-    /// written into its reply, which therefore has to be whole.
+    /// Makes a parcel of a unit's reply and puts a reference in its place, unless one message holds it and it has no
+    /// long string. The counts of a unit's messages are written into its reply, which therefore has to be whole.
     #[cold]
     fn post(&mut self, unit: &mut Underway) -> Result<(), Halt> {
         let (len, mut reply) = (unit.rope().len_bytes(), Vec::new());
@@ -560,7 +560,11 @@ impl<'a> Slice<'a> {
         if publishes && !unit.inserts.is_empty() && unit.is_block {
             return Err(stopped(&"a block that publishes cannot return a long string: use a separate command").into());
         }
-        if publishes || len <= self.calls.context.limits.max_value_len {
+        let is_long = |insert: &Insert| insert.range.len() > self.calls.context.limits.max_value_len;
+        if unit.inserts.is_empty() && len + self.calls.messages.len() <= MAX_REPLY_BYTES {
+            return Ok(());
+        }
+        if publishes || (len + self.calls.messages.len() <= MAX_REPLY_BYTES && !unit.inserts.iter().any(is_long)) {
             unit.rope().read(0..len, &mut reply);
         } else {
             let (id, now) = (self.runner.draw_seed() as u64, (self.runner.clock)());

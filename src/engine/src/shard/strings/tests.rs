@@ -352,3 +352,40 @@ fn a_string_that_was_written_whole_is_a_plain_entry_of_a_snapshot() {
     }
     assert_eq!(parts, [(None, value.len(), Version::new(1, 0))]);
 }
+
+#[test]
+fn a_long_element_is_staged_through_an_image_and_comes_in_fragments() {
+    let element: Vec<u8> = (0..MAX_VALUE_BYTES + 5_000).map(|at| (at % 251) as u8).collect();
+    let (mut pair, half) = (Pair::new(), element.len() / 2);
+    let part = |pair: &mut Pair, stage, work: &dyn Fn(&mut Unit, &mut Shard)| {
+        let (index, mut effects) = (pair.open(true), EffectsWriter::default());
+        pair.unit.resume(pair.leader.shard());
+        work(&mut pair.unit, pair.leader.shard_mut());
+        pair.unit.encode_part(pair.leader.shard(), &mut effects);
+        let staged = pair.unit.staging().map(<[u8]>::to_vec);
+        let part = effects.finish(stage, index, staged.as_deref());
+        pair.unit.keep_part(pair.leader.shard_mut(), SCOPE, &part);
+        pair.log(part);
+        pair.commit();
+    };
+    part(&mut pair, Stage::First(SCOPE), &|unit, _| unit.stage(&element[..half]));
+    let (mut loader, mut slice) = (LongLoader::default(), Vec::new());
+    let mut image = pair.follower.shard().long_image().unwrap();
+    assert_eq!(image.slice(element.len(), &mut slice), Progress::Done);
+    loader.push(&slice).unwrap();
+    pair.follower.shard_mut().load_long(loader).unwrap();
+    part(&mut pair, Stage::Part(SCOPE), &|unit, _| unit.stage(&element[half..]));
+    part(&mut pair, Stage::Part(SCOPE), &|unit, shard| {
+        let mut key = unit.open(shard, (0, b"list"), false);
+        unit.splice(shard, (&mut key, crate::collection::LIST), &(0..0), &[(&[], &element)])
+            .unwrap();
+        unit.close(shard, &mut key);
+    });
+    assert!(pair.logged_bytes < 200, "{}", pair.logged_bytes);
+    let end = Effects::empty(Stage::End, pair.open(true), None);
+    pair.leader.apply_operation(&operation(end));
+    pair.log(end);
+    pair.commit();
+    assert!(pair.follower.shard().used_bytes() > element.len() as u64);
+    pair.during_a_snapshot(|_| ());
+}

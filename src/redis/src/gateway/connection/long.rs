@@ -96,11 +96,21 @@ impl Connection {
 
     /// Answers an entry with the reply of its unit, or begins to fetch that.
     #[inline]
-    pub(super) fn finish_unit(&mut self, seq: u64, bytes: &[u8], reply: &Reply<'_>, shared: &mut Shared) {
+    pub(super) fn finish_unit(
+        &mut self,
+        (seq, held): (u64, State),
+        bytes: &[u8],
+        reply: &Reply<'_>,
+        shared: &mut Shared,
+    ) {
         match Reference::decode(bytes).zip(self.pipeline.get_mut(seq)) {
             None => self.finish(seq, &Value::Encoded(bytes.into()), shared),
             Some((parcel, entry)) => {
-                let source = Source::Parcel(parcel, reply.meta.version != 0);
+                let unit = match held {
+                    State::HeldProcedure(unit) if reply.meta.version == 0 => Some(unit),
+                    _ => None,
+                };
+                let source = Source::Parcel(parcel, unit);
                 entry.state = State::Parts(Box::new(Parts::new(source)));
             }
         }

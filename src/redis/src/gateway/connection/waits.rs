@@ -53,7 +53,11 @@ impl Connection {
         entry.resends += 1;
         match (ending, parts.source) {
             _ if parts.has_begun => entry.state = State::Lost,
-            (_, Source::Parcel(_, true)) => self.fail(seq, Ending::InDoubt, shared),
+            (_, Source::Parcel(_, None)) => self.fail(seq, Ending::InDoubt, shared),
+            (_, Source::Parcel(_, Some(unit))) if entry.resends <= MAX_RESENDS => {
+                self.pipeline.make_procedure(seq, *unit);
+                self.start(seq, shared);
+            }
             (_, Source::Query(query)) if has_met_long => {
                 queries::make_procedure(&mut self.pipeline, seq, &query.into(), shared);
                 self.start(seq, shared);
@@ -78,7 +82,7 @@ impl Connection {
             self.intake.take_turn(self.client.id, shared);
             (parts.take_whole(), usize::MAX)
         } else {
-            let max_bytes = parts.window_bytes(shared.pressure.output_bytes);
+            let max_bytes = shared.pressure.output_bytes;
             (has_room.then(|| parts.take(max_bytes)).flatten(), max_bytes)
         };
         if let Some(frame) = parts.request(entry.slot, max_bytes, shared) {
