@@ -1,4 +1,4 @@
-"""Strings and elements that no message and no log entry holds: in commands, through faults, and outside the Redis listener."""
+"""Values that no message and no log entry holds: in commands, through faults, and outside the Redis listener."""
 
 import base64
 import json
@@ -12,8 +12,9 @@ import urllib.error
 import urllib.request
 from typing import Any
 
-from harness import NIL, TIMEOUT, Cluster, Wire, wait_until
 from nodes import GENERATION
+
+from harness import NIL, TIMEOUT, Cluster, Wire, wait_until
 
 MIB = 1 << 20
 LONG = random.Random(1).randbytes(17 * MIB + 5)
@@ -25,9 +26,7 @@ class Base(unittest.TestCase):
         cluster = Cluster(*options)
         self.addCleanup(cluster.stop)
         for node in cluster.nodes:
-            wait_until(
-                "long values", lambda node=node: self.limit(cluster, node) == 512 * MIB
-            )  # type: ignore[misc]
+            wait_until("long values", lambda node=node: self.limit(cluster, node) == 512 * MIB)  # type: ignore[misc]
         return cluster
 
     def limit(self, cluster: Cluster, node: int = 1) -> int:
@@ -42,9 +41,7 @@ class Base(unittest.TestCase):
 
     def fill(self, wire: Wire) -> None:
         self.assertEqual(wire("SET", "string", LONG, "EX", 3_600), "OK")
-        self.assertEqual(
-            wire("HSET", "hash", "a", "short", "long", LONG, "z", "short"), 3
-        )
+        self.assertEqual(wire("HSET", "hash", "a", "short", "long", LONG, "z", "short"), 3)
         self.assertEqual(wire("SET", "short", "value"), "OK")
 
     def check(self, wire: Wire) -> None:
@@ -57,9 +54,7 @@ class Base(unittest.TestCase):
 class Commands(Base):
     def test_every_string_command_works_on_a_long_string(self) -> None:
         wire, size = self.start("--shards", "2", "--cores", "2").connect(), len(LONG)
-        self.assertEqual(
-            [wire("SETNX", "{t}a", LONG), wire("SET", "{t}a", OTHER, "NX")], [1, NIL]
-        )
+        self.assertEqual([wire("SETNX", "{t}a", LONG), wire("SET", "{t}a", OTHER, "NX")], [1, NIL])
         self.assertEqual(
             [wire("STRLEN", "{t}a"), wire("GETRANGE", "{t}a", -7, -1)],
             [size, LONG[-7:]],
@@ -73,9 +68,7 @@ class Commands(Base):
             wire("SET", "{t}a", LONG, "GET"),
             LONG[:3] + OTHER + LONG[3 + 9 * MIB :] + b"!" + OTHER,
         )
-        self.assertEqual(
-            [wire("RENAME", "{t}a", "{t}b"), wire("COPY", "{t}b", "{t}a")], ["OK", 1]
-        )
+        self.assertEqual([wire("RENAME", "{t}a", "{t}b"), wire("COPY", "{t}b", "{t}a")], ["OK", 1])
         self.same(wire("GETEX", "{t}a", "EX", 100), LONG)
         self.same(wire("MGET", "{t}a", "{t}none", "{t}b"), [LONG, NIL, LONG])
         self.assertEqual(
@@ -83,15 +76,9 @@ class Commands(Base):
             [0, "OK"],
         )
         self.same(wire("MGET", "y", "x"), [b"1", OTHER])
-        self.assertEqual(
-            [wire("MSETNX", "{t}c", OTHER, "{t}a", 1), wire("EXISTS", "{t}c")], [0, 0]
-        )
-        self.assertEqual(
-            wire("EVAL", "return #redis.call('get', KEYS[1])", 1, "x"), len(OTHER)
-        )
-        self.assertEqual(
-            [wire("SET", "gone", OTHER, "PXAT", 1), wire("EXISTS", "gone")], ["OK", 0]
-        )
+        self.assertEqual([wire("MSETNX", "{t}c", OTHER, "{t}a", 1), wire("EXISTS", "{t}c")], [0, 0])
+        self.assertEqual(wire("EVAL", "return #redis.call('get', KEYS[1])", 1, "x"), len(OTHER))
+        self.assertEqual([wire("SET", "gone", OTHER, "PXAT", 1), wire("EXISTS", "gone")], ["OK", 0])
         self.assertEqual(wire("RESTORE", "restored", 0, wire("DUMP", "x")), "OK")
         self.same(wire("GETDEL", "restored"), OTHER)
 
@@ -102,14 +89,10 @@ class Commands(Base):
             [0, 1],
         )
         self.assertEqual(
-            wire(
-                "BITFIELD", "{t}field", "SET", "u8", "#12000000", 3, "SET", "u8", 0, 1
-            ),
+            wire("BITFIELD", "{t}field", "SET", "u8", "#12000000", 3, "SET", "u8", 0, 1),
             [0, 0],
         )
-        self.assertEqual(
-            wire("BITOP", "OR", "{t}both", "{t}bits", "{t}field"), 20_000_001
-        )
+        self.assertEqual(wire("BITOP", "OR", "{t}both", "{t}bits", "{t}field"), 20_000_001)
         self.assertEqual(
             [wire("BITCOUNT", "{t}both"), wire("SETRANGE", "far", 12 * MIB, "x")],
             [4, 12 * MIB + 1],
@@ -139,9 +122,7 @@ class Commands(Base):
             ["OK", OTHER, "string"],
         )
         self.assertEqual(wire("WATCH", "a"), "OK")
-        replies = self.block(
-            wire, ["INCR", "{a}n"], ["GETDEL", "a"], ["PING"], ["TTL", "a"]
-        )
+        replies = self.block(wire, ["INCR", "{a}n"], ["GETDEL", "a"], ["PING"], ["TTL", "a"])
         self.same(replies, [1, OTHER, "PONG", -2])
 
     def test_collections_hold_long_elements(self) -> None:
@@ -156,16 +137,12 @@ class Commands(Base):
             [b"a", LONG],
         )
         self.same(wire("BLPOP", "{t}to", 1), [b"{t}to", LONG])
-        self.assertEqual(
-            [wire("SADD", "set", OTHER), wire("SISMEMBER", "set", OTHER)], [1, 1]
-        )
+        self.assertEqual([wire("SADD", "set", OTHER), wire("SISMEMBER", "set", OTHER)], [1, 1])
         self.assertEqual(
             [wire("ZADD", "zset", 1, OTHER), wire("XADD", "stream", "1-1", "f", OTHER)],
             [1, b"1-1"],
         )
-        self.same(
-            [wire("SPOP", "set"), wire("ZRANGE", "zset", 0, -1)], [OTHER, [OTHER]]
-        )
+        self.same([wire("SPOP", "set"), wire("ZRANGE", "zset", 0, -1)], [OTHER, [OTHER]])
         self.same(wire("XRANGE", "stream", "-", "+"), [[b"1-1", [b"f", OTHER]]])
 
     def test_what_does_not_fit_is_refused_and_evicts_nothing(self) -> None:
@@ -182,9 +159,7 @@ class Commands(Base):
         cluster = self.start("--shards", "1")
         cluster.run("cluster", "config", "set", "max_value", "1MiB")
         wait_until("the setting", lambda: self.limit(cluster) == MIB)
-        self.assertRegex(
-            cluster.connect()("SET", "a", bytes(MIB + 1)), "^ERR string exceeds"
-        )
+        self.assertRegex(cluster.connect()("SET", "a", bytes(MIB + 1)), "^ERR string exceeds")
         cluster.run("cluster", "config", "set", "max_value", "8MiB")
         wait_until("the default", lambda: self.limit(cluster) == 512 * MIB)
         path = cluster.data / "node-1.toml"
@@ -224,15 +199,11 @@ class Faults(Base):
             cluster.restart_node(node)
         self.check(cluster.connect(leader))
         cluster.run("cluster", "split", "--to", "2", "--wait", "80s")
-        wait_until(
-            "the split", lambda: len(leaders := cluster.leaders()) == 2 and all(leaders)
-        )
+        wait_until("the split", lambda: len(leaders := cluster.leaders()) == 2 and all(leaders))
         self.check(cluster.connect(second))
 
     def test_a_read_starts_again_when_its_leader_is_lost(self) -> None:
-        cluster = self.start(
-            "--nodes", "3", "--shards", "1", "--cores", "1", "--durability", "memory"
-        )
+        cluster = self.start("--nodes", "3", "--shards", "1", "--cores", "1", "--durability", "memory")
         self.assertEqual(cluster.connect()("SET", "string", LONG), "OK")
         leader = cluster.leaders()[0]
         wire = cluster.connect(leader % 3 + 1)
@@ -244,13 +215,9 @@ class Faults(Base):
     def are_alike(self, cluster: Cluster) -> bool:
         """Whether the first shard has three voters in one state."""
         command = [GENERATION, "status", "--json"]
-        output = subprocess.run(
-            command, cwd=cluster.directory, capture_output=True, check=False
-        ).stdout
+        output = subprocess.run(command, cwd=cluster.directory, capture_output=True, check=False).stdout
         replicas = json.loads(output)["shards"][0]["replicas"] if output else []
-        states = [
-            replica.get("state_hash") for replica in replicas if replica.get("votes")
-        ]
+        states = [replica.get("state_hash") for replica in replicas if replica.get("votes")]
         return len(states) == 3 and len(set(states)) == 1 and states[0] is not None
 
 
@@ -279,15 +246,11 @@ class Outside(Base):
         cluster = self.start("--shards", "1")
         wire = cluster.connect()
         command = [GENERATION, "kv", "watch", "s", "--json"]
-        with subprocess.Popen(
-            command, cwd=cluster.directory, stdout=subprocess.PIPE
-        ) as watch:
+        with subprocess.Popen(command, cwd=cluster.directory, stdout=subprocess.PIPE) as watch:
             try:
                 assert watch.stdout
                 os.set_blocking(watch.stdout.fileno(), False)
-                wait_until(
-                    "the watch", lambda: wire("SET", "short", 0) and watch.stdout.read()
-                )  # type: ignore[union-attr]
+                wait_until("the watch", lambda: wire("SET", "short", 0) and watch.stdout.read())  # type: ignore[union-attr]
                 os.set_blocking(watch.stdout.fileno(), True)
                 self.fill(wire)
                 lines = iter(watch.stdout.readline, b"")
@@ -295,9 +258,7 @@ class Outside(Base):
                 self.assertTrue(any(b'"short"' in line for line in lines))
             finally:
                 watch.kill()
-        self.assertIn(
-            f"{len(LONG)} bytes", self.refusal(cluster, "kv", "get", "string")
-        )
+        self.assertIn(f"{len(LONG)} bytes", self.refusal(cluster, "kv", "get", "string"))
         rows = {
             row["key"]: row
             for row in map(
@@ -308,10 +269,7 @@ class Outside(Base):
         self.same(base64.b64decode(rows["string"]["value_b64"]), LONG)
         status, body = self.http(cluster, "kv/string")
         self.assertEqual((status, f"{len(LONG)} bytes" in body), (413, True))
-        rows = {
-            row.get("key"): row
-            for row in map(json.loads, self.http(cluster, "entries")[1].splitlines())
-        }
+        rows = {row.get("key"): row for row in map(json.loads, self.http(cluster, "entries")[1].splitlines())}
         self.assertEqual(
             [rows["string"]["value_bytes"], rows["short"]["value"]],
             [len(LONG), "value"],
@@ -329,9 +287,7 @@ class Outside(Base):
 
     def http(self, cluster: Cluster, path: str) -> tuple[int, str]:
         url = f"http://127.0.0.1:{cluster.port(1, 'http')}/v1/{path}"
-        request = urllib.request.Request(
-            url, headers={"Authorization": f"Bearer {cluster.token}"}
-        )
+        request = urllib.request.Request(url, headers={"Authorization": f"Bearer {cluster.token}"})
         try:
             with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
                 return response.status, response.read().decode()

@@ -111,7 +111,7 @@ pub trait Keyspace {
 
     /// Logs the next bytes of the one element that the next splice adds: its name, and then its value.
     fn stage(&mut self, _bytes: &[u8]) -> Result<(), String> {
-        Err(crate::procedure::NEEDS_UPGRADE.to_owned())
+        Err(Error::SYNTAX.0.into())
     }
 
     /// Writes into a string from an offset on, or without one replaces whatever the key holds.

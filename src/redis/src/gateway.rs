@@ -68,7 +68,6 @@ use self::changes::Blindness;
 use self::connection::Connection;
 use self::delivery::Deliveries;
 use self::legacy::Rounds;
-pub(crate) use self::long::is_too_large;
 pub use self::outbox::{Broadcast, Scope};
 pub use self::pressure::Memory;
 use self::registry::Topic;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
-use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test};
+use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test, TxnReply};
 
 use crate::collections::{Handler, Setting};
 use crate::command::{Command, Word, integer};
@@ -591,6 +591,16 @@ impl Shape {
             (Self::Ttl { .. }, _) => Value::Integer(-2),
         }
     }
+}
+
+/// The length of the reply to a transaction that has aborted.
+pub(crate) const ABORT_LEN: usize = 4;
+
+/// Whether this is the reply of a transaction that would have returned too much.
+#[inline]
+pub(crate) fn is_too_large(body: &[u8]) -> bool {
+    let abort = || TxnReply::decode(body).ok()?.abort;
+    body.len() == ABORT_LEN && abort().is_some_and(|abort| abort.reason == Outcome::TooLarge)
 }
 
 pub(crate) fn error_of(outcome: Outcome) -> Error {

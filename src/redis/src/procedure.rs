@@ -35,6 +35,7 @@ pub use self::workers::{is_requeued, is_results_key, is_workers_key};
 pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
 pub use crate::rope::LongString;
+pub use crate::value::out_of_memory;
 
 /// The error for a command that a leader of an earlier release cannot run.
 pub(crate) const NEEDS_UPGRADE: &str =
@@ -142,15 +143,6 @@ pub trait Draft {
 /// The error for a unit that has exceeded a limit.
 pub fn stopped(reason: &dyn std::fmt::Display) -> String {
     format!("ERR the script or block was stopped and has changed nothing: {reason}")
-}
-
-/// The error for a write that did not fit, with the node's `reason`. It begins as Redis's does, which libraries look for.
-pub fn out_of_memory(reason: &str) -> String {
-    let (first, rest) = reason.split_at_checked(1).unwrap_or(("", reason));
-    format!(
-        "OOM command not allowed when used memory > 'maxmemory'. {}{rest}",
-        first.to_ascii_uppercase()
-    )
 }
 
 /// What became of a procedure's units and of their steps, each status once. An error that has no status of its own is `InvalidArgument`.

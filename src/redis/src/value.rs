@@ -114,6 +114,15 @@ impl From<String> for Error {
     }
 }
 
+/// The error for a write that did not fit, with the node's `reason`. It begins as Redis's does, which libraries look for.
+pub fn out_of_memory(reason: &str) -> String {
+    let (first, rest) = reason.split_at_checked(1).unwrap_or(("", reason));
+    format!(
+        "OOM command not allowed when used memory > 'maxmemory'. {}{rest}",
+        first.to_ascii_uppercase()
+    )
+}
+
 /// The start of a client's text, for an error.
 pub(crate) fn shown(text: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES)])

@@ -7,9 +7,8 @@ use generation_proto::collection::Kind;
 
 use super::pace::{Keys, LONG, SLICE_WORK};
 use super::{Call, Element, Held, span};
-use crate::procedure::calls::pieces::check_budget;
 use crate::rope::{PADDING_BYTES, PIECE_BYTES};
-use crate::value::Error;
+use crate::value::{Error, out_of_memory};
 
 impl Call<'_> {
     /// Whether a value of this length is left for a second run on a fiber. The reply of this run is then void, and it edits nothing.
@@ -144,4 +143,13 @@ pub(crate) fn write_piece(call: &Call<'_>, rank: u64, offset: usize, out: &mut V
         }
     }
     Some(if end < len { end as u64 } else { 0 })
+}
+
+/// Refuses a value that no eviction could make room for, before it has caused any.
+pub(crate) fn check_budget(len_bytes: usize, budget_bytes: u64) -> Result<(), Error> {
+    if len_bytes <= PIECE_BYTES || (len_bytes + len_bytes / 32) as u64 <= budget_bytes {
+        return Ok(());
+    }
+    let reason = format!("a value of {len_bytes} bytes does not fit the node's {budget_bytes}: raise `memory.budget`");
+    Err(out_of_memory(&reason).into())
 }

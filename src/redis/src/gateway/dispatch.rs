@@ -133,7 +133,7 @@ impl Dispatcher<'_> {
 
     /// Adds a procedure to the pipeline. One without a slot is a barrier, because it may turn out to use a key.
     pub(super) fn procedure(&mut self, unit: Unit, slot: u16) -> Result<Progress, Error> {
-        let entry = self.shared.procedure(unit, (slot, self.client.database))?;
+        let entry = queries::procedure(unit, (slot, self.client.database), self.shared)?;
         if slot == NO_SLOT && !self.is_idle {
             return Ok(Progress::Postponed);
         }

@@ -7,6 +7,7 @@ use generation_proto::submission::Submission;
 use generation_proto::txn::{Action, Expiry, Step};
 
 use super::pipeline::{Entry, MAX_DEPTH, Pipeline};
+use super::queries;
 use super::render::Render;
 use super::shared::Shared;
 use crate::command::Command;
@@ -194,7 +195,5 @@ fn long_put(step: &Step<'_>, place: (u16, u8), shared: &mut Shared) -> Option<En
     };
     let options = options.iter().map(String::as_bytes);
     let args: OwnedArgs = [b"set", step.key, value].into_iter().chain(options).collect();
-    shared
-        .procedure(shared.unit(place.1, Command::Set, args.args()), place)
-        .ok()
+    queries::procedure(shared.unit(place.1, Command::Set, args.args()), place, shared).ok()
 }

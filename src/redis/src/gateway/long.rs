@@ -2,17 +2,14 @@
 
 use bytes::BytesMut;
 use generation_proto::submission::Submission;
-use generation_proto::txn::{Outcome, Program, Step, Test, TxnReply};
+use generation_proto::txn::{Program, Step, Test};
 use generation_proto::{Opcode, Operation, Reply, Status};
 
 use super::pipeline::Entry;
 use super::render::{Piece, Render};
-use crate::plan::{Context, Shape};
+use crate::plan::{Context, Shape, is_too_large};
 use crate::procedure::program::Unit;
 use crate::value::Protocol;
-
-/// The length of the reply to a transaction that has aborted.
-pub(super) const ABORT_LEN: usize = 4;
 
 /// Whether a request has been refused because of a value's length.
 #[inline]
@@ -21,13 +18,6 @@ pub(super) fn has_met_long_value(reply: &Reply<'_>) -> bool {
         return reply.meta.status == Status::ValueTooLarge.code();
     }
     (reply.opcode == Opcode::Txn.code() || reply.opcode == Opcode::TxnRead.code()) && is_too_large(reply.body)
-}
-
-/// Whether this is the reply of a transaction that would have returned too much.
-#[inline]
-pub(crate) fn is_too_large(body: &[u8]) -> bool {
-    let abort = || TxnReply::decode(body).ok()?.abort;
-    body.len() == ABORT_LEN && abort().is_some_and(|abort| abort.reason == Outcome::TooLarge)
 }
 
 /// The unit that does what an entry's request does.

@@ -9,7 +9,6 @@ use generation_proto::collection::{QueryReply, Resume};
 use generation_proto::procedure::{Procedure, ProcedureReply};
 use generation_proto::{Frame, Operation, Reply, RequestOptions, Status};
 
-use super::pipeline::NO_SLOT;
 use super::shared::Shared;
 use crate::procedure::parcels::Reference;
 use crate::procedure::program::{Asks, ProgramWriter, Unit, UnitResult};
@@ -91,7 +90,7 @@ impl Parts {
     }
 
     /// The query for the next part, if one is due.
-    pub(super) fn request(&mut self, slot: u16, max_bytes: usize, shared: &mut Shared) -> Option<Frame> {
+    pub(super) fn request(&mut self, slot: Option<u16>, max_bytes: usize, shared: &mut Shared) -> Option<Frame> {
         let next = self.next.filter(|_| !self.is_asking && self.bytes < max_bytes)?;
         self.is_asking = true;
         let parcel = match &self.source {
@@ -101,7 +100,7 @@ impl Parts {
         let mut program = ProgramWriter::default();
         program.add_fetch(parcel, next.skip as usize);
         let procedure = Procedure {
-            slot: (slot != NO_SLOT).then_some(slot),
+            slot,
             databases: 0,
             program: &program.finish(Protocol::Resp2, Asks::default()),
             caller: &[],

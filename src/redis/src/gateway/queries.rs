@@ -4,11 +4,12 @@ use generation_proto::Operation;
 use generation_proto::collection::Query;
 use generation_proto::submission::Submission;
 
-use super::pipeline::{Entry, Pipeline};
+use super::pipeline::{Entry, MAX_PROCEDURE_BYTES, Pipeline};
 use super::render::Render;
 use super::shared::{Leaders, Shared};
 use crate::command::{Command, Kind};
 use crate::parser::Args;
+use crate::procedure::program::Unit;
 use crate::procedure::{NEEDS_UPGRADE, query};
 use crate::value::{Error, Protocol};
 
@@ -49,5 +50,15 @@ pub(super) fn entry(
             return Ok(Entry::of_request(frame.into(), Render::Query, (slot, database)));
         }
     }
-    shared.procedure(shared.unit(database, command, args), (slot, database))
+    procedure(shared.unit(database, command, args), (slot, database), shared)
+}
+
+/// The entry for a unit in this slot of this database. A long one travels as a parcel.
+#[inline]
+pub(super) fn procedure(mut unit: Unit, place: (u16, u8), shared: &mut Shared) -> Result<Entry, Error> {
+    if unit.is_parcel() || (unit.len_bytes() > MAX_PROCEDURE_BYTES && shared.context.has_long_values()) {
+        shared.last_parcel = shared.last_parcel.wrapping_add(1);
+        unit.make_parcel(shared.last_parcel);
+    }
+    Entry::of_procedure(unit, place)
 }

@@ -8,7 +8,6 @@ use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
 use super::outbox::Outbox;
-use super::pipeline::{Entry, MAX_PROCEDURE_BYTES};
 use super::pressure::Pressure;
 use super::registry::Registry;
 use super::tracking::Tracking;
@@ -21,7 +20,7 @@ use crate::procedure::program::Unit;
 use crate::script::{Clock, Interpreter, Sharing};
 use crate::topology::Endpoint;
 use crate::usage::Usage;
-use crate::value::{Error, Protocol};
+use crate::value::Protocol;
 
 /// The work on scripts after which a turn starts no more of it, in Lua instructions.
 const WORK_PER_TURN: usize = 500_000;
@@ -258,7 +257,7 @@ pub(super) struct Shared {
     /// The connection that may hold a long command or reply.
     pub(super) long_turn: Option<ConnectionId>,
     /// The name of the last parcel. The first is random.
-    last_parcel: u64,
+    pub(super) last_parcel: u64,
 }
 
 impl Shared {
@@ -326,16 +325,6 @@ impl Shared {
             return Unit::of_long(database, command, args, self.frames.input.as_ref());
         }
         Unit::of(database, command, args)
-    }
-
-    /// The entry for a unit in this slot of this database. A long one travels as a parcel.
-    #[inline]
-    pub(super) fn procedure(&mut self, mut unit: Unit, place: (u16, u8)) -> Result<Entry, Error> {
-        if unit.is_parcel() || (unit.len_bytes() > MAX_PROCEDURE_BYTES && self.context.has_long_values()) {
-            self.last_parcel = self.last_parcel.wrapping_add(1);
-            unit.make_parcel(self.last_parcel);
-        }
-        Entry::of_procedure(unit, place)
     }
 
     pub(super) fn renew_budget(&mut self) {

@@ -6,10 +6,9 @@ use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Step, StepResult, TxnReply};
 use generation_proto::{Frame, Limits, Operation, Reply, Request};
 
-use super::long::ABORT_LEN;
 use super::render::Render;
 use super::shared::Shared;
-use crate::plan::{error_of, is_plain};
+use crate::plan::{ABORT_LEN, error_of, is_plain};
 use crate::procedure::calls::without_value;
 use crate::value::{Error, Value};
 

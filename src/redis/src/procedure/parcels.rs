@@ -198,6 +198,11 @@ pub(crate) fn crowded(len_bytes: usize) -> Error {
 mod tests {
     use super::*;
 
+    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
+    fn start() -> Instant {
+        Instant::now()
+    }
+
     fn piece(id: u64, len_bytes: usize, offset: usize, bytes: &[u8]) -> Piece<'_> {
         let parcel = Reference { id, len_bytes };
         Piece { parcel, offset, bytes }
@@ -205,7 +210,7 @@ mod tests {
 
     #[test]
     fn pieces_may_be_repeated_and_missing_ones_are_asked_for() {
-        let (mut parcels, now) = (Parcels::default(), Instant::now());
+        let (mut parcels, now) = (Parcels::default(), start());
         let mut send = |offset, bytes| match parcels.receive(piece(1, 6, offset, bytes), now).unwrap() {
             Receipt::Wants(offset) => Err(offset),
             Receipt::Whole(unit) => Ok(unit),
@@ -223,7 +228,7 @@ mod tests {
 
     #[test]
     fn an_abandoned_parcel_gives_way() {
-        let (mut parcels, now) = (Parcels::default(), Instant::now());
+        let (mut parcels, now) = (Parcels::default(), start());
         let mut begin = |id, now| parcels.receive(piece(id, ROOM_BYTES + 1, 0, b"a"), now).is_ok();
         assert_eq!(
             [begin(1, now), begin(2, now), begin(2, now + KEPT_IN_NEED)],

@@ -18,10 +18,9 @@ use super::program::{Item, Kind, Parsed, Program, UnitResult, Watches, take_stri
 use super::{Draft, stopped};
 use crate::collections::fiber::SpareStack;
 use crate::command::{self, Command, counted_keys};
-use crate::gateway::is_too_large;
 use crate::message::Message;
 use crate::parser::{Args, Span};
-use crate::plan::Context;
+use crate::plan::{Context, is_too_large};
 use crate::rope::{Insert, Rope};
 use crate::script::{
     Clock, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,

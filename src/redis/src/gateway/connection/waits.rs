@@ -85,7 +85,7 @@ impl Connection {
             let max_bytes = shared.pressure.output_bytes;
             (has_room.then(|| parts.take(max_bytes)).flatten(), max_bytes)
         };
-        if let Some(frame) = parts.request(entry.slot, max_bytes, shared) {
+        if let Some(frame) = parts.request((entry.slot != NO_SLOT).then_some(entry.slot), max_bytes, shared) {
             let target = if entry.slot == NO_SLOT {
                 Target::Node
             } else {

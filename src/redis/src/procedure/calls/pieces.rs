@@ -5,13 +5,14 @@ use generation_proto::Limits;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, Txn};
 
 use super::{BYTES_PER_WORK, Calls, Halt, Pending, STEP_WORK, Started, without_value};
+use crate::collections::long::check_budget;
 use crate::command::Command;
 use crate::parser::OwnedArgs;
 use crate::plan::{Plan, Shape, error_of, range};
-use crate::procedure::{out_of_memory, stopped};
+use crate::procedure::stopped;
 use crate::rope::{Insert, PADDING_BYTES, PIECE_BYTES};
 use crate::script::MEMORY_BYTES;
-use crate::value::{Error, Protocol, Value, put_length};
+use crate::value::{Protocol, Value, put_length};
 
 /// Where the steps come from.
 pub(in crate::procedure) enum Origin {
@@ -241,13 +242,4 @@ impl Calls<'_> {
         let result = self.draft.step(self.database, &step, &self.context.limits)?;
         result.map(take).map_err(|reason| Halt::Failed(error_of(reason)))
     }
-}
-
-/// Refuses a value that no eviction could make room for, before it has caused any.
-pub(crate) fn check_budget(len_bytes: usize, budget_bytes: u64) -> Result<(), Error> {
-    if len_bytes <= PIECE_BYTES || (len_bytes + len_bytes / 32) as u64 <= budget_bytes {
-        return Ok(());
-    }
-    let reason = format!("a value of {len_bytes} bytes does not fit the node's {budget_bytes}: raise `memory.budget`");
-    Err(out_of_memory(&reason).into())
 }
