@@ -171,13 +171,22 @@ fn a_cluster_of_format_5_opens_whole_and_runs_scripts_before_and_after_its_upgra
 
 #[test]
 fn a_cluster_of_format_6_opens_whole_with_its_collections() {
-    let (mut site, expected) = unpack(6);
-    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-6/{name}")).unwrap();
+    answers_as_its_release_did(6);
+}
+
+#[test]
+fn a_cluster_of_format_7_opens_whole_with_its_long_values() {
+    answers_as_its_release_did(7);
+}
+
+fn answers_as_its_release_did(format: u8) {
+    let (mut site, expected) = unpack(format);
+    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-{format}/{name}")).unwrap();
     site.start(1);
     site.start(2);
     assert_eq!(entries(&output(&site, "kv entries --json")), expected);
 
-    let mut socket = TcpStream::connect("127.54.6.1:7379").unwrap();
+    let mut socket = TcpStream::connect(format!("127.54.{format}.1:7379")).unwrap();
     let commands = format!("AUTH secret\n{}QUIT\n", fixture("queries.redis"));
     socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
     let mut replies = String::new();
