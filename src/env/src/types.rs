@@ -21,6 +21,7 @@ pub mod mesh;
 pub mod origin;
 pub mod paths;
 pub mod peers;
+pub mod progress;
 pub mod queue;
 pub mod splits;
 pub mod stats;

@@ -37,6 +37,7 @@ pub use generation_env::types::identity::{Authorize, Credentials, Identity, Role
 pub use generation_env::types::memory::{MemoryBound, MemoryProbe};
 pub use generation_env::types::mesh::{Agreed, Led};
 pub use generation_env::types::paths::{CONTROLLER_DIRECTORY, RECORDS_FILE, REMOVED_CORE_PREFIX};
+pub use generation_env::types::progress::{StartProgress, Work};
 pub use generation_env::types::splits::SplitSignals;
 pub use generation_env::types::{access, bridge, failpoints as points, gossip, host, mesh, stats, view};
 pub use generation_peers as peers;

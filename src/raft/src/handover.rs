@@ -26,7 +26,7 @@ use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
-use super::journal::LogCopy;
+use super::journal::{LogPiece, PieceEnd};
 use super::machine::{Carried, MachineConfig};
 use super::placement::{Placed, Placement};
 use super::replica::Replica;
@@ -35,6 +35,7 @@ use super::shards::{Shards, ShardsError};
 pub use super::snapshot::Incoming;
 use generation_env::disk::Open;
 use generation_env::types::failpoints;
+use generation_env::types::progress::Work;
 
 use super::snapshot::{self, Expected, Outgoing};
 use crate::runtime::pass;
@@ -189,11 +190,15 @@ impl Shards {
         Ok(())
     }
 
-    /// Takes the other core's log, whose replica has stopped. With that the copy is whole, and durable when this returns.
-    pub async fn complete_copy(&self, shard: u16, log: LogCopy) -> io::Result<()> {
-        self.mark(shard, log.replica()).await?;
-        self.0.journal.adopt(shard.into(), log).await?;
-        self.mark_whole(shard).await
+    /// Takes a piece of the other core's log, whose replica has stopped. With the last one the copy is whole, and durable when this returns.
+    pub async fn take_log(&self, shard: u16, piece: LogPiece) -> io::Result<()> {
+        let is_last = piece.rest().is_none();
+        self.mark(shard, piece.replica()).await?;
+        self.0.journal.adopt(shard.into(), piece).await?;
+        if is_last {
+            self.mark_whole(shard).await?;
+        }
+        Ok(())
     }
 
     /// Moves a shard's replica here from another core's directory, in the same steps, while no replica runs on either.
@@ -207,11 +212,15 @@ impl Shards {
         if let Some(mut copy) = SnapshotCopy::open(newest).await? {
             let mut incoming = None;
             while let Some(piece) = copy.next().await? {
+                self.0.progress.advance(Work::Move, piece.bytes.len() as u64);
                 self.take_piece(cluster, shard, &mut incoming, piece).await?;
             }
         }
         self.mark(shard, id).await?;
-        self.0.journal.copy_from(&source.0.journal, number).await?;
+        self.0
+            .journal
+            .copy_from(&source.0.journal, number, &self.0.progress)
+            .await?;
         self.mark_whole(shard).await?;
         source.give_away(shard).await?;
         self.keep_copy(shard).await
@@ -307,9 +316,9 @@ impl Shards {
         Some((replica, Parted(placed)))
     }
 
-    /// All there is of the log of a replica that was parted with.
-    pub async fn copy_log(&self, shard: u16) -> io::Result<LogCopy> {
-        self.0.journal.copy(shard.into()).await
+    /// The first or next piece of the log of a replica that was parted with.
+    pub async fn copy_log(&self, shard: u16, after: Option<PieceEnd>) -> io::Result<LogPiece> {
+        self.0.journal.copy(shard.into(), after).await
     }
 
     /// Has a replica that was parted with go on here: there is no copy of it any more.

@@ -17,6 +17,8 @@
 //!   which reads what is on the disk, leaves that state.
 //! - **openraft never sees a full disk.** Space is allocated ahead, segment by segment; [`Journal::space`] says when what is left is
 //!   kept for votes and the like, and proposals are refused then. A journal without any room waits; it does not fail.
+//! - **A start holds no log in memory.** Opening keeps each log's outline, and the committed entries are read again as a
+//!   stream.
 //! - Votes wait for the disk; purges, truncations and commit marks do not: they are in front of whatever is acknowledged later.
 //!
 //! Not here: when snapshots are taken, what entries mean.
@@ -28,8 +30,11 @@ mod format;
 mod log;
 mod memory;
 mod open;
+mod outline;
 mod paths;
 mod read;
+mod replay;
+mod span;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -43,10 +48,11 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::journal::{EntryKind, ForcedSnapshot, Record, Writer};
+use generation_engine::journal::{BLOCK_BYTES, EntryKind, ForcedSnapshot, Record, Writer};
 use generation_env::disk::{Disk, File};
 use generation_env::types::by_shard::ByShard;
 use generation_env::types::histogram::Histogram;
+use generation_env::types::progress::StartProgress;
 use openraft::storage::IOFlushed;
 use openraft_rt::Oneshot as _;
 
@@ -56,7 +62,7 @@ use self::write_times::WriteTimes;
 use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
 use super::types::{LogId, Types, to_journal};
 
-pub use copy::LogCopy;
+pub use copy::{LogPiece, PieceEnd};
 pub use generation_engine::journal::RecoveryError;
 pub use generation_engine::journal::identity::{Identity, IdentityError};
 pub(crate) use memory::URGENT_FILL;
@@ -77,6 +83,9 @@ const EMERGENCY_FILES: usize = 4;
 /// A frame is sealed when it has grown to this, in bytes, though more waits.
 const FRAME_BYTES: usize = 1 << 20;
 
+/// Reads that are under way at once while a journal is read back.
+const READS_AHEAD: usize = 4;
+
 /// How often it is looked whether the journal has failed, while somebody waits for a record to be durable.
 const FAILURE_LOOK: Duration = Duration::from_millis(100);
 
@@ -91,9 +100,18 @@ pub struct JournalConfig {
     pub segments: usize,
     /// Bytes of entries kept in memory for each shard, beside those that are not durable yet.
     pub kept_bytes: usize,
-    /// The same between reading the journal back and the start of the shard's replica, which asks for all that its snapshot lacks. What is
-    /// beyond is read again, frame by frame, and a frame is many shards'.
-    pub awaited_bytes: usize,
+    /// Bytes that are read ahead while the journal is read back. A longer frame is read whole.
+    pub replay_bytes: usize,
+}
+
+impl JournalConfig {
+    /// More [`replay_bytes`](Self::replay_bytes) than these make a start no faster.
+    pub const MAX_REPLAY_BYTES: usize = 4 << 20;
+
+    /// Bytes of one of the reads that go ahead.
+    fn read_bytes(&self) -> usize {
+        (self.replay_bytes / READS_AHEAD).max(1).next_multiple_of(BLOCK_BYTES)
+    }
 }
 
 /// Why a journal was not opened. Nothing in it was changed.
@@ -301,7 +319,17 @@ impl Journal {
     /// Opens the journal of a disk, or makes one where there is none, and reads it back. The identity's journal id is replaced by
     /// the one found.
     pub async fn open(ambient: Rc<dyn Ambient>, disk: Disk, config: JournalConfig) -> Result<Self, OpenError> {
-        open::open(ambient, disk, config).await
+        Self::open_counting(ambient, disk, config, &StartProgress::default()).await
+    }
+
+    /// Like [`Journal::open`], and counts what it reads.
+    pub(crate) async fn open_counting(
+        ambient: Rc<dyn Ambient>,
+        disk: Disk,
+        config: JournalConfig,
+        progress: &StartProgress,
+    ) -> Result<Self, OpenError> {
+        open::open(ambient, disk, config, progress).await
     }
 
     /// The shards with a replica here, with its id.
@@ -321,41 +349,19 @@ impl Journal {
         LogStore::new(self.clone(), shard)
     }
 
-    /// The replica of a shard has started: of its log only the newest entries are kept in memory from now on.
-    pub(crate) fn started(&self, shard: u32) {
-        let mut state = self.0.state.borrow_mut();
-        let durable = state.writer.durable_up_to();
-        if let Some(log) = state.logs.get_mut(shard) {
-            log.started();
-            log.shrink(self.0.config.kept_bytes, durable);
-        }
-    }
-
     /// Has the log of a shard begin behind a snapshot, as it does once openraft has been told of one: the node may have died before the
     /// journal knew. What the snapshot covers would keep its files for ever, because no newer snapshot comes where there is no room to
     /// write. And where the leader that sent the snapshot had another log, what contradicts it goes.
-    pub(crate) async fn begin_behind(&self, shard: u32, snapshot: &LogId) -> io::Result<()> {
+    pub(crate) fn begin_behind(&self, shard: u32, snapshot: &LogId) {
         let up_to = to_journal(snapshot);
-        let reaches = {
-            let state = self.0.state.borrow();
-            let Some(log) = state.logs.get(shard) else {
-                return Ok(());
-            };
-            if log.purged.is_some_and(|purged| purged.index >= up_to.index) {
-                return Ok(());
-            }
-            log.last.is_some_and(|last| last.index >= up_to.index)
-        };
+        let mut state = self.0.state.borrow_mut();
+        let Some(log) = state.logs.get_mut(shard) else { return };
+        if log.purged.is_some_and(|purged| purged.index >= up_to.index) {
+            return;
+        }
         // A tail goes on behind the snapshot only if the log holds the very entry the snapshot ends with. The last entry's term does not
         // tell: an entry of an older leader may have followed one that another leader has replaced.
-        let contradicts = reaches && {
-            let entries = read::entries(self, shard, up_to.index, up_to.index + 1, 1).await?;
-            entries.first().map(|entry| to_journal(&entry.log_id)) != Some(up_to)
-        };
-        let mut state = self.0.state.borrow_mut();
-        let Some(log) = state.logs.get_mut(shard) else {
-            return Ok(());
-        };
+        let contradicts = log.last.is_some_and(|last| last.index >= up_to.index) && !log.contains(up_to);
         let after = log.purged;
         if contradicts {
             log.truncate(after);
@@ -365,7 +371,6 @@ impl Journal {
             self.push(&mut state, Owned::Other(Record::Truncate { shard, after }), None);
         }
         self.push(&mut state, Owned::Other(Record::Purge { shard, up_to }), None);
-        Ok(())
     }
 
     /// Forgets the replica of a shard, which has stopped. It is durable when this returns.
@@ -501,7 +506,7 @@ impl Journal {
         self.0.state.borrow().segments.len() as u64 * self.0.config.segment_bytes
     }
 
-    /// Bytes by which a shard's log has grown since it was last purged, roughly; without what was there at the start.
+    /// Bytes by which a shard's log has grown since it was last purged, roughly.
     pub fn grown_bytes(&self, shard: u32) -> u64 {
         let state = self.0.state.borrow();
         state.logs.get(shard).map_or(0, ShardLog::grown_bytes)

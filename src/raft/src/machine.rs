@@ -12,6 +12,8 @@
 //!
 //! Not here: the log, what operations mean, when snapshots are taken.
 
+mod cost;
+mod elided;
 mod executed;
 mod image;
 
@@ -31,6 +33,8 @@ use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
+use self::cost::Meter;
+pub(crate) use self::cost::ReplayCost;
 use self::image::Image;
 use super::integrity::{Sample, Samples};
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, defer_wakes, yield_now};
@@ -40,9 +44,11 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
 use generation_env::types::failpoints;
 use generation_env::types::memory::Charge;
+use generation_env::types::progress::{StartProgress, Work};
 
 use super::types::{Entry, LeaderId, LogId, Membership, Payload, Replies, SnapshotMeta, StoredMembership, Types};
 use crate::history::History;
+use crate::journal::LogStore;
 use crate::runtime::pass;
 
 /// How long to wait before a snapshot that could not be written is tried again.
@@ -67,17 +73,22 @@ struct Shared {
     /// Says whether room in the journal is wanted so urgently that a snapshot takes the core for itself.
     hurries: OnceCell<Hurry>,
     pacing: OnceCell<Rc<Pacing>>,
+    /// Counts what is loaded while the node starts.
+    progress: OnceCell<StartProgress>,
+    elided: elided::Reader,
     /// Whether a transfer that a restart interrupted may still have a file.
     may_have_interrupted: Cell<bool>,
     state: RefCell<State>,
 }
 
-/// How large a shard and its snapshots are. All but `data_bytes` are estimates.
+/// How large a shard and its snapshots are. All but `data_bytes` and `budget_bytes` are estimates.
 #[derive(Debug, Clone, Copy)]
 #[expect(clippy::struct_field_names, reason = "numbers carry their unit")]
 pub(crate) struct Sizes {
     /// What the entries count against the budget.
     pub(crate) data_bytes: u64,
+    /// The shard's budget.
+    pub(crate) budget_bytes: u64,
     /// A snapshot that began now.
     pub(crate) image_bytes: u64,
     /// The newest snapshot on the disk.
@@ -141,6 +152,7 @@ struct State {
     history: Option<History>,
     samples: Samples,
     spare: Spare,
+    meter: Meter,
 }
 
 impl Clone for StateMachine {
@@ -215,6 +227,7 @@ impl StateMachine {
             history: None,
             samples: Samples::default(),
             spare: Spare::default(),
+            meter: Meter::default(),
         };
         Ok(Self(Rc::new(Shared {
             ambient,
@@ -222,6 +235,8 @@ impl StateMachine {
             config,
             hurries: OnceCell::new(),
             pacing: OnceCell::new(),
+            progress: OnceCell::new(),
+            elided: elided::Reader::default(),
             may_have_interrupted: Cell::new(true),
             state: RefCell::new(state),
         })))
@@ -283,6 +298,34 @@ impl StateMachine {
         let _ = self.0.pacing.set(pacing);
     }
 
+    /// Has the commands of elided entries read from this log. Once a state machine.
+    pub(crate) fn read_from(&self, log: LogStore) {
+        self.0.elided.read_from(log);
+    }
+
+    /// Has the snapshot that it starts from counted as part of the node's start. Once a state machine.
+    pub(crate) fn count_on(&self, progress: StartProgress) {
+        // The first stays.
+        let _ = self.0.progress.set(progress);
+    }
+
+    /// Applies the next committed entry before the replica starts. The first one follows the newest snapshot, which is loaded for it.
+    pub(crate) async fn replay(&self, entry: &Entry) -> io::Result<()> {
+        if self.applied().is_none()
+            && let Some(snapshot) = self.snapshot_file().filter(|snapshot| snapshot.index().is_some())
+        {
+            let meta = snapshot.meta.clone();
+            Box::pin(self.clone().install_snapshot(&meta, snapshot)).await?;
+        }
+        self.apply_one(entry, false).map(drop)
+    }
+
+    /// What a start would spend on the log since the last snapshot began.
+    pub(crate) fn replay_cost(&self) -> ReplayCost {
+        let state = &mut *self.0.state.borrow_mut();
+        state.meter.cost(state.machine.shard().stats().used_bytes)
+    }
+
     /// How large the shard and its snapshots are.
     pub(crate) fn sizes(&self) -> Sizes {
         let state = self.0.state.borrow();
@@ -293,6 +336,7 @@ impl StateMachine {
         });
         Sizes {
             data_bytes: held.used_bytes,
+            budget_bytes: held.budget_bytes,
             image_bytes: snapshot::image_bytes(shard, held.records, held.used_bytes),
             saved_bytes: state.saved_bytes,
             written_bytes: state.written_bytes,
@@ -482,7 +526,8 @@ impl StateMachine {
             return Err(io::Error::other("the state machine has moved to another core"));
         }
         let index = entry.log_id.index;
-        let began = wants_replies.then(|| self.0.ambient.now());
+        let is_sampled = state.meter.samples();
+        let began = (wants_replies || is_sampled).then(|| self.0.ambient.now());
         let mut replies = Vec::new();
         let follows = state.machine.replayed_index().is_some();
         match &entry.payload {
@@ -538,6 +583,9 @@ impl StateMachine {
         });
         state.advance(entry.log_id);
         let applying = began.map(|began| (began, self.0.ambient.now()));
+        if let Some((began, ended)) = applying.filter(|_| is_sampled) {
+            state.record_work(began, ended);
+        }
         Ok(Replies { replies, applying })
     }
 }
@@ -556,6 +604,12 @@ impl State {
                 }
             }
         }
+    }
+
+    #[cold]
+    fn record_work(&mut self, began: Instant, ended: Instant) {
+        let used_bytes = self.machine.shard().stats().used_bytes;
+        self.meter.record(ended.saturating_duration_since(began), used_bytes);
     }
 
     fn count_copies(&mut self) {
@@ -641,6 +695,7 @@ impl Shared {
             return None;
         };
         state.machine.sessions_mut().image_begin();
+        state.meter.reset(state.machine.shard().stats().used_bytes);
         state.written_bytes = 0;
         state.heads = Some((entries, state.machine.head(), state.machine.state_hash()));
         if !state.machine.has_committed_parts() {
@@ -825,7 +880,10 @@ impl RaftStateMachine<Types> for StateMachine {
         let (mut in_a_row, mut ends_with_commands) = (0, false);
         defer_wakes(false);
         while let Some(next) = entries.next().await {
-            let (entry, responder) = next?;
+            let (mut entry, responder) = next?;
+            if matches!(&entry.payload, Payload::Normal(commands) if commands.is_elided()) {
+                entry = Box::pin(self.0.elided.whole(entry.log_id)).await?;
+            }
             ends_with_commands = matches!(entry.payload, Payload::Normal(_));
             if let Payload::Normal(commands) = &entry.payload {
                 in_a_row += commands.0.len();
@@ -842,6 +900,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 pass(failpoints::ENTRY_ANSWERED);
             }
         }
+        self.0.elided.forget(self.applied().map(|applied| applied.index));
         // openraft's core is notified next. Nothing waits for that but its metrics, so it shares a round with the next entry.
         defer_wakes(ends_with_commands);
         Ok(())
@@ -858,7 +917,9 @@ impl RaftStateMachine<Types> for StateMachine {
         let _replaced = newer.then(|| shared.make_room());
         if newer || meta.last_log_id.is_none() {
             let starting = shared.state.borrow().starting;
-            let read = snapshot::load(&shared.config, &snapshot, starting, &|| shared.hurries()).await;
+            let progress = shared.progress.get().filter(|_| starting);
+            let count = |bytes| progress.into_iter().for_each(|all| all.advance(Work::Snapshots, bytes));
+            let read = snapshot::load_counting(&shared.config, &snapshot, starting, &|| shared.hurries(), &count).await;
             loaded = Some(read.inspect_err(|error| {
                 if error.kind() == io::ErrorKind::InvalidData {
                     let damage = format!("{}: {error}", snapshot.path);
@@ -883,6 +944,7 @@ impl RaftStateMachine<Types> for StateMachine {
             state.heads = None;
             let held = state.machine.shard().stats();
             state.saved_bytes = snapshot::image_bytes(state.machine.shard(), held.records, held.used_bytes);
+            state.meter.reset(held.used_bytes);
             state.samples = Samples::default();
             let applied = state.machine.shard().applied_index();
             if let Some(history) = &mut state.history {

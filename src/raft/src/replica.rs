@@ -45,6 +45,7 @@ use self::audit_progress::AuditProgress;
 pub use self::config::{Beginning, ReplicaConfig};
 use self::contact::LeaderContact;
 use self::lease::Lease;
+pub(crate) use self::lifecycle::Prepared;
 pub use self::lifecycle::{Ended, ReplicaError};
 pub use self::proposals::Outcome;
 use self::read_batch::ReadBatch;

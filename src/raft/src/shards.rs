@@ -16,6 +16,7 @@ mod compaction;
 mod dormancy;
 mod memory;
 mod recency;
+mod replay;
 mod schedule;
 mod splitting;
 pub mod throttle;
@@ -42,10 +43,10 @@ use generation_env::types::by_shard::ByShard;
 use generation_peers::Kind;
 
 use super::journal::{Journal, JournalConfig, OpenError, has_segments};
-use super::machine::Carried;
+use super::machine::{Carried, StateMachine};
 use super::placement::{Placed, marks};
 use super::quarantine;
-use super::replica::{Ended, Replica, ReplicaConfig, ReplicaError};
+use super::replica::{Ended, Prepared, Replica, ReplicaConfig, ReplicaError};
 use super::runtime::{Ambient, CoreInstant, Runtime, spawn};
 use super::snapshot::{self, Pacing};
 use super::transport::Transport;
@@ -54,6 +55,7 @@ use super::wire;
 pub use generation_env::types::config::Durability;
 use generation_env::types::ids::CoreId;
 use generation_env::types::memory::Gauge;
+use generation_env::types::progress::StartProgress;
 use generation_env::types::view::View;
 
 /// How often the replicas are seen to.
@@ -77,6 +79,8 @@ pub struct ShardsConfig {
     pub durability: Durability,
     /// See [`Replication::snapshot_bytes`](generation_env::types::config::Replication::snapshot_bytes).
     pub snapshot_bytes: u64,
+    /// Where the work of the start is counted.
+    pub progress: StartProgress,
 }
 
 /// Why a core's replicas were not started.
@@ -173,6 +177,9 @@ pub(crate) struct Inner {
     pub(crate) changes: RefCell<BTreeSet<u16>>,
     /// States that have come from another core, for the replicas that are about to be started.
     pub(crate) carried: RefCell<BTreeMap<u16, Carried>>,
+    /// States that the start has replayed, with the replicas that are to go on with them.
+    replayed: RefCell<BTreeMap<u16, (ReplicaId, StateMachine)>>,
+    pub(crate) progress: StartProgress,
     pub(crate) splitting: RefCell<splitting::Splitting>,
     /// Which nodes should lead, as far as that is known.
     fit: RefCell<Option<IsFit>>,
@@ -248,7 +255,9 @@ impl Shards {
         let marks = marks(&disk).await?;
         account_for_snapshots(&disk, config.durability).await?;
         let journal = match config.durability {
-            Durability::Sync => Journal::open(Rc::clone(&ambient), disk.clone(), config.journal).await?,
+            Durability::Sync => {
+                Journal::open_counting(Rc::clone(&ambient), disk.clone(), config.journal, &config.progress).await?
+            }
             Durability::Memory => {
                 snapshot::remove_all(&disk).await?;
                 Journal::memory(Rc::clone(&ambient), config.journal)
@@ -266,6 +275,8 @@ impl Shards {
             admissions: RefCell::default(),
             changes: RefCell::default(),
             carried: RefCell::default(),
+            replayed: RefCell::default(),
+            progress: config.progress,
             splitting: RefCell::default(),
             fit: RefCell::default(),
             snapshot_bytes: config.snapshot_bytes,
@@ -303,12 +314,14 @@ impl Shards {
         if carried.is_none() {
             inner.unordered.borrow_mut().insert(shard, recency::ATTEMPTS);
         }
+        let replayed = inner.replayed.borrow_mut().remove(&shard);
+        let replayed = replayed.and_then(|(id, machine)| (id == config.id).then_some(Prepared::Replayed(machine)));
+        let prepared = carried.map(Prepared::Carried).or(replayed);
         let transport = inner.transport.clone();
         // It is large, and so would be every future that holds it.
-        let starting = Replica::start_with(ambient, &inner.journal, disk, transport, config, carried);
+        let starting = Replica::start_with(ambient, &inner.journal, disk, transport, config, prepared);
         let replica = starting.await?;
         replica.machine().pace_with(Rc::clone(&inner.pacing));
-        inner.journal.started(shard.into());
         inner.replicas.borrow_mut().insert(shard, replica.clone());
         inner.dormancy.disturb();
         Ok(replica)
@@ -322,6 +335,7 @@ impl Shards {
 
     /// Stops a shard's replica for good: it does not belong to the group any more. The disk says so too when this returns.
     pub async fn retire(&self, shard: u16) -> io::Result<()> {
+        self.0.replayed.borrow_mut().remove(&shard);
         if let Some(replica) = self.take(shard) {
             replica.stop().await;
         }

@@ -20,6 +20,8 @@ use generation_env::disk::{BLOCK_BYTES, Directory, Disk, File, Open, OpenFile, R
 struct Files {
     by_path: BTreeMap<String, Rc<RefCell<Vec<u8>>>>,
     syncs: u64,
+    read_bytes: u64,
+    longest_read: usize,
     allocation_micros: u64,
     fails: bool,
     fails_at: Option<&'static str>,
@@ -43,6 +45,15 @@ impl MemoryDisk {
     /// How often anything was synced.
     pub fn syncs(&self) -> u64 {
         self.0.borrow().syncs
+    }
+
+    /// The bytes that were read since the last call, and the longest of those reads.
+    pub fn take_reads(&self) -> (u64, usize) {
+        let files = &mut *self.0.borrow_mut();
+        (
+            std::mem::take(&mut files.read_bytes),
+            std::mem::take(&mut files.longest_read),
+        )
     }
 
     /// Has every allocation take so long from now on.
@@ -178,6 +189,9 @@ impl OpenFile for MemoryFile {
             let content = self.content.borrow();
             let start = content.len().min(offset as usize);
             let end = content.len().min(start.saturating_add(len));
+            let files = &mut *self.disk.0.borrow_mut();
+            files.read_bytes += (end - start) as u64;
+            files.longest_read = files.longest_read.max(end - start);
             Ok(ReadBytes::new(content[start..end].to_vec()))
         })
     }

@@ -2,6 +2,7 @@
 
 mod guards;
 mod records;
+mod replay;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -430,6 +431,7 @@ fn a_deferred_snapshot_waits_unless_the_journal_is_short_of_room() {
                 journal: JOURNAL,
                 durability: Durability::Sync,
                 snapshot_bytes: 1,
+                progress: generation_env::types::progress::StartProgress::default(),
             };
             let shards = Shards::open(
                 bench.ambient(),

@@ -99,6 +99,15 @@ pub struct Place {
 pub struct Commands(pub Bytes);
 
 impl Commands {
+    /// Stands for commands that are still on the disk. No batch is empty.
+    pub(crate) const ELIDED: Self = Self(Bytes::new());
+
+    /// Whether it is [`Commands::ELIDED`].
+    #[inline]
+    pub(crate) const fn is_elided(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether it has these bytes. They share their memory unless the entry was read back.
     #[inline]
     pub(crate) fn is_same(&self, bytes: &[u8]) -> bool {

@@ -673,6 +673,7 @@ fn core_config(
         bridge: None,
         forward_native: false,
         splits: generation_node::SplitSignals::default(),
+        progress: generation_node::StartProgress::default(),
     })
 }
 

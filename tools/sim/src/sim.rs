@@ -425,6 +425,7 @@ impl Sim {
             bridge: None,
             forward_native: setup.forwards,
             splits: generation_node::SplitSignals::default(),
+            progress: generation_node::StartProgress::default(),
         }
     }
 

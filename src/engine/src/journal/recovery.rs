@@ -2,7 +2,7 @@
 //!
 //! The caller reads the first block of every segment file, gives them to [`Recovery::plan`], feeds the files in the order that
 //! [`Recovery::next_file`] asks for, and learns from [`Recovery::finish`] where the journal ends or that it is damaged. A file is
-//! fed whole; so recovery holds one segment in memory at a time.
+//! fed [in parts](Recovery::feed_part), so no more of it than one frame has to be in memory at once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -157,12 +157,55 @@ impl Stop {
     }
 }
 
+/// How far the file that is being fed has been taken in.
+#[derive(Debug, Clone, Copy, Default)]
+struct Cursor {
+    /// Offset of the next part, in bytes.
+    offset: usize,
+    /// Whether a part of it has been fed.
+    is_begun: bool,
+    /// Whether the rest of it is dead.
+    is_finished: bool,
+    /// Whether anything of it counts: its checkpoint at least.
+    is_taken: bool,
+    /// The newest generation among its frames, if it has no header.
+    newest_generation: u64,
+}
+
+/// Consecutive bytes of a file.
+#[derive(Debug, Clone, Copy)]
+struct Part<'a> {
+    /// Offset of the first, in bytes.
+    offset: usize,
+    bytes: &'a [u8],
+    /// Where the frames of the file end, at the latest.
+    end: usize,
+}
+
+impl<'a> Part<'a> {
+    /// What stands at `offset` of the file. `None`: that is not known without the next part.
+    fn frame(&self, offset: usize) -> Option<Result<Frame<'a>, Broken>> {
+        let there = (self.offset + self.bytes.len()).min(self.end);
+        let is_cut = |len: usize| (offset + len).min(self.end) > there;
+        if is_cut(BLOCK_BYTES) {
+            return None;
+        }
+        match Frame::read(&self.bytes[offset - self.offset..there - self.offset]) {
+            Err(Broken {
+                header: Some((_, len)), ..
+            }) if is_cut(len) => None,
+            read => Some(read),
+        }
+    }
+}
+
 /// Recovery of one journal.
 #[derive(Debug)]
 pub struct Recovery {
     planned: VecDeque<Planned>,
     /// Files without a sound header.
     headless: VecDeque<(usize, SegmentFault)>,
+    cursor: Cursor,
     newest_generation: u64,
     index: Index,
     segments: Vec<RecoveredSegment>,
@@ -242,6 +285,7 @@ impl Recovery {
             planned: planned.into(),
             missing: missing.then_some(live_from),
             headless,
+            cursor: Cursor::default(),
             newest_generation,
             index: Index::new(),
             segments: Vec::new(),
@@ -271,14 +315,42 @@ impl Recovery {
     /// Takes in the file that [`Recovery::next_file`] asked for, from its first byte to its last. `each` is called with every
     /// record that is part of the journal, in order, and with the place of its frame; should recovery fail later, none of them
     /// counts.
-    pub fn feed(&mut self, bytes: &[u8], mut each: impl FnMut(Placement, &Record<'_>)) -> Result<(), RecoveryError> {
-        if let Some(segment) = self.planned.pop_front() {
-            return self.segment(&segment, bytes, &mut each);
+    pub fn feed(&mut self, bytes: &[u8], each: impl FnMut(Placement, &Record<'_>)) -> Result<(), RecoveryError> {
+        self.feed_part(bytes, true, each).map(drop)
+    }
+
+    /// Like [`Recovery::feed`], with the next bytes of the file, which end it if the part `is_last`. Returns how many of them were taken.
+    /// The others belong to a frame that goes on behind them, and must begin the next part.
+    pub fn feed_part(
+        &mut self,
+        bytes: &[u8],
+        is_last: bool,
+        mut each: impl FnMut(Placement, &Record<'_>),
+    ) -> Result<usize, RecoveryError> {
+        let offset = self.cursor.offset;
+        let end = if is_last { offset + bytes.len() } else { usize::MAX };
+        let part = Part { offset, bytes, end };
+        let reached = if self.cursor.is_finished {
+            offset + bytes.len()
+        } else if let Some(segment) = self.planned.front().copied() {
+            self.segment(&segment, part, &mut each)?
+        } else if let Some(&(file, fault)) = self.headless.front() {
+            self.headless_file(file, fault, part)
+        } else {
+            return Ok(bytes.len());
+        };
+        if is_last {
+            self.end_file();
+            return Ok(bytes.len());
         }
-        if let Some((file, fault)) = self.headless.pop_front() {
-            self.headless_file(file, fault, bytes);
-        }
-        Ok(())
+        // The header is skipped only once all of it has been fed.
+        let taken = if reached > offset + bytes.len() {
+            0
+        } else {
+            reached - offset
+        };
+        self.cursor.offset += taken;
+        Ok(taken)
     }
 
     /// The verdict.
@@ -329,36 +401,24 @@ impl Recovery {
         })
     }
 
+    /// Takes in the frames of a part of a segment, and returns the offset at which it has stopped.
     fn segment(
         &mut self,
         segment: &Planned,
-        bytes: &[u8],
+        mut part: Part<'_>,
         each: &mut impl FnMut(Placement, &Record<'_>),
-    ) -> Result<(), RecoveryError> {
-        let SegmentHeader {
-            generation,
-            first_sequence,
-            durable_up_to,
-            blocks,
-            ..
-        } = segment.header;
-        let bytes = &bytes[..bytes.len().min(blocks as usize * BLOCK_BYTES)];
-        self.durable_up_to = self.durable_up_to.max(durable_up_to);
-        let expected = *self.expected.get_or_insert(first_sequence);
-        if expected != first_sequence {
-            self.gap = true;
+    ) -> Result<usize, RecoveryError> {
+        let generation = segment.header.generation;
+        part.end = part.end.min(segment.header.blocks as usize * BLOCK_BYTES);
+        if !std::mem::replace(&mut self.cursor.is_begun, true) {
+            self.begin_segment(&segment.header);
         }
-        if !self.gap {
-            self.stop = None;
-        }
-        // Whether anything of it counts: its checkpoint at least.
-        let mut taken = false;
-        let mut offset = BLOCK_BYTES;
-        while offset < bytes.len() {
-            if self.stop.is_none() && self.expected == segment.limit {
-                break;
-            }
-            let frame = match Frame::read(&bytes[offset..]) {
+        let mut offset = part.offset.max(BLOCK_BYTES);
+        while offset < part.end && (self.stop.is_some() || self.expected != segment.limit) {
+            let Some(read) = part.frame(offset) else {
+                return Ok(offset);
+            };
+            let frame = match read {
                 Ok(frame) if belongs(&frame, segment, offset) => frame,
                 Ok(_) => {
                     self.stop_at(segment.file, offset, FrameFault::Foreign);
@@ -383,7 +443,7 @@ impl Recovery {
                 self.behind_gap(&frame);
             } else {
                 self.deliver(segment, &frame, offset, each)?;
-                if !std::mem::replace(&mut taken, true) {
+                if !std::mem::replace(&mut self.cursor.is_taken, true) {
                     let file = segment.file;
                     self.segments.push(RecoveredSegment { file, generation });
                 }
@@ -391,10 +451,28 @@ impl Recovery {
             offset += frame.len_bytes();
         }
         self.stop_at(segment.file, offset, FrameFault::End);
-        if !taken {
-            self.free.push(segment.file);
+        self.cursor.is_finished = true;
+        Ok(part.offset + part.bytes.len())
+    }
+
+    fn begin_segment(&mut self, header: &SegmentHeader) {
+        self.durable_up_to = self.durable_up_to.max(header.durable_up_to);
+        let expected = *self.expected.get_or_insert(header.first_sequence);
+        if expected != header.first_sequence {
+            self.gap = true;
         }
-        Ok(())
+        if !self.gap {
+            self.stop = None;
+        }
+    }
+
+    /// Goes on to the next file.
+    fn end_file(&mut self) {
+        let cursor = std::mem::take(&mut self.cursor);
+        let planned = self.planned.pop_front().map(|segment| segment.file);
+        let file = planned.or_else(|| self.headless.pop_front().map(|(file, _)| file));
+        self.free.extend(file.filter(|_| !cursor.is_taken));
+        self.newest_generation = self.newest_generation.max(cursor.newest_generation);
     }
 
     fn deliver(
@@ -450,17 +528,17 @@ impl Recovery {
         }
     }
 
-    /// A file whose header is gone: was it in use?
-    fn headless_file(&mut self, file: usize, fault: SegmentFault, bytes: &[u8]) {
-        self.free.push(file);
-        let mut newest = self.newest_generation;
-        let mut offset = BLOCK_BYTES;
-        while offset < bytes.len() {
-            let frame = Frame::read(&bytes[offset..]).ok();
+    /// A part of a file whose header is gone: was it in use? Returns the offset at which it has stopped.
+    fn headless_file(&mut self, file: usize, fault: SegmentFault, part: Part<'_>) -> usize {
+        let mut offset = part.offset.max(BLOCK_BYTES);
+        while offset < part.end
+            && let Some(read) = part.frame(offset)
+        {
+            let frame = read.ok();
             let placed = frame.filter(|frame| frame.stamp().block as usize * BLOCK_BYTES == offset);
             let newer = placed.filter(|frame| frame.generation() > self.newest_generation);
             if let Some(frame) = newer {
-                newest = newest.max(frame.generation());
+                self.cursor.newest_generation = self.cursor.newest_generation.max(frame.generation());
                 self.durable_up_to = self.durable_up_to.max(frame.durable_up_to());
                 self.dropped_frames += 1;
             }
@@ -471,7 +549,7 @@ impl Recovery {
             }
             offset += newer.map_or(BLOCK_BYTES, |frame| frame.len_bytes());
         }
-        self.newest_generation = newest;
+        offset
     }
 }
 

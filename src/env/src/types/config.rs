@@ -300,6 +300,8 @@ pub struct CoreConfig {
     pub databases: DatabasesConfig,
     /// What the cores tell each other about splits.
     pub splits: super::splits::SplitSignals,
+    /// Where the cores count the work of their start.
+    pub progress: super::progress::StartProgress,
     /// Longest key and value accepted.
     pub limits: Limits,
     /// Queue limits and timeouts.

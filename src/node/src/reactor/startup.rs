@@ -19,7 +19,6 @@ use generation_raft::journal::{Identity, JournalConfig};
 use generation_raft::machine::MachineConfig;
 use generation_raft::runtime::{Runtime, Tasks};
 use generation_raft::shards::{Shards, ShardsConfig, ShardsError};
-use generation_raft::snapshot;
 use generation_raft::transport::Transport;
 use openraft_rt::AsyncRuntime as _;
 
@@ -45,7 +44,7 @@ use crate::shard::upkeep::Upkeep;
 /// The most bytes of a shard's durable log that stay in memory for followers that are a little behind.
 const KEPT_BYTES: usize = 4 << 20;
 
-/// Shards that are read back at once: while one waits for the disk, another works.
+/// Replicas that start at once: while one waits for the disk, another works.
 const SETTLING: usize = 2;
 
 /// Why a core did not start.
@@ -104,11 +103,12 @@ fn shards_config(
             segment_bytes: replication.segment_bytes,
             segments: replication.segments,
             kept_bytes: KEPT_BYTES,
-            // No more than the state may take that comes in its place.
-            awaited_bytes: usize::try_from(config.shard.budget_bytes).unwrap_or(usize::MAX),
+            // The rest is for a long frame, and for the entries that are taken out of it.
+            replay_bytes: (config.node_limits.log_bytes / 4).min(JournalConfig::MAX_REPLAY_BYTES),
         },
         durability: replication.durability,
         snapshot_bytes: replication.snapshot_bytes,
+        progress: config.progress.clone(),
     }
 }
 
@@ -312,15 +312,12 @@ async fn read_back(
         Runtime::sleep(replication.timing.election_max).await;
     }
     let own = (0..assignment.count()).filter(|&shard| assignment.core(shard) == env.core());
-    // Smallest first: the logs that wait in memory then never take more than the states that have yet to be loaded leave free.
-    // A snapshot that cannot be read is reported by its replica.
-    let sizes = snapshot::sizes(&env.disk()).await.unwrap_or_default();
-    let mut own: Vec<u16> = own.collect();
-    own.sort_by_key(|shard| sizes.get(shard));
-    let settling = own
-        .into_iter()
-        .map(|shard| shards.settle(Rc::clone(placement), machine_config(config, replication, shard)));
+    let machines: Vec<_> = own.map(|shard| machine_config(config, replication, shard)).collect();
     shards.defer_snapshots(true);
+    Box::pin(shards.replay(machines.clone())).await;
+    let settling = machines
+        .into_iter()
+        .map(|machine| shards.settle(Rc::clone(placement), machine));
     let settled = stream::iter(settling).buffer_unordered(SETTLING).try_collect().await;
     shards.defer_snapshots(false);
     settled

@@ -116,6 +116,8 @@ async fn open(
         let mut config = config.clone();
         (config.journal.identity.core, config.journal.identity.cores) = (core, cores);
         config.journal.segments = SEGMENTS;
+        // Nobody reads what is copied.
+        config.journal.kept_bytes = 0;
         let disk = root.below(&directory(core)).await?;
         let shards = Shards::open(Rc::clone(ambient), disk, transport.clone(), config).await;
         let shards = shards.map_err(|error| of_core(core, error))?;

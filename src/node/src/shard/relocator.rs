@@ -6,7 +6,7 @@
 //! takes a snapshot; Piece … ─────────────────────────────────────▶ writes it; the shard is still served
 //! transfers leadership to another node, if one can take it;
 //! pending proposals complete; the replica stops
-//! Log ───────────────────────────────────────────────────────────▶ persists votes and log; the copy is complete
+//! Log … ─────────────────────────────────────────────────────────▶ persists votes and log; the copy is complete
 //! removes its replica durably, which commits the move
 //! Yours(state) ──────────────────────────────────────────────────▶ removes the mark; starts the replica from memory
 //! notifies the other cores
@@ -34,7 +34,7 @@ use generation_env::types::mesh::{MeshMessage, Relocation};
 use generation_peers::Kind;
 use generation_raft::handover::{Parted, Piece, SnapshotCopy};
 use generation_raft::joining::Placement;
-use generation_raft::journal::LogCopy;
+use generation_raft::journal::LogPiece;
 use generation_raft::machine::{Carried, MachineConfig};
 use generation_raft::replica::Replica;
 use generation_raft::runtime::pass;
@@ -78,7 +78,7 @@ struct Message {
 enum Step {
     Expect,
     Piece(Piece),
-    Log(LogCopy),
+    Log(Box<LogPiece>),
     Yours(Box<Carried>),
     /// Discards the copy.
     Drop,
@@ -350,18 +350,27 @@ impl Relocator {
         replica: &Replica,
         mut copied: Option<u64>,
     ) -> Result<(), RelocationError> {
-        let log = self.parts.shards.copy_log(shard).await;
-        let log = log.map_err(|error| RelocationError::NotTaken {
+        let shards = &self.parts.shards;
+        let unread = |error: std::io::Error| RelocationError::NotTaken {
             core: to,
             reason: format!("the log cannot be read: {error}"),
-        })?;
+        };
+        let mut log = shards.copy_log(shard, None).await.map_err(unread)?;
         let applied = replica.machine().applied();
-        if log.purged_index() > copied || applied.is_some_and(|applied| !log.covers(&applied)) {
+        let is_covered = applied.is_none_or(|applied| shards.journal().covers(shard.into(), &applied));
+        if log.purged_index() > copied || !is_covered {
             // A newer snapshot was taken or received meanwhile, and the log is or will be purged up to it.
             copied = self.copy_snapshot(replica, shard, to).await?;
         }
         debug_assert!(log.purged_index() <= copied, "what the log lacks is in the snapshot");
-        self.ask(to, shard, Step::Log(log)).await
+        loop {
+            let rest = log.rest();
+            self.ask(to, shard, Step::Log(Box::new(log))).await?;
+            if rest.is_none() {
+                return Ok(());
+            }
+            log = shards.copy_log(shard, rest).await.map_err(unread)?;
+        }
     }
 
     /// Aborts a move: has the copy dropped and restarts the replica here. Returns the error to report.
@@ -477,7 +486,7 @@ impl Relocator {
                 let cluster = (self.parts.machine)(shard).cluster;
                 shards.take_piece(cluster, shard, incoming, piece).await
             }
-            Step::Log(log) => shards.complete_copy(shard, log).await,
+            Step::Log(log) => shards.take_log(shard, *log).await,
             Step::Drop => {
                 *incoming = None;
                 shards.drop_copy(shard).await

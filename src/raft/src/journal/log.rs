@@ -6,6 +6,7 @@ use std::time::Instant;
 use generation_engine::journal::{EntryKind, LogId as DiskLogId, Record, ShardState, Vote as DiskVote};
 
 use super::Owned;
+use super::outline::Outline;
 use crate::membership;
 use crate::types::{Commands, Entry, Payload, from_journal, to_journal};
 
@@ -50,8 +51,7 @@ pub(super) struct ShardLog {
     /// The newest entries, without a hole, up to `last`.
     kept: VecDeque<Kept>,
     kept_bytes: usize,
-    /// Its replica has not started since the journal was read back, and will ask for all of it.
-    awaited: bool,
+    outline: Outline,
     /// Bytes appended here in all, and up to the last purge.
     appended: u64,
     purged_bytes: u64,
@@ -73,7 +73,7 @@ impl ShardLog {
             first: 0,
             kept: VecDeque::new(),
             kept_bytes: 0,
-            awaited: false,
+            outline: Outline::default(),
             appended: 0,
             purged_bytes: 0,
             marks: VecDeque::new(),
@@ -94,7 +94,7 @@ impl ShardLog {
         self.first_vote == Some((term, Some(candidate)))
     }
 
-    /// Bytes appended since the last purge, give or take [`MARK_BYTES`], without what was there at the start.
+    /// Bytes appended since the last purge, give or take [`MARK_BYTES`].
     pub(super) fn grown_bytes(&self) -> u64 {
         self.appended - self.purged_bytes
     }
@@ -118,23 +118,47 @@ impl ShardLog {
 
     /// Puts an entry at the end.
     pub(super) fn append(&mut self, entry: Entry) {
-        self.append_sealed(entry, UNSEALED);
+        let bytes = bytes_of(&entry);
+        self.extend(&entry, bytes);
+        self.kept_bytes += bytes;
+        let sequence = UNSEALED;
+        self.kept.push_back(Kept { entry, sequence });
     }
 
-    pub(super) fn append_sealed(&mut self, entry: Entry, sequence: u64) {
+    /// Puts an entry that recovery has found at the end. It stays on the disk. `None`: see [`from_record`].
+    pub(super) fn append_recovered(&mut self, log_id: DiskLogId, kind: EntryKind, payload: &[u8]) -> Option<()> {
+        debug_assert!(self.kept.is_empty(), "the entries in memory are the newest");
+        let is_commands = kind == EntryKind::Commands;
+        let entry = from_record(log_id, kind, if is_commands { &[] } else { payload })?;
+        self.extend(&entry, ENTRY_BYTES + payload.len());
+        Some(())
+    }
+
+    #[inline]
+    fn extend(&mut self, entry: &Entry, bytes: usize) {
         let log_id = to_journal(&entry.log_id);
         if self.last.is_none() {
             self.first = log_id.index;
         }
         self.last = Some(log_id);
-        let bytes = bytes_of(&entry);
-        self.kept_bytes += bytes;
+        self.outline.push(entry);
         self.appended += bytes as u64;
         let marked = self.marks.back().map_or(self.purged_bytes, |&(_, appended)| appended);
         if self.appended - marked >= MARK_BYTES {
             self.marks.push_back((log_id.index, self.appended));
         }
-        self.kept.push_back(Kept { entry, sequence });
+    }
+
+    /// The entry at `index` without its commands, if the log has it.
+    pub(super) fn outlined(&self, index: u64) -> Option<Entry> {
+        let has_it = self.last.is_some_and(|last| (self.first..=last.index).contains(&index));
+        has_it.then(|| self.outline.entry(index))?
+    }
+
+    /// Whether it has this very entry.
+    pub(super) fn contains(&self, log_id: DiskLogId) -> bool {
+        let entry = self.outlined(log_id.index);
+        entry.is_some_and(|entry| to_journal(&entry.log_id) == log_id)
     }
 
     /// Notes which frame an entry went into.
@@ -151,17 +175,6 @@ impl ShardLog {
     pub(super) fn first_unsealed(&self) -> u64 {
         let sealed = self.kept.partition_point(|kept| kept.sequence != UNSEALED);
         self.first_kept() + sealed as u64
-    }
-
-    /// Keeps what is in memory until the replica has [`started`](Self::started).
-    pub(super) fn awaited(mut self) -> Self {
-        self.awaited = true;
-        self
-    }
-
-    /// The replica has read what it wanted.
-    pub(super) fn started(&mut self) {
-        self.awaited = false;
     }
 
     /// Takes in all there is, which is to go into another frame.
@@ -201,7 +214,6 @@ impl ShardLog {
     /// Forgets the oldest entries beyond `limit` bytes, as far as they are durable.
     pub(super) fn shrink(&mut self, limit: usize, durable_up_to: u64) {
         while self.kept_bytes > limit
-            && !self.awaited
             && let Some(front) = self.kept.front()
             && front.sequence <= durable_up_to
         {
@@ -233,10 +245,6 @@ impl ShardLog {
         self.kept_bytes
     }
 
-    pub(super) const fn is_awaited(&self) -> bool {
-        self.awaited
-    }
-
     /// Removes what comes after `after`.
     pub(super) fn truncate(&mut self, after: Option<DiskLogId>) {
         let end = after.map_or(0, |after| after.index + 1);
@@ -250,6 +258,7 @@ impl ShardLog {
             self.marks.pop_back();
         }
         self.syncs.retain(|&(index, _)| index < end);
+        self.outline.truncate(end);
         self.last = after;
     }
 
@@ -276,6 +285,7 @@ impl ShardLog {
         self.fit();
         self.purged = Some(up_to);
         self.first = up_to.index + 1;
+        self.outline.purge(self.first);
         if self.last.is_none_or(|last| last.index < up_to.index) {
             self.last = Some(up_to);
         }

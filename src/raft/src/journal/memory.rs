@@ -96,8 +96,7 @@ impl State {
         self.memory_bytes = 0;
         for log in self.logs.values_mut() {
             log.shrink(each, durable);
-            // One that awaits its replica takes the place of that replica's entries.
-            self.memory_bytes += if log.is_awaited() { 0 } else { log.kept_bytes() };
+            self.memory_bytes += log.kept_bytes();
         }
         self.trimmed_bytes = self.memory_bytes;
     }

@@ -7,25 +7,26 @@ use std::rc::Rc;
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use generation_engine::journal::{
-    BLOCK_BYTES, EntryKind, LogId, Placement, Record, Recovered, Recovery, RecoveryError, SegmentFile, SegmentHeader,
-    Writer,
+    BLOCK_BYTES, LogId, Record, Recovered, Recovery, RecoveryError, SegmentFile, SegmentHeader, Writer,
 };
 use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::{Disk, Open};
+use generation_env::types::progress::{StartProgress, Work};
 
-use super::log::{ShardLog, from_record};
+use super::log::ShardLog;
 use super::paths::{DIRECTORY, IDENTITY, NEW_IDENTITY, SEGMENT_PREFIX};
-use super::{Identity, IdentityError, Inner, Journal, JournalConfig, OpenError, Segment, State, flush};
+use super::{Identity, IdentityError, Inner, Journal, JournalConfig, OpenError, READS_AHEAD, Segment, State, flush};
 use crate::runtime::{Ambient, Stage, spawn_in};
 
 pub(super) async fn open(
     ambient: Rc<dyn Ambient>,
     disk: Disk,
     mut config: JournalConfig,
+    progress: &StartProgress,
 ) -> Result<Journal, OpenError> {
     config.identity.journal = identify(&*ambient, &disk, &config).await?;
     let segments = open_segments(&disk).await?;
-    let (recovered, logs) = recover(&config, &segments).await?;
+    let (recovered, logs) = recover(&config, &segments, progress).await?;
     if let Some((file, offset, fault)) = &recovered.torn {
         tracing::warn!(
             file = segments[*file].name,
@@ -133,9 +134,11 @@ pub(crate) async fn inspect(disk: &Disk, identity: Identity) -> Result<(), OpenE
         segment_bytes: 0,
         segments: 0,
         kept_bytes: 0,
-        awaited_bytes: 0,
+        replay_bytes: JournalConfig::MAX_REPLAY_BYTES,
     };
-    recover(&config, &open_segments(disk).await?).await.map(drop)
+    recover(&config, &open_segments(disk).await?, &StartProgress::default())
+        .await
+        .map(drop)
 }
 
 /// The id of the journal in the directory, which must be that of `identity`.
@@ -191,10 +194,11 @@ pub(crate) async fn has_segments(disk: &Disk) -> io::Result<bool> {
     Ok(names.iter().any(|name| name.starts_with(SEGMENT_PREFIX)))
 }
 
-/// Reads the segments back.
+/// Checks the segments, piece by piece, and finds what lies where. No commands stay in memory.
 async fn recover(
     config: &JournalConfig,
     segments: &[Segment],
+    progress: &StartProgress,
 ) -> Result<(Recovered, BTreeMap<u32, ShardLog>), OpenError> {
     let (mut files, mut lengths) = (Vec::new(), Vec::new());
     for (file, segment) in segments.iter().enumerate() {
@@ -215,20 +219,39 @@ async fn recover(
     let mut logs: BTreeMap<u32, ShardLog> = BTreeMap::new();
     let mut unreadable = None;
     let order: Vec<usize> = recovery.files().collect();
-    let reads = order.iter().map(|&file| {
-        let read = segments[file].file.read_at(0, lengths[file]);
-        read.map(move |bytes| (file, bytes))
+    progress.expect(Work::Journal, order.iter().map(|&file| lengths[file] as u64).sum());
+    let piece_bytes = config.read_bytes();
+    let reads = order.iter().flat_map(|&file| {
+        let len = lengths[file];
+        // An empty file is fed too.
+        (0..len.max(1)).step_by(piece_bytes).map(move |offset| {
+            let read = segments[file]
+                .file
+                .read_at(offset as u64, piece_bytes.min(len - offset));
+            read.map(move |piece| (file, piece, offset + piece_bytes >= len))
+        })
     });
-    // While one is taken in, the next comes.
-    let mut reads = stream::iter(reads).buffered(2);
-    while let Some((file, bytes)) = reads.next().await {
-        let bytes = bytes.map_err(io_error("read", &segments[file].name))?;
-        let fed = recovery.feed(&bytes, |placement, record| {
-            if let Err(log_id) = replay(&mut logs, config.awaited_bytes, placement, record) {
-                unreadable.get_or_insert((file, log_id));
-            }
-        });
-        fed.map_err(corrupt)?;
+    let mut reads = stream::iter(reads).buffered(READS_AHEAD);
+    // The beginning of a frame that goes on in the next piece.
+    let mut begun: Vec<u8> = Vec::new();
+    while let Some((file, piece, is_last)) = reads.next().await {
+        let piece = piece.map_err(io_error("read", &segments[file].name))?;
+        let mut feed = |bytes: &[u8]| {
+            let fed = recovery.feed_part(bytes, is_last, |_, record| {
+                if let Err(log_id) = outline(&mut logs, record) {
+                    unreadable.get_or_insert((file, log_id));
+                }
+            });
+            fed.map_err(corrupt)
+        };
+        if begun.is_empty() {
+            begun.extend_from_slice(&piece[feed(&piece)?..]);
+        } else {
+            begun.extend_from_slice(&piece);
+            let taken = feed(&begun)?;
+            begun.drain(..taken);
+        }
+        progress.advance(Work::Journal, piece.len() as u64);
     }
     let recovered = recovery.finish().map_err(corrupt)?;
     if let Some((file, log_id)) = unreadable {
@@ -252,18 +275,13 @@ async fn recover(
             .unwrap_or_else(|| ShardLog::new(state.replica));
         let mut log = log.recovered(state);
         log.vote = log.vote.filter(|_| !active(Mutant::VoteForgotten));
-        logs_of_shards.insert(state.shard, log.awaited());
+        logs_of_shards.insert(state.shard, log);
     }
     Ok((recovered, logs_of_shards))
 }
 
-/// Keeps the newest entries of each shard. Everything else of the state comes from the index.
-fn replay(
-    logs: &mut BTreeMap<u32, ShardLog>,
-    kept_bytes: usize,
-    placement: Placement,
-    record: &Record<'_>,
-) -> Result<(), LogId> {
+/// Follows each shard's log. Everything else of the state comes from the index. `Err`: an entry that cannot be read.
+fn outline(logs: &mut BTreeMap<u32, ShardLog>, record: &Record<'_>) -> Result<(), LogId> {
     match record {
         Record::Create { shard, replica } => {
             logs.insert(*shard, ShardLog::new(*replica));
@@ -282,16 +300,9 @@ fn replay(
             kind,
             payload,
         } => {
-            let Some(log) = logs.get_mut(shard) else {
-                return Ok(());
-            };
-            let entry = from_record(*log_id, *kind, payload);
-            debug_assert!(
-                entry.is_some() || *kind == EntryKind::Membership,
-                "only memberships are decoded"
-            );
-            log.append_sealed(entry.ok_or(*log_id)?, placement.sequence);
-            log.shrink(kept_bytes, placement.sequence);
+            if let Some(log) = logs.get_mut(shard) {
+                log.append_recovered(*log_id, *kind, payload).ok_or(*log_id)?;
+            }
         }
         Record::Truncate { shard, after } => {
             if let Some(log) = logs.get_mut(shard) {

@@ -3,21 +3,30 @@
 use std::io;
 use std::rc::Rc;
 
-use generation_engine::journal::{Frame, Placement, Record};
+use generation_engine::journal::Run;
 use generation_env::disk::File;
 
-use super::log::{bytes_of, from_record};
+use super::log::bytes_of;
+use super::span::{Span, damaged};
 use super::{Journal, State};
 use crate::types::Entry;
+
+/// The most bytes that are read at once, unless one frame is longer.
+const SPAN_BYTES: usize = 1 << 20;
 
 /// Where the next entries are to be had.
 enum Source {
     Memory(Vec<Entry>),
-    Disk {
-        file: Rc<File>,
-        frame: Placement,
-        last: u64,
-    },
+    Disk(Rc<File>, Span),
+}
+
+/// The entries from `start` to before `end` that the log has, without their commands. `None`: they are in memory.
+#[inline]
+pub(super) fn outlines(journal: &Journal, shard: u32, start: u64, end: u64) -> Option<Vec<Entry>> {
+    let state = journal.0.state.borrow();
+    let log = state.logs.get(shard)?;
+    let start = start.max(log.first);
+    (start < log.first_kept()).then(|| (start..end).map_while(|index| log.outlined(index)).collect())
 }
 
 /// Reads the entries from `start` to before `end` that the log has, in order; stops after the one that passes `limit` bytes.
@@ -53,16 +62,14 @@ pub(super) async fn entries(
                 entries.append(&mut newest);
                 return Ok(entries);
             }
-            Source::Disk { file, frame, last } => {
-                // Boxed, so that reads from memory do not carry its state.
-                let read = file.read_at(frame.offset, frame.len as usize).await?;
+            Source::Disk(file, span) => {
+                let read = file.read_at(span.offset, span.len).await?;
                 // What was truncated meanwhile must not be taken, and the file may have been used again.
-                if !is_current(&journal.0.state.borrow(), shard, start, &frame, last) {
+                if !is_current(&journal.0.state.borrow(), &span) {
                     continue;
                 }
-                for entry in of_frame(&read, shard, &frame)? {
-                    let index = entry.log_id.index;
-                    if index == start && index <= last && index < end && bytes < limit {
+                for (_, entry) in span.entries(&read)? {
+                    if bytes < limit {
                         bytes += bytes_of(&entry);
                         start += 1;
                         entries.push(entry);
@@ -87,58 +94,30 @@ fn source(state: &State, shard: u32, start: u64, end: u64, limit: usize) -> io::
         }
         return Ok(Source::Memory(newest));
     }
-    let run = state.writer.index().runs(shard, start).next();
-    let run = run.ok_or_else(|| damaged(shard, "is not in any frame"))?;
-    let segment = state.segments.get(&run.frame.generation);
-    let segment = segment.ok_or_else(|| damaged(shard, "is in a missing segment"))?;
     // The index may still know entries that the log has truncated since; none of those is below what is kept.
-    let last = run.last.min(log.first_kept() - 1);
-    Ok(Source::Disk {
-        file: Rc::clone(&segment.file),
+    let end = end.min(log.first_kept());
+    let runs = state.writer.index().runs(shard, start);
+    let mut runs = runs.take_while(|run| run.first < end).map(|run| Run {
+        first: run.first.max(start),
+        last: run.last.min(end - 1),
         frame: run.frame,
-        last,
+    });
+    let first = runs.next().filter(|run| run.first == start);
+    let mut span = Span::of(shard, first.ok_or_else(|| damaged(shard, "is not in any frame"))?);
+    while runs
+        .next()
+        .is_some_and(|run| span.extend(shard, run, limit.min(SPAN_BYTES)))
+    {}
+    let segment = state.segments.get(&span.generation);
+    let segment = segment.ok_or_else(|| damaged(shard, "is in a missing segment"))?;
+    Ok(Source::Disk(Rc::clone(&segment.file), span))
+}
+
+/// Whether the entries of a span are still those of their logs, and still lie there.
+fn is_current(state: &State, span: &Span) -> bool {
+    span.runs().iter().all(|(shard, wanted)| {
+        let run = state.writer.index().runs(*shard, wanted.first).next();
+        state.logs.get(*shard).is_some_and(|log| wanted.last < log.first_kept())
+            && run.is_some_and(|run| run.frame == wanted.frame && run.last >= wanted.last)
     })
-}
-
-fn is_current(state: &State, shard: u32, start: u64, frame: &Placement, last: u64) -> bool {
-    let end = state
-        .logs
-        .get(shard)
-        .and_then(|log| log.last)
-        .map_or(0, |last| last.index + 1);
-    let run = state.writer.index().runs(shard, start).next();
-    last < end && run.is_some_and(|run| run.frame == *frame && run.last >= last)
-}
-
-/// The entries of a shard in a frame, after whatever the same frame says about them.
-fn of_frame(bytes: &[u8], shard: u32, placement: &Placement) -> io::Result<Vec<Entry>> {
-    let frame = Frame::parse(bytes).map_err(|fault| damaged(shard, &fault.to_string()))?;
-    if frame.sequence() != placement.sequence {
-        return Err(damaged(shard, "is in an overwritten frame"));
-    }
-    let mut entries: Vec<Entry> = Vec::new();
-    for record in frame.records() {
-        match record.map_err(|fault| damaged(shard, &fault.to_string()))? {
-            Record::Entry {
-                shard: of,
-                log_id,
-                kind,
-                payload,
-            } if of == shard => {
-                let entry = from_record(log_id, kind, payload);
-                entries.push(entry.ok_or_else(|| damaged(shard, "holds a membership written by a newer release"))?);
-            }
-            Record::Truncate { shard: of, after } if of == shard => {
-                let end = after.map_or(0, |after| after.index + 1);
-                entries.retain(|entry| entry.log_id.index < end);
-            }
-            _ => {}
-        }
-    }
-    Ok(entries)
-}
-
-fn damaged(shard: u32, what: &str) -> io::Error {
-    let message = format!("a journal entry of shard {shard} {what}");
-    io::Error::new(io::ErrorKind::InvalidData, message)
 }

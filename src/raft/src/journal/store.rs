@@ -37,12 +37,15 @@ pub struct LogStore {
     journal: Journal,
     shard: u32,
     observer: Option<Rc<dyn LogObserver>>,
+    /// See [`LogStore::eliding`].
+    elides: bool,
 }
 
 impl Clone for LogStore {
     fn clone(&self) -> Self {
         Self {
             observer: self.observer.clone(),
+            elides: self.elides,
             ..Self::new(self.journal.clone(), self.shard)
         }
     }
@@ -64,11 +67,19 @@ impl LogStore {
             journal,
             shard,
             observer,
+            elides: false,
         }
     }
 
     pub(crate) fn observed_by(mut self, observer: Rc<dyn LogObserver>) -> Self {
         self.observer = Some(observer);
+        self
+    }
+
+    /// Has the commands on the disk [elided](Commands::ELIDED) in what openraft reads for itself or for the state machine. What it
+    /// replicates is always whole.
+    pub(crate) fn eliding(mut self) -> Self {
+        self.elides = true;
         self
     }
 
@@ -177,7 +188,21 @@ impl LogStore {
     }
 
     async fn read(&self, start: u64, end: u64, limit: usize) -> io::Result<Vec<Entry>> {
+        if self.elides
+            && let Some(outlines) = read::outlines(&self.journal, self.shard, start, end)
+        {
+            return Ok(outlines);
+        }
         read::entries(&self.journal, self.shard, start, end, limit).await
+    }
+
+    /// The first few entries from `start` to before `end`, with their commands. None if the one at `start` was purged.
+    pub(crate) async fn read_from(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let mut entries = read::entries(&self.journal, self.shard, start, end, READ_BYTES).await?;
+        if entries.first().is_some_and(|first| first.log_id.index != start) {
+            entries.clear();
+        }
+        Ok(entries)
     }
 }
 
@@ -206,8 +231,7 @@ impl RaftLogReader<Types> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        self.clone()
-            .stream(start, end, move |store| Ok(store.check_leader(leader)?))
+        Self::new(self.journal.clone(), self.shard).stream(start, end, move |store| Ok(store.check_leader(leader)?))
     }
 
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
@@ -233,11 +257,7 @@ impl RaftLogReader<Types> for LogStore {
     /// Returns nothing if the entry at `start` was purged. A replication stream may outlive a purge, and would send later entries as if they
     /// began at `start`. An error would stop the replica, whereas openraft sends a heartbeat for an empty result.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let mut entries = self.read(start, end, READ_BYTES).await?;
-        if entries.first().is_some_and(|first| first.log_id.index != start) {
-            entries.clear();
-        }
-        Ok(entries)
+        self.read_from(start, end).await
     }
 }
 

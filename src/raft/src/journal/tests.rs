@@ -28,7 +28,7 @@ fn config() -> JournalConfig {
         segment_bytes: 256 << 10,
         segments: 4,
         kept_bytes: 4 << 10,
-        awaited_bytes: 4 << 10,
+        replay_bytes: 4 << 10,
     }
 }
 
@@ -167,17 +167,17 @@ fn a_log_begins_behind_its_snapshot_and_ends_where_it_contradicts_one() {
                 .unwrap();
         }
         // Of the same log, behind its end, of another leader's log, and known already.
-        journal.begin_behind(0, &log_id(1, 3)).await.unwrap();
-        journal.begin_behind(1, &log_id(2, 9)).await.unwrap();
-        journal.begin_behind(2, &log_id(2, 3)).await.unwrap();
+        journal.begin_behind(0, &log_id(1, 3));
+        journal.begin_behind(1, &log_id(2, 9));
+        journal.begin_behind(2, &log_id(2, 3));
         journal.shard(3, 1).purge(log_id(1, 4)).await.unwrap();
-        journal.begin_behind(3, &log_id(1, 3)).await.unwrap();
+        journal.begin_behind(3, &log_id(1, 3));
         // Of a later leader's log, of which it holds what an older one had put in its place, and what a third put behind that.
         let mut store = journal.shard(4, 1);
         let older = (0..4).map(|index| entry(1, index, 100));
         let entries = older.chain((4..6).map(|index| entry(3, index, 100)));
         store.blocking_append(entries).await.unwrap();
-        journal.begin_behind(4, &log_id(2, 3)).await.unwrap();
+        journal.begin_behind(4, &log_id(2, 3));
         let mut store = journal.shard(2, 1);
         assert_eq!(indexes(&mut store).await, []);
         store.blocking_append([entry(2, 4, 100)]).await.unwrap();
@@ -606,18 +606,24 @@ mod conformance {
         }
     }
 
+    fn passes(builder: Builder) {
+        let run = || {
+            let bench = Bench::new();
+            with_driver(Rc::new(bench.clone()), || bench.run(Suite::test_all(builder))).unwrap();
+        };
+        // Without optimisation the suite needs more stack than a test has.
+        let thread = std::thread::Builder::new().stack_size(16 << 20).spawn(run);
+        thread.unwrap().join().unwrap();
+    }
+
     #[test]
     fn the_suite_passes_over_a_disk() {
-        let bench = Bench::new();
-        let suite = Suite::test_all(Builder { memory: false });
-        with_driver(Rc::new(bench.clone()), || bench.run(suite)).unwrap();
+        passes(Builder { memory: false });
     }
 
     #[test]
     fn the_suite_passes_in_memory() {
-        let bench = Bench::new();
-        let suite = Suite::test_all(Builder { memory: true });
-        with_driver(Rc::new(bench.clone()), || bench.run(suite)).unwrap();
+        passes(Builder { memory: true });
     }
 }
 

@@ -16,7 +16,11 @@ impl StateMachine {
     /// Works with the state's open entry. A closed one must be [noted](Self::note_executed) next.
     pub fn writing<T>(&self, work: impl FnOnce(&mut Machine, Option<&mut History>) -> T) -> T {
         let state = &mut *self.0.state.borrow_mut();
+        let sampled = state.meter.samples().then(|| self.0.ambient.now());
         let result = work(&mut state.machine, state.history.as_mut());
+        if let Some(began) = sampled {
+            state.record_work(began, self.0.ambient.now());
+        }
         state.forget_undone();
         result
     }

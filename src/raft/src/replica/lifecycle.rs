@@ -92,6 +92,14 @@ impl Ended {
     }
 }
 
+/// The state that a replica starts from, if that need not be read from the disk.
+pub(crate) enum Prepared {
+    /// It has come from another core.
+    Carried(Carried),
+    /// It was opened, and has replayed as much of its log as it could.
+    Replayed(StateMachine),
+}
+
 impl Replica {
     /// Starts a replica from its journal and its newest snapshot.
     pub async fn start(
@@ -104,7 +112,7 @@ impl Replica {
         Self::start_with(ambient, journal, disk, transport, config, None).await
     }
 
-    /// Like [`Replica::start`]. A `carried` state, from another core, need not be loaded from the disk.
+    /// Like [`Replica::start`]. A `prepared` state need not be loaded from the disk.
     ///
     /// A future is compiled by the crate that polls it, unless it is a trait object. So this box keeps openraft's core in
     /// one crate.
@@ -114,9 +122,9 @@ impl Replica {
         disk: Disk,
         transport: Transport,
         config: ReplicaConfig,
-        carried: Option<Carried>,
+        prepared: Option<Prepared>,
     ) -> LocalBoxFuture<'_, Result<Self, ReplicaError>> {
-        Box::pin(Self::recover(ambient, journal, disk, transport, config, carried))
+        Box::pin(Self::recover(ambient, journal, disk, transport, config, prepared))
     }
 
     async fn recover(
@@ -125,7 +133,7 @@ impl Replica {
         disk: Disk,
         transport: Transport,
         config: ReplicaConfig,
-        carried: Option<Carried>,
+        prepared: Option<Prepared>,
     ) -> Result<Self, ReplicaError> {
         let shard = config.machine.shard;
         let id = config.id;
@@ -133,10 +141,13 @@ impl Replica {
         if (defers || config.beginning == Beginning::Resume) && !journal.replicas().contains(&(shard, id)) {
             return Err(ReplicaError::Lost { shard, id });
         }
-        let machine = StateMachine::open_with(ambient, disk, config.machine.clone(), carried);
-        let machine = machine
-            .await
-            .map_err(|error| ReplicaError::Snapshots { shard, error })?;
+        let open = |carried| StateMachine::open_with(ambient, disk, config.machine.clone(), carried);
+        let machine = match prepared {
+            Some(Prepared::Replayed(machine)) => Ok(machine),
+            Some(Prepared::Carried(carried)) => open(Some(carried)).await,
+            None => open(None).await,
+        };
+        let machine = machine.map_err(|error| ReplicaError::Snapshots { shard, error })?;
         let purging = journal.clone();
         let hurries: Hurry = Rc::new(move || purging.needs_purge());
         machine.hurry_when(Rc::clone(&hurries));
@@ -155,12 +166,13 @@ impl Replica {
         );
         let integrity = network.integrity();
         let followers = network.followers();
-        let log = journal.shard(shard, config.id).observed_by(Rc::clone(&followers) as _);
+        let log = journal.shard(shard, id).observed_by(Rc::clone(&followers) as _);
+        machine.read_from(journal.shard(shard, id));
         if let Some(snapshot) = machine.snapshot_id() {
-            let behind = journal.begin_behind(shard, &snapshot).await;
-            behind.map_err(|error| failed(&error))?;
+            journal.begin_behind(shard, &snapshot);
         }
-        let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), machine.clone());
+        let raft_config = Arc::new(raft_config);
+        let raft = Raft::new(id, raft_config, network, log.clone().eliding(), machine.clone());
         let raft = Box::pin(raft).await.map_err(|error| match machine.damage() {
             Some(damage) => ReplicaError::Snapshots {
                 shard,

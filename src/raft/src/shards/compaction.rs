@@ -3,6 +3,7 @@
 //! # Invariants
 //! - The journal may hold [`Replication::JOURNAL_PER_DATA`] times the data, so that the snapshots it forces cost less than half of the bytes written.
 //! - It leaves the disk space that the next snapshots need.
+//! - A snapshot is also due when a start would spend too much on the log behind the last one: bytes, time or memory.
 //! - One large snapshot runs at a time. Small ones overlap when they are behind, because they mostly wait for syncs.
 //! - A log that no snapshot releases, as when a slow follower holds its purge back, slows writers only once the journal is short of
 //!   room. That is when its cause is removed, and the remaining space has to last until then.
@@ -18,6 +19,7 @@ use openraft_rt::Instant as _;
 
 use super::Shards;
 use super::schedule::{Backlog, Log, Speed};
+use crate::machine::{ReplayCost, Sizes};
 use crate::replica::Replica;
 use crate::runtime::CoreInstant;
 use crate::snapshot::Pacing;
@@ -33,6 +35,16 @@ const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to wait after a log could not be rewritten.
 const CARRY_RETRY: Duration = Duration::from_secs(1);
+
+/// The time that a core's logs may take to replay, at least.
+const REPLAY_TIME: Duration = Duration::from_secs(5);
+
+/// The nanoseconds of replay that are worth a byte of snapshot. Writing that takes a few, so these snapshots cost a fraction of the work that
+/// has made them due.
+const REPLAY_NANOS_PER_BYTE: u64 = 20;
+
+/// A replay may exceed a shard's budget by this much, and by a quarter of the budget.
+const REPLAY_EXCESS_BYTES: u64 = 1 << 20;
 
 type Replicas = [(u16, Replica)];
 
@@ -104,7 +116,7 @@ impl Compaction {
             }
         } else if replicas.iter().any(|(_, replica)| replica.machine().is_building()) {
             is_busy = true;
-        } else if let Some((_, replica)) = replicas.iter().find(|(shard, replica)| is_due(shards, *shard, replica)) {
+        } else if let Some(replica) = due(shards, replicas) {
             is_busy = true;
             replica.snapshot().await;
         }
@@ -232,14 +244,44 @@ fn backlog(shards: &Shards, replicas: &Replicas) -> (Backlog, Vec<Blocked>) {
     (backlog, blocked)
 }
 
-/// Whether a shard's log has outgrown what a restart should have to read, and the shard itself: so these snapshots never cost more
-/// than the log.
-fn is_due(shards: &Shards, shard: u16, replica: &Replica) -> bool {
-    let machine = replica.machine();
-    let grown = shards.journal().grown_bytes(shard.into());
-    grown > shards.0.snapshot_bytes.max(machine.sizes().data_bytes)
-        && shards.0.splitting.borrow().followed != Some(shard)
-        && machine.applied().map(|applied| applied.index) > machine.snapshot_index()
+/// A replica whose log would cost a start too much.
+fn due<'r>(shards: &Shards, replicas: &'r Replicas) -> Option<&'r Replica> {
+    let (mut total, mut slowest) = (Duration::ZERO, None);
+    for (shard, replica) in replicas {
+        let machine = replica.machine();
+        if machine.applied().map(|applied| applied.index) <= machine.snapshot_index()
+            || shards.0.splitting.borrow().followed == Some(*shard)
+        {
+            continue;
+        }
+        let (sizes, cost) = (machine.sizes(), machine.replay_cost());
+        // Longer than the shard itself, so that these snapshots never cost more than the log.
+        let is_long = shards.journal().grown_bytes((*shard).into()) > shards.0.snapshot_bytes.max(sizes.data_bytes);
+        if is_long || exceeds_budget(sizes, cost) {
+            return Some(replica);
+        }
+        total += cost.time;
+        let worth = cost
+            .time
+            .div_duration_f64(replay_time(sizes.image_bytes + Pacing::FIXED_COST_BYTES));
+        if worth >= slowest.map_or(1.0, |(most, _)| most) {
+            slowest = Some((worth, replica));
+        }
+    }
+    let is_slow = total > REPLAY_TIME.max(replay_time(shards.0.snapshot_bytes));
+    slowest.filter(|_| is_slow).map(|(_, replica)| replica)
+}
+
+/// Whether a replay would take memory that the shard has given up since. Shards on other cores have it now, and they do not wait for that
+/// replay to pass. Nor do those of a follower that catches up.
+fn exceeds_budget(sizes: Sizes, cost: ReplayCost) -> bool {
+    let allowed = sizes.budget_bytes.max(sizes.data_bytes);
+    cost.peak_bytes.saturating_sub(allowed) > allowed / 4 + REPLAY_EXCESS_BYTES
+}
+
+/// The time of replay that is worth so many bytes of snapshot.
+const fn replay_time(bytes: u64) -> Duration {
+    Duration::from_nanos(bytes.saturating_mul(REPLAY_NANOS_PER_BYTE))
 }
 
 fn find(replicas: &Replicas, shard: u32) -> Option<&Replica> {

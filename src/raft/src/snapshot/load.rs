@@ -32,12 +32,22 @@ struct Parts {
 
 /// Reads a snapshot whole, checking everything that can be checked. `eager`: nobody waits for the core meanwhile. `hurries` says whether
 /// there is no time to leave most of the core to others.
-#[expect(clippy::missing_panics_doc, reason = "it asserts only its own invariants")]
 pub async fn load(
     config: &MachineConfig,
     snapshot: &SnapshotFile,
     eager: bool,
     hurries: &dyn Fn() -> bool,
+) -> io::Result<Loaded> {
+    load_counting(config, snapshot, eager, hurries, &|_| ()).await
+}
+
+/// Like [`load`], and calls `count` with the bytes of each chunk.
+pub(crate) async fn load_counting(
+    config: &MachineConfig,
+    snapshot: &SnapshotFile,
+    eager: bool,
+    hurries: &dyn Fn() -> bool,
+    count: &dyn Fn(u64),
 ) -> io::Result<Loaded> {
     let hurries = || eager || hurries();
     let mut pace = Pace::new(&hurries);
@@ -49,6 +59,7 @@ pub async fn load(
         let offset = chunks.offset;
         let chunk = chunks.next().await?;
         let chunk = chunk.ok_or_else(|| damaged(&format!("it ends at offset {offset}, before its footer")))?;
+        count(chunk.len() as u64);
         let taken = decoder.chunk(chunk);
         let (kind, payload) = taken.map_err(|fault| damaged(&format!("{fault} at offset {offset}")))?;
         take(config, &mut parts, kind, payload, eager)?;

@@ -61,7 +61,7 @@ pub const JOURNAL: JournalConfig = JournalConfig {
     segment_bytes: 256 << 10,
     segments: 4,
     kept_bytes: 64 << 10,
-    awaited_bytes: 64 << 10,
+    replay_bytes: 64 << 10,
 };
 
 pub fn replica_config(members: &[u64]) -> ReplicaConfig {

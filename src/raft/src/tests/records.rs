@@ -39,6 +39,7 @@ fn a_leader_goes_by_its_record_only_if_a_member_confirms_that_it_is_the_newest()
             journal: JOURNAL,
             durability: Durability::Sync,
             snapshot_bytes: 1 << 20,
+            progress: generation_env::types::progress::StartProgress::default(),
         };
         let opening = Shards::open(
             bench.ambient(),

@@ -199,3 +199,22 @@ fn overwrites_do_not_grow_a_log_in_memory_under_the_default_limits() {
     );
     cluster.stop();
 }
+
+#[test]
+fn a_start_needs_no_more_memory_than_serving() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "4", "--memory", "128MiB"]);
+    cluster.wait_until_alike(3);
+    overwrite(&cluster.config(), (8, 1_000), 1_000, 100_000);
+    cluster.wait_until_alike(3);
+    let serving = status_bytes(cluster.pid(1), "VmHWM:");
+    assert!(cluster.restart(1).status.success());
+    cluster.wait_until_alike(3);
+    let starting = status_bytes(cluster.pid(1), "VmHWM:");
+    assert!(
+        starting <= serving + serving / 10,
+        "{} MiB at the start, {} MiB while serving",
+        starting / MIB,
+        serving / MIB
+    );
+    cluster.stop();
+}

@@ -98,7 +98,7 @@ impl StoreBuilder<Types, LogStore, StateMachine> for Stores {
             segment_bytes: 1 << 20,
             segments: 4,
             kept_bytes: 4 << 10,
-            awaited_bytes: 4 << 10,
+            replay_bytes: 4 << 10,
         };
         let journal = Journal::open(current(), disk.clone(), config).await.unwrap();
         let machine = MachineConfig {

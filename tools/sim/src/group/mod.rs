@@ -39,8 +39,8 @@ pub struct GroupSetup {
     pub segments: usize,
     /// Bytes of entries kept in memory for each shard.
     pub kept_bytes: usize,
-    /// The same from a restart until the replica has started.
-    pub awaited_bytes: usize,
+    /// Bytes that are read ahead while the journal is read back.
+    pub replay_bytes: usize,
     /// Chance of a snapshot whenever a node is looked at, of 1,000.
     pub snapshots_per_mille: u64,
     /// Whether writes belong to sessions.

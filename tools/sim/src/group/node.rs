@@ -58,7 +58,7 @@ pub(super) async fn serve(env: SimEnv, shared: Rc<Shared>, start: u32, on_failur
         segment_bytes: shared.setup.segment_bytes,
         segments: shared.setup.segments,
         kept_bytes: shared.setup.kept_bytes,
-        awaited_bytes: shared.setup.awaited_bytes,
+        replay_bytes: shared.setup.replay_bytes,
     };
     let journal = Journal::open(Rc::clone(&ambient), env.disk(), config).await;
     let journal = match journal {

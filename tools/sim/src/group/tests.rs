@@ -19,7 +19,7 @@ const SETUP: GroupSetup = GroupSetup {
     segment_bytes: 256 << 10,
     segments: 6,
     kept_bytes: 4 << 10,
-    awaited_bytes: 4 << 10,
+    replay_bytes: 4 << 10,
     snapshots_per_mille: 2,
     sessions: false,
 };

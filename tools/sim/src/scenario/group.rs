@@ -96,7 +96,7 @@ fn calm(dice: &mut Dice, nodes: usize) -> Plan {
         segment_bytes: 4_096 * (20 + dice.below(30)),
         segments: 4 + dice.below(8) as usize,
         kept_bytes: [0, 1_000, 100_000][dice.below(3) as usize],
-        awaited_bytes: [0, 1_000, 100_000][dice.below(3) as usize],
+        replay_bytes: [0, 1_000, 100_000][dice.below(3) as usize],
         snapshots_per_mille: [0, 2, 20][dice.below(3) as usize],
         sessions: dice.chance(500),
     };

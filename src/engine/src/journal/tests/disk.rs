@@ -241,6 +241,23 @@ impl Harness {
     }
 }
 
+/// Feeds a file whole or in parts. Each call has another length of part than the last, so every test covers them all.
+fn feed(
+    recovery: &mut Recovery,
+    file: &[u8],
+    mut each: impl FnMut(Placement, &Record<'_>),
+) -> Result<(), RecoveryError> {
+    const PARTS: [usize; 5] = [BLOCK_BYTES, 1 << 30, 3 * BLOCK_BYTES, 3_000, 2 * BLOCK_BYTES + 8];
+    thread_local!(static CALLS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
+    let part_bytes = PARTS[CALLS.replace(CALLS.get() + 1) % PARTS.len()];
+    let (mut begin, mut end) = (0, part_bytes);
+    while end < file.len() {
+        begin += recovery.feed_part(&file[begin..end], false, &mut each)?;
+        end += part_bytes;
+    }
+    recovery.feed(&file[begin..], each)
+}
+
 /// Reads a journal back; the model is built from the records alone, on top of the oldest checkpoint.
 pub(super) fn recover(files: &[Vec<u8>]) -> Result<(Recovered, Model), RecoveryError> {
     let heads: Vec<SegmentFile> = files
@@ -255,7 +272,7 @@ pub(super) fn recover(files: &[Vec<u8>]) -> Result<(Recovered, Model), RecoveryE
     let mut model = Model::new();
     let mut segments = std::collections::BTreeSet::new();
     while let Some(file) = recovery.next_file() {
-        recovery.feed(&files[file], |placement, record| {
+        feed(&mut recovery, &files[file], |placement, record| {
             segments.insert(placement.generation);
             match record {
                 Record::State(state) if segments.len() == 1 => {

@@ -106,10 +106,11 @@ pub(super) fn shards_config(config: &CoreConfig, replication: &Replication, jour
             segment_bytes: SEGMENT_BYTES,
             segments: SEGMENTS,
             kept_bytes: SEGMENT_BYTES as usize,
-            awaited_bytes: SEGMENT_BYTES as usize,
+            replay_bytes: SEGMENT_BYTES as usize,
         },
         durability: Durability::Sync,
         snapshot_bytes: SEGMENT_BYTES * 2,
+        progress: config.progress.clone(),
     }
 }
 

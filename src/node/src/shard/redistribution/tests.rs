@@ -232,10 +232,11 @@ fn config(core: CoreId, cores: CoreId) -> ShardsConfig {
             segment_bytes: 128 << 10,
             segments: 8,
             kept_bytes: 0,
-            awaited_bytes: 0,
+            replay_bytes: 0,
         },
         durability: Durability::Sync,
         snapshot_bytes: 1 << 20,
+        progress: generation_env::types::progress::StartProgress::default(),
     }
 }
 

@@ -36,7 +36,7 @@ const JOURNAL: JournalConfig = JournalConfig {
     segment_bytes: 256 << 10,
     segments: 6,
     kept_bytes: 4 << 10,
-    awaited_bytes: 4 << 10,
+    replay_bytes: 4 << 10,
 };
 
 struct Woken(AtomicBool);
