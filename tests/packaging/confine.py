@@ -56,7 +56,7 @@ def main() -> None:
     parser.add_argument("--user", required=True)
     parser.add_argument("--profile", type=Path, help="a seccomp profile")
     parser.add_argument("--systemd", help="a set of system calls, instead of a profile")
-    parser.add_argument("--notified", type=Path, help="where to write the first sd_notify message")
+    parser.add_argument("--notified", type=Path, help="where to write the first sd_notify message that is no report of progress")
     parser.add_argument("command", nargs="+")
     args = parser.parse_args()
     if args.systemd:
@@ -69,7 +69,9 @@ def main() -> None:
         listener.bind(os.environ["NOTIFY_SOCKET"])
         os.chmod(os.environ["NOTIFY_SOCKET"], 0o666)
         if child := os.fork():
-            args.notified.write_bytes(listener.recv(4096))
+            while (message := listener.recv(4096)).startswith(b"STATUS="):
+                pass
+            args.notified.write_bytes(message)
             sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
     confine(args.user, profile)
     os.execvp(args.command[0], args.command)

@@ -29,6 +29,20 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The kinds of certificate in use, and when each expires, in seconds since the Unix epoch.
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)>;
+
+    /// How far the node's start has come. `None`: its cores run.
+    fn starting(&self) -> Option<Starting> {
+        None
+    }
+}
+
+/// A node that is reading its data.
+#[derive(Debug, Clone)]
+pub struct Starting {
+    /// What it has done, in words.
+    pub progress: String,
+    /// Whether it has stood still for so long that it should be restarted.
+    pub is_stalled: bool,
 }
 
 /// What a client presents.

@@ -27,6 +27,7 @@ use self::socket::Socket;
 use self::upload::Upload;
 use crate::cors::Permitted;
 use crate::guard;
+use crate::health;
 use crate::pipe::Exchange;
 use crate::pipes::Pipes;
 use crate::proxies::Forwarded;
@@ -185,6 +186,9 @@ impl Connection {
         }
         if let Some(client) = Forwarded::of(self.peer.address.ip(), request.headers(), &config.trusted_proxies) {
             request.extensions_mut().insert(client);
+        }
+        if self.state.starting().is_some() && !health::is_probe(request.uri().path()) {
+            Box::pin(self.state.started()).await;
         }
         request.extensions_mut().insert(Arc::clone(&self.pipes));
         router.call(request).await

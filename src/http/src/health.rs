@@ -1,4 +1,4 @@
-//! `/livez` and `/readyz`. They need no credentials, so their results are cached.
+//! `/livez` and `/readyz`. They need no credentials, so their results are cached. They alone are answered while the node starts.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -27,6 +27,14 @@ const PAUSES_MS: [u64; 5] = [5, 20, 75, 200, 400];
 /// Shards named for one reason.
 const NAMED_SHARDS: usize = 16;
 
+const LIVEZ: &str = "/livez";
+const READYZ: &str = "/readyz";
+
+/// Whether a path is that of a health check.
+pub(crate) fn is_probe(path: &str) -> bool {
+    matches!(path, LIVEZ | READYZ)
+}
+
 /// `Err` says what is wrong, in whole lines.
 type Verdict = Result<(), String>;
 
@@ -52,12 +60,18 @@ impl Health {
     pub(crate) fn routes(&self) -> Router<AppState> {
         let (live, ready) = (self.clone(), self.clone());
         Router::new()
-            .route("/livez", get(async move || respond(live.liveness().await)))
-            .route("/readyz", get(async move || respond(ready.readiness().await)))
+            .route(LIVEZ, get(async move || respond(live.liveness().await)))
+            .route(READYZ, get(async move || respond(ready.readiness().await)))
     }
 
     /// Whether every core answers. A refusal is an answer: restarting does not help a node that is stopping or overloaded.
+    /// Nor does it help one whose start makes progress.
     async fn liveness(&self) -> Verdict {
+        match self.state.starting() {
+            Some(start) if start.is_stalled => return Err(format!("the start has stalled: {}\n", start.progress)),
+            Some(_) => return Ok(()),
+            None => {}
+        }
         let state = self.state.clone();
         let check = async move {
             match ask(&state).await {
@@ -72,6 +86,9 @@ impl Health {
 
     /// Whether the node's replicas vote and have caught up.
     pub(crate) async fn readiness(&self) -> Verdict {
+        if let Some(start) = self.state.starting() {
+            return Err(format!("the node is starting: {}\n", start.progress));
+        }
         let (state, was_ready) = (self.state.clone(), Arc::clone(&self.was_ready));
         self.ready
             .get(async move { check_ready(&state, &was_ready).await })

@@ -47,7 +47,7 @@ struct Bound {
     tls: Option<TlsAcceptor>,
 }
 
-/// A server that does not serve yet. It binds its ports before the cores start, and needs them running to start itself.
+/// A server that does not serve yet. It may start before the cores do: requests wait for them, except health checks.
 pub struct Server {
     config: Config,
     api: Option<Bound>,

@@ -16,7 +16,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::backend::{Backend, Credentials};
+use crate::backend::{Backend, Credentials, Starting};
 use crate::budget::{Budget, Pool};
 use crate::caller::Caller;
 use crate::collector::Collector;
@@ -27,6 +27,9 @@ use crate::watchers::{Lease, Watchers};
 
 /// How long a copy of the cluster map is used while no reply shows that it is outdated.
 const ROUTES_LIFETIME: Duration = Duration::from_secs(1);
+
+/// Polling interval of a request that waits for the node's start.
+const START_POLL: Duration = Duration::from_millis(20);
 
 /// The server's limits. `docs/http.md` explains them.
 #[derive(Debug, Clone)]
@@ -189,8 +192,21 @@ impl AppState {
         self.0.budget.used() + self.0.public_budget.used()
     }
 
+    /// See [`Backend::starting`].
+    pub(crate) fn starting(&self) -> Option<Starting> {
+        self.0.backend.starting()
+    }
+
+    /// Waits until the cores run.
+    pub(crate) async fn started(&self) {
+        while self.starting().is_some() {
+            tokio::time::sleep(START_POLL).await;
+        }
+    }
+
     /// The node as its own client, for metrics and health checks. Never use it for a request that a client supplied.
     pub async fn local(&self) -> Result<Caller, ApiError> {
+        self.started().await;
         let pipe = {
             let mut local = lock(&self.0.local);
             local.take_if(|pipe| pipe.is_closed());

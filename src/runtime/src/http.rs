@@ -5,18 +5,18 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 
 use generation_client::ClientBuilder;
 use generation_host::config::Config;
 use generation_host::preflight;
 use generation_host::tls::https::Https;
 use generation_host::tls::load::LoadError;
-use generation_http::backend::{self, Backend, Closed, FromCore, ToCore};
+use generation_http::backend::{self, Backend, Closed, FromCore, Starting, ToCore};
 use generation_http::{Collector, Listener, Mailbox, NodeInfo, Running, Server};
 use generation_node::bridge::{self, Bridge, Inbound, Outbound};
 use generation_node::env::CoreId;
-use generation_node::{CoreConfig, Credentials};
+use generation_node::{CoreConfig, Credentials, StartProgress};
 
 use crate::backups::own_client;
 use crate::env::Shared;
@@ -57,12 +57,13 @@ pub(crate) struct Urls {
     pub(crate) metrics: Option<String>,
 }
 
-/// A server that has its ports, and waits for the cores.
+/// A server that has its ports.
 pub(crate) struct Unstarted {
     server: Server,
     queues: Arc<Queues>,
     node: NodeInfo,
     client: ClientBuilder,
+    progress: StartProgress,
     https: Arc<Https>,
     urls: Urls,
 }
@@ -70,6 +71,7 @@ pub(crate) struct Unstarted {
 /// A server that runs until this is dropped.
 pub(crate) struct Http {
     running: Running,
+    cores: Arc<Cores>,
     https: Arc<Https>,
     pub(crate) urls: Urls,
 }
@@ -118,20 +120,25 @@ impl Unstarted {
                 software: core.software.clone(),
             },
             client: own_client(config, core, address).name("generation-http"),
+            progress: core.progress.clone(),
             https,
             urls,
         }))
     }
 
-    pub(crate) fn start(self, shared: Arc<Shared>) -> Result<Http, HttpError> {
-        let backend: Arc<dyn Backend> = Arc::new(Cores {
+    /// Starts the server, which answers only health checks until it is [attached](Http::attach).
+    pub(crate) fn start(self) -> Result<Http, HttpError> {
+        let cores = Arc::new(Cores {
             queues: self.queues,
-            shared,
+            shared: OnceLock::new(),
+            progress: self.progress,
             client: self.client,
             https: Arc::clone(&self.https),
         });
+        let backend: Arc<dyn Backend> = Arc::<Cores>::clone(&cores);
         Ok(Http {
             running: self.server.start(self.node, &backend, lower_priority)?,
+            cores,
             https: self.https,
             urls: self.urls,
         })
@@ -139,6 +146,11 @@ impl Unstarted {
 }
 
 impl Http {
+    /// Connects it to the cores, which run.
+    pub(crate) fn attach(&self, shared: Arc<Shared>) {
+        self.cores.shared.get_or_init(|| shared);
+    }
+
     pub(crate) fn reload_certificates(&self) -> Result<(), LoadError> {
         self.running.certificates_changed();
         self.https.reload()
@@ -232,7 +244,9 @@ impl Bridge for Queues {
 /// The HTTP server's side.
 struct Cores {
     queues: Arc<Queues>,
-    shared: Arc<Shared>,
+    /// Set when the cores run.
+    shared: OnceLock<Arc<Shared>>,
+    progress: StartProgress,
     client: ClientBuilder,
     https: Arc<Https>,
 }
@@ -248,7 +262,9 @@ impl Backend for Cores {
             .unwrap_or_else(PoisonError::into_inner);
         queue.extend(messages.drain(..).map(to_core));
         drop(queue);
-        self.shared.notify(core);
+        if let Some(shared) = self.shared.get() {
+            shared.notify(core);
+        }
     }
 
     fn client(&self) -> ClientBuilder {
@@ -257,6 +273,13 @@ impl Backend for Cores {
 
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
         self.https.expiries()
+    }
+
+    fn starting(&self) -> Option<Starting> {
+        self.shared.get().is_none().then(|| Starting {
+            progress: self.progress.to_string(),
+            is_stalled: self.progress.is_stalled(),
+        })
     }
 }
 

@@ -31,6 +31,8 @@ use generation_node::{
 };
 use generation_quic::{ClientCrypto, ServerCrypto};
 
+pub use generation_node::StartProgress;
+
 use crate::addresses::{self, Addresses};
 use crate::backend::{Backend, Choice};
 use crate::backups::{self, Backups};
@@ -300,14 +302,15 @@ pub struct Node {
 
 impl Node {
     /// Checks what the machine must have and starts the node. It serves when this returns. `directory` is the data
-    /// directory if the caller holds it already. `ended` is called, on any thread, for
+    /// directory if the caller holds it already. `progress` counts the start's work. `ended` is called, on any thread, for
     /// each core that has ended.
     pub fn start(
         config: &Config,
         directory: Option<DataDirectory>,
+        progress: StartProgress,
         ended: impl Fn(CoreId) + Clone + Send + 'static,
     ) -> Result<Self, NodeError> {
-        Self::start_with_bridge(config, directory, None, ended)
+        Self::start_with_bridge(config, directory, None, progress, ended)
     }
 
     /// As [`Node::start`], with a front end of the caller's. A node has one bridge, so `[http]` must have no listener.
@@ -315,11 +318,12 @@ impl Node {
         config: &Config,
         directory: Option<DataDirectory>,
         bridge: Option<Arc<dyn Bridge>>,
+        progress: StartProgress,
         ended: impl Fn(CoreId) + Clone + Send + 'static,
     ) -> Result<Self, NodeError> {
         let ended = Mutex::new(ended);
         let ended = move |core| ended.lock().unwrap_or_else(PoisonError::into_inner)(core);
-        Self::open(config, directory, bridge, Arc::new(ended))
+        Self::open(config, directory, bridge, progress, Arc::new(ended))
     }
 
     /// It has no type parameter, so that the executors' generic code is compiled here once, and not in each caller's crate.
@@ -327,6 +331,7 @@ impl Node {
         config: &Config,
         directory: Option<DataDirectory>,
         bridge: Option<Arc<dyn Bridge>>,
+        progress: StartProgress,
         ended: Arc<dyn Fn(CoreId) + Send + Sync>,
     ) -> Result<Self, NodeError> {
         let Prepared {
@@ -380,10 +385,11 @@ impl Node {
         let schedule = destination.map(|destination| backups::schedule(config, &core, address, destination));
         let (schedule, report) = schedule.unzip();
         core.backup_schedule = report;
-        core.bridge = bridge;
+        (core.bridge, core.progress) = (bridge, progress);
         let http = Unstarted::bind(config, &mut core, address, cores, https)?;
         let listener = Listener::bind(config, (&written.advertised(core.node), core.addr), cores, &redis_tls)?;
         let redis = listener.clone().map(|listener| (listener, redis_tls));
+        let http = http.map(Unstarted::start).transpose()?;
         let data = directory.path().to_owned();
         let executors = Executors::open(
             idle,
@@ -411,6 +417,9 @@ impl Node {
         })?;
         directory.delete_removed_cores();
         restart.attach(executors.shared());
+        if let Some(http) = &http {
+            http.attach(executors.shared());
+        }
         if let Some(gossip) = &gossip {
             let shared = executors.shared();
             gossip.wake_with(move || shared.notify(GOSSIP_CORE));
@@ -421,7 +430,7 @@ impl Node {
             certificates,
             restart,
             gossip,
-            http: http.map(|http| http.start(executors.shared())).transpose()?,
+            http,
             redis,
             backups: schedule.map(Backups::start).transpose().map_err(NodeError::Backups)?,
             executors,
@@ -673,7 +682,7 @@ fn core_config(
         bridge: None,
         forward_native: false,
         splits: generation_node::SplitSignals::default(),
-        progress: generation_node::StartProgress::default(),
+        progress: StartProgress::default(),
     })
 }
 

@@ -3,6 +3,7 @@
 mod restart;
 mod running;
 pub mod serve;
+mod starting;
 
 use std::process::ExitCode;
 

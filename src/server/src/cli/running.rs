@@ -14,6 +14,8 @@ use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
+use super::starting::{self, notify};
+
 /// How long a node may take to end by itself before the process ends without it, beside three times `limits.drain`: for its hand-overs, for
 /// requests in flight, and for the acknowledgement of their replies.
 const GRACE: Duration = Duration::from_millis(1_500);
@@ -94,15 +96,18 @@ pub(super) fn run(
     } = handlers;
     // Before they are loaded, so that no change is missed.
     let mut files = reload::Watcher::new(config);
-    let node = Node::start(config, directory, move |_| {
-        // Nobody listens any more once the end was given up on.
-        let _ = tell.send(Happened::CoreEnded);
-    })
-    .map_err(explain)?;
+    let started = starting::reported(|progress| {
+        Node::start(config, directory, progress, move |_| {
+            // Nobody listens any more once the end was given up on.
+            let _ = tell.send(Happened::CoreEnded);
+        })
+    });
+    let started = started.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
+    let node = started.map_err(explain)?;
     is_serving.store(true, Ordering::Release);
     tracing::info!(identity = %node.identity, address = %node.address, "serving");
     ready(&node)?;
-    notify(NotifyState::Ready);
+    notify(&[NotifyState::Ready]);
     let shared = node.shared();
     loop {
         files.remind(&node.certificates);
@@ -111,7 +116,7 @@ pub(super) fn run(
             Err(mpsc::RecvTimeoutError::Timeout) => files.poll(|| node.reload_certificates()),
             Ok(Happened::Signal(signal)) => {
                 tracing::info!(signal, "stopping");
-                notify(NotifyState::Stopping);
+                notify(&[NotifyState::Stopping]);
                 shared.stop();
                 break;
             }
@@ -131,13 +136,6 @@ pub(super) fn run(
             Exit::Rejected,
             format!("exiting before graceful shutdown finished; shutdown can take up to {patience:?}"),
         )),
-    }
-}
-
-/// Notifies systemd, if it started this process with `Type=notify`.
-fn notify(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
-        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 

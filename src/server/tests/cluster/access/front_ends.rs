@@ -72,7 +72,9 @@ impl Site {
         fs::write(at("node.toml"), text).unwrap();
         let config = Config::load(&at("node.toml")).unwrap();
         let bridge = bridge.map(|bridge| -> Arc<dyn Bridge> { bridge });
-        site.node = Some(Node::start_with_bridge(&config, None, bridge, |_| ()).unwrap());
+        site.node = Some(
+            Node::start_with_bridge(&config, None, bridge, generation_node::StartProgress::default(), |_| ()).unwrap(),
+        );
         site
     }
 

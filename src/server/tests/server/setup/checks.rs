@@ -73,7 +73,11 @@ fn the_check_agrees_with_a_start_and_changes_nothing() {
     notifications.set_read_timeout(Some(HANG)).unwrap();
     let node = site.launch(site.command(SERVE).env("NOTIFY_SOCKET", site.path("notify")), "log");
     let mut message = [0; 64];
-    let len = notifications.recv(&mut message).unwrap();
+    let mut len = notifications.recv(&mut message).unwrap();
+    // A slow start reports its progress first.
+    while message.starts_with(b"STATUS=") {
+        len = notifications.recv(&mut message).unwrap();
+    }
     assert!(message[..len].starts_with(b"READY=1"));
     site.ok("cluster init --join-seeds --wait 1m");
     for key in 0..8 {

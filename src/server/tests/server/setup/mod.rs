@@ -3,6 +3,7 @@
 mod checks;
 mod files;
 mod rotation;
+mod starting;
 
 use std::ops::Deref;
 use std::process::Output;

@@ -85,7 +85,7 @@ spec:
                   - -c
                   - |
                     {{- include "generation.preStop" . | nindent 20 }}
-          # A start loads all data, which can take minutes.
+          # A start loads all data, and /livez passes for as long as that makes progress. Older images answer only afterwards.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5

@@ -1,0 +1,75 @@
+//! What supervisors see of a long start.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::os::unix::net::UnixDatagram;
+
+use generation_testkit::Process;
+use generation_testkit::ports::free_port;
+
+use super::{HANG, Site, wait_until};
+
+const SERVE: &str = "serve --config prod/node-1/node.toml";
+
+fn ask(port: u16, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream.set_read_timeout(Some(HANG)).unwrap();
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    stream
+}
+
+fn response(mut stream: TcpStream) -> String {
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[test]
+fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
+    let site = Site::new(1, "");
+    let node = site.launch(&mut site.command(SERVE), "first.log");
+    site.ok("cluster init --join-seeds --wait 1m");
+    site.ok("kv put key value --timeout 1m");
+    drop(node);
+    wait_until("the directory is free", || {
+        !site.ok(&format!("{SERVE} --check-config")).contains("is serving")
+    });
+
+    let (notifications, port) = (UnixDatagram::bind(site.path("notify")).unwrap(), free_port());
+    notifications.set_read_timeout(Some(HANG)).unwrap();
+    let notification = || {
+        let mut message = [0; 512];
+        let len = notifications.recv(&mut message).unwrap();
+        String::from_utf8_lossy(&message[..len]).into_owned()
+    };
+    let mut serve = site.command(SERVE);
+    // It waits six heartbeat intervals for leases to end.
+    serve
+        .env("GENERATION_CLUSTER_LEASE_READS", "true")
+        .env("GENERATION_CLUSTER_HEARTBEAT", "2s")
+        .env("GENERATION_HTTP_METRICS_LISTEN", format!("127.0.0.1:{port}"))
+        .env("GENERATION_HTTP_METRICS_TLS", "false")
+        .env("NOTIFY_SOCKET", site.path("notify"));
+    let _node = Process::start_with_log(&mut serve, &site.path("second.log"));
+    let mut report = notification();
+    while !report.contains("MiB of the journal checked") {
+        assert!(report.starts_with("STATUS=starting: "), "{report}");
+        report = notification();
+    }
+    assert!(report.contains("\nEXTEND_TIMEOUT_USEC="), "{report}");
+    let (live, ready) = (response(ask(port, "/livez")), response(ask(port, "/readyz")));
+    assert!(live.starts_with("HTTP/1.1 200"), "{live}");
+    assert!(
+        ready.starts_with("HTTP/1.1 503") && ready.contains("the node is starting: "),
+        "{ready}"
+    );
+
+    // Other requests wait.
+    let metrics = response(ask(port, "/metrics"));
+    assert!(metrics.starts_with("HTTP/1.1 200"), "{metrics}");
+    while !notification().starts_with("READY=1") {}
+    let log = fs::read_to_string(site.path("second.log")).unwrap();
+    assert!(log.contains("MiB of the journal checked"), "{log}");
+}
