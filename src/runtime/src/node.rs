@@ -360,14 +360,9 @@ impl Node {
         let port = port::open(config.listen, cores, buffer_bytes)?;
         let address = port.address;
         let identity = directory.identity()?;
-        let clustered = !config.cluster.nodes.is_empty() || config.cluster.is_managed();
         let (idle, backend) = start_cores(config, cores, io)?;
         let start = Start {
-            epoch: match journal {
-                None => directory.next_epoch(config.cluster.epoch)?,
-                Some(_) if clustered => config.cluster.epoch,
-                Some(_) => directory.first_epoch()?,
-            },
+            epoch: epoch(config, journal.as_ref(), &directory)?,
             directory: identity,
             secret: directory.secret()?,
             journal,
@@ -510,6 +505,16 @@ fn start_cores(config: &Config, cores: u16, mut io: Choice) -> Result<(Vec<IdleC
     };
     tracing::info!("I/O backend: {io}");
     Ok((idle, io.backend))
+}
+
+/// The epoch of the map that the node starts with.
+fn epoch(config: &Config, journal: Option<&JournalShare>, directory: &DataDirectory) -> Result<u32, DirectoryError> {
+    let clustered = !config.cluster.nodes.is_empty() || config.cluster.is_managed();
+    match journal {
+        None => directory.next_epoch(config.cluster.epoch),
+        Some(_) if clustered => Ok(config.cluster.epoch),
+        Some(_) => directory.first_epoch(),
+    }
 }
 
 /// `written` with the node's layout, and with the address of its advertised name.
