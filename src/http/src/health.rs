@@ -1,4 +1,5 @@
-//! `/livez` and `/readyz`. They need no credentials, so their results are cached. They alone are answered while the node starts.
+//! `/livez` and `/readyz`. They need no credentials, so their results are cached. They alone are answered while the
+//! node starts.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

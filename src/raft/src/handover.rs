@@ -190,7 +190,8 @@ impl Shards {
         Ok(())
     }
 
-    /// Takes a piece of the other core's log, whose replica has stopped. With the last one the copy is whole, and durable when this returns.
+    /// Takes a piece of the other core's log, whose replica has stopped. With the last one the copy is whole, and
+    /// durable when this returns.
     pub async fn take_log(&self, shard: u16, piece: LogPiece) -> io::Result<()> {
         let is_last = piece.rest().is_none();
         self.mark(shard, piece.replica()).await?;

@@ -17,8 +17,8 @@
 //!   which reads what is on the disk, leaves that state.
 //! - **openraft never sees a full disk.** Space is allocated ahead, segment by segment; [`Journal::space`] says when what is left is
 //!   kept for votes and the like, and proposals are refused then. A journal without any room waits; it does not fail.
-//! - **A start holds no log in memory.** Opening keeps each log's outline, and the committed entries are read again as a
-//!   stream.
+//! - **A start holds no log in memory.** Opening keeps each log's outline, and the committed entries are read again as
+//!   a stream.
 //! - Votes wait for the disk; purges, truncations and commit marks do not: they are in front of whatever is acknowledged later.
 //!
 //! Not here: when snapshots are taken, what entries mean.

@@ -309,7 +309,8 @@ impl StateMachine {
         let _ = self.0.progress.set(progress);
     }
 
-    /// Applies the next committed entry before the replica starts. The first one follows the newest snapshot, which is loaded for it.
+    /// Applies the next committed entry before the replica starts. The first one follows the newest snapshot, which is
+    /// loaded for it.
     pub(crate) async fn replay(&self, entry: &Entry) -> io::Result<()> {
         if self.applied().is_none()
             && let Some(snapshot) = self.snapshot_file().filter(|snapshot| snapshot.index().is_some())

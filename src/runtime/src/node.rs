@@ -302,8 +302,8 @@ pub struct Node {
 
 impl Node {
     /// Checks what the machine must have and starts the node. It serves when this returns. `directory` is the data
-    /// directory if the caller holds it already. `progress` counts the start's work. `ended` is called, on any thread, for
-    /// each core that has ended.
+    /// directory if the caller holds it already. `progress` counts the start's work. `ended` is called, on any thread,
+    /// for each core that has ended.
     pub fn start(
         config: &Config,
         directory: Option<DataDirectory>,

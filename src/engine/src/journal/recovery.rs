@@ -319,8 +319,8 @@ impl Recovery {
         self.feed_part(bytes, true, each).map(drop)
     }
 
-    /// Like [`Recovery::feed`], with the next bytes of the file, which end it if the part `is_last`. Returns how many of them were taken.
-    /// The others belong to a frame that goes on behind them, and must begin the next part.
+    /// Like [`Recovery::feed`], with the next bytes of the file, which end it if the part `is_last`. Returns how many
+    /// of them were taken. The others belong to a frame that goes on behind them, and must begin the next part.
     pub fn feed_part(
         &mut self,
         bytes: &[u8],

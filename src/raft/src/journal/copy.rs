@@ -53,15 +53,16 @@ impl LogPiece {
 }
 
 impl Journal {
-    /// Whether a shard's log goes as far as a state that has applied this entry. Where the leader has just sent a snapshot, it does not.
+    /// Whether a shard's log goes as far as a state that has applied this entry. Where the leader has just sent a
+    /// snapshot, it does not.
     pub fn covers(&self, shard: u32, applied: &LogId) -> bool {
         let (state, applied) = (self.0.state.borrow(), to_journal(applied));
         let log = state.logs.get(shard);
         log.is_some_and(|log| log.purged.is_some_and(|purged| purged.index >= applied.index) || log.contains(applied))
     }
 
-    /// The first or next piece of the log of a shard's replica, which has stopped. What is not durable yet is part of it: nobody was told of
-    /// that, and whoever takes it in makes it so.
+    /// The first or next piece of the log of a shard's replica, which has stopped. What is not durable yet is part of
+    /// it: nobody was told of that, and whoever takes it in makes it so.
     pub(crate) async fn copy(&self, shard: u32, after: Option<PieceEnd>) -> io::Result<LogPiece> {
         let after = after.map(|PieceEnd(after)| after);
         let next = after.map_or(0, |after| after.index + 1);
@@ -91,7 +92,8 @@ impl Journal {
         })
     }
 
-    /// Takes in the next piece of what another core's journal has of a shard's replica. It is durable when this returns.
+    /// Takes in the next piece of what another core's journal has of a shard's replica. It is durable when this
+    /// returns.
     pub(crate) async fn adopt(&self, shard: u32, piece: LogPiece) -> io::Result<()> {
         let is_last = piece.rest().is_none();
         let mut records = Vec::new();
@@ -129,7 +131,8 @@ impl Journal {
         self.write(records).await
     }
 
-    /// Copies the log and the vote of a shard's replica from another journal in which nothing runs. They are durable when this returns.
+    /// Copies the log and the vote of a shard's replica from another journal in which nothing runs. They are durable
+    /// when this returns.
     pub(crate) async fn copy_from(&self, source: &Self, shard: u32, progress: &StartProgress) -> io::Result<()> {
         let mut after = None;
         loop {

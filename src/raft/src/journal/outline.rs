@@ -1,7 +1,8 @@
 //! A log without its commands: the id and the kind of every entry, also of those that are only on the disk.
 //!
-//! openraft reads entries by number, whatever their size: 64 at a time at a start, and all that are committed at once. So it is given
-//! [elided](crate::types::Commands::ELIDED) entries, and the state machine reads the commands when it applies them.
+//! openraft reads entries by number, whatever their size: 64 at a time at a start, and all that are committed at once.
+//! So it is given [elided](crate::types::Commands::ELIDED) entries, and the state machine reads the commands when it
+//! applies them.
 //!
 //! An outline grows with changes of leader and of membership, not with writes.
 
@@ -12,7 +13,8 @@ use crate::types::{Commands, Entry, LogId, Payload};
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Outline {
-    /// The entries without commands, and the first of each leader, in order. Those between them are commands of the leader before.
+    /// The entries without commands, and the first of each leader, in order. Those between them are commands of the
+    /// leader before.
     landmarks: VecDeque<Entry>,
 }
 

@@ -19,8 +19,8 @@ use super::{Journal, READS_AHEAD};
 use crate::types::{Entry, LogId, to_journal};
 
 impl Journal {
-    /// The indexes of the committed entries that follow a shard's snapshot, or begin its log if it has none. `None`: there are none, or the
-    /// log does not go on from that snapshot.
+    /// The indexes of the committed entries that follow a shard's snapshot, or begin its log if it has none. `None`:
+    /// there are none, or the log does not go on from that snapshot.
     pub(crate) fn committed_after(&self, shard: u32, snapshot: Option<LogId>) -> Option<RangeInclusive<u64>> {
         let state = self.0.state.borrow();
         let log = state.logs.get(shard)?;
@@ -64,7 +64,8 @@ impl Journal {
 
 /// The runs of several logs, merged by frame.
 struct Merge {
-    /// The next run of each log: its frame's sequence, its shard, and the first and last index that are still wanted of the log.
+    /// The next run of each log: its frame's sequence, its shard, and the first and last index that are still wanted of
+    /// the log.
     heads: BinaryHeap<Reverse<(u64, u32, u64, u64)>>,
 }
 

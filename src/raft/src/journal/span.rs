@@ -1,5 +1,5 @@
-//! Neighbouring frames of a segment that are read at once: a log of small writes has a frame for each, and a read costs much the same for
-//! one as for fifty.
+//! Neighbouring frames of a segment that are read at once: a log of small writes has a frame for each, and a read costs
+//! much the same for one as for fifty.
 
 use std::io;
 
@@ -32,7 +32,8 @@ impl Span {
         }
     }
 
-    /// Adds a run in its last frame, or in a later one that is near and ends within `limit` bytes. Returns whether it has.
+    /// Adds a run in its last frame, or in a later one that is near and ends within `limit` bytes. Returns whether it
+    /// has.
     pub(super) fn extend(&mut self, shard: u32, run: Run, limit: usize) -> bool {
         let frame = run.frame;
         if frame.generation != self.generation || frame.offset > self.offset + self.len as u64 + GAP_BYTES {

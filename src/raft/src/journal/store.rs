@@ -76,8 +76,8 @@ impl LogStore {
         self
     }
 
-    /// Has the commands on the disk [elided](Commands::ELIDED) in what openraft reads for itself or for the state machine. What it
-    /// replicates is always whole.
+    /// Has the commands on the disk [elided](Commands::ELIDED) in what openraft reads for itself or for the state
+    /// machine. What it replicates is always whole.
     pub(crate) fn eliding(mut self) -> Self {
         self.elides = true;
         self

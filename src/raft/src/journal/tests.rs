@@ -606,24 +606,18 @@ mod conformance {
         }
     }
 
-    fn passes(builder: Builder) {
-        let run = || {
-            let bench = Bench::new();
-            with_driver(Rc::new(bench.clone()), || bench.run(Suite::test_all(builder))).unwrap();
-        };
-        // Without optimisation the suite needs more stack than a test has.
-        let thread = std::thread::Builder::new().stack_size(16 << 20).spawn(run);
-        thread.unwrap().join().unwrap();
-    }
-
     #[test]
     fn the_suite_passes_over_a_disk() {
-        passes(Builder { memory: false });
+        let bench = Bench::new();
+        let suite = Suite::test_all(Builder { memory: false });
+        with_driver(Rc::new(bench.clone()), || bench.run(suite)).unwrap();
     }
 
     #[test]
     fn the_suite_passes_in_memory() {
-        passes(Builder { memory: true });
+        let bench = Bench::new();
+        let suite = Suite::test_all(Builder { memory: true });
+        with_driver(Rc::new(bench.clone()), || bench.run(suite)).unwrap();
     }
 }
 

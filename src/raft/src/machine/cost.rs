@@ -1,8 +1,8 @@
 //! Estimates what a start would spend on the log behind a shard's snapshot.
 //!
-//! The length of a log says little about that: a few bytes can delete a large collection. So the time of executing and applying entries is
-//! measured, in samples, because reading the clock costs as much as a small write. On a leader that includes the scripts that make the
-//! entries, so it errs towards early snapshots.
+//! The length of a log says little about that: a few bytes can delete a large collection. So the time of executing and
+//! applying entries is measured, in samples, because reading the clock costs as much as a small write. On a leader that
+//! includes the scripts that make the entries, so it errs towards early snapshots.
 
 use std::time::Duration;
 

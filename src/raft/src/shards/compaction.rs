@@ -39,8 +39,8 @@ const CARRY_RETRY: Duration = Duration::from_secs(1);
 /// The time that a core's logs may take to replay, at least.
 const REPLAY_TIME: Duration = Duration::from_secs(5);
 
-/// The nanoseconds of replay that are worth a byte of snapshot. Writing that takes a few, so these snapshots cost a fraction of the work that
-/// has made them due.
+/// The nanoseconds of replay that are worth a byte of snapshot. Writing that takes a few, so these snapshots cost a
+/// fraction of the work that has made them due.
 const REPLAY_NANOS_PER_BYTE: u64 = 20;
 
 /// A replay may exceed a shard's budget by this much, and by a quarter of the budget.
@@ -272,8 +272,8 @@ fn due<'r>(shards: &Shards, replicas: &'r Replicas) -> Option<&'r Replica> {
     slowest.filter(|_| is_slow).map(|(_, replica)| replica)
 }
 
-/// Whether a replay would take memory that the shard has given up since. Shards on other cores have it now, and they do not wait for that
-/// replay to pass. Nor do those of a follower that catches up.
+/// Whether a replay would take memory that the shard has given up since. Shards on other cores have it now, and they do
+/// not wait for that replay to pass. Nor do those of a follower that catches up.
 fn exceeds_budget(sizes: Sizes, cost: ReplayCost) -> bool {
     let allowed = sizes.budget_bytes.max(sizes.data_bytes);
     cost.peak_bytes.saturating_sub(allowed) > allowed / 4 + REPLAY_EXCESS_BYTES

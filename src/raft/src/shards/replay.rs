@@ -1,11 +1,12 @@
 //! Rebuilds the states of a core's shards at a start, in one pass over the journal.
 //!
 //! # Invariants
-//! - The shards go through their past together, and each snapshot is loaded when the first entry behind it comes. So they never hold more
-//!   than they once held at the same time, even if one of them has since given its memory to another.
+//! - The shards go through their past together, and each snapshot is loaded when the first entry behind it comes. So
+//!   they never hold more than they once held at the same time, even if one of them has since given its memory to
+//!   another.
 //! - Only committed entries are applied, and neither log nor snapshot is changed.
-//! - No error is reported here. A state stays where the error has left it. Its replica goes on from there when it starts, and what becomes of
-//!   a shard that cannot be read is decided then.
+//! - No error is reported here. A state stays where the error has left it. Its replica goes on from there when it
+//!   starts, and what becomes of a shard that cannot be read is decided then.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,8 +20,8 @@ use crate::snapshot;
 use crate::types::{Entry, recoveries_of};
 
 impl Shards {
-    /// Replays the logs of those of these shards that have a replica here. Their replicas go on with the states when they are
-    /// [settled](Shards::settle).
+    /// Replays the logs of those of these shards that have a replica here. Their replicas go on with the states when
+    /// they are [settled](Shards::settle).
     pub async fn replay(&self, configs: impl IntoIterator<Item = MachineConfig>) {
         let inner = &*self.0;
         let resident: BTreeMap<_, _> = self.resident().into_iter().collect();

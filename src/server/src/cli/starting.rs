@@ -1,6 +1,7 @@
 //! Reports the progress of a long start to the log and to systemd, and decides when it has stalled.
 //!
-//! A start takes as long as its data needs. So supervisors are asked for more time while it makes progress, and only then.
+//! A start takes as long as its data needs. So supervisors are asked for more time while it makes progress, and only
+//! then.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
