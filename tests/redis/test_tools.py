@@ -42,7 +42,9 @@ class Tools(unittest.TestCase):
         self.assertRegex(alone.connect()("WAITAOF", 1, 0, 0), "appendonly is disabled")
 
     def test_config_set_changes_nothing(self) -> None:
-        self.assertEqual(self.wire("CONFIG", "SET", "appendonly", "YES", "proto-max-bulk-len", "512mb", "save", ""), "OK")
+        self.assertEqual(
+            self.wire("CONFIG", "SET", "appendonly", "YES", "proto-max-bulk-len", "512mb", "save", ""), "OK"
+        )
         self.assertRegex(self.wire("CONFIG", "SET", "maxmemory-policy", "noeviction"), "generation database set N")
         self.assertRegex(self.wire("CONFIG", "SET", "timeout", 0, "maxmemory", 1), "config set memory_budget")
         self.assertRegex(self.wire("CONFIG", "SET", "save", "", "timeout"), "wrong number")

@@ -295,9 +295,10 @@ mod tests {
         );
         let mut sources = Sources::default();
         assert_eq!(sources.apply_environment(environment).unwrap(), [""; 0]);
-        let expected = all.try_into::<Config>().unwrap();
-        assert_eq!(sources.config().unwrap(), expected);
+        let mut expected = all.try_into::<Config>().unwrap();
         assert_eq!(Config::parse(Path::new("x"), &sources.to_file()).unwrap(), expected);
+        expected.limits.is_max_value_set = true;
+        assert_eq!(sources.config().unwrap(), expected);
     }
 
     #[test]
