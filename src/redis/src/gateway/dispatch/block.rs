@@ -309,7 +309,12 @@ impl Dispatcher<'_> {
             _ if command.spec().kind == Kind::Script => {
                 self.script(command, args).map(|script| Part::Script(stored, script))
             }
-            _ => Plan::new(command, args, self.shared.context).map(|plan| Part::Command(stored, *database, plan)),
+            _ => {
+                // Only a block of plain steps may span slots.
+                let mut context = self.shared.context;
+                context.has_partial_reads = false;
+                Plan::new(command, args, context).map(|plan| Part::Command(stored, *database, plan))
+            }
         };
         part.unwrap_or_else(|error| Part::Reply(error.into()))
     }
