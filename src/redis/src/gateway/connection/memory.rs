@@ -7,15 +7,19 @@ use crate::gateway::intake::Intake;
 use crate::gateway::pressure::{LONG_COMMAND_BYTES, PATIENCE};
 use crate::gateway::shared::Shared;
 
+/// A command that lacks no more than this goes on. It soon frees what it holds, and must not wait behind clients that have stalled.
+const SHORT_REST_BYTES: usize = 512 << 10;
+
 impl Connection {
     /// Stops reading a long command, unless it is this connection's turn.
     #[cold]
     pub(super) fn pace_upload(&mut self, shared: &mut Shared) {
         let (identity, id) = (self.client.identity.as_deref(), self.client.id);
+        let lacking = self.parser.awaited().saturating_sub(self.input.size());
         if !self.is_uploading() {
             shared.pressure.end_upload(id);
-        } else if !self.awaits_memory && !shared.pressure.admits_upload(identity, id) {
-            self.await_memory(self.parser.awaited().saturating_sub(self.input.size()), shared);
+        } else if lacking > SHORT_REST_BYTES && !self.awaits_memory && !shared.pressure.admits_upload(identity, id) {
+            self.await_memory(lacking, shared);
         }
     }
 
