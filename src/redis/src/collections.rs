@@ -14,6 +14,7 @@ pub(crate) mod fiber;
 pub(crate) mod geo;
 pub(crate) mod hash;
 pub(crate) mod hyperloglog;
+mod index;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod load;

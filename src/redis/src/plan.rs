@@ -6,6 +6,7 @@ use generation_proto::Limits;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test, TxnReply};
 
+use crate::collections::bits::range;
 use crate::collections::{Handler, Setting};
 use crate::command::{Command, Word, integer};
 use crate::number::Decimal;
@@ -618,14 +619,4 @@ pub(crate) fn error_of(outcome: Outcome) -> Error {
         .into(),
         _ => format!("ERR {}", outcome.message()).into(),
     }
-}
-
-/// The bytes from `start` to `end` inclusive, of a string of `len`. Negative positions count from the end.
-pub(crate) fn range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
-    if end < 0 && start < 0 && start > end {
-        return 0..0;
-    }
-    let position = |at: i64| usize::try_from(at).unwrap_or_else(|_| len.saturating_sub(at.unsigned_abs() as usize));
-    let end = (position(end) + 1).min(len);
-    position(start).min(end)..end
 }

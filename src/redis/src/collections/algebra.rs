@@ -5,8 +5,8 @@
 
 use generation_proto::collection::{BY_MEMBER, Kind, POSITION_LEN, score_of, sortable};
 
+use super::index;
 use super::pile::Pile;
-use super::zset::index;
 use super::{Call, Held, Operation};
 use crate::value::Error;
 
@@ -56,7 +56,7 @@ impl Input {
                 } else {
                     [
                         &name[..=POSITION_LEN],
-                        index::member(call, self.key, (&name[1..], value)),
+                        super::members::indexed_member(call, self.key, (&name[1..], value)),
                     ]
                 };
                 batch.push(

@@ -72,7 +72,7 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
 /// `GETRANGE`.
 pub(crate) fn substring(call: &mut Call<'_>) -> Outcome {
     let (start, end) = (integer(call.args.at(2))?, integer(call.args.at(3))?);
-    let range = crate::plan::range(call.string_len(0)?.unwrap_or(0), start, end);
+    let range = range(call.string_len(0)?.unwrap_or(0), start, end);
     call.expect(range.len() / BYTES_PER_WORK)?;
     call.spend_bytes(range.len());
     reply(Value::bulk(call.read(0, range).into_owned()))
@@ -399,4 +399,14 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
     }
     write_reversed(call, end, &mut bytes)?;
     reply(results.array())
+}
+
+/// The bytes from `start` to `end` inclusive, of a string of `len`. Negative positions count from the end.
+pub(crate) fn range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
+    if end < 0 && start < 0 && start > end {
+        return 0..0;
+    }
+    let position = |at: i64| usize::try_from(at).unwrap_or_else(|_| len.saturating_sub(at.unsigned_abs() as usize));
+    let end = (position(end) + 1).min(len);
+    position(start).min(end)..end
 }

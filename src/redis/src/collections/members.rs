@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use generation_proto::collection::{POSITION_LEN, score_of};
+use generation_proto::collection::{BY_SCORE, POSITION_LEN, score_of};
 use generation_proto::glob::Glob;
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
-use super::{Call, Element, Outcome, negatable, reply, zset};
+use super::{Call, Element, Outcome, negatable, reply};
 use crate::rows::check_room;
 use crate::scan::{INVALID_CURSOR, matches};
 use crate::value::{Error, Value};
@@ -114,7 +114,7 @@ pub(super) fn scan(call: &mut Call<'_>, cursor: u64, mut scanned: Scanned) -> Ou
         let position = name.first_chunk().copied().map_or(0, u32::from_be_bytes);
         let member = match scanned.head {
             [] => member_of(name),
-            _ => zset::index::member(call, 0, (name, value)),
+            _ => indexed_member(call, 0, (name, value)),
         };
         bytes += POSITION_LEN + member.len() + value.len();
         if seen > 0 && (seen >= count || bytes > PAGE_BYTES) && position != last {
@@ -206,4 +206,13 @@ pub(super) fn draw(
         }
     }
     reply(rows.array())
+}
+
+/// The member of an element of a sorted set's index, whose name lacks its first byte.
+pub(super) fn indexed_member<'a>(call: &'a Call<'_>, key: usize, (name, value): Element<'a>) -> &'a [u8] {
+    if value.len() <= size_of::<f64>() {
+        return member_of(name);
+    }
+    let (rank, _) = call.search(key, &[&[BY_SCORE], value].concat());
+    ranked(call.element(key, rank).0).0
 }

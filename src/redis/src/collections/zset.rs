@@ -2,7 +2,6 @@
 //! an [index] by member.
 
 pub(crate) mod combine;
-pub(super) mod index;
 pub(crate) mod range;
 
 use std::ops::Range;
@@ -11,6 +10,7 @@ use generation_proto::collection::Kind::SortedSet;
 use generation_proto::collection::{BY_MEMBER, BY_SCORE, score_of, sortable};
 
 use super::algebra::Members;
+use super::index::{self, ranked_name};
 use super::members::{self, Scanned, member_of, name_of, ranked};
 use super::pile::Pile;
 use super::{Call, End, Outcome, Shape, count, end_of, positive, reply, span, timeout};
@@ -20,10 +20,6 @@ use crate::value::{Error, Value};
 /// The number of members.
 pub(super) fn len_of(call: &Call<'_>, key: usize) -> Result<u64, Error> {
     Ok(call.count(key, SortedSet)? / 2)
-}
-
-fn ranked_name(score: [u8; 8], member: &[u8]) -> Vec<u8> {
-    [&[BY_SCORE][..], &score, member].concat()
 }
 
 /// The score in an element of the index.

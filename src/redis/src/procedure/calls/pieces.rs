@@ -5,10 +5,11 @@ use generation_proto::Limits;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, Txn};
 
 use super::{BYTES_PER_WORK, Calls, Halt, Pending, STEP_WORK, Started, without_value};
+use crate::collections::bits::range;
 use crate::collections::long::check_budget;
 use crate::command::Command;
 use crate::parser::OwnedArgs;
-use crate::plan::{Plan, Shape, error_of, range};
+use crate::plan::{Plan, Shape, error_of};
 use crate::procedure::stopped;
 use crate::rope::{Insert, PADDING_BYTES, PIECE_BYTES};
 use crate::script::MEMORY_BYTES;

@@ -12,9 +12,8 @@
 use generation_proto::collection::Kind::SortedSet;
 use generation_proto::collection::{BY_MEMBER, BY_SCORE, POSITION_LEN};
 
-use super::ranked_name;
-use crate::collections::members::{hash_of, member_of, name_of};
-use crate::collections::{Call, Element};
+use crate::collections::Call;
+use crate::collections::members::{self, hash_of, member_of, name_of};
 use crate::value::Error;
 
 /// A member of up to so many bytes is never abridged.
@@ -25,6 +24,11 @@ const START_BYTES: usize = 32;
 
 /// A score in its sortable form.
 pub(super) type Score = [u8; 8];
+
+/// The name of a member's element in the order of scores.
+pub(super) fn ranked_name(score: [u8; 8], member: &[u8]) -> Vec<u8> {
+    [&[BY_SCORE][..], &score, member].concat()
+}
 
 /// The name that a member has if it is abridged.
 fn abridged_name(member: &[u8]) -> Option<[u8; 9]> {
@@ -55,15 +59,6 @@ fn find_abridged(call: &Call<'_>, key: usize, member: &[u8]) -> Option<(u64, Sco
     let (rank, value) = call.search(key, &abridged_name(member)?);
     let score = *value?.first_chunk()?;
     call.search(key, &ranked_name(score, member)).1.map(|_| (rank, score))
-}
-
-/// The member of an element of the index, whose name lacks its first byte.
-pub(in crate::collections) fn member<'a>(call: &'a Call<'_>, key: usize, (name, value): Element<'a>) -> &'a [u8] {
-    if value.len() <= size_of::<Score>() {
-        return member_of(name);
-    }
-    let (rank, _) = call.search(key, &[&[BY_SCORE], value].concat());
-    super::ranked(call.element(key, rank).0).0
 }
 
 /// Gives a member a score. `found` is what [`find`] has just said of its `name`.
@@ -114,7 +109,7 @@ fn lengthen_next(call: &mut Call<'_>, key: usize, rank: u64, ranked: &[u8]) -> R
         return Ok(());
     }
     call.spend_bytes(next.len());
-    let Some(name) = abridged_name(super::ranked(next).0) else {
+    let Some(name) = abridged_name(members::ranked(next).0) else {
         return Ok(());
     };
     // Under that name may be another member's element, which this one does not get in the way of.
