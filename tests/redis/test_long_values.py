@@ -235,6 +235,7 @@ class Outside(Base):
             self.assertEqual(wire("FLUSHALL"), "OK")
             cluster.run(*load)
             self.check(wire)
+        cluster.run("kv", "import", "saved.rdb", "--verify")
         cluster.run("cluster", "config", "set", "max_value", "1MiB")
         wait_until("the setting", lambda: self.limit(cluster) == MIB)
         self.assertRegex(

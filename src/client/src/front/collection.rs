@@ -14,9 +14,9 @@ use super::attempt::To;
 use super::dispatch::check_key;
 use super::handle::Client;
 use super::options::{Sending, common_options, in_database, read_options};
-use super::pieces;
 use super::placement::Route;
 use super::transaction::write;
+use super::{pieces, upload};
 use crate::core::collection::{Collection, CollectionItem, parts};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
@@ -130,6 +130,25 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
         };
         let page = answer.found.then(|| decode(&answer, resume.skip));
         page.transpose().map_err(|error| answer.malformed(&error))
+    }
+
+    /// Reads the key as a string, which may be longer than a frame. Returns it with its expiry. It is for Generation's own tools, and is
+    /// not part of the stable interface.
+    #[doc(hidden)]
+    pub async fn string(self) -> Result<Option<(Bytes, Option<u64>, crate::Meta)>, Error> {
+        let name = (self.client.database, self.key.as_ref());
+        let start = Resume {
+            version: 0,
+            skip: u64::MAX,
+        };
+        let found = pieces::read(
+            &self.client.inner,
+            name,
+            start,
+            (&Consistency::Linearizable, self.timeout),
+        )
+        .await?;
+        Ok(found.map(|(answer, value)| (value, answer.expires_at_ms, answer.meta)))
     }
 
     /// The page with only an item that no frame holds.
@@ -246,7 +265,7 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
     /// is not part of the stable interface.
     #[doc(hidden)]
     pub async fn may_be_long(&self) -> Result<bool, Error> {
-        pieces::are_taken(self.client, self.load(0, Items::default())).await
+        upload::are_taken(self.client, self.load(0, Items::default())).await
     }
 
     fn load<'a>(&'a self, offset: u64, items: Items<'a>) -> Load<'a> {
@@ -283,7 +302,7 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
             let send = |route, timeout| write(client, route, Operation::Load(load), RequestOptions::default(), timeout);
             let answer = match client.inner.routed((client.database, key), timeout, send).await {
                 Err(refusal @ Error::Rejected(Rejected::ValueTooLarge { .. })) => {
-                    match Box::pin(pieces::load(client, load, self.timeout)).await {
+                    match Box::pin(upload::load(client, load, self.timeout)).await {
                         // The cluster has a limit, or runs an earlier release.
                         Err(Error::Rejected(Rejected::Other { .. })) => return Err(refusal),
                         answer => answer?,

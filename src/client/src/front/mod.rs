@@ -51,6 +51,7 @@ mod streams;
 mod targets;
 mod tls;
 mod transaction;
+mod upload;
 mod watch;
 
 pub use client::ClientBuilder;

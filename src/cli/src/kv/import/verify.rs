@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::stream::Record;
 use generation_client::{Client, Collection, CollectionItem, CollectionKind, Error, Meta, Rejected};
+use generation_proto::Status;
 use indicatif::HumanCount;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
@@ -174,6 +175,16 @@ impl Verifier {
             chunk.entries.iter().partition(|(entry, _)| entry.collection.is_some());
         let replies = client.multi_get(strings.iter().map(|(entry, _)| &entry.key)).await;
         for ((entry, read_at), reply) in strings.into_iter().zip(replies) {
+            let is_long = |error: &Error| matches!(error, Error::Rejected(Rejected::Other { status, .. }) if status == Status::ValueTooLarge.name());
+            if reply.as_ref().is_err_and(is_long) {
+                let found = look_up_long(client, &entry.key, &entry.value).await;
+                self.judge(
+                    chunk.database,
+                    &entry.key,
+                    difference(entry, *read_at, found, tolerance_ms)?,
+                )?;
+                continue;
+            }
             let found = reply.map(|reply| match reply.entry {
                 None => Found::Nothing(reply.meta),
                 Some(here)
@@ -271,6 +282,15 @@ fn difference(
         }
         Err(Error::Rejected(Rejected::EmptyKey | Rejected::KeyTooLarge { .. })) => Some(Difference::Missing),
         Err(error) => return Err(error.into()),
+    })
+}
+
+/// Compares a string that no reply holds.
+async fn look_up_long(client: &Client, key: &[u8], theirs: &[u8]) -> Result<Found, Error> {
+    Ok(match client.collection(key).string().await? {
+        None => Found::Nothing(client.get(key).await?.meta),
+        Some((ours, expires_at_ms, meta)) if ours == theirs => Found::Same(meta, expires_at_ms),
+        Some(_) => Found::OtherValue,
     })
 }
 
