@@ -117,6 +117,12 @@ pub enum PreflightError {
         /// Those there are.
         allowed: Vec<usize>,
     },
+    /// A limit whose budget the machine cannot hold.
+    #[error(
+        "this machine or control group has only {}; lower `memory.limit` to what it can spare",
+        ByteSize::b(*.0).display().iec()
+    )]
+    Limit(u64),
     /// More memory than the machine has.
     #[error(
         "a memory budget of {} is configured and this machine or control group has {}; set `memory.limit` to what the node \
@@ -138,6 +144,7 @@ impl PreflightError {
         match self {
             Self::Cores { .. } => Some("cores"),
             Self::Processor { .. } => Some("cpus"),
+            Self::Limit(_) => Some("memory.limit"),
             Self::Memory { .. } => Some("memory.budget"),
             Self::NoRing(_) | Self::RingForbidden(_) | Self::Ring(_) | Self::Operation(_) | Self::Locked { .. } => {
                 Some("io_backend")
@@ -159,6 +166,9 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
     }
     let budget_bytes = config.budget_bytes(cores);
     let total_bytes = memory_bytes();
+    if budget_bytes > total_bytes && config.memory.budget.is_none() && config.memory.limit.is_some() {
+        return Err(PreflightError::Limit(total_bytes));
+    }
     if budget_bytes > total_bytes {
         return Err(PreflightError::Memory {
             budget_bytes,

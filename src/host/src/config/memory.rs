@@ -192,7 +192,10 @@ impl Config {
             (self.footprint(cores).needed_bytes(16 * MIB), format!("{cores} {unit}"))
         };
         if limit < least {
-            return wrong("memory.limit", format!("must be at least {} for {what}", iec(least)));
+            return wrong(
+                "memory.limit",
+                format!("must be at least {} MiB for {what}", least.div_ceil(MIB)),
+            );
         }
         Ok(())
     }
@@ -297,7 +300,7 @@ mod tests {
         assert!(
             error
                 .to_string()
-                .starts_with("memory.limit: must be at least 1.4 GiB for 16 cores"),
+                .starts_with("memory.limit: must be at least 1417 MiB for 16 cores"),
             "{error}"
         );
     }
