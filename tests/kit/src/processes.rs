@@ -25,6 +25,7 @@ pub struct Cluster {
     directory: TempDir,
     ports: Block,
     options: Vec<String>,
+    variables: &'static [(&'static str, &'static str)],
     /// The nodes' setting `io_backend`. `None`: that of the test's own environment.
     io_backend: Option<&'static str>,
     pids: Vec<Pid>,
@@ -40,14 +41,28 @@ impl Cluster {
         Self::start_on(None, options)
     }
 
+    /// The same with `limits.max_value` set to its default, so that no client can store a longer value.
+    pub fn start_without_long_values(options: &[&str]) -> Self {
+        Self::start_with(None, &[("GENERATION_LIMITS_MAX_VALUE", "8MiB")], options)
+    }
+
     /// As [`Cluster::start`], with a value for the nodes' setting `io_backend`.
     pub fn start_on(io_backend: Option<&'static str>, options: &[&str]) -> Self {
+        Self::start_with(io_backend, &[], options)
+    }
+
+    fn start_with(
+        io_backend: Option<&'static str>,
+        variables: &'static [(&'static str, &'static str)],
+        options: &[&str],
+    ) -> Self {
         let defaults = DEFAULTS.iter().filter(|[name, _]| !options.contains(name)).flatten();
         let mut cluster = Self {
             directory: scratch_directory(),
             ports: Block::reserve(),
             options: options.iter().chain(defaults).map(ToString::to_string).collect(),
             io_backend,
+            variables,
             dev: None,
             pids: Vec::new(),
             urls: Vec::new(),
@@ -83,6 +98,7 @@ impl Cluster {
             .args(["dev", "--json", "--port", &self.ports.first().to_string(), "--data"])
             .arg(self.data())
             .args(&self.options)
+            .envs(self.variables.iter().copied())
             .envs(self.io_backend.map(|name| ("GENERATION_IO_BACKEND", name)))
             .stdin(Stdio::null());
         command

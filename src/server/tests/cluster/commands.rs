@@ -145,7 +145,7 @@ fn setup_names_the_memory_that_a_node_may_take() {
     let steps = site.run(&format!(
         "setup --memory 64MiB --set cores=1 --set data_dir=data {host}"
     ));
-    let (_, bound) = steps.split_once("a node may take ").unwrap();
+    let (_, bound) = steps.split_once("A node takes at most ").unwrap();
     let (bound, _) = bound.split_once(" with 1 core.").unwrap();
     let checked = site.run("serve --config generation/node-1/node.toml --check-config");
     assert!(checked.contains(bound), "{steps}{checked}");

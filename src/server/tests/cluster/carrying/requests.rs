@@ -15,7 +15,7 @@ use crate::processes::{Cluster, PATIENCE, wait_until};
 
 #[test]
 fn the_client_refuses_lists_and_carries_collections_through_a_failover() {
-    let cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    let cluster = Cluster::start_without_long_values(&["--nodes", "3", "--shards", "1"]);
     fill_small(&mut redis(&cluster));
     block_on(async {
         let client = connect(&cluster.config()).await;

@@ -30,7 +30,15 @@ impl Node {
 
     /// A node of the test's own.
     pub(crate) fn start(options: &[&str]) -> Self {
-        let cluster = Cluster::start(options);
+        Self::of(Cluster::start(options))
+    }
+
+    /// One whose `limits.max_value` is set.
+    pub(crate) fn start_without_long_values(options: &[&str]) -> Self {
+        Self::of(Cluster::start_without_long_values(options))
+    }
+
+    fn of(cluster: Cluster) -> Self {
         let config = cluster.config();
         Self { cluster, config }
     }

@@ -47,7 +47,7 @@ fn strings_of_every_database_are_copied_with_their_expiry() {
     let Some(valkey) = Valkey::start(directory.path(), "--databases 32") else {
         return;
     };
-    let node = Node::start(&["--shards", "2"]);
+    let node = Node::start_without_long_values(&["--shards", "2"]);
     let mut fill = redis::pipe();
     for number in 0..5_000 {
         fill.set(format!("key:{number:04}"), format!("{number:0500}"));
@@ -131,7 +131,7 @@ fn collections_of_every_type_are_copied_whole() {
     let Some(valkey) = Valkey::start(directory.path(), "") else {
         return;
     };
-    let node = Node::start(&["--shards", "2"]);
+    let node = Node::start_without_long_values(&["--shards", "2"]);
     let (mut fill, numbers) = (redis::pipe(), |count| (0..count).collect::<Vec<u32>>());
     fill.rpush("list", numbers(100_000)).sadd("set", numbers(20_000));
     for n in 1..=1_100 {
