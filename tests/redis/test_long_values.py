@@ -14,7 +14,7 @@ from typing import Any
 
 from nodes import GENERATION
 
-from harness import NIL, TIMEOUT, Cluster, Wire, wait_until
+from harness import NIL, TIMEOUT, Cluster, Command, Wire, wait_until
 
 MIB = 1 << 20
 LONG = random.Random(1).randbytes(17 * MIB + 5)
@@ -101,7 +101,7 @@ class Commands(Base):
 
     def test_pipelines_and_blocks_keep_their_order(self) -> None:
         wire = self.start("--shards", "2").connect()
-        reads = [
+        reads: list[Command] = [
             ["SET", "a", OTHER],
             ["GET", "a"],
             ["GET", "a"],
@@ -109,7 +109,7 @@ class Commands(Base):
             ["GET", "b"],
         ]
         self.same(wire.pipeline(reads), ["OK", OTHER, OTHER, len(OTHER), NIL])
-        writes = [
+        writes: list[Command] = [
             ["EXPIRE", "a", 99],
             ["PERSIST", "a"],
             ["GETSET", "a", 1],
@@ -149,7 +149,8 @@ class Commands(Base):
         cluster = self.start("--shards", "1", "--memory", "16MiB")
         wire = cluster.connect()
         self.assertEqual(wire("SET", "kept", 1), "OK")
-        for command in (["SET", "a", LONG], ["HSET", "a", "", LONG]):
+        commands: list[Command] = [["SET", "a", LONG], ["HSET", "a", "", LONG]]
+        for command in commands:
             self.assertRegex(wire(*command), f"^OOM .* {len(LONG)} bytes")
         self.assertRegex(wire("SETBIT", "a", (1 << 32) - 1, 1), "^OOM ")
         self.assertRegex(wire("SETRANGE", "a", 512 * MIB, "x"), "^ERR string exceeds")
