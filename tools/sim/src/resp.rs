@@ -34,6 +34,11 @@ impl RespConnection {
         self.write(sim, encode(words));
     }
 
+    /// Sends commands in one segment.
+    pub fn send_all(self, sim: &mut Sim, commands: &[Vec<&str>]) {
+        self.write(sim, commands.iter().flat_map(|words| encode(words)).collect());
+    }
+
     /// The next reply, if it has arrived.
     ///
     /// # Panics

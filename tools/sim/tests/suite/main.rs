@@ -27,6 +27,7 @@ mod redis;
 mod regressions;
 mod relocation;
 mod replicated;
+mod rounds;
 mod runner;
 mod runs;
 mod serving;
