@@ -284,6 +284,8 @@ mutants! {
     CloneReused = "clone-reused",
     /// A frame is written with the room that was kept for commit marks, where the next frame begins.
     FrameOverlong = "frame-overlong",
+    /// The zeros that go ahead of the frames reach one that was written.
+    FrameZeroed = "frame-zeroed",
     /// A snapshot that was refused from one leader is reported to the next as installed.
     RefusalReportedInstalled = "refusal-reported-installed",
     /// A replica that has stopped still takes the state of a snapshot.

@@ -182,6 +182,11 @@ pub trait OpenFile: 'static {
     /// Allocates space up to `len` bytes and makes it the file's length. What was not written reads as zeros.
     async fn allocate(&self, len: u64) -> io::Result<()>;
 
+    /// Whether the first durable write to an allocated block costs more than later ones, so that it pays to write zeros ahead.
+    fn is_first_write_dearer(&self) -> bool {
+        false
+    }
+
     /// Reads `len` bytes, fewer only where the file ends. Any offset and length will do. The disk may begin before the
     /// future is polled.
     fn read_at(&self, offset: u64, len: usize) -> Reading<'_>;

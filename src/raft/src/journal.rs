@@ -34,11 +34,13 @@ mod outline;
 mod paths;
 mod read;
 mod replay;
+mod slow_writes;
 mod span;
 mod store;
 #[cfg(test)]
 mod tests;
 mod write_times;
+mod zeroing;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -58,7 +60,9 @@ use openraft_rt::Oneshot as _;
 
 use self::flush::Flusher;
 use self::log::ShardLog;
+use self::slow_writes::SlowWrites;
 use self::write_times::WriteTimes;
+use self::zeroing::Zeroing;
 use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
 use super::types::{LogId, Types, to_journal};
 
@@ -250,6 +254,8 @@ struct State {
     /// The times that frames took to become durable.
     sync_times: Histogram,
     write_times: WriteTimes,
+    slow_writes: SlowWrites,
+    zeroing: Zeroing,
     /// When a segment file was last created.
     grown_at: Option<Instant>,
     /// Whether another file could not be allocated; tried again when the flusher next looks.
@@ -267,16 +273,22 @@ struct State {
     stopped: bool,
 }
 
+#[derive(Clone)]
 struct Segment {
     name: String,
     file: Rc<File>,
+    /// Where the blocks begin that were only allocated. `None`: there are none, or they cost no more than others.
+    unwritten_from: Option<u64>,
 }
 
-impl Clone for Segment {
-    fn clone(&self) -> Self {
+impl Segment {
+    /// Of a file in which no segment has begun.
+    fn blank(name: String, file: Rc<File>) -> Self {
+        let unwritten_from = file.is_first_write_dearer().then_some(0);
         Self {
-            name: self.name.clone(),
-            file: Rc::clone(&self.file),
+            name,
+            file,
+            unwritten_from,
         }
     }
 }
@@ -575,7 +587,8 @@ impl Journal {
     /// Stops it, and waits until it touches its files no more, so that they can be opened again.
     pub async fn close(&self) {
         self.stop();
-        let is_busy = |state: &State| state.in_flight > 0 || state.growing || state.shrinking;
+        let is_busy =
+            |state: &State| state.in_flight > 0 || state.growing || state.shrinking || state.zeroing.is_running();
         while is_busy(&self.0.state.borrow()) {
             <super::runtime::Runtime as openraft_rt::AsyncRuntime>::sleep(Duration::from_millis(1)).await;
         }
@@ -661,6 +674,8 @@ impl State {
             slowest_write: Duration::ZERO,
             sync_times: Histogram::default(),
             write_times: WriteTimes::default(),
+            slow_writes: SlowWrites::default(),
+            zeroing: Zeroing::default(),
             grown_at: None,
             logs: ByShard::default(),
             queue: VecDeque::new(),
@@ -702,6 +717,16 @@ impl State {
 
     fn wake(&mut self) {
         self.flusher.wake();
+    }
+
+    /// Nothing is acknowledged from here on.
+    fn fail(&mut self, error: &str) {
+        tracing::error!(
+            error,
+            "the journal has failed; this core acknowledges no writes until the node is restarted"
+        );
+        self.failure = Some(error.into());
+        self.wake();
     }
 
     fn check(&self) -> io::Result<()> {

@@ -23,6 +23,9 @@ struct Files {
     read_bytes: u64,
     longest_read: usize,
     allocation_micros: u64,
+    /// With a value, first writes are dearer, and a write of zeros takes so long.
+    zeroing_micros: Option<u64>,
+    zeroed_bytes: u64,
     fails: bool,
     fails_at: Option<&'static str>,
 }
@@ -59,6 +62,16 @@ impl MemoryDisk {
     /// Has every allocation take so long from now on.
     pub fn allocate_in(&self, micros: u64) {
         self.0.borrow_mut().allocation_micros = micros;
+    }
+
+    /// Has zeros be written ahead in files that are opened from now on, each write of them in so long.
+    pub fn zero_in(&self, micros: u64) {
+        self.0.borrow_mut().zeroing_micros = Some(micros);
+    }
+
+    /// The bytes of all writes that held only zeros.
+    pub fn zeroed_bytes(&self) -> u64 {
+        self.0.borrow().zeroed_bytes
     }
 
     /// Makes every write and sync fail from now on.
@@ -183,6 +196,10 @@ impl OpenFile for MemoryFile {
         Ok(())
     }
 
+    fn is_first_write_dearer(&self) -> bool {
+        self.disk.0.borrow().zeroing_micros.is_some()
+    }
+
     fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
         Box::pin(async move {
             self.disk.takes(50).await;
@@ -205,7 +222,10 @@ impl OpenFile for MemoryFile {
             "either of two writes at once may win"
         );
         self.written.borrow_mut().push(place.clone());
-        self.disk.takes(20).await;
+        let zeroing_micros = self.disk.0.borrow().zeroing_micros;
+        let zeroing_micros = zeroing_micros.filter(|_| bytes.iter().all(|byte| *byte == 0));
+        self.disk.0.borrow_mut().zeroed_bytes += zeroing_micros.map_or(0, |_| bytes.len() as u64);
+        self.disk.takes(zeroing_micros.unwrap_or(20)).await;
         self.written.borrow_mut().retain(|other| *other != place);
         self.disk.check()?;
         let mut content = self.content.borrow_mut();

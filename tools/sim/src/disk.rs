@@ -263,6 +263,11 @@ impl OpenFile for SimFile {
             .with(|storage, weather, _| storage.allocate(weather, self.inode, len))
     }
 
+    /// Zeroing longer files would take much of a simulation's time, and show nothing more.
+    fn is_first_write_dearer(&self) -> bool {
+        self.disk.with(|storage, _, _| storage.len(self.inode)) <= 512 << 10
+    }
+
     fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
         Box::pin(async move {
             self.disk.takes(Speed::Read).await?;

@@ -151,7 +151,7 @@ impl Journal {
     }
 
     /// Removes a surplus file. If a crash brings it back, recovery finds it free.
-    pub(super) async fn remove_file(&self, Segment { name, file }: Segment) {
+    pub(super) async fn remove_file(&self, Segment { name, file, .. }: Segment) {
         let Some(disk) = &self.0.disk else { return };
         let removed = async {
             // Space is freed gradually only if the file is not open.

@@ -16,7 +16,7 @@ use openraft_rt::AsyncRuntime;
 
 use super::log::{is_commands, record_of};
 use super::paths::{DIRECTORY, segment_path};
-use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiters};
+use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiters, zeroing};
 use crate::runtime::pass;
 use crate::runtime::{CoreInstant, Runtime, Sleep, spawn};
 
@@ -25,9 +25,6 @@ const IDLE: Duration = Duration::from_millis(200);
 
 /// How long to wait before a full disk is asked for another file again.
 const FULL_RETRY: Duration = Duration::from_secs(1);
-
-/// A frame that takes this long to become durable is logged: every shard of the core has waited for it.
-const SLOW_WRITE: Duration = Duration::from_millis(100);
 
 /// Kept at the end of each segment for what makes room, votes and what a new leader writes, in bytes.
 pub(super) const SPARE_BYTES: usize = 8 * BLOCK_BYTES;
@@ -49,6 +46,8 @@ enum Next {
     Grow(String),
     /// This file is not needed any more.
     Shrink(Segment),
+    /// A new file should be filled with zeros.
+    Zero,
     Wait(Option<Duration>),
     Stop,
 }
@@ -93,6 +92,7 @@ pub(super) async fn run(journal: Journal) {
                     let shrinking = journal.clone();
                     spawn(&journal.0.ambient, async move { shrinking.remove_file(segment).await });
                 }
+                Next::Zero => spawn(&journal.0.ambient, zeroing::run(journal.clone())),
                 Next::Wait(limit) => {
                     timer = limit.map(|limit| timer.take().unwrap_or_else(|| Runtime::sleep(limit)));
                     if timer
@@ -169,6 +169,9 @@ fn next(journal: &Journal, has_elapsed: bool) -> Next {
             return Next::Wait(None);
         }
         if state.queue.is_empty() {
+            if zeroing::begin(state, journal.0.config.segment_bytes) {
+                return Next::Zero;
+            }
             if state.idle_after == state.writer.durable_up_to() {
                 return Next::Wait(state.full.then_some(FULL_RETRY));
             }
@@ -177,13 +180,10 @@ fn next(journal: &Journal, has_elapsed: bool) -> Next {
     }
     match seal(journal, state) {
         Ok(Some(write)) => Next::Write(write),
-        // There is no file to go on in: one is being made, or a snapshot will free one.
+        // There is no file to go on in: one is being made or zeroed, or a snapshot will free one.
         Ok(None) => begin_growing(journal, state).map_or(Next::Wait(Some(FULL_RETRY)), Next::Grow),
         Err(error) => {
-            fail(
-                state,
-                &format!("the pending write is inconsistent with the journal: {error}"),
-            );
+            state.fail(&format!("the pending write is inconsistent with the journal: {error}"));
             Next::Stop
         }
     }
@@ -246,7 +246,18 @@ fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError
         }
         return begin_segment(journal, state);
     }
-    let file = Rc::clone(&state.segments[&state.writer.generation()].file);
+    seal_records(journal, state, count, size)
+}
+
+/// Makes a frame of at most `size` bytes of the first `count` records of the queue. `Ok(None)`: its place is being zeroed.
+fn seal_records(journal: &Journal, state: &mut State, count: usize, size: usize) -> Result<Option<Write>, SealError> {
+    let segment = state.segments.get_mut(&state.writer.generation());
+    let segment = segment.expect("invariant: the open segment has its file");
+    let end = journal.0.config.segment_bytes - state.writer.room() + size as u64;
+    if state.zeroing.holds_up(&segment.file, end) {
+        return Ok(None);
+    }
+    let file = Rc::clone(&segment.file);
     let mut bytes = file.blocks(size);
     let mut frame = FrameBuilder::new(&mut bytes);
     for queued in state.queue.iter().take(count) {
@@ -267,6 +278,7 @@ fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError
         bytes.resize(placement.len as usize);
     }
     state.written_bytes += placement.len;
+    state.zeroing.sealed(segment, offset, placement.len);
     if count == 0 {
         state.idle_after = sequence;
     }
@@ -414,7 +426,13 @@ fn condense(state: &mut State, shard: u32) {
 
 /// Opens the next segment, in a spare file or in the oldest that is dead.
 fn begin_segment(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError> {
-    let segment = if let Some(segment) = state.free.pop() {
+    let opening_bytes = state.writer.opening_bytes();
+    if let Some(segment) = state.free.last()
+        && state.zeroing.holds_up(&segment.file, opening_bytes as u64)
+    {
+        return Ok(None);
+    }
+    let mut segment = if let Some(segment) = state.free.pop() {
         segment
     } else {
         let Some(dead) = state.writer.recyclable().next() else {
@@ -427,11 +445,12 @@ fn begin_segment(journal: &Journal, state: &mut State) -> Result<Option<Write>, 
     };
     let mut nonce = [0; 8];
     journal.0.ambient.fill_random(&mut nonce);
-    let mut bytes = segment.file.blocks(state.writer.opening_bytes());
+    let mut bytes = segment.file.blocks(opening_bytes);
     bytes.fill(0);
     let opened = state.writer.open_segment(u64::from_le_bytes(nonce), &mut bytes)?;
     let sequence = opened.placement.sequence;
     let file = Rc::clone(&segment.file);
+    state.zeroing.sealed(&mut segment, 0, bytes.len() as u64);
     state.segments.insert(state.writer.generation(), segment);
     if let Some(waker) = state.compaction.take() {
         waker.wake();
@@ -466,26 +485,20 @@ async fn finish(journal: &Journal, write: Write) {
         file.write_blocks(offset, bytes, written).await
     };
     let took = CoreInstant::precise().get().saturating_duration_since(began);
-    if took >= SLOW_WRITE {
-        tracing::info!(
-            ?took,
-            bytes = len,
-            "slow journal write: the disk or the machine has stalled"
-        );
-    }
     pass(failpoints::FRAME_SYNCED);
     let mut state = journal.0.state.borrow_mut();
     state.in_flight -= 1;
     state.slowest_write = state.slowest_write.max(took);
     state.sync_times.record(took, 1);
     state.write_times.record(began + took, took);
+    state.slow_writes.record(began + took, took, len);
     if state.failure.is_some() {
         return;
     }
     if let Err(error) = result
         && !active(Mutant::FailedSyncIgnored)
     {
-        return fail(&mut state, &error.to_string());
+        return state.fail(&error.to_string());
     }
     state.writer.completed(sequence);
     let durable = state.writer.durable_up_to();
@@ -500,16 +513,6 @@ async fn finish(journal: &Journal, write: Write) {
     }
     drop(state);
     pass(failpoints::FRAME_ACKNOWLEDGED);
-}
-
-/// Nothing is acknowledged from here on.
-fn fail(state: &mut State, error: &str) {
-    tracing::error!(
-        error,
-        "the journal has failed; this core acknowledges no writes until the node is restarted"
-    );
-    state.failure = Some(error.into());
-    state.wake();
 }
 
 /// Allocates segment files for as long as there are few.
@@ -553,6 +556,6 @@ async fn allocate(journal: &Journal, name: String) -> io::Result<()> {
     state.wake();
     let file = Rc::new(made?);
     state.grown_at = Some(journal.0.ambient.now());
-    state.free.insert(0, Segment { name, file });
+    state.free.insert(0, Segment::blank(name, file));
     Ok(())
 }

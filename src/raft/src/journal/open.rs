@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use generation_engine::journal::{
-    BLOCK_BYTES, LogId, Record, Recovered, Recovery, RecoveryError, SegmentFile, SegmentHeader, Writer,
+    BLOCK_BYTES, LogId, Record, Recovered, Recovery, RecoveryError, SegmentFault, SegmentFile, SegmentHeader, Writer,
 };
 use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::{Disk, Open};
@@ -98,10 +98,12 @@ async fn whole(disk: &Disk, segment: Segment, segment_bytes: u64) -> Result<Opti
             segment.file.allocate(segment_bytes).await?;
             segment.file.sync_data().await?;
         }
-        Ok::<(), io::Error>(())
+        let head = segment.file.read_at(0, BLOCK_BYTES).await?;
+        Ok::<bool, io::Error>(matches!(SegmentHeader::decode(&head), Err(SegmentFault::Blank)))
     };
     match allocated.await {
-        Ok(()) => Ok(Some(segment)),
+        Ok(true) => Ok(Some(Segment::blank(segment.name, segment.file))),
+        Ok(false) => Ok(Some(segment)),
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
             let removed = disk.remove(&segment.name).await;
             removed.map_err(io_error("remove", &segment.name)).map(|()| None)
@@ -117,7 +119,11 @@ async fn open_segments(disk: &Disk) -> Result<Vec<Segment>, OpenError> {
             let path = format!("{DIRECTORY}/{name}");
             let file = disk.open(&path, Open::Write).await.map_err(io_error("open", &path))?;
             let file = Rc::new(file);
-            segments.push(Segment { name: path, file });
+            segments.push(Segment {
+                name: path,
+                file,
+                unwritten_from: None,
+            });
         }
     }
     segments.sort_by(|a: &Segment, b| a.name.cmp(&b.name));

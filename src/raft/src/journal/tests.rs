@@ -664,7 +664,61 @@ fn entries_and_votes_are_reported_durable_only_after_a_sync() {
     });
 }
 
+#[test]
+fn zeros_go_ahead_of_the_frames_and_never_over_one() {
+    // Slow zeros are overtaken by the frames, and quick ones stay ahead.
+    for micros in [20, 1_000, 30_000] {
+        let bench = Bench::new();
+        let disk = MemoryDisk::on(&bench);
+        disk.zero_in(micros);
+        bench.run(async {
+            let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
+            let mut store = journal.shard(0, 1);
+            for index in 0..140 {
+                let began = bench.now();
+                store.blocking_append([entry(1, index, 100)]).await.unwrap();
+                let took = bench.now() - began;
+                assert!(took < Duration::from_micros(micros + 1_000), "it waited for {took:?}");
+                Runtime::sleep(Duration::from_micros(500)).await;
+            }
+            journal.close().await;
+        });
+        assert!(disk.zeroed_bytes() > if micros == 20 { 512 << 10 } else { 0 });
+        bench.run(async {
+            let journal = Journal::open(bench.ambient(), disk.handle(), config()).await.unwrap();
+            let entries = journal.shard(0, 1).try_get_log_entries(..).await.unwrap();
+            assert_eq!(entries.len(), 140);
+            journal.close().await;
+        });
+    }
+}
+
+#[test]
+fn an_idle_journal_zeroes_its_open_segment_only_and_bulk_writes_are_not_doubled() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    disk.zero_in(20);
+    bench.run(async {
+        let config = JournalConfig {
+            segment_bytes: 4 << 20,
+            ..config()
+        };
+        let journal = Journal::open(bench.ambient(), disk.handle(), config).await.unwrap();
+        let mut store = journal.shard(0, 1);
+        Runtime::sleep(Duration::from_secs(1)).await;
+        let zeroed = disk.zeroed_bytes();
+        assert!(((4 << 20) - (32 << 10)..4 << 20).contains(&zeroed), "{zeroed}");
+        for index in 0..40 {
+            store.blocking_append([entry(1, index, 200 << 10)]).await.unwrap();
+            Runtime::sleep(Duration::from_millis(5)).await;
+        }
+        assert_eq!(disk.zeroed_bytes(), zeroed);
+        journal.close().await;
+    });
+}
+
 generation_engine::planted! {
+    zeros_go_ahead_of_the_frames_and_never_over_one: FrameZeroed,
     entries_and_votes_are_reported_durable_only_after_a_sync: AppendUnsynced | VoteUnsynced,
     what_is_marked_as_committed_is_there_after_a_crash: CommitMarkEarly,
     a_frame_without_the_marks_that_wait_ends_where_the_next_begins: FrameOverlong,

@@ -150,9 +150,11 @@ impl Directory for CoreDisk {
         let file = self.files.open(c_string(&self.path(path)?)?, flags).await?;
         // A file system in memory has no way past the cache, and says so.
         let _ = fcntl_setfl(&file, OFlags::DIRECT);
+        let file_system = fstatfs(&file).map(|stat| stat.f_type);
         Ok(File::new(CoreFile {
             files: self.files.clone(),
-            is_in_memory: fstatfs(&file).is_ok_and(|stat| stat.f_type == libc::TMPFS_MAGIC),
+            is_in_memory: file_system == Ok(libc::TMPFS_MAGIC),
+            writes_in_place: matches!(file_system, Ok(libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC)),
             file: Some(Arc::new(file)),
         }))
     }
@@ -194,6 +196,8 @@ pub struct CoreFile {
     files: Files,
     /// It is on tmpfs, where a write is a copy and waits for nothing. Otherwise each one would go to another thread.
     is_in_memory: bool,
+    /// It is on ext4 or XFS. A file system that copies on write allocates anew for each write.
+    writes_in_place: bool,
     /// `None` only while this is dropped.
     file: Option<Arc<OwnedFd>>,
 }
@@ -249,6 +253,10 @@ impl OpenFile for CoreFile {
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => self.fill(len).await,
             allocated => allocated,
         }
+    }
+
+    fn is_first_write_dearer(&self) -> bool {
+        self.writes_in_place
     }
 
     fn read_at(&self, offset: u64, len: usize) -> Reading<'_> {
