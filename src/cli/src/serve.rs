@@ -61,10 +61,10 @@ pub struct Args {
     #[arg(long)]
     shards: Option<u16>,
     /// The most memory that the process takes, such as 2GiB. The budget follows from it.
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = size)]
     memory_limit: Option<ByteSize>,
     /// Memory budget for entries, such as 256MiB.
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = size)]
     memory: Option<ByteSize>,
     /// Maximum number of entries in the cluster, divided over its shards.
     #[arg(long, value_name = "N")]
@@ -140,6 +140,11 @@ pub fn load(args: &Args) -> Result<Loaded, Failure> {
         config,
         warnings,
     })
+}
+
+/// Reads the value of an option that is a size.
+pub(crate) fn size(text: &str) -> Result<ByteSize, &'static str> {
+    text.parse().map_err(|_| "expected a size, such as 512MiB or 2GiB")
 }
 
 /// A size as the configuration takes it, not rounded.

@@ -79,7 +79,7 @@ pub struct Args {
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..=generation_proto::limits::MAX_SHARDS as i64))]
     shards: Option<u16>,
     /// Memory budget for entries, per node.
-    #[arg(long, value_name = "SIZE", default_value = "256MiB")]
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = crate::serve::size)]
     memory: ByteSize,
     /// Maximum number of entries in the cluster, regardless of their size.
     #[arg(long, value_name = "N")]

@@ -320,8 +320,8 @@ fn value(argument: &OsString) -> Result<Vec<u8>, Failure> {
         .map_err(|error| Failure::usage(format!("standard input: {error}")))?;
     if value.len() > MAX_VALUE_BYTES {
         let message = format!(
-            "the value is longer than {MAX_VALUE_BYTES} bytes, the highest limit a node can have (`max_value`); \
-             split it over several keys"
+            "the value is longer than {MAX_VALUE_BYTES} bytes, which is the most that one request can have; \
+             split it over several keys, or store it with `kv import` or a Redis client"
         );
         return Err(Failure::new(Exit::Rejected, message).with_code("value_too_large"));
     }

@@ -58,6 +58,8 @@ pub struct Args {
 #[derive(Debug, Subcommand)]
 enum KvCommand {
     /// Print the value of a key, or the items of a collection; exit code 3 if it does not exist.
+    ///
+    /// A string that is longer than `max_value`, 8 MiB by default, is refused. `kv export` prints it.
     Get(Get),
     /// Store a value, replacing any previous value and time to live.
     Put(change::Put),

@@ -11,6 +11,8 @@ struct Size {
     cores: u16,
     limit_bytes: u64,
     budget_bytes: u64,
+    /// That the limit is too low for the budget.
+    warning: Option<String>,
 }
 
 /// The limit and the budget of a node, for its configured cores or for the usual numbers.
@@ -35,6 +37,7 @@ impl Sizes {
                 cores,
                 limit_bytes: config.memory_bound(cores).total_bytes(),
                 budget_bytes: config.budget_bytes(cores),
+                warning: config.memory_warning(cores, u64::MAX),
             }
         };
         Self {
@@ -46,6 +49,12 @@ impl Sizes {
     /// The budget with the most cores, in whole MiB if it follows from the limit.
     pub(super) fn least_budget(&self) -> u64 {
         self.sizes.last().map_or(0, |size| size.budget_bytes)
+    }
+
+    /// Why the limit is too low, with the fewest cores for which it is.
+    pub(super) fn warning(&self) -> Option<String> {
+        let of_size = |size: &Size| Some(format!("with `cores = {}`, {}", size.cores, size.warning.as_ref()?));
+        self.sizes.iter().find_map(of_size)
     }
 
     pub(super) fn json(&self) -> Vec<Value> {

@@ -59,10 +59,10 @@ pub struct Args {
     #[arg(long)]
     add: bool,
     /// The most memory that each node takes. The budget for entries follows from it.
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::serve::size)]
     memory_limit: Option<ByteSize>,
     /// Memory budget for entries on each node [default: by --memory-limit, or 1GiB].
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::serve::size)]
     memory: Option<ByteSize>,
     /// The failure domain of each host, in the same order.
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
@@ -105,6 +105,7 @@ struct Record {
 struct Node<'a> {
     id: u64,
     host: &'a Host,
+    gossip_port: u16,
     config: String,
     /// Where Redis clients reach it, and whether with TLS.
     redis: Option<(Host, bool)>,
@@ -164,6 +165,9 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         reseeded = seeds::add(&out, &args.hosts);
     } else {
         write_clients(args, &out, &record, (&authority, &trusted))?;
+    }
+    if let Some(warning) = nodes.first().and_then(|node| node.memory.warning()) {
+        eprintln!("warning: {warning}");
     }
     if !globals.json {
         return print(&(next_steps(&out, &nodes, args.add) + &seeds::advice(&reseeded)));
@@ -334,11 +338,6 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
         .map_err(|error| Failure::usage(format!("{RECORD}: nodes: {error}")))?;
     let mut nodes = Vec::new();
     for ((id, host), place) in (first_id..).zip(hosts).zip(0..) {
-        let others = all.iter().rev().filter(|other| *other != host).take(MAX_SEEDS);
-        let mut seeds: Vec<String> = others
-            .map(|other| other.at(gossip_port(other.port)).to_string())
-            .collect();
-        seeds.reverse();
         let listen = host.listen(args.ipv6 || record.ipv6).to_string();
         let mut sources = Sources::default();
         let own = [
@@ -346,7 +345,6 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
             ("advertise", &host.to_string()),
             ("data_dir", "/var/lib/generation"),
             ("gossip.key_file", "gossip.keys"),
-            ("gossip.seeds", &toml::Value::from(seeds).to_string()),
             ("tls.ca", "ca.pem"),
             ("tls.certificate", "node.pem"),
             ("tls.key", "node.key"),
@@ -377,12 +375,23 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
         if !sources.is_set("memory.limit") && !sources.is_set("memory.budget") {
             sources.set("memory.budget", "1GiB", "--memory")?;
         }
+        let chosen = sources.config()?.gossip.listen.map(|listen| listen.port());
+        let gossip_port_of = |host: &Host| chosen.unwrap_or_else(|| gossip_port(host.port));
+        if !sources.is_set("gossip.seeds") {
+            let others = all.iter().rev().filter(|other| *other != host).take(MAX_SEEDS);
+            let mut seeds: Vec<String> = others
+                .map(|other| other.at(gossip_port_of(other)).to_string())
+                .collect();
+            seeds.reverse();
+            sources.set("gossip.seeds", &toml::Value::from(seeds).to_string(), &host.to_string())?;
+        }
         let config = sources.config()?;
         config.validate()?;
         let memory = memory::Sizes::of(config.clone());
         nodes.push(Node {
             id,
             host,
+            gossip_port: gossip_port_of(host),
             config: sources.to_file(),
             redis: config
                 .redis
@@ -451,11 +460,14 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
     if let Some(node) = nodes.first() {
         let _ = writeln!(text, "   {}", node.memory.text());
     }
-    for port in nodes.iter().map(|node| node.host.port).collect::<BTreeSet<_>>() {
+    for (port, gossip_port) in nodes
+        .iter()
+        .map(|node| (node.host.port, node.gossip_port))
+        .collect::<BTreeSet<_>>()
+    {
         let _ = writeln!(
             text,
-            "   Open port {port} (UDP, and TCP for HTTPS) to nodes and clients, and UDP port {} between nodes.",
-            gossip_port(port)
+            "   Open port {port} (UDP, and TCP for HTTPS) to nodes and clients, and UDP port {gossip_port} between nodes."
         );
     }
     let listeners = nodes.iter().filter_map(|node| node.redis.as_ref());

@@ -47,6 +47,25 @@ fn nodes_that_share_a_host_are_started_without_the_installer() {
 }
 
 #[test]
+fn the_seeds_and_the_advice_have_the_gossip_port_that_is_set() {
+    let site = Site::new(1, "");
+    let steps = site.ok("setup --out other --set gossip.listen=0.0.0.0:9999 127.0.0.1 127.0.0.2");
+    assert!(steps.contains("UDP port 9999 between"), "{steps}");
+    assert!(site.read("other/node-1/node.toml").contains("127.0.0.2:9999"));
+}
+
+#[test]
+fn a_limit_that_is_too_low_for_the_budget_is_warned_of() {
+    let site = Site::new(1, "");
+    site.fails(
+        "setup --out low --memory-limit 1200MiB --memory 1GiB db1",
+        0,
+        "raise `memory.limit`",
+    );
+    site.fails("setup --out bad --memory-limit much db1", 2, "expected a size");
+}
+
+#[test]
 fn nodes_listen_for_redis_clients_unless_that_is_declined() {
     let site = Site::new(1, "");
     let steps = site.ok("setup --out other db1 127.0.0.1:7402");
