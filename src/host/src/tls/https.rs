@@ -68,6 +68,8 @@ impl Https {
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(Arc::clone(self) as _)
             .with_cert_resolver(Arc::clone(self) as _);
+        // Most clients prefer AES-256.
+        config.ignore_client_order = true;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -177,7 +179,8 @@ mod tests {
         let own = CertifiedKey::from_der(vec![der(&leaf.certificate_pem)], key, &provider()).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(der(trusted.certificate_pem())).unwrap();
-        let config = ClientConfig::builder_with_provider(provider())
+        // Like most clients, it prefers AES-256.
+        let config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
@@ -197,6 +200,8 @@ mod tests {
             ends.swap(0, 1);
         }
         assert!(!ends[1].is_handshaking());
+        let suite = ends[1].negotiated_cipher_suite().unwrap().suite();
+        assert_eq!(suite, rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
         ends[1].peer_certificates().is_some()
     }
 

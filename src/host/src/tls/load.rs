@@ -310,9 +310,14 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, LoadError> {
 /// The ring provider, AES-128 first: it is the fastest where the processor has AES, and as strong as the P-256 keys beside it.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
+    let preferred = [
+        rustls::CipherSuite::TLS13_AES_128_GCM_SHA256,
+        rustls::CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        rustls::CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    ];
     provider
         .cipher_suites
-        .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+        .sort_by_key(|suite| !preferred.contains(&suite.suite()));
     Arc::new(provider)
 }
 
