@@ -145,6 +145,22 @@ class Commands(Base):
         self.same([wire("SPOP", "set"), wire("ZRANGE", "zset", 0, -1)], [OTHER, [OTHER]])
         self.same(wire("XRANGE", "stream", "-", "+"), [[b"1-1", [b"f", OTHER]]])
 
+    def test_a_reply_keeps_the_long_elements_that_its_block_replaces(self) -> None:
+        wire = self.start("--shards", "1").connect()
+        replies = self.block(
+            wire,
+            ["HSET", "{t}hash", "a", 1, "long", LONG, "z", 2],
+            ["HGET", "{t}hash", "long"],
+            ["HSET", "{t}hash", "long", "short"],
+            ["HVALS", "{t}hash"],
+        )
+        self.same([*replies[:3], sorted(replies[3])], [3, LONG, 0, [b"1", b"2", b"short"]])
+        self.assertEqual([wire("RPUSH", "{t}list", LONG), wire("LPUSH", "{t}list", OTHER)], [1, 2])
+        self.assertEqual(wire("LSET", "{t}list", 1, OTHER[1:]), "OK")
+        self.assertEqual(wire("EVAL", "return #redis.call('lindex', KEYS[1], 0)", 1, "{t}list"), len(OTHER))
+        replies = self.block(wire, ["RPOP", "{t}list", 2], ["EXISTS", "{t}list"])
+        self.same(replies, [[OTHER[1:], OTHER], 0])
+
     def test_what_does_not_fit_is_refused_and_evicts_nothing(self) -> None:
         cluster = self.start("--shards", "1", "--memory", "16MiB")
         wire = cluster.connect()

@@ -27,8 +27,9 @@ mod tree;
 use std::ops::Range;
 
 use self::element::{Bookmark, Element, put_varint, take_varint};
+pub use self::tree::SharedBytes;
+pub(crate) use self::tree::{Arriving, LongElement, Scrap, Tree};
 use self::tree::{Cut, Order};
-pub(crate) use self::tree::{Scrap, Tree};
 use crate::codec::u64_at;
 use crate::mutants::{Mutant, active};
 
@@ -199,6 +200,19 @@ impl Collection {
         }
     }
 
+    /// Replaces the elements of these ranks by one that is too long for a packed collection.
+    #[cold]
+    pub(crate) fn splice_long(&mut self, ranks: Range<u64>, element: LongElement, scrap: &mut Scrap) {
+        let (rank, order) = (ranks.start.min(self.elements().size().count), order_of(self.kind));
+        self.splice(ranks, &[], scrap, None);
+        if let Body::Packed(value) = &self.body {
+            self.body = Body::Tree(Tree::new(&value[HEAD_LEN..], order));
+        }
+        if let Body::Tree(tree) = &mut self.body {
+            tree.insert_long(rank, element, order);
+        }
+    }
+
     /// Adds a run of elements at the end.
     pub(crate) fn append(&mut self, run: &[u8], scrap: &mut Scrap) {
         self.splice(u64::MAX..u64::MAX, run, scrap, None);
@@ -338,6 +352,14 @@ impl<'a> Elements<'a> {
         }
     }
 
+    /// Shares some bytes of one of its elements, unless it is packed.
+    pub fn share(self, bytes: &[u8]) -> Option<SharedBytes> {
+        match self.body {
+            Lent::Packed(..) => None,
+            Lent::Tree(tree) => tree.share(bytes),
+        }
+    }
+
     /// The extent of those whose memory `other` does not share, or more. See [`Tree::apart_from`].
     pub(crate) fn apart_from(self, other: Option<Elements<'_>>, most_nodes: usize, work: &mut usize) -> Size {
         match (self.body, other.map(|other| other.body)) {
@@ -407,14 +429,30 @@ const fn order_of(kind: u8) -> Order {
 pub(crate) fn put_edit(edits: &mut Vec<u8>, ranks: &Range<u64>, added: &[Element<'_>]) -> usize {
     let len: usize = added.iter().map(|added| element::len_bytes(*added)).sum();
     edits.reserve(len + 32);
-    for number in [ranks.start, ranks.end - ranks.start, len as u64] {
-        put_varint(edits, number);
-    }
+    put_edit_head(edits, ranks, len);
     let start = edits.len();
     for added in added {
         element::put(edits, *added);
     }
     start
+}
+
+/// Appends an edit without the run that it adds, which has `len` bytes.
+#[inline]
+pub(crate) fn put_edit_head(edits: &mut Vec<u8>, ranks: &Range<u64>, len: usize) {
+    for number in [ranks.start, ranks.end - ranks.start, len as u64] {
+        put_varint(edits, number);
+    }
+}
+
+/// The ranks of an edit without its run, if that is all that `head` holds and the run has `len` bytes.
+pub(crate) fn ranks_of_head(mut head: &[u8], len: u64) -> Option<Range<u64>> {
+    let [start, removed, added] = [
+        take_varint(&mut head)?,
+        take_varint(&mut head)?,
+        take_varint(&mut head)?,
+    ];
+    (head.is_empty() && added == len).then_some(start..start + removed)
 }
 
 /// Appends the edit that makes these elements of an empty collection.

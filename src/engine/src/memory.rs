@@ -10,6 +10,7 @@
 //! Unsafe code here asks the system for addresses and for what is behind them, and makes references to positions that were compared with the
 //! end of what is usable.
 
+mod filling;
 #[cfg(any(not(target_os = "linux"), miri))]
 #[path = "memory/elsewhere.rs"]
 mod system;
@@ -22,6 +23,8 @@ use std::fmt;
 use std::ptr::NonNull;
 
 use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+pub(crate) use self::filling::Filling;
 
 /// The size of a chunk, and the alignment of every region: a huge page of the usual processors.
 pub(crate) const CHUNK_BYTES: usize = 2 << 20;

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Change, ChangeKind, Version};
+use generation_engine::{Change, ChangeKind, Pages, Text, Version};
 use generation_env::types::queue::TakeFront as _;
 
 use self::backfill::Backfill;
@@ -123,8 +123,10 @@ pub struct Remembered {
     /// Its value was too long to be kept.
     pub is_long: bool,
     key_len: u32,
-    /// Key and value.
+    /// The key and, unless it has pages, the value.
     bytes: Box<[u8]>,
+    /// Shared with the store, so that an edit of a long string costs no copy of it.
+    pages: Option<Box<Pages>>,
 }
 
 impl Remembered {
@@ -134,16 +136,18 @@ impl Remembered {
     }
 
     /// The value that was kept with the change.
-    pub fn value(&self) -> &[u8] {
-        &self.bytes[self.key_len as usize..]
+    pub fn value(&self) -> Text<'_> {
+        let flat = Text::Flat(&self.bytes[self.key_len as usize..]);
+        self.pages.as_deref().map_or(flat, Text::Paged)
     }
 
     fn of(change: &Change<'_>, longest: usize) -> Self {
         let is_long = change.value.len() > longest;
-        let kept = if is_long { 0 } else { change.value.len() };
-        let mut bytes = Vec::with_capacity(change.key.len() + kept);
-        bytes.extend_from_slice(change.key);
-        change.value.read(0..kept, &mut bytes);
+        let (flat, pages) = match change.value {
+            _ if is_long => (&[][..], None),
+            Text::Flat(value) => (value, None),
+            Text::Paged(pages) => (&[][..], Some(Box::new(pages.clone()))),
+        };
         Self {
             kind: change.kind,
             database: change.database,
@@ -152,12 +156,13 @@ impl Remembered {
             continues: change.continues,
             is_long,
             key_len: change.key.len() as u32,
-            bytes: bytes.into(),
+            bytes: [change.key, flat].concat().into(),
+            pages,
         }
     }
 
     fn cost(&self) -> usize {
-        OVERHEAD + self.bytes.len()
+        OVERHEAD + self.key().len() + self.value().len()
     }
 }
 

@@ -34,6 +34,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
 
@@ -110,9 +111,14 @@ pub trait Keyspace {
     /// Replaces the elements of these ranks, in a key that is absent or of this kind. It is deleted with its last element.
     fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String>;
 
-    /// Logs the next bytes of the one element that the next splice adds: its name, and then its value.
-    fn stage(&mut self, _bytes: &[u8]) -> Result<(), String> {
+    /// Logs the next piece of the one element that the next splice adds. Returns whether more follow.
+    fn stage(&mut self, _element: Element<'_>, _piece_bytes: usize) -> Result<bool, String> {
         Err(Error::SYNTAX.0.into())
+    }
+
+    /// Some bytes of a long element that it has shown, without a copy. Later edits do not change them.
+    fn share(&self, _bytes: &[u8]) -> Option<Bytes> {
+        None
     }
 
     /// Writes into a string from an offset on, or without one replaces whatever the key holds.
@@ -329,7 +335,8 @@ impl<'a> Call<'a> {
 
     /// Adds a value to a reply.
     fn show(&self, rows: &mut Rows, value: &Value<'_>) -> Result<(), Error> {
-        rows.push(value).map(|work| self.spend(work))
+        rows.push_sharing(value, &|bytes| self.share(bytes))
+            .map(|work| self.spend(work))
     }
 
     /// The reply with one value for each argument from `first` on.
@@ -342,10 +349,10 @@ impl<'a> Call<'a> {
         reply(rows.array())
     }
 
-    /// A copy of stored bytes, for a reply.
+    /// Stored bytes for a reply: a copy, unless they are long.
     fn copied(&self, bytes: &[u8]) -> Value<'static> {
-        if self.defers(bytes.len()) {
-            return Value::bulk("");
+        if let Some(shared) = self.share(bytes) {
+            return Value::shared(shared);
         }
         self.spend_bytes(bytes.len());
         Value::bulk(bytes)

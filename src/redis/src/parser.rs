@@ -168,9 +168,14 @@ impl OwnedArgs {
         }
     }
 
+    /// Where its arguments lie, if they are not its own.
+    pub(crate) const fn shared(&self) -> Option<&Bytes> {
+        self.shared.as_ref()
+    }
+
     /// The memory that it holds, in bytes.
     pub(crate) fn size(&self) -> usize {
-        size_of::<Self>() + self.bytes.len() + size_of_val(&self.spans[..])
+        size_of::<Self>() + self.args().bytes.len() + size_of_val(&self.spans[..])
     }
 }
 

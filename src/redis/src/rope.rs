@@ -75,6 +75,35 @@ impl Rope<'_> {
     }
 }
 
+/// A [`Rope`] that owns its parts.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct OwnedRope {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) inserts: Vec<Insert>,
+}
+
+impl OwnedRope {
+    pub(crate) fn lent(&self) -> Rope<'_> {
+        Rope {
+            bytes: &self.bytes,
+            inserts: &self.inserts,
+        }
+    }
+
+    /// A copy in one piece.
+    pub(crate) fn to_vec(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.lent().len_bytes());
+        self.lent().read(0..usize::MAX, &mut bytes);
+        bytes
+    }
+}
+
+impl PartialEq for OwnedRope {
+    fn eq(&self, other: &Self) -> bool {
+        self.to_vec() == other.to_vec()
+    }
+}
+
 /// The part of `whole` that a slice is, if it lies there.
 pub(crate) fn part_of(whole: &Bytes, slice: &[u8]) -> Option<Bytes> {
     let start = slice.as_ptr().addr().checked_sub(whole.as_ptr().addr())?;

@@ -1,7 +1,9 @@
 //! A reply of any length. Its values are encoded as they come, so that it can be built in slices, and is one allocation.
 
+use bytes::Bytes;
 use generation_proto::Limits;
 
+use crate::rope::Insert;
 use crate::value::{Error, PAGE, Protocol, Value, put_length};
 
 /// The memory for a command's reply, and for each sequence of elements that it keeps, unless two of the longest values need more.
@@ -25,6 +27,8 @@ pub(crate) fn check_room(len_bytes: usize, limits: Limits) -> Result<(), Error> 
 #[derive(Debug)]
 pub(crate) struct Rows {
     out: Vec<u8>,
+    /// The long strings that it shares with the store.
+    inserts: Vec<Insert>,
     count: usize,
     protocol: Protocol,
     limits: Limits,
@@ -36,6 +40,7 @@ impl Rows {
     pub(crate) const fn new(protocol: Protocol, limits: Limits) -> Self {
         Self {
             out: Vec::new(),
+            inserts: Vec::new(),
             count: 0,
             protocol,
             limits,
@@ -57,8 +62,17 @@ impl Rows {
 
     /// Adds a value. Returns the work, in Lua instructions.
     pub(crate) fn push(&mut self, value: &Value<'_>) -> Result<usize, Error> {
+        self.push_sharing(value, &|_| None)
+    }
+
+    /// [`Rows::push`] without a copy of the strings that `share` gives.
+    pub(crate) fn push_sharing(
+        &mut self,
+        value: &Value<'_>,
+        share: &impl Fn(&[u8]) -> Option<Bytes>,
+    ) -> Result<usize, Error> {
         let before = self.out.len();
-        value.encode(self.protocol, &mut self.out);
+        value.encode_sharing(self.protocol, (&mut self.out, &mut self.inserts), share);
         self.count += 1;
         if self.out.len() - before > self.limits.max_txn_len() {
             self.longest_bytes = self.longest_bytes.max(self.out.len() - before);
@@ -121,6 +135,7 @@ impl Rows {
         self.out.extend_from_slice(&head);
         self.out.copy_within(..len, head.len());
         self.out[..head.len()].copy_from_slice(&head);
-        Value::Encoded(self.out.into())
+        self.inserts.iter_mut().for_each(|insert| insert.at += head.len());
+        Value::of_parts(self.out, self.inserts)
     }
 }

@@ -1,8 +1,12 @@
 //! Replies, and their encoding in RESP2 and RESP3.
 
 use std::borrow::Cow;
+use std::rc::Rc;
+
+use bytes::Bytes;
 
 use crate::number::{format_f64, put_i64};
+use crate::rope::{Insert, OwnedRope};
 
 /// The page that errors about unsupported features name.
 pub(crate) const PAGE: &str = "docs/redis.md";
@@ -148,6 +152,8 @@ pub(crate) enum Value<'a> {
     Push(Vec<Value<'a>>),
     /// A reply that is already in its reader's protocol.
     Encoded(Cow<'a, [u8]>),
+    /// Likewise, with long strings that stay where they are stored.
+    Rope(Box<OwnedRope>),
 }
 
 impl Value<'_> {
@@ -159,6 +165,22 @@ impl Value<'_> {
 
     pub(crate) fn bulk(bytes: impl Into<Vec<u8>>) -> Self {
         Self::Bulk(Cow::Owned(bytes.into()))
+    }
+
+    /// A bulk string that is not copied.
+    #[cold]
+    pub(crate) fn shared(string: Bytes) -> Self {
+        let mut rope = OwnedRope::default();
+        put_shared(&mut rope.bytes, &mut rope.inserts, string);
+        Self::Rope(rope.into())
+    }
+
+    /// What has been encoded, with the long strings that belong into it.
+    pub(crate) fn of_parts(bytes: Vec<u8>, inserts: Vec<Insert>) -> Self {
+        if inserts.is_empty() {
+            return Self::Encoded(bytes.into());
+        }
+        Self::Rope(OwnedRope { bytes, inserts }.into())
     }
 
     pub(crate) fn count(count: impl TryInto<i64>) -> Self {
@@ -181,6 +203,7 @@ impl Value<'_> {
             Self::Map(values) => Value::Map(all(values)),
             Self::Push(values) => Value::Push(all(values)),
             Self::Encoded(bytes) => Value::Encoded(bytes.into_owned().into()),
+            Self::Rope(rope) => Value::Rope(rope),
         }
     }
 
@@ -191,6 +214,44 @@ impl Value<'_> {
             Self::Status(text) if text == "OK" => out.extend_from_slice(b"+OK\r\n"),
             Self::Encoded(bytes) => out.extend_from_slice(bytes),
             _ => self.encode_other(protocol, out),
+        }
+    }
+
+    /// Like [`Value::encode`], but its ropes, and the strings that `share` gives, become `inserts` instead of copies.
+    #[inline]
+    pub(crate) fn encode_sharing(
+        &self,
+        protocol: Protocol,
+        (out, inserts): (&mut Vec<u8>, &mut Vec<Insert>),
+        share: &impl Fn(&[u8]) -> Option<Bytes>,
+    ) {
+        match self {
+            Self::Bulk(bytes) => match share(bytes) {
+                Some(string) => put_shared(out, inserts, string),
+                None => put_bulk(out, bytes),
+            },
+            Self::Array(_) | Self::Rope(_) => self.encode_parts(protocol, (out, inserts), share),
+            _ => self.encode(protocol, out),
+        }
+    }
+
+    fn encode_parts(
+        &self,
+        protocol: Protocol,
+        (out, inserts): (&mut Vec<u8>, &mut Vec<Insert>),
+        share: &impl Fn(&[u8]) -> Option<Bytes>,
+    ) {
+        if let Self::Array(values) = self {
+            put_length(out, b'*', values.len());
+            for value in values {
+                value.encode_sharing(protocol, (out, inserts), share);
+            }
+        } else if let Self::Rope(rope) = self {
+            inserts.extend(rope.inserts.iter().map(|insert| Insert {
+                at: out.len() + insert.at,
+                ..insert.clone()
+            }));
+            out.extend_from_slice(&rope.bytes);
         }
     }
 
@@ -223,6 +284,7 @@ impl Value<'_> {
             }
             (Self::Verbatim(text), _) => put_bulk(out, text.as_bytes()),
             (Self::Encoded(bytes), _) => out.extend_from_slice(bytes),
+            (Self::Rope(rope), _) => rope.lent().read(0..usize::MAX, out),
         }
     }
 }
@@ -244,6 +306,17 @@ pub(crate) fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 16);
     put_length(out, b'$', bytes.len());
     out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[cold]
+fn put_shared(out: &mut Vec<u8>, inserts: &mut Vec<Insert>, string: Bytes) {
+    put_length(out, b'$', string.len());
+    inserts.push(Insert {
+        at: out.len(),
+        range: 0..string.len(),
+        string: Rc::new(string),
+    });
     out.extend_from_slice(b"\r\n");
 }
 

@@ -7,7 +7,7 @@
 //! ```text
 //! operation  u8 0, [with code 8: stage], u64 index that the procedure read, u32 bytes and u32 entries that it adds at most,
 //!            u32 length and units, u8 1 if the reply follows, [u32 length and reply]
-//!            From format 8 on, a part may have bytes of a long element in the place of a reply. They are *staged*.
+//!            From format 8 on, a part may have bytes of a long, encoded element in the place of a reply. They are *staged*.
 //! stage      u8 0 whole, 1 first part, 2 later part, 3 end, 4 abort; of a part: u16 slot, u16 databases
 //! unit       u32 length, effects
 //! effect     u8 kind (0 delete, 1 write, 2 write of expiry and pin alone, 3 collection, 4 patched string), u8 database,
@@ -17,8 +17,8 @@
 //!            if a collection: u8 its kind, u8 what it begins as (0 empty, 1 the key's own, 2 that of a database and key that follow as
 //!                             above), varints of its elements and their bytes at the end, and of what it adds to the key's cost,
 //!                             u32 length and edits (`crate::collection`)
-//!                             From format 8 on, 128 added to its kind says that a varint precedes the edits' length: so many
-//!                             of the last staged bytes continue the edits.
+//!                             From format 8 on, 128 added to its kind says that a varint precedes the edits' length. They are
+//!                             then one edit without its run, which is the element of so many bytes that was staged last.
 //!            if patched:      what it begins as, likewise; u32 length and patches (`crate::collection::pages`). From format 8 on
 //! ```
 

@@ -41,7 +41,7 @@ const COMPARED_NODES: usize = 1024;
 pub struct Pages {
     tree: Tree,
     len: usize,
-    /// The hash of all its bytes, until it is edited.
+    /// The hash of all its bytes, until it is edited. Its pages are not hashed meanwhile.
     whole_hash: Option<u64>,
 }
 
@@ -49,7 +49,7 @@ impl Pages {
     /// A copy of these bytes.
     pub fn new(bytes: &[u8]) -> Self {
         Self {
-            tree: Tree::of_values(bytes.chunks(PAGE_BYTES)),
+            tree: Tree::of_values(bytes.chunks(PAGE_BYTES)).hashed(),
             len: bytes.len(),
             whole_hash: None,
         }
@@ -58,8 +58,16 @@ impl Pages {
     /// A copy that has the digest of a string in one piece.
     pub(crate) fn hashed_whole(bytes: &[u8]) -> Self {
         Self {
+            tree: Tree::of_values(bytes.chunks(PAGE_BYTES)),
+            len: bytes.len(),
             whole_hash: Some(digest::value(bytes)),
-            ..Self::new(bytes)
+        }
+    }
+
+    /// Gives it the digest of its pages.
+    fn hash_pages(&mut self) {
+        if self.whole_hash.take().is_some() {
+            self.tree = self.tree.hashed();
         }
     }
 
@@ -87,7 +95,7 @@ impl Pages {
     pub fn write(&mut self, offset: usize, bytes: &[u8]) {
         let (end, mut run) = (offset + bytes.len(), Vec::new());
         let (len, last) = (self.len.max(end), end.div_ceil(PAGE_BYTES));
-        self.whole_hash = None;
+        self.hash_pages();
         for first in (offset.min(self.len) / PAGE_BYTES..last).step_by(BATCH_PAGES) {
             let pages = first..last.min(first + BATCH_PAGES);
             run.clear();
@@ -167,7 +175,7 @@ impl Pages {
 
     /// Panics on a broken invariant.
     pub(crate) fn check(&self) {
-        self.tree.check(Order::Position);
+        self.text().to_pages().tree.check(Order::Position);
         let mut left = self.len;
         self.text().pieces(0..self.len, |page| {
             assert_eq!(page.len(), left.min(PAGE_BYTES), "a page has the wrong length");
@@ -309,14 +317,18 @@ impl<'a> Text<'a> {
     }
 
     /// A string that stays as this is now. It shares the memory of a long one.
-    pub fn to_pages(self) -> Pages {
+    pub fn share(self) -> Pages {
         match self {
             Self::Flat(bytes) => Pages::new(bytes),
-            Self::Paged(pages) => Pages {
-                whole_hash: None,
-                ..pages.clone()
-            },
+            Self::Paged(pages) => pages.clone(),
         }
+    }
+
+    /// [`Text::share`] with the digest of its pages.
+    pub fn to_pages(self) -> Pages {
+        let mut pages = self.share();
+        pages.hash_pages();
+        pages
     }
 }
 

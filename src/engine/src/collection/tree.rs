@@ -10,17 +10,21 @@
 
 mod block;
 mod difference;
+mod long;
 mod repack;
 mod sum;
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use self::block::Block;
+use self::block::{Block, MOVED_BYTES};
+pub use self::long::SharedBytes;
+pub(crate) use self::long::{Arriving, LongElement};
 pub(super) use self::sum::Order;
 use self::sum::{Exchange, Sum};
 use super::element::{self, Bookmark};
 use crate::cpu;
+use crate::memory::Filling;
 
 const LEAF_ELEMENTS: u64 = 48;
 const LEAF_BYTES: u64 = 4 << 10;
@@ -104,15 +108,32 @@ impl Tree {
         Self::above(leaves(run, order))
     }
 
-    /// A list with a leaf for each of these values.
+    /// A list with a leaf for each of these values. It has no digests, and must be [hashed](Tree::hashed) before it is edited.
     pub(super) fn of_values<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
-        let mut run = Vec::new();
-        let leaf = |value| {
-            run.clear();
-            element::put(&mut run, (&[], value));
-            Self::leaf(&run, Sum::of(&run, Order::Position))
+        let mut lengths = Vec::new();
+        let leaf = |value: &[u8]| {
+            lengths.clear();
+            element::put_varint(&mut lengths, 0);
+            element::put_varint(&mut lengths, value.len() as u64);
+            let block = Block(Filling::of([&lengths, value]));
+            Self {
+                prefix: 0,
+                sum: Sum::of_element(block.len(), 0, Order::Position),
+                node: Node::Leaf(block),
+            }
         };
         Self::above(values.map(leaf).collect())
+    }
+
+    /// The same list with its digests. It shares the leaves.
+    pub(super) fn hashed(&self) -> Self {
+        match &self.node {
+            Node::Leaf(block) => Self {
+                sum: Sum::of(run_in(block, self.sum), Order::Position),
+                ..self.clone()
+            },
+            Node::Branch(children) => Self::branch(children.iter().map(Self::hashed).collect()),
+        }
     }
 
     /// The bytes of its elements.
@@ -356,6 +377,9 @@ impl Tree {
             removed.extend_from_slice(&run[span.clone()]);
         }
         let run = [&run[..span.start], added, &run[span.end..]].concat();
+        if run.is_empty() {
+            return self.become_first(vec![Self::leaf(&[], Sum::EMPTY)]);
+        }
         self.become_first(leaves(&run, cut.order))
     }
 
@@ -371,7 +395,8 @@ impl Tree {
             run.len() - span.len() + added.len(),
             span.start + added.len(),
         );
-        if len as u64 > LEAF_BYTES {
+        // A long element that is removed need not be hashed.
+        if len as u64 > LEAF_BYTES || old_len > MOVED_BYTES {
             return None;
         }
         let exchange = Exchange::new(&run[span.clone()], added, cut.order);

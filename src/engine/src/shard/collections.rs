@@ -4,7 +4,7 @@ use super::Shard;
 use super::retained::Retained;
 use super::undo::Stamp;
 use crate::arena::Ref;
-use crate::collection::Collection;
+use crate::collection::{Collection, Scrap};
 use crate::store::Lifetime;
 use crate::version::Version;
 
@@ -29,11 +29,11 @@ impl Shard {
         std::mem::replace(&mut self.readers.changed, wanted.then(Vec::new))
     }
 
-    /// Writes a collection, whatever the budget: `base` with some edits, or without a base the one that the key has.
+    /// Writes a collection, whatever the budget: `base` after an edit, or without a base the one that the key has.
     pub(super) fn store_collection(
         &mut self,
         (hash, key, found): (u64, &[u8], Option<Ref>),
-        (base, edits): (Option<Collection>, &[u8]),
+        (base, edit): (Option<Collection>, impl FnOnce(&mut Collection, &mut Scrap)),
         version: Version,
         lifetime: Lifetime,
     ) {
@@ -47,7 +47,7 @@ impl Shard {
                 .take_collection(found.expect("invariant: the draft has found it"))
         };
         let mut collection = base.unwrap_or_else(own);
-        collection.edit(edits, self.store.scrap());
+        edit(&mut collection, self.store.scrap());
         self.put_collection((hash, key, old), collection, Stamp { version, lifetime });
     }
 

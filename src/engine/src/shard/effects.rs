@@ -10,8 +10,8 @@ use super::{MAX_EXPIRY_MS, Shard};
 use crate::arena::Ref;
 use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Stage, Unchanged};
 use crate::atomic::{Answer, Effects};
-use crate::collection::Collection;
 use crate::collection::pages::{Pages, Text};
+use crate::collection::{Collection, Scrap, ranks_of_head};
 use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
@@ -165,14 +165,16 @@ impl Shard {
                     (Origin::Other(_), Some(Copied::Collection(collection))) => Some(collection),
                     (Origin::Other(_), _) => return None,
                 };
-                let whole;
-                let edits = if rework.staged_bytes == 0 {
-                    rework.edits
+                if rework.staged_bytes == 0 {
+                    let edit = |collection: &mut Collection, scrap: &mut Scrap| collection.edit(rework.edits, scrap);
+                    self.store_collection((hash, key, found), (base, edit), version, lifetime);
                 } else {
-                    whole = self.with_staged(rework.edits, rework.staged_bytes as usize)?;
-                    &whole
-                };
-                self.store_collection((hash, key, found), (base, edits), version, lifetime);
+                    let ranks = ranks_of_head(rework.edits, rework.staged_bytes)?;
+                    let element = self.take_staged(rework.staged_bytes as usize)?;
+                    let edit =
+                        |collection: &mut Collection, scrap: &mut Scrap| collection.splice_long(ranks, element, scrap);
+                    self.store_collection((hash, key, found), (base, edit), version, lifetime);
+                }
             }
         }
         Some(())

@@ -12,11 +12,13 @@
 //! - An element that is too long for a log entry is *staged* by earlier parts than its edit. Those bytes are replicated state too.
 //! - Watchers are told of each key once, at the end.
 
+mod assembly;
 mod image;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use self::assembly::Assembly;
 pub use self::image::{LongImage, LongImageError, LongLoader};
 use super::Shard;
 use super::changes::{Tell, Was, Written};
@@ -25,7 +27,7 @@ use super::undo::{Old, Stamp, Undo};
 use crate::arena::Ref;
 use crate::atomic::Scope;
 use crate::collection::element::MAX_ELEMENT_BYTES;
-use crate::collection::{Scrap, are_edits};
+use crate::collection::{LongElement, PACKED_BYTES, Scrap};
 use crate::digest;
 use crate::entry::Form;
 use crate::version::Version;
@@ -71,6 +73,7 @@ pub(super) struct Long {
     pub(super) first: Version,
     parts: Vec<Arc<Saved>>,
     is_aborting: bool,
+    assembly: Assembly,
 }
 
 impl Long {
@@ -200,6 +203,7 @@ impl Shard {
                 first,
                 parts: Vec::new(),
                 is_aborting: false,
+                assembly: Assembly::default(),
             });
             return Some(first);
         }
@@ -215,25 +219,16 @@ impl Shard {
             .filter(|_| !saved.versions.is_empty() || !saved.staged.is_empty())
         {
             long.parts.push(Arc::new(saved));
+            long.assembly.follow(&long.parts);
         }
     }
 
-    /// Edits that end with the last `len` staged bytes, if there are so many and they are edits.
+    /// The element that was staged last, if it is complete and has `len` bytes.
     #[cold]
-    pub(super) fn with_staged(&self, start: &[u8], len: usize) -> Option<Vec<u8>> {
-        let parts = &self.long.as_ref()?.parts;
-        let mut skipped = parts
-            .iter()
-            .map(|part| part.staged.len())
-            .sum::<usize>()
-            .checked_sub(len)?;
-        let mut edits = Vec::with_capacity(start.len() + len);
-        edits.extend_from_slice(start);
-        for part in parts {
-            edits.extend_from_slice(part.staged.get(skipped..).unwrap_or_default());
-            skipped = skipped.saturating_sub(part.staged.len());
-        }
-        are_edits(&edits).then_some(edits)
+    pub(super) fn take_staged(&mut self, len: usize) -> Option<LongElement> {
+        let long = self.long.as_mut()?;
+        let element = long.assembly.take(&long.parts)?;
+        (element.len_bytes() == len && len as u64 > PACKED_BYTES).then_some(element)
     }
 
     /// Makes the open unit final. Returns the version of that, or `None` if there is no such unit.

@@ -227,7 +227,8 @@ impl Shard {
                     Origin::Own => None,
                     Origin::Other(_) => copy,
                 };
-                self.store_collection((hash, key, found), (base, contents.edits), version, lifetime);
+                let edit = |collection: &mut Collection, scrap: &mut _| collection.edit(contents.edits, scrap);
+                self.store_collection((hash, key, found), (base, edit), version, lifetime);
                 return if was_collection {
                     ChangeKind::Edit
                 } else {

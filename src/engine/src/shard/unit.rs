@@ -24,6 +24,7 @@ use super::opened::Opened;
 use super::{Cursor, Shard};
 use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
+use crate::collection::element::{Element, put_varint};
 use crate::version::Version;
 
 /// The positions of a log entry that units may use. The others are left for the evictions that follow them.
@@ -173,13 +174,23 @@ impl Unit {
         !self.touched.is_empty() || !self.staging.is_empty()
     }
 
-    /// Has its next part carry some bytes of the one element that its next [edit](Unit::splice) adds. The unit must be logged in parts
-    /// before and after that edit.
-    pub fn stage(&mut self, bytes: &[u8]) {
-        self.staging.extend_from_slice(bytes);
-        self.staged_bytes += bytes.len();
+    /// Has its next part carry about `piece_bytes` more of the one element that its next [edit](Unit::splice) adds. Returns whether
+    /// more follow. The unit must be logged in parts after each piece, and after that edit.
+    pub fn stage(&mut self, (name, value): Element<'_>, piece_bytes: usize) -> bool {
+        let mut lengths = Vec::new();
+        put_varint(&mut lengths, name.len() as u64);
+        put_varint(&mut lengths, value.len() as u64);
+        let (wanted, mut len) = (self.staged_bytes..self.staged_bytes.max(lengths.len()) + piece_bytes, 0);
+        for bytes in [&lengths, name, value] {
+            let within = |at: usize| at.saturating_sub(len).min(bytes.len());
+            self.staging
+                .extend_from_slice(&bytes[within(wanted.start)..within(wanted.end)]);
+            len += bytes.len();
+        }
+        self.staged_bytes = wanted.end.min(len);
         // However few they are, a part is due.
-        self.len_bytes += bytes.len().max(crate::snapshot::SLICE_BYTES);
+        self.len_bytes += self.staging.len().max(crate::snapshot::SLICE_BYTES);
+        self.staged_bytes < len
     }
 
     /// The bytes for the reply's place in its next part, if it has staged any.

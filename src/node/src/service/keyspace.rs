@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytes::Bytes;
 use generation_engine::collection::{self, Elements};
 use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_env::types::time::ShardTime;
@@ -173,9 +174,15 @@ impl Keyspace for Keys<'_, '_> {
         spliced.map_err(|limit| stopped(&limit))
     }
 
-    fn stage(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.unit.as_mut().ok_or(READ_ONLY)?.stage(bytes);
-        Ok(())
+    fn stage(&mut self, element: Element<'_>, piece_bytes: usize) -> Result<bool, String> {
+        Ok(self.unit.as_mut().ok_or(READ_ONLY)?.stage(element, piece_bytes))
+    }
+
+    fn share(&self, bytes: &[u8]) -> Option<Bytes> {
+        let mut collections = (0..self.opened.len()).filter_map(|key| self.elements(key));
+        collections
+            .find_map(|elements| elements.share(bytes))
+            .map(Bytes::from_owner)
     }
 
     fn write(&mut self, key: usize, offset: Option<u32>, value: &[u8]) -> Result<(), String> {

@@ -173,6 +173,7 @@ impl Procedures {
     /// Follows a reading of the pool. Only a long procedure has the time to take much of it.
     pub(super) fn follow_pool(&mut self, room: &Room) {
         self.queue_limit_bytes = room.admits(self.queued.get().1, 4 << 20, NodeLimits::QUEUED_PROCEDURE_BYTES);
+        self.runner.set_free_bytes(room.node_bytes);
         for long in self.queues.values_mut().filter_map(|queue| queue.long.as_mut()) {
             long.appetite.follow_pool(room);
         }

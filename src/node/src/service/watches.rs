@@ -27,7 +27,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::ChangeKind;
+use generation_engine::{ChangeKind, Text};
 use generation_env::CoreId;
 use generation_env::types::config::NodeLimits;
 use generation_env::types::memory::Charge;
@@ -153,11 +153,11 @@ impl Watcher {
             }
     }
 
-    fn value<'c>(&self, change: &'c Remembered) -> &'c [u8] {
+    fn value<'c>(&self, change: &'c Remembered) -> Text<'c> {
         if self.values && change.kind == ChangeKind::Put {
             change.value()
         } else {
-            &[]
+            Text::EMPTY
         }
     }
 
@@ -760,7 +760,7 @@ impl Delivery<'_> {
                         _ => 0,
                     },
                     key: change.key(),
-                    value: self.watcher.value(change),
+                    value: &self.watcher.value(change).to_cow(),
                 }
                 .encode(self.body);
                 (has_sent, is_within) = (true, true);
@@ -816,7 +816,7 @@ mod tests {
                     kind: ChangeKind::Put,
                     database: 0,
                     key: if index == 150 { b"wanted" } else { b"other" },
-                    value: generation_engine::Text::EMPTY,
+                    value: Text::EMPTY,
                     version: Version::new(index, 0),
                     expires_at_ms: 0,
                     continues: false,

@@ -113,6 +113,7 @@ impl Page {
                 database,
                 key_len,
                 bytes: own.into(),
+                pages: None,
             });
         }
         Some(Self { since, changes })
@@ -216,7 +217,8 @@ pub fn answer(history: Option<&History>, epoch: u32, applied: u64, request: &[u8
         out.put_u8(change.database);
         out.put_u32_le(change.key_len);
         out.put_u32_le(change.value().len() as u32);
-        out.put_slice(&change.bytes);
+        out.put_slice(change.key());
+        change.value().pieces(0..usize::MAX, |piece| out.put_slice(piece));
     }
     out[1..9].copy_from_slice(&since.to_le_bytes());
     out.freeze()

@@ -103,13 +103,15 @@ pub(crate) fn transfer(call: &mut Call<'_>, ends: Option<(End, End)>, has_timeou
     }
     let (source_len, target_len) = (call.count(0, List)?, call.count(1, List)?);
     let mut rank = end_of(source_len, 1, from_right).start;
-    let value = call.element(0, rank).1.to_vec();
+    let stored = call.element(0, rank).1;
+    let shared = call.share(stored);
+    let copy = shared.as_ref().map_or_else(|| stored.to_vec(), |_| Vec::new());
     // The push comes first, so that a list that is rotated is never empty and keeps its expiry.
     let at = if to_right { target_len } else { 0 };
-    call.splice(1, List, at..at, &[(&[], &value)])?;
+    call.splice(1, List, at..at, &[(&[], shared.as_deref().unwrap_or(&copy))])?;
     rank += u64::from(args.at(1) == args.at(2) && !to_right);
     call.splice(0, List, rank..rank + 1, &[])?;
-    reply(Value::bulk(value))
+    reply(shared.map_or(Value::bulk(copy), Value::shared))
 }
 
 pub(crate) fn len(call: &mut Call<'_>) -> Outcome {

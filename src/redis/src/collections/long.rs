@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use generation_proto::collection::Kind;
 
 use super::pace::{Keys, LONG, SLICE_WORK};
@@ -14,14 +15,26 @@ impl Call<'_> {
     /// Whether a value of this length is left for a second run on a fiber. The reply of this run is then void, and it edits nothing.
     #[inline]
     pub(super) fn defers(&self, len: usize) -> bool {
-        let defers = len > self.setting.limits.max_value_len + PIECE_BYTES / 16
-            && self.setting.has_long_values()
-            && matches!(self.keys, Keys::Whole(_))
-            && !self.has_edited;
+        let defers = self.is_long(len) && matches!(self.keys, Keys::Whole(_)) && !self.has_edited;
         if defers {
             self.deferred_bytes.set(len);
         }
         defers
+    }
+
+    #[inline]
+    const fn is_long(&self, len: usize) -> bool {
+        len > self.setting.limits.max_value_len + PIECE_BYTES / 16 && self.setting.has_long_values()
+    }
+
+    /// Stored bytes without a copy, if they are long. They are empty if they are [deferred](Self::defers).
+    #[inline]
+    pub(super) fn share(&self, bytes: &[u8]) -> Option<Bytes> {
+        match bytes.len() {
+            len if !self.is_long(len) => None,
+            len if self.defers(len) => Some(Bytes::new()),
+            _ => self.keys.get().share(bytes),
+        }
     }
 
     pub(crate) fn deferred_bytes(&self) -> Option<usize> {
@@ -66,9 +79,9 @@ impl Call<'_> {
     ) -> Result<(), Error> {
         for &(name, value) in added {
             let is_long = name.len() + value.len() > PIECE_BYTES;
-            let pieces = name.chunks(PIECE_BYTES).chain(value.chunks(PIECE_BYTES));
-            for piece in pieces.take_while(|_| is_long) {
-                self.edit(|keys| keys.stage(piece))?;
+            let mut has_more = is_long;
+            while has_more {
+                self.edit(|keys| keys.stage((name, value), PIECE_BYTES).map(|more| has_more = more))?;
                 self.end_slice()?;
             }
             let (place, next) = (self.place(key), ranks.start + 1);

@@ -54,11 +54,13 @@ pub(super) fn whole(
         if call.defers(element.0.len() + element.1.len()) {
             return Ok(false);
         }
-        call.spend(match shape.show(element) {
-            (name, Some(value)) if shape == Shape::Fields => rows.push(&name)? + rows.push(&value)?,
-            (member, Some(score)) => rows.push_pair(&member, &score)?,
-            (only, None) => rows.push(&only)?,
-        });
+        match shape.show(element) {
+            (name, Some(value)) if shape == Shape::Fields => call
+                .show(&mut rows, &name)
+                .and_then(|()| call.show(&mut rows, &value))?,
+            (member, Some(score)) => call.spend(rows.push_pair(&member, &score)?),
+            (only, None) => call.show(&mut rows, &only)?,
+        }
         Ok(true)
     })?;
     Ok(match shape {

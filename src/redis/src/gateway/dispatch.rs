@@ -204,11 +204,13 @@ impl Dispatcher<'_> {
                 .placement
                 .home(self.client.database)
                 .is_some();
+            let mut input = None;
             if self.shared.context.has_long_argument(args) {
                 block.allow(args.len_bytes().min(self.shared.config.long_request_bytes));
+                input = self.shared.frames.input.as_ref();
             }
             let room = (self.shared.config.max_request_bytes, !self.client.modes.any());
-            block.add(command, args, is_unsharded, room)?;
+            block.add(command, (args, input), is_unsharded, room)?;
             return Ok(self.reply(&Value::Encoded(b"+QUEUED\r\n".into())));
         }
         match command.spec().kind {

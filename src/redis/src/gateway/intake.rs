@@ -7,15 +7,14 @@ use std::time::Instant;
 
 use super::calls::ConnectionId;
 use super::shared::Shared;
-use crate::procedure::out_of_memory;
-use crate::procedure::parcels::crowded;
+use crate::procedure::parcels::{check_memory, crowded};
 use crate::value::Error;
 
 /// The copies of a long string that its node may hold at once: in the input, in the leader's parcel, and in the store.
 pub(super) const STRING_COPIES: usize = 3;
 
-/// Those of any other long argument. An element is also staged, and is in its edit. A block has a copy of its own.
-pub(super) const OTHER_COPIES: usize = 6;
+/// Those of a long element, which is also staged, and which a set or a stream first gives its own form.
+pub(super) const ELEMENT_COPIES: usize = 5;
 
 /// What a connection does about a long command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -52,7 +51,7 @@ impl Intake {
             *self = Self::Waiting(since);
             return Ok(());
         }
-        check_memory(len_bytes, needed_bytes, shared)
+        check_memory(len_bytes, needed_bytes, shared.pressure.node_free_bytes)
     }
 
     /// Takes the turn if it is free.
@@ -61,16 +60,4 @@ impl Intake {
             *self = Self::HasTurn;
         }
     }
-}
-
-/// Refuses a command of `len_bytes` that needs more memory than the node has free.
-fn check_memory(len_bytes: usize, needed_bytes: usize, shared: &Shared) -> Result<(), Error> {
-    let free_bytes = shared.pressure.node_free_bytes;
-    if needed_bytes <= free_bytes {
-        return Ok(());
-    }
-    let reason = format!(
-        "a command of {len_bytes} bytes needs {needed_bytes} bytes of memory, and the node has {free_bytes} free: raise `memory.limit`"
-    );
-    Err(out_of_memory(&reason).into())
 }

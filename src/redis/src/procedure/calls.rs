@@ -24,7 +24,6 @@ use crate::command::{Change, Command, Flags, Kind, selected, unknown};
 use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::{Context, Each, Plan, Shape, error_of};
-use crate::rope::Insert;
 use crate::script::Commands;
 use crate::value::{Error, PAGE, Protocol, Value, shown};
 
@@ -86,8 +85,6 @@ pub(super) struct Calls<'a> {
     pub(super) asks: Asks<'a>,
     /// The program or the parcel that the units lie in.
     pub(super) source: &'a Bytes,
-    /// The long strings that belong into the last reply. A script's command has none.
-    pub(super) inserts: Vec<Insert>,
     pub(super) is_in_script: bool,
 }
 

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use bytes::Bytes;
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, Expiry, Outcome, Step, Txn, TxnReply};
@@ -288,8 +289,12 @@ impl Keyspace for Recorder<'_> {
         self.edit(key).splice(key, kind, ranks, added)
     }
 
-    fn stage(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.keys.stage(bytes)
+    fn stage(&mut self, element: Element<'_>, piece_bytes: usize) -> Result<bool, String> {
+        self.keys.stage(element, piece_bytes)
+    }
+
+    fn share(&self, bytes: &[u8]) -> Option<Bytes> {
+        self.keys.share(bytes)
     }
 
     fn write(&mut self, key: usize, offset: Option<u32>, bytes: &[u8]) -> Result<(), String> {

@@ -16,9 +16,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::rope::{Insert, PIECE_BYTES, Rope};
-use crate::value::Error;
+use crate::value::{Error, out_of_memory};
 
 const ROOM_BYTES: usize = 256 << 20;
+
+/// The least copies of a unit's bytes that its leader holds: the parcel, and what is stored.
+const UNIT_COPIES: usize = 2;
 
 /// The share of a stored string that a reply weighs, as a divisor. Its pages take memory only if its key is written meanwhile.
 const SHARED_WEIGHT: usize = 16;
@@ -95,17 +98,32 @@ struct Parcel {
 
 /// The parcels of one core, by their names.
 #[derive(Default)]
-pub(super) struct Parcels(BTreeMap<u64, Parcel>);
+pub(super) struct Parcels {
+    by_id: BTreeMap<u64, Parcel>,
+    /// The memory that the node has free, if that is known.
+    free_bytes: Option<usize>,
+}
 
 impl Parcels {
+    /// Takes a reading of the node's free memory.
+    pub(super) const fn set_free_bytes(&mut self, free_bytes: usize) {
+        self.free_bytes = Some(free_bytes);
+    }
+
     /// Takes a piece of a unit. Pieces may be repeated.
     pub(super) fn receive(&mut self, piece: Piece<'_>, now: Instant) -> Result<Receipt, Error> {
         let Reference { id, len_bytes } = piece.parcel;
-        if piece.offset == 0 && !self.0.contains_key(&id) {
+        if piece.offset == 0 && !self.by_id.contains_key(&id) {
+            // Its gateway may be on another node, and knows only that one's memory.
+            check_memory(
+                len_bytes,
+                UNIT_COPIES * len_bytes,
+                self.free_bytes.unwrap_or(usize::MAX),
+            )?;
             self.make_room(len_bytes, len_bytes, now)?;
             self.add(id, Contents::Arriving(Vec::with_capacity(len_bytes)), len_bytes, now);
         }
-        let Some(parcel) = self.0.get_mut(&id).filter(|parcel| parcel.weight == len_bytes) else {
+        let Some(parcel) = self.by_id.get_mut(&id).filter(|parcel| parcel.weight == len_bytes) else {
             return Ok(Receipt::Wants(0));
         };
         parcel.used_at = now;
@@ -145,7 +163,7 @@ impl Parcels {
 
     /// A piece of a reply, unless that is gone. It is dropped with its last piece.
     pub(super) fn fetch(&mut self, piece: Piece<'_>, now: Instant) -> Option<Vec<u8>> {
-        let parcel = self.0.get_mut(&piece.parcel.id)?;
+        let parcel = self.by_id.get_mut(&piece.parcel.id)?;
         let Contents::Reply(bytes, inserts) = &parcel.contents else {
             return None;
         };
@@ -159,12 +177,12 @@ impl Parcels {
     }
 
     pub(super) fn remove(&mut self, id: u64) {
-        self.0.remove(&id);
+        self.by_id.remove(&id);
     }
 
     /// Drops the parcels that nobody has come for.
     pub(super) fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, parcel| now < parcel.used_at + KEPT);
+        self.by_id.retain(|_, parcel| now < parcel.used_at + KEPT);
     }
 
     fn add(&mut self, id: u64, contents: Contents, weight: usize, used_at: Instant) {
@@ -173,20 +191,31 @@ impl Parcels {
             weight,
             used_at,
         };
-        self.0.insert(id, parcel);
+        self.by_id.insert(id, parcel);
     }
 
     /// Makes room for a parcel of a weight and a length. The heaviest of all does not count.
     fn make_room(&mut self, weight: usize, len_bytes: usize, now: Instant) -> Result<(), Error> {
         let fits = |parcels: &Self| {
-            let weights = || parcels.0.values().map(|parcel| parcel.weight).chain([weight]);
+            let weights = || parcels.by_id.values().map(|parcel| parcel.weight).chain([weight]);
             weights().sum::<usize>() - weights().max().unwrap_or(0) <= ROOM_BYTES
         };
         if !fits(self) {
-            self.0.retain(|_, parcel| now < parcel.used_at + KEPT_IN_NEED);
+            self.by_id.retain(|_, parcel| now < parcel.used_at + KEPT_IN_NEED);
         }
         fits(self).then_some(()).ok_or_else(|| crowded(len_bytes))
     }
+}
+
+/// Refuses a command of `len_bytes` that needs more memory than the node has free.
+pub(crate) fn check_memory(len_bytes: usize, needed_bytes: usize, free_bytes: usize) -> Result<(), Error> {
+    if needed_bytes <= free_bytes {
+        return Ok(());
+    }
+    let reason = format!(
+        "a command of {len_bytes} bytes needs {needed_bytes} bytes of memory, and the node has {free_bytes} free: raise `memory.limit`"
+    );
+    Err(out_of_memory(&reason).into())
 }
 
 /// The error for a long command or reply that finds no room because of others.
@@ -224,6 +253,18 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(send(4, b"ef"), Ok("abcdef".into()));
         }
+    }
+
+    #[test]
+    fn a_unit_is_refused_if_its_leader_has_no_memory_for_it() {
+        let (mut parcels, now) = (Parcels::default(), start());
+        parcels.set_free_bytes(1_000);
+        assert!(parcels.receive(piece(1, 500, 0, b"a"), now).is_ok());
+        let refusal = parcels.receive(piece(2, 501, 0, b"a"), now).err().unwrap().0;
+        assert!(
+            refusal.starts_with("OOM ") && refusal.contains("501 bytes"),
+            "{refusal}"
+        );
     }
 
     #[test]

@@ -116,24 +116,30 @@ impl Unit {
     /// The unit of a command with long arguments. Those that lie in `input` are not copied.
     #[cold]
     pub(crate) fn of_long(database: u8, command: Command, args: Args<'_>, input: Option<&Bytes>) -> Self {
-        let (mut unit, mut inserts) = (Self::command(database), Vec::new());
-        put_command(&mut unit.bytes, args.len(), std::iter::empty());
+        let mut unit = Self::command(database);
+        unit.add_long(command, args, input);
+        unit
+    }
+
+    /// Adds a command with long arguments. Those that lie in `input` are not copied.
+    #[cold]
+    pub(crate) fn add_long(&mut self, command: Command, args: Args<'_>, input: Option<&Bytes>) {
+        let inserts = &mut self.upload.get_or_insert_default().inserts;
+        put_command(&mut self.bytes, args.len(), std::iter::empty());
         for argument in args.iter() {
             let long = input.filter(|_| argument.len() > PIECE_BYTES);
             let Some(string) = long.and_then(|input| part_of(input, argument)) else {
-                put_string(&mut unit.bytes, argument);
+                put_string(&mut self.bytes, argument);
                 continue;
             };
-            unit.bytes.extend((argument.len() as u32).to_le_bytes());
+            self.bytes.extend((argument.len() as u32).to_le_bytes());
             inserts.push(Insert {
-                at: unit.bytes.len(),
+                at: self.bytes.len(),
                 string: Rc::new(string),
                 range: 0..argument.len(),
             });
         }
-        unit.databases |= command.target(args).map_or(0, |database| 1 << database);
-        unit.upload.get_or_insert_default().inserts = inserts;
-        unit
+        self.databases |= command.target(args).map_or(0, |database| 1 << database);
     }
 
     /// Has it travel as the parcel of this name.

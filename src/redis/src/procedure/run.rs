@@ -167,6 +167,11 @@ impl Runner {
         self.budget_bytes = budget_bytes;
     }
 
+    /// Takes a reading of the node's free memory, by which long commands are admitted.
+    pub fn set_free_bytes(&mut self, free_bytes: usize) {
+        self.parcels.borrow_mut().set_free_bytes(free_bytes);
+    }
+
     /// A runner that stops no unit for its work or its time. Its caller does that between slices.
     #[must_use]
     pub fn unbounded(self) -> Self {
@@ -250,7 +255,6 @@ impl Runner {
                 messages: std::mem::take(&mut run.messages),
                 asks: program.asks,
                 source,
-                inserts: Vec::new(),
                 is_in_script: false,
             },
             runner: self,
@@ -382,7 +386,6 @@ impl<'a> Slice<'a> {
             self.calls.draft.discard();
             self.calls.messages.clear();
             self.calls.pending = None;
-            self.calls.inserts.clear();
             if self.calls.draft.is_put_off() {
                 return true;
             }
@@ -489,7 +492,7 @@ impl<'a> Slice<'a> {
                 }
                 None => self.item(&mut unit)?,
             };
-            if unit.replies.len() - before > self.calls.context.limits.max_value_len || !self.calls.inserts.is_empty() {
+            if unit.replies.len() - before > self.calls.context.limits.max_value_len || !unit.inserts.is_empty() {
                 self.note_long_reply(&mut unit, before)?;
             }
             if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES + unit.long_bytes {
@@ -532,11 +535,6 @@ impl<'a> Slice<'a> {
         {
             unit.long_bytes = most.min(unit.long_bytes + unit.replies.len() - start);
         }
-        let inserts = self.calls.inserts.drain(..);
-        unit.inserts.extend(inserts.map(|insert| Insert {
-            at: start + insert.at,
-            ..insert
-        }));
         let limit = 2 * most + MAX_REPLY_BYTES;
         if unit.rope().len_bytes() > limit {
             return Err(stopped(&format_args!("its reply exceeded {limit} bytes")).into());
@@ -557,7 +555,7 @@ impl<'a> Slice<'a> {
             .into());
         }
         if publishes && !unit.inserts.is_empty() && unit.is_block {
-            return Err(stopped(&"a block that publishes cannot return a long string: use a separate command").into());
+            return Err(stopped(&"a block that publishes cannot return a long value: use a separate command").into());
         }
         let is_long = |insert: &Insert| insert.range.len() > self.calls.context.limits.max_value_len;
         if unit.inserts.is_empty() && len + self.calls.messages.len() <= MAX_REPLY_BYTES {
@@ -708,7 +706,7 @@ impl Underway {
     /// Takes an item's reply, and returns whether there was one.
     fn add(&mut self, value: Option<Value<'_>>, protocol: Protocol) -> bool {
         let Some(value) = value else { return false };
-        value.encode(protocol, &mut self.replies);
+        value.encode_sharing(protocol, (&mut self.replies, &mut self.inserts), &|_| None);
         self.count += 1;
         true
     }

@@ -45,6 +45,13 @@ pub(super) fn push_reply(stack: &Stack<'_>, reply: &Value<'_>, protocol: Protoco
         (Value::Nil | Value::NilArray, Protocol::Resp2) => return stack.push_boolean(false),
         (Value::Nil | Value::NilArray, Protocol::Resp3) => return stack.push_nil(),
         (Value::Encoded(bytes), _) => return push_encoded(stack, &mut &bytes[..], protocol),
+        (Value::Rope(rope), _) => {
+            let len = rope.lent().len_bytes();
+            if len > super::MEMORY_BYTES {
+                stack.stop(format!("a value of {len} bytes does not fit a script's memory"));
+            }
+            return push_encoded(stack, &mut &rope.to_vec()[..], protocol);
+        }
         (Value::Integer(number), _) => return stack.push_number(*number as f64),
         (Value::Bulk(bytes), _) => return stack.push_string(bytes),
         (Value::Double(number), Protocol::Resp2) => return stack.push_string(format_f64(*number)),

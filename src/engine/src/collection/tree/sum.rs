@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use rapidhash::v3::{DEFAULT_RAPID_SECRETS, rapidhash_v3_seeded};
 
-use crate::collection::element;
+use crate::collection::element::{self, MAX_WHOLE_BYTES};
 
 /// The base of the polynomial that is a list's digest, and its inverse modulo 2^64.
 const BASE: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -42,13 +42,19 @@ impl Sum {
     #[inline]
     pub(super) fn of(run: &[u8], order: Order) -> Self {
         element::encoded(run).fold(Self::EMPTY, |sum, bytes| {
-            sum.then(Self {
-                count: 1,
-                bytes: bytes.len() as u64,
-                digest: rapidhash_v3_seeded(bytes, &DEFAULT_RAPID_SECRETS),
-                power: if order == Order::Name { 1 } else { BASE },
-            })
+            sum.then(Self::of_element(bytes.len(), ElementHash::of(bytes), order))
         })
+    }
+
+    /// That of one element, by its encoded length and its hash.
+    #[inline]
+    pub(super) const fn of_element(len: usize, digest: u64, order: Order) -> Self {
+        Self {
+            count: 1,
+            bytes: len as u64,
+            digest,
+            power: if matches!(order, Order::Name) { 1 } else { BASE },
+        }
     }
 
     #[inline]
@@ -59,6 +65,49 @@ impl Sum {
             digest: self.digest.wrapping_add(self.power.wrapping_mul(next.digest)),
             power: self.power.wrapping_mul(next.power),
         }
+    }
+}
+
+/// The hash of an encoded element. One that is longer than any before format 8 is hashed in chunks, so that it can be as it arrives.
+#[derive(Debug, Default)]
+pub(super) struct ElementHash {
+    hashed_bytes: usize,
+    value: u64,
+}
+
+impl ElementHash {
+    const WHOLE_BYTES: usize = MAX_WHOLE_BYTES + 16;
+    const CHUNK_BYTES: usize = 1 << 20;
+
+    #[inline]
+    fn of(bytes: &[u8]) -> u64 {
+        if bytes.len() <= Self::WHOLE_BYTES {
+            return rapidhash_v3_seeded(bytes, &DEFAULT_RAPID_SECRETS);
+        }
+        let mut hash = Self::default();
+        hash.advance(bytes, bytes.len());
+        hash.value
+    }
+
+    /// Takes in the whole chunks among the first bytes of an element of `len`.
+    #[cold]
+    pub(super) fn advance(&mut self, first: &[u8], len: usize) {
+        let chunk_bytes = if len <= Self::WHOLE_BYTES {
+            len
+        } else {
+            Self::CHUNK_BYTES
+        };
+        while let Some(chunk) = first.get(self.hashed_bytes..len.min(self.hashed_bytes + chunk_bytes))
+            && !chunk.is_empty()
+        {
+            let hash = rapidhash_v3_seeded(chunk, &DEFAULT_RAPID_SECRETS);
+            self.value = self.value.wrapping_mul(BASE).wrapping_add(hash);
+            self.hashed_bytes += chunk.len();
+        }
+    }
+
+    pub(super) const fn value(&self) -> u64 {
+        self.value
     }
 }
 

@@ -150,6 +150,7 @@ impl LongLoader {
                 first: reader.version()?,
                 parts: Vec::new(),
                 is_aborting: reader.u8()? == 1,
+                assembly: super::Assembly::default(),
             });
         }
         while reader.remaining() > 0 {

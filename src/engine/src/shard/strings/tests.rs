@@ -368,13 +368,17 @@ fn a_long_element_is_staged_through_an_image_and_comes_in_fragments() {
         pair.log(part);
         pair.commit();
     };
-    part(&mut pair, Stage::First(SCOPE), &|unit, _| unit.stage(&element[..half]));
+    part(&mut pair, Stage::First(SCOPE), &|unit, _| {
+        assert!(unit.stage((&[], &element), half));
+    });
     let (mut loader, mut slice) = (LongLoader::default(), Vec::new());
     let mut image = pair.follower.shard().long_image().unwrap();
     assert_eq!(image.slice(element.len(), &mut slice), Progress::Done);
     loader.push(&slice).unwrap();
     pair.follower.shard_mut().load_long(loader).unwrap();
-    part(&mut pair, Stage::Part(SCOPE), &|unit, _| unit.stage(&element[half..]));
+    part(&mut pair, Stage::Part(SCOPE), &|unit, _| {
+        assert!(!unit.stage((&[], &element), half + 1));
+    });
     part(&mut pair, Stage::Part(SCOPE), &|unit, shard| {
         let mut key = unit.open(shard, (0, b"list"), false);
         unit.splice(shard, (&mut key, crate::collection::LIST), &(0..0), &[(&[], &element)])

@@ -6,9 +6,9 @@ use super::{Source, Unit, UnitLimit};
 use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
 use crate::atomic::{Answer, Bounds, Step, StepContext, StepOutcome, StepResult, Txn};
-use crate::collection::element::{Element, MAX_ELEMENT_BYTES, MAX_WHOLE_BYTES};
+use crate::collection::element::{Element, MAX_WHOLE_BYTES};
 use crate::collection::pages::{Pages, Text, put_patch};
-use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit};
+use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit, put_edit_head};
 use crate::config::MAX_VALUE_BYTES;
 use crate::shard::opened::{Contents, Edited, Held, Opened};
 use crate::shard::txn::draft::{Draft, Patched, Row, Value};
@@ -17,8 +17,9 @@ use crate::shard::{Shard, view_digest};
 use crate::store::Lifetime;
 use crate::version::Version;
 
-/// An edit that removes more elements keeps the old collection, and not a copy of them.
+/// An edit that removes more elements, or a longer one, keeps the old collection, and not a copy of them.
 const COPIED_ELEMENTS: u64 = 64;
+const COPIED_BYTES: u64 = 4 << 20;
 
 /// What a key takes from another. All but a string that is logged whole come with their source, and its edits or patches.
 enum Copied {
@@ -163,9 +164,13 @@ impl Unit {
         ranks: &Range<u64>,
         added: &[Element<'_>],
     ) -> Result<(), UnitLimit> {
-        let staged_bytes = std::mem::take(&mut self.staged_bytes);
-        let most_bytes = MAX_WHOLE_BYTES.max(staged_bytes.min(MAX_ELEMENT_BYTES));
-        if added.iter().any(|(name, value)| name.len() + value.len() > most_bytes) {
+        if self.staged_bytes > 0 {
+            return self.splice_staged(shard, (key, kind), ranks);
+        }
+        if added
+            .iter()
+            .any(|(name, value)| name.len() + value.len() > MAX_WHOLE_BYTES)
+        {
             return Err(UnitLimit::Element);
         }
         if !matches!(key.contents, Contents::Edited(_)) {
@@ -178,9 +183,12 @@ impl Unit {
         let ranks = ranks.start.min(count)..ranks.end.min(count);
         let edits = &mut self.touched[edited.place].edits;
         let (before, run_at) = (edits.len(), put_edit(edits, &ranks, added));
-        self.len_bytes += edits.len() - before - staged_bytes;
+        self.len_bytes += edits.len() - before;
         let undo = &mut shard.ahead.undo;
-        let removed = if ranks.end - ranks.start > COPIED_ELEMENTS {
+        let tree = edited.collection.tree();
+        let removed = if ranks.end - ranks.start > COPIED_ELEMENTS
+            || tree.is_some_and(|tree| tree.has_longer(&ranks, COPIED_BYTES))
+        {
             undo.push_collection(name, &edited.collection, edited.stamp);
             None
         } else {
@@ -194,13 +202,49 @@ impl Unit {
             shard.store.scrap(),
             removed,
         );
-        if staged_bytes > 0 {
-            *edits = edits[..edits.len() - staged_bytes].to_vec();
-            self.touched[edited.place].staged_bytes = staged_bytes;
-        }
         if edited.collection.elements().size().count == 0 {
             self.close(shard, key);
         }
+        Ok(())
+    }
+
+    /// [`Unit::splice`] for the element that has been [staged](Unit::stage).
+    #[cold]
+    fn splice_staged(
+        &mut self,
+        shard: &mut Shard,
+        (key, kind): (&mut Opened<'_>, u8),
+        ranks: &Range<u64>,
+    ) -> Result<(), UnitLimit> {
+        let len = std::mem::take(&mut self.staged_bytes);
+        let element = shard.take_staged(len).ok_or(UnitLimit::Element)?;
+        if !matches!(key.contents, Contents::Edited(_)) {
+            self.take_out(shard, key, kind)?;
+        }
+        let Contents::Edited(edited) = &mut key.contents else {
+            unreachable!("invariant: it has been taken out")
+        };
+        let (touched, count) = (
+            &mut self.touched[edited.place],
+            edited.collection.elements().size().count,
+        );
+        assert!(
+            touched.edits.is_empty(),
+            "invariant: a part is logged after each staged piece"
+        );
+        let ranks = ranks.start.min(count)..ranks.end.min(count);
+        put_edit_head(&mut touched.edits, &ranks, len);
+        touched.staged_bytes = len;
+        self.len_bytes += touched.edits.len().max(crate::snapshot::SLICE_BYTES);
+        let (undo, name) = (&mut shard.ahead.undo, (key.database, key.key));
+        if ranks.is_empty() {
+            let (start, added) = (ranks.start, 1);
+            undo.push(name, Old::Spliced { kind, start, added }, edited.stamp);
+        } else {
+            undo.push_collection(name, &edited.collection, edited.stamp);
+        }
+        key.bookmark.take();
+        edited.collection.splice_long(ranks, element, shard.store.scrap());
         Ok(())
     }
 
@@ -253,7 +297,12 @@ impl Unit {
         shard.in_database(to.database, |shard| match value {
             Copied::Collection(collection, source, edits) => {
                 self.replace(place, source, &edits);
-                shard.store_collection((hash, key, found), (Some(collection), &[]), version, lifetime);
+                shard.store_collection(
+                    (hash, key, found),
+                    (Some(collection), |_: &mut _, _: &mut _| ()),
+                    version,
+                    lifetime,
+                );
             }
             Copied::Long(pages, source, patches) => {
                 self.replace(place, source, &patches);

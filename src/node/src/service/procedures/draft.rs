@@ -239,7 +239,7 @@ impl Draft for ProcedureDraft<'_, '_> {
         })?;
         let opened = unit.open(shard, (database, key), false);
         Ok(match opened.held(shard) {
-            Held::String(string) => Some(Rc::new(SharedString(string.to_pages()))),
+            Held::String(string) => Some(Rc::new(SharedString(string.share()))),
             Held::Absent | Held::Collection(_) => None,
         })
     }

@@ -5,7 +5,7 @@ use generation_proto::submission::Submission;
 
 use super::Connection;
 use crate::command::Command;
-use crate::gateway::intake::{Intake, OTHER_COPIES, STRING_COPIES};
+use crate::gateway::intake::{ELEMENT_COPIES, Intake, STRING_COPIES};
 use crate::gateway::long::unit_of;
 use crate::gateway::parts::{Parts, Source};
 use crate::gateway::pipeline::{Class, State};
@@ -23,9 +23,8 @@ impl Connection {
             return;
         }
         let command = self.parser.name(input).and_then(Command::find);
-        let is_string = command.is_some_and(|command| command.spec().handler.is_none())
-            && self.client.transaction.block().is_none();
-        let needed_bytes = if is_string { STRING_COPIES } else { OTHER_COPIES } * len_bytes - input.len();
+        let is_string = command.is_some_and(|command| command.spec().handler.is_none());
+        let needed_bytes = if is_string { STRING_COPIES } else { ELEMENT_COPIES } * len_bytes - input.len();
         match self.intake.admit(self.client.id, (len_bytes, needed_bytes), shared) {
             Ok(()) if matches!(self.intake, Intake::Waiting(_)) => {}
             Ok(()) if len_bytes > shared.config.max_request_bytes => self.admitted_bytes = len_bytes + len_bytes / 2,

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 
@@ -136,10 +137,11 @@ impl Block {
         };
     }
 
+    /// Adds a command. With its `input`, its long arguments are not copied.
     pub(super) fn add(
         &mut self,
         command: Command,
-        args: Args<'_>,
+        (args, input): (Args<'_>, Option<&Bytes>),
         is_unsharded: bool,
         (max_bytes, may_be_bulk): (usize, bool),
     ) -> Result<(), Error> {
@@ -154,7 +156,7 @@ impl Block {
             return Err(format!("ERR Command '{name}' not allowed inside a transaction{cure}").into());
         }
         let before = self.commands.len();
-        if before >= BULK_AFTER && may_be_bulk && !self.has_selected && Bulk::takes(command, args) {
+        if before >= BULK_AFTER && may_be_bulk && input.is_none() && !self.has_selected && Bulk::takes(command, args) {
             if self.bulks.last().is_none_or(|(own, _)| *own != before) {
                 self.bulks.push((before, Bulk::default()));
                 self.bytes += size_of::<(usize, Bulk)>();
@@ -162,7 +164,7 @@ impl Block {
             let last = self.bulks.last_mut().map(|(_, bulk)| bulk.add(command, args));
             self.bytes += last.unwrap_or(0);
         } else {
-            let args = args.owned();
+            let args = input.map_or_else(|| args.owned(), |input| args.kept_in(input));
             self.bytes += size_of::<Stored>() + args.size();
             self.commands.push(Stored { command, args });
             self.has_selected |= command == Command::Select;
@@ -368,6 +370,9 @@ impl Dispatcher<'_> {
         );
         for part in parts {
             match part {
+                Part::Command(stored, ..) if stored.args.shared().is_some() => {
+                    unit.add_long(stored.command, stored.args.args(), stored.args.shared());
+                }
                 Part::Command(stored, ..) | Part::Keyspace(stored) => {
                     unit.add_command(stored.command, stored.args.args());
                 }

@@ -104,10 +104,7 @@ impl Calls<'_> {
             Value::Error(_) => rendered,
             _ if matches!(plan, Plan::IfAll(..)) => Value::Integer(1),
             _ if pieces.values.is_empty() => rendered,
-            _ => {
-                self.inserts = pieces.inserts;
-                Value::Encoded(pieces.values.into())
-            }
+            _ => Value::of_parts(pieces.values, pieces.inserts),
         }))
     }
 
