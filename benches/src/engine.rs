@@ -160,7 +160,7 @@ impl Leader {
         self.shard.begin(self.index, 0);
         self.hashes.clear();
         self.hashes.extend(keys.iter().map(|key| self.shard.hash(key.as_ref())));
-        self.shard.prefetch_index(&self.hashes);
+        self.shard.prefetch_index(0, &self.hashes);
         let costs = keys
             .iter()
             .map(|key| self.shard.cost(key.as_ref().len(), value.len()))
@@ -169,7 +169,7 @@ impl Leader {
         for Victim { hash, version } in self.victims.drain(..) {
             self.shard.apply(&Command::Evict { hash, version });
         }
-        self.shard.prefetch_entries(&self.hashes);
+        self.shard.prefetch_entries(0, &self.hashes);
         let puts = keys.iter().map(|key| Command::Put {
             key: key.as_ref(),
             value,
@@ -189,7 +189,7 @@ impl Leader {
         self.index += 1;
         self.shard.begin(self.index, 0);
         let hash = self.shard.hash(key);
-        self.shard.prefetch_index(&[hash]);
+        self.shard.prefetch_index(0, &[hash]);
         let cost = self.shard.cost(key.len(), value.len());
         self.shard.propose_victims(cost, 1, &mut self.victims);
         for Victim { hash, version } in self.victims.drain(..) {

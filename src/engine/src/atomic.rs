@@ -8,11 +8,11 @@
 //! After the code, flags and session of [`crate::batch`], little-endian:
 //! ```text
 //! 5 Txn           u8 database, i64 lead_ms, u32 max_value_len, u32 max_len, u32 body length, body
-//! 6 DeletePrefix  u8 database, u8 1 for a dry run, u16 limit, u64 cursor, u16 prefix length, prefix
+//! 6 DeletePrefix  u8 database, u8 flags (1 dry run, 2 confined: needs format 8), u16 limit, u64 cursor, u16 prefix length, prefix
 //! 7, 8 Effects    as drawn in `effects`
 //! ```
 //!
-//! Not here: what they do (`shard::txn`, `shard::prefix`).
+//! Not here: what they do (`shard::txn`, `shard::prefix`, `shard::flush`).
 
 pub(crate) mod answer;
 pub(crate) mod effects;
@@ -36,6 +36,9 @@ pub const MAX_STEPS: usize = Program::MAX_STEPS;
 
 /// Most entries that one step of a deletion by prefix examines.
 pub const MAX_PREFIX_STEP: u16 = 4096;
+
+/// Most keys of a shard that watchers are told of one by one when their database is flushed.
+pub const MAX_TOLD_BY_FLUSH: u16 = 2048;
 
 /// The most that an operation takes in an entry beside its session and its body or prefix.
 const OVERHEAD: usize = 21;
@@ -125,6 +128,15 @@ pub struct DeletePrefix<'a> {
     pub limit: u16,
     /// Counts and deletes nothing.
     pub dry_run: bool,
+    /// Examines only the entries of its database, and may be a [flush](Self::is_flush). Needs [`Feature::Flushes`].
+    pub is_confined: bool,
+}
+
+impl DeletePrefix<'_> {
+    /// Whether it empties its database at once, whatever its limit.
+    pub const fn is_flush(&self) -> bool {
+        self.is_confined && self.prefix.is_empty() && self.cursor == 0 && !self.dry_run
+    }
 }
 
 impl<'a> Atomic<'a> {
@@ -132,6 +144,7 @@ impl<'a> Atomic<'a> {
     pub fn positions(&self) -> usize {
         match &self.request {
             Request::Txn(txn) => txn.program.most_changes().max(1),
+            Request::DeletePrefix(step) if step.is_flush() => MAX_TOLD_BY_FLUSH.into(),
             Request::DeletePrefix(step) => step.limit.into(),
             Request::Effects(effects) => effects.changes().max(1),
         }
@@ -198,6 +211,7 @@ impl<'a> Atomic<'a> {
     /// The feature that its log encoding needs.
     pub(crate) const fn feature(&self) -> Feature {
         match self.request {
+            Request::DeletePrefix(DeletePrefix { is_confined: true, .. }) => Feature::Flushes,
             Request::Txn(_) | Request::DeletePrefix(_) => Feature::Transactions,
             Request::Effects(Effects {
                 stage: Stage::Checked, ..
@@ -218,7 +232,7 @@ impl<'a> Atomic<'a> {
                 out.extend_from_slice(body);
             }
             Request::DeletePrefix(step) => {
-                out.push(step.dry_run.into());
+                out.push(u8::from(step.dry_run) | u8::from(step.is_confined) << 1);
                 out.extend(step.limit.to_le_bytes());
                 out.extend(step.cursor.to_le_bytes());
                 out.extend((step.prefix.len() as u16).to_le_bytes());
@@ -241,13 +255,14 @@ impl<'a> Atomic<'a> {
         } else if code != code::DELETE_PREFIX {
             Request::Effects(Effects::decode(reader, code == code::STAGED_EFFECTS)?)
         } else {
-            let dry_run = reader.u8().filter(|flag| *flag <= 1)? == 1;
+            let flags = reader.u8().filter(|flags| *flags <= 3)?;
             let (limit, cursor, len) = (reader.u16()?, reader.u64()?, reader.u16()?);
             Request::DeletePrefix(DeletePrefix {
                 prefix: reader.take(len.into())?,
                 cursor,
                 limit,
-                dry_run,
+                dry_run: flags & 1 != 0,
+                is_confined: flags & 2 != 0,
             })
         };
         let atomic = Self {

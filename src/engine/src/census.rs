@@ -70,6 +70,20 @@ impl Census {
         }
     }
 
+    /// Removes all entries of a database, and returns their counts.
+    pub(crate) fn take(&mut self, database: u8) -> (KeyCount, Usage) {
+        let usage = std::mem::take(&mut self.usage[usize::from(database)]);
+        self.pinned = (self.pinned.0 - usage.pinned.0, self.pinned.1 - usage.pinned.1);
+        (std::mem::take(&mut self.databases[usize::from(database)]), usage)
+    }
+
+    /// Gives a database without entries the counts that were [taken](Census::take).
+    pub(crate) fn put_back(&mut self, database: u8, (count, usage): (KeyCount, Usage)) {
+        self.pinned = (self.pinned.0 + usage.pinned.0, self.pinned.1 + usage.pinned.1);
+        self.databases[usize::from(database)] = count;
+        self.usage[usize::from(database)] = usage;
+    }
+
     /// The databases that have entries, a bit for each.
     pub(crate) fn occupied(&self) -> u16 {
         let counts = self.databases.iter().rev();

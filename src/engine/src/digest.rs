@@ -2,6 +2,50 @@
 
 use rapidhash::v3::{DEFAULT_RAPID_SECRETS, rapidhash_v3_nano_inline, rapidhash_v3_seeded};
 
+use crate::config::DATABASES;
+
+/// The sum of the digests of a shard's entries, and each database's part of it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Digests {
+    total: u128,
+    /// That of database 0 is what the others leave, so that its writes add only once.
+    parts: [u128; DATABASES as usize],
+}
+
+impl Digests {
+    #[inline]
+    pub(crate) const fn total(&self) -> u128 {
+        self.total
+    }
+
+    #[inline]
+    pub(crate) const fn add(&mut self, database: u8, digest: u128) {
+        self.total = self.total.wrapping_add(digest);
+        if database != 0 {
+            let part = &mut self.parts[(database % DATABASES) as usize];
+            *part = part.wrapping_add(digest);
+        }
+    }
+
+    #[inline]
+    pub(crate) const fn subtract(&mut self, database: u8, digest: u128) {
+        self.add(database, digest.wrapping_neg());
+    }
+
+    /// Subtracts all of a database's part, and returns it.
+    pub(crate) fn take(&mut self, database: u8) -> u128 {
+        let part = match database {
+            0 => self
+                .parts
+                .iter()
+                .fold(self.total, |rest, part| rest.wrapping_sub(*part)),
+            _ => self.parts[usize::from(database)],
+        };
+        self.subtract(database, part);
+        part
+    }
+}
+
 /// Four words in 128 bits: two products of 64 by 64 bits, of which the second takes in both halves of the first.
 const fn of_words([a, b, c, d]: [u64; 4]) -> u128 {
     const fn product(a: u64, b: u64) -> u128 {

@@ -104,6 +104,8 @@ pub enum Feature {
     VolatileRetention,
     /// Denials in the access policy.
     Denials,
+    /// A flush as one log operation, and deletions by prefix that examine only their database.
+    Flushes,
     /// Values that are longer than a log entry, and edits of a part of a string.
     LongValues,
 }
@@ -144,7 +146,7 @@ impl Feature {
             | Self::DatabaseSplits
             | Self::VolatileRetention
             | Self::Denials => QUEUES,
-            Self::LongValues => PAGES,
+            Self::Flushes | Self::LongValues => PAGES,
         }
     }
 }

@@ -522,7 +522,7 @@ impl Machine {
         let run = || {
             let answer = self.shard.in_database(atomic.database, |shard| match &atomic.request {
                 Request::Txn(txn) => shard.apply_txn(txn, tell),
-                Request::DeletePrefix(step) => Some(shard.delete_prefix(step, tell)),
+                Request::DeletePrefix(step) => shard.delete_prefix(step, tell),
                 Request::Effects(_) => unreachable!("invariant: they are applied above"),
             });
             is_throttled = answer.is_none();

@@ -156,6 +156,18 @@ mutants! {
     CursorSkips = "cursor-skips",
     /// Watchers are not told of evictions.
     EvictionsUntold = "evictions-untold",
+    /// A flush deletes in steps, between which other writes come.
+    FlushInSteps = "flush-in-steps",
+    /// Watchers are not told of the flush of a large database.
+    FlushUntold = "flush-untold",
+    /// A leader reports the keys of a flush as absent before it is committed.
+    FlushSeenEarly = "flush-seen-early",
+    /// A snapshot lacks the entries that are flushed while it is taken.
+    FlushTearsSnapshot = "flush-tears-snapshot",
+    /// An entry that was flushed is chosen for eviction.
+    FlushedOffered = "flushed-offered",
+    /// A deletion by prefix examines the entries of all databases.
+    WalkUnconfined = "walk-unconfined",
     /// Watchers are not told that a snapshot took the place of changes.
     SnapshotUntold = "snapshot-untold",
     /// A watch that is gone on with begins with what was told last.

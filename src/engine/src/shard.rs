@@ -4,6 +4,7 @@ mod ahead;
 mod changes;
 mod collections;
 mod effects;
+mod flush;
 mod keyspace;
 mod long;
 mod need;
@@ -32,7 +33,7 @@ use crate::collection::Size;
 use crate::collection::pages::{FLAT_BYTES, Text};
 use crate::command::{Command, Condition, Outcome, Victim};
 use crate::config::{self, DATABASES, MAX_COUNTER_LEN, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
-use crate::digest;
+use crate::digest::{self, Digests};
 use crate::entries::View;
 use crate::entry::Form;
 use crate::hash::KeyHasher;
@@ -148,8 +149,7 @@ pub struct Shard {
     /// What a cut of the budget found in use, less what has been removed since: apply goes no further than this or the budget,
     /// whichever is larger, so that a cut refuses no write while victims are still being removed.
     tolerated: Tolerated,
-    /// The sum of all entries' digests.
-    digest: u128,
+    digests: Digests,
     /// Hits, misses and evictions are counted by database.
     counters: ShardStats,
     by_database: [DatabaseStats; DATABASES as usize],
@@ -199,7 +199,7 @@ impl Shard {
             copied_bytes: 0,
             time_ms: 0,
             tolerated: Tolerated::default(),
-            digest: 0,
+            digests: Digests::default(),
             counters: ShardStats::default(),
             by_database: Default::default(),
             rules: Rules::default(),
@@ -248,6 +248,9 @@ impl Shard {
         if !self.store.scrap().is_empty() {
             self.store.scrap().free(FREED_PER_ENTRY);
         }
+        if self.store.has_flushed() {
+            self.store.keep_pace(self.applied_index());
+        }
     }
 
     /// Applies the next command of the log entry.
@@ -284,12 +287,12 @@ impl Shard {
         let fetch_entries = |store: &Store, group: Option<&[u64]>| {
             for &hash in group.into_iter().flatten() {
                 store.prefetch_ghost(hash);
-                store.prefetch_entry(hash);
+                store.prefetch_entry(store.database, hash);
             }
         };
         let fetch_neighbours = |store: &Store, group: Option<&[u64]>| {
             for &hash in group.into_iter().flatten() {
-                store.prefetch_neighbours(hash);
+                store.prefetch_neighbours(store.database, hash);
             }
         };
         let group = |number: usize| hashes.chunks(BATCH).nth(number);
@@ -312,16 +315,25 @@ impl Shard {
         assert!(commands.next().is_none(), "a hash for each command");
     }
 
-    /// Fetches what writes to these keys will touch, one level after another. At most [`BATCH`] of them.
-    pub(crate) fn prefetch_for_writes(&self, hashes: &[u64]) {
+    /// Fetches what writes to the keys of these databases and hashes will touch, one level after another. At most [`BATCH`] of them.
+    pub(crate) fn prefetch_for_writes(&self, names: &[(u8, u64)]) {
         for fetch in [
             Store::prefetch_bucket,
             Store::prefetch_entry,
             Store::prefetch_neighbours,
         ] {
-            for &hash in hashes {
-                fetch(&self.store, hash);
+            for &(database, hash) in names {
+                fetch(&self.store, database, hash);
             }
+        }
+    }
+
+    /// The hash of what a command in a database is about, and the database in which that most probably is.
+    #[inline]
+    pub(crate) fn locate(&self, database: u8, command: &Command<'_>) -> (u8, u64) {
+        match command.key() {
+            Some(key) => (database, self.hash_in(database, key)),
+            None => (self.store.likely_database(), self.command_hash(command)),
         }
     }
 
@@ -400,6 +412,10 @@ impl Shard {
             *uses <= 3
         };
         let counted: Vec<&u64> = hashes.iter().rev().filter(counts).collect();
+        let likely = self.store.likely_database();
+        for &&hash in &counted {
+            self.store.prefetch_home(likely, hash);
+        }
         for &hash in counted.into_iter().rev() {
             if let Some(entry) = self.store.find_hash(hash) {
                 self.store.touch(entry);
@@ -437,7 +453,7 @@ impl Shard {
             for (hash, key) in hashes.iter_mut().zip(keys) {
                 *hash = self.hash(key.as_ref());
             }
-            self.prefetch_index(hashes);
+            self.prefetch_index(self.store.database, hashes);
             self.get_batch_hashed(keys, hashes, |position, entry| each(number * HASHED + position, entry));
         }
     }
@@ -455,7 +471,11 @@ impl Shard {
         assert_eq!(keys.len(), hashes.len(), "a hash for each key");
         // Group by group: while one is looked up, of the next the neighbours come, and of the one after that the entries.
         let mut groups = hashes.chunks(GROUP);
-        let mut guess = |store: &Store| groups.next().map_or([NIL; GROUP], |hashes| store.guess(hashes));
+        let mut guess = |store: &Store| {
+            groups
+                .next()
+                .map_or([NIL; GROUP], |hashes| store.guess(store.database, hashes))
+        };
         let (mut next, mut after) = (guess(&self.store), guess(&self.store));
         self.store.prefetch_guessed(&next);
         for (number, (keys, hashes)) in keys.chunks(GROUP).zip(hashes.chunks(GROUP)).enumerate() {
@@ -471,24 +491,24 @@ impl Shard {
         }
     }
 
-    /// Says that keys of these hashes will be looked up or written soon: their parts of the index are fetched meanwhile.
-    pub fn prefetch_index(&self, hashes: &[u64]) {
+    /// Says that keys of a database with these hashes will be looked up or written soon: their parts of the index are fetched meanwhile.
+    pub fn prefetch_index(&self, database: u8, hashes: &[u64]) {
         for &hash in hashes {
-            self.store.prefetch_home(hash);
+            self.store.prefetch_home(database, hash);
         }
     }
 
     /// Says that keys of these hashes, whose parts of the index have come, will be looked up next: the entries of the first of them
     /// are fetched meanwhile, as many as a batch needs to be under way.
-    pub fn prefetch_entries(&self, hashes: &[u64]) {
-        let _: [_; GROUP] = self.store.guess(&hashes[..hashes.len().min(GROUP)]);
+    pub fn prefetch_entries(&self, database: u8, hashes: &[u64]) {
+        let _: [_; GROUP] = self.store.guess(database, &hashes[..hashes.len().min(GROUP)]);
     }
 
     /// Says that a command about `key` will be applied soon: its part of the index is fetched meanwhile. Worth a call for every
     /// command of a log entry before the first of them is applied.
     #[inline]
     pub fn prefetch(&self, key: &[u8]) {
-        self.store.prefetch_bucket(self.hash(key));
+        self.store.prefetch_bucket(self.store.database, self.hash(key));
     }
 
     /// What an entry with a key and value of these lengths counts against the budget, in bytes: key and value, a 32nd of them for
@@ -672,7 +692,7 @@ impl Shard {
         let mut last = None;
         let mut at = cursor.0;
         loop {
-            let (group, end) = self.store.group_from(at);
+            let (group, end) = self.store.group_from(1 << database, at);
             for &(hash, entry) in &group {
                 // Entries of equal position are visited together: a cursor cannot point between them.
                 let hash = position(hash);
@@ -681,11 +701,7 @@ impl Shard {
                 }
                 last = Some(hash);
                 let (key, view) = (self.store.key(entry), self.store.view(entry));
-                if key.starts_with(prefix)
-                    && !self.expired(&view)
-                    && self.store.database_of(entry) == database
-                    && !self.is_leftover(database, key)
-                {
+                if key.starts_with(prefix) && !self.expired(&view) && !self.is_leftover(database, key) {
                     entries += 1;
                     bytes += key.len() + view.value.len();
                     visit(key, EntryRef::new(&view));
@@ -722,9 +738,15 @@ impl Shard {
         self.store.has_freed() || !self.is_settled() || !self.readers.retained.is_empty()
     }
 
-    /// Goes on with a round that moves its memory out of sparse pages, until the step is spent or the round is [`Progress::Done`]. A shard in
-    /// which a procedure is paused is passed over.
+    /// Goes on with a round that moves its memory out of sparse pages, until the step is spent or the round is [`Progress::Done`]. Flushed
+    /// entries are freed first. Apart from that, a shard in which a procedure is paused is passed over.
     pub fn repack(&mut self, step: &mut Repack) -> Progress {
+        while let freed @ 1.. = self.free_flushed(1) {
+            (0..freed).for_each(|_| step.note_move(0));
+            if step.is_spent() {
+                return Progress::More;
+            }
+        }
         if self.is_held() {
             return Progress::Done;
         }
@@ -863,10 +885,10 @@ impl Shard {
     /// On a broken invariant: a bug, or broken memory.
     pub fn check(&self) {
         self.store.check();
-        let (mut used, mut sum, mut records) = (0, 0u128, 0);
+        let (mut used, mut sum, mut records) = (0, Digests::default(), 0);
         let (mut at, mut previous) = (0, 0);
         loop {
-            let (group, end) = self.store.group_from(at);
+            let (group, end) = self.store.group_from(u16::MAX, at);
             for (hash, entry) in group {
                 let (key, view) = (self.store.key(entry), self.store.view(entry));
                 assert!(
@@ -902,14 +924,14 @@ impl Shard {
                         elements.size().cost(key.len())
                     });
                 records += 1;
-                sum = sum.wrapping_add(view_digest(hash, &view));
+                sum.add(database, view_digest(hash, &view));
             }
             let Some(next) = end.checked_add(1) else { break };
             at = next;
         }
         assert_eq!(records, self.store.len(), "the number of entries is wrong");
         assert_eq!(used, self.store.used_bytes(), "the accounting of bytes is wrong");
-        assert_eq!(sum, self.digest, "the state hash is wrong");
+        assert_eq!(sum, self.digests, "the state hash is wrong");
     }
 
     fn put(
@@ -1005,7 +1027,7 @@ impl Shard {
         }
         self.forget(hash, entry);
         let entry = self.store.set_lifetime(hash, entry, stamp.version, stamp.lifetime);
-        self.digest = self.digest.wrapping_add(view_digest(hash, &self.store.view(entry)));
+        self.recall(hash, entry);
     }
 
     fn evict(&mut self, version: Version, hash: u64, expected: Version) -> Outcome {
@@ -1021,7 +1043,7 @@ impl Shard {
         else {
             return Outcome::NotFound;
         };
-        self.digest = self.digest.wrapping_sub(digest);
+        self.digests.subtract(database, digest);
         self.by_database[usize::from(database % DATABASES)].evictions += 1;
         Outcome::Applied { version }
     }
@@ -1114,13 +1136,12 @@ impl Shard {
         }
         self.remember(key, found);
         let stamp = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
-        self.digest = self
-            .digest
-            .wrapping_add(digest::entry(hash, value, version.get(), stamp));
+        let digest = digest::entry(hash, value, version.get(), stamp);
+        let old_digest = old.map_or(0, |(.., digest)| digest);
+        self.digests.add(self.store.database, digest.wrapping_sub(old_digest));
         let stored = (Form::String, Text::Flat(value));
         match old {
-            Some((entry, old_cost, old_digest)) => {
-                self.digest = self.digest.wrapping_sub(old_digest);
+            Some((entry, old_cost, _)) => {
                 let costs = (old_cost, self.cost(key.len(), value.len()));
                 self.store.replace(hash, entry, stored, version, lifetime, costs);
             }
@@ -1147,7 +1168,14 @@ impl Shard {
 
     /// Takes an entry out of the state hash, before it changes.
     fn forget(&mut self, hash: u64, entry: Ref) {
-        self.digest = self.digest.wrapping_sub(view_digest(hash, &self.store.view(entry)));
+        let digest = view_digest(hash, &self.store.view(entry));
+        self.digests.subtract(self.store.database_of(entry), digest);
+    }
+
+    /// Adds an entry to the state hash, after it has changed.
+    fn recall(&mut self, hash: u64, entry: Ref) {
+        let digest = view_digest(hash, &self.store.view(entry));
+        self.digests.add(self.store.database_of(entry), digest);
     }
 
     fn expired(&self, view: &View<'_>) -> bool {

@@ -9,17 +9,19 @@
 //!
 //! Keys are hashed, found and inserted in the selected database ([`Store::database`]). A reference means the same in all of them.
 //!
-//! Invariants ([`Store::check`]): every live cell is in the index once and in the one list its flags name; the offered entries of a list are
+//! Invariants ([`Store::check`]): every live cell is in the index once, or has been [flushed], and is in the one list its flags name; the offered entries of a list are
 //! its oldest; without a snapshot under way all entries have the store's parity.
 
 mod coldest;
 mod collections;
+mod flushed;
 mod own;
 mod packing;
 mod recency;
 
 pub(crate) use coldest::Coldest;
 
+use self::flushed::Flushed;
 use self::own::OwnLists;
 use crate::arena::{Cells, NEVER, NIL, Ref};
 use crate::census::Census;
@@ -113,12 +115,15 @@ pub(crate) struct Store {
     index: Index,
     /// The selected database.
     pub(crate) database: u8,
+    /// The database of the last victim. The log does not say which has the next, so this one is searched first.
+    victims_database: u8,
+    flushed: Flushed,
     census: Census,
     own: OwnLists,
     lists: [List; LISTS],
     /// The oldest entry of each list that was not offered for removal; [`NIL`] if there is none.
     kept: [Ref; LISTS],
-    /// The sum of costs in each list but for what was offered, and of that.
+    /// The sum of costs in each list but for what was offered, and of that. Flushed entries count until they are freed.
     bytes: [u64; 4],
     /// The number of entries, likewise.
     records: [u64; 4],
@@ -148,6 +153,8 @@ impl Store {
             entries: Entries::new(hasher, budget_bytes),
             index: Index::new(budget_bytes),
             database: 0,
+            victims_database: 0,
+            flushed: Flushed::default(),
             census: Census::default(),
             own: OwnLists::default(),
             lists: [List::EMPTY; LISTS],
@@ -224,12 +231,12 @@ impl Store {
     }
 
     pub(crate) fn len(&self) -> u64 {
-        self.records.iter().sum()
+        self.records.iter().sum::<u64>() - self.flushed.records
     }
 
     /// The sum of costs.
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.bytes.iter().sum()
+        self.bytes.iter().sum::<u64>() - self.flushed.bytes
     }
 
     /// Cost and number of what has been offered for removal and not been removed or changed.
@@ -241,9 +248,15 @@ impl Store {
     #[inline]
     pub(crate) fn kept(&self) -> (u64, u64) {
         (
-            self.bytes[FIRST] + self.bytes[SECOND] + self.bytes[PINS],
-            self.records[FIRST] + self.records[SECOND] + self.records[PINS],
+            self.listed_bytes() - self.flushed.bytes,
+            self.records[FIRST] + self.records[SECOND] + self.records[PINS] - self.flushed.records,
         )
+    }
+
+    /// The cost of what the lists hold and has not been offered, flushed or not.
+    #[inline]
+    const fn listed_bytes(&self) -> u64 {
+        self.bytes[FIRST] + self.bytes[SECOND] + self.bytes[PINS]
     }
 
     /// Whether an entry was offered for removal, and has not been used since.
@@ -273,34 +286,34 @@ impl Store {
     #[inline]
     pub(crate) fn find_in(&self, database: u8, hash: u64, key: &[u8]) -> Option<Ref> {
         self.index
-            .find(hash, |entry| self.entries.has_key(entry, database, key))
+            .find(database, hash, |entry| self.entries.has_key(entry, database, key))
     }
 
     /// A search for `hash` will begin soon: its bucket is needed.
     #[inline]
-    pub(crate) fn prefetch_home(&self, hash: u64) {
-        self.index.prefetch(hash);
+    pub(crate) fn prefetch_home(&self, database: u8, hash: u64) {
+        self.index.prefetch(database, hash);
     }
 
     /// The entries that `hashes` probably name, [`NIL`] for none. All of them are asked for. Their buckets should have come; for the
     /// few entries that are not at home the next bucket is asked for, and looked at when all others have been asked for.
     #[inline]
-    pub(crate) fn guess<const N: usize>(&self, hashes: &[u64]) -> [Ref; N] {
+    pub(crate) fn guess<const N: usize>(&self, database: u8, hashes: &[u64]) -> [Ref; N] {
         let mut guesses = [NIL; N];
         let (mut strays, mut strayed) = ([0; N], 0);
         for (place, &hash) in hashes.iter().enumerate().take(N) {
-            let home = self.index.home(hash);
+            let home = self.index.home(database, hash);
             if let Some(entry) = home.guess(hash) {
                 self.entries.prefetch_all(entry);
                 guesses[place] = entry;
             } else if home.has_strays() {
-                self.index.prefetch_beyond(hash);
+                self.index.prefetch_beyond(database, hash);
                 strays[strayed] = place;
                 strayed += 1;
             }
         }
         for &place in &strays[..strayed] {
-            if let Some(entry) = self.index.guess_beyond(hashes[place]) {
+            if let Some(entry) = self.index.guess_beyond(database, hashes[place]) {
                 self.entries.prefetch_all(entry);
                 guesses[place] = entry;
             }
@@ -327,13 +340,24 @@ impl Store {
 
     /// The entry that is called this in the log. No two entries of a shard ever have the same version, so the hash only says where it is.
     pub(crate) fn find_version(&self, hash: u64, version: Version) -> Option<Ref> {
-        self.index
-            .find(hash, |entry| self.entries.header(entry).version.get() == version.get())
+        self.find_anywhere(hash, |entry| self.version(entry) == version)
     }
 
     /// An entry whose key has this hash.
     pub(crate) fn find_hash(&self, hash: u64) -> Option<Ref> {
-        self.index.find(hash, |entry| self.entries.hash(entry) == hash)
+        self.find_anywhere(hash, |entry| self.entries.hash(entry) == hash)
+    }
+
+    #[inline]
+    fn find_anywhere(&self, hash: u64, accept: impl Fn(Ref) -> bool) -> Option<Ref> {
+        let mut databases = self.index.populated_from(self.victims_database);
+        databases.find_map(|database| self.index.find(database, hash, &accept))
+    }
+
+    /// The database in which an entry that is known by its hash alone is looked for first.
+    #[inline]
+    pub(crate) fn likely_database(&self) -> u8 {
+        self.index.populated_from(self.victims_database).next().unwrap_or(0)
     }
 
     /// What an entry is called in the log: the hash of its key, and its version.
@@ -387,8 +411,8 @@ impl Store {
 
     /// A command about `hash` will be applied soon: its part of the index is needed.
     #[inline]
-    pub(crate) fn prefetch_bucket(&self, hash: u64) {
-        self.index.prefetch(hash);
+    pub(crate) fn prefetch_bucket(&self, database: u8, hash: u64) {
+        self.index.prefetch(database, hash);
         self.prefetch_ghost(hash);
     }
 
@@ -402,23 +426,23 @@ impl Store {
 
     /// The entry that `hash` probably names will be read or changed soon, all of it.
     #[inline]
-    pub(crate) fn prefetch_entry(&self, hash: u64) {
-        let home = self.index.home(hash);
+    pub(crate) fn prefetch_entry(&self, database: u8, hash: u64) {
+        let home = self.index.home(database, hash);
         if let Some(entry) = home.guess(hash) {
             self.entries.prefetch_all(entry);
         } else if home.has_strays() {
-            self.index.prefetch_beyond(hash);
+            self.index.prefetch_beyond(database, hash);
         }
     }
 
     /// The entry that `hash` probably names, which has been fetched, will be touched soon.
     #[inline]
-    pub(crate) fn prefetch_neighbours(&self, hash: u64) {
-        let home = self.index.home(hash);
+    pub(crate) fn prefetch_neighbours(&self, database: u8, hash: u64) {
+        let home = self.index.home(database, hash);
         if let Some(entry) = home.guess(hash) {
             self.prefetch_touch(entry);
         } else if home.has_strays()
-            && let Some(entry) = self.index.guess_beyond(hash)
+            && let Some(entry) = self.index.guess_beyond(database, hash)
         {
             self.entries.prefetch_all(entry);
         }
@@ -469,7 +493,7 @@ impl Store {
         );
         let cost = self.entries.cost(entry);
         self.census.add(self.database, self.entries.header(entry).flags(), cost);
-        self.index.insert(hash, entry, &self.entries);
+        self.index.insert(self.database, hash, entry, &self.entries);
         if let Some(own) = self.own_list(entry).filter(|_| list != PINS) {
             self.entries.header_mut(entry).set_stamp(self.age.generation);
             self.push_newest(own, entry);
@@ -491,7 +515,7 @@ impl Store {
     /// The paper leaves open what the main queue holds before anything was asked for twice; filled with what comes first, it keeps
     /// a part of a loop that is longer than the cache and its memory, where an endless small queue would keep nothing.
     fn filling_main(&self) -> bool {
-        let (kept, _) = self.kept();
+        let kept = self.listed_bytes();
         kept.abs_diff(self.full_bytes) > self.full_bytes / FILLING_SHARE && self.has_small_share(kept)
     }
 
@@ -502,9 +526,9 @@ impl Store {
         self.bytes[FIRST] * SMALL_SHARE >= kept - apart
     }
 
-    /// Makes room for a snapshot of so many entries.
+    /// Makes room for a snapshot of so many entries of the selected database.
     pub(crate) fn reserve(&mut self, records: u64) {
-        self.index.reserve(records);
+        self.index.reserve(self.database, records);
     }
 
     /// Says whether nobody waits for what is written now.
@@ -538,7 +562,7 @@ impl Store {
             Policy::Lru => self.entries.header_mut(entry).set_stamp((level + 1) % LEVELS as u8),
             Policy::NoEvict => {}
         }
-        self.index.insert(hash, entry, &self.entries);
+        self.index.insert(from.database, hash, entry, &self.entries);
         let list = if from.is_pinned || own == Some(PINS) {
             &mut self.lists[PINS]
         } else {
@@ -656,7 +680,8 @@ impl Store {
     }
 
     pub(crate) fn remove(&mut self, hash: u64, entry: Ref) {
-        let removed = self.index.remove(hash, |found| found == entry, &self.entries);
+        let database = self.entries.database(entry);
+        let removed = self.index.remove(database, hash, |found| found == entry, &self.entries);
         assert!(removed.is_some(), "invariant: an entry that is removed is in the index");
         self.discard(entry);
     }
@@ -669,8 +694,9 @@ impl Store {
         }
         let entries = &self.entries;
         let is_it = |entry| entries.header(entry).version.get() == version.get();
-        let entry = self.index.remove(hash, is_it, entries)?;
-        let database = self.entries.database(entry);
+        let (database, entry) = (self.index.populated_from(self.victims_database))
+            .find_map(|database| Some((database, self.index.remove(database, hash, is_it, entries)?)))?;
+        self.victims_database = database;
         let view = self.entries.view(entry);
         last(&view);
         if self.policy == Policy::S3Fifo && view.flags & MAIN == 0 {
@@ -744,11 +770,16 @@ impl Store {
         } else {
             self.choose_list(list)
         };
+        let list = if self.has_flushed() {
+            self.beyond_flushed(list)
+        } else {
+            list
+        };
         let entry = self.kept[list?];
         if entry == NIL {
             return None;
         }
-        (self.full_bytes, _) = self.kept();
+        self.full_bytes = self.listed_bytes();
         self.offer(entry);
         Some(self.name(entry))
     }
@@ -784,7 +815,7 @@ impl Store {
             self.kept[list]
         } else {
             let (hash, _) = self.name(entry);
-            self.prefetch_bucket(hash);
+            self.prefetch_bucket(self.entries.database(entry), hash);
             self.entries.header(entry).newer.get()
         };
         if next != NIL {
@@ -876,7 +907,7 @@ impl Store {
                 };
                 if expires_at_ms != 0 {
                     earliest = earliest.min(coarse(expires_at_ms));
-                    if expires_at_ms <= now_ms && !entry::header(bytes).has(OFFERED) {
+                    if expires_at_ms <= now_ms && !entry::header(bytes).has(OFFERED) && !self.is_flushed(entry) {
                         due.push(entry);
                     }
                 }
@@ -893,9 +924,10 @@ impl Store {
         false
     }
 
-    /// Entries in hash order from `hash` on, in groups: this one, as (hash, entry), and the last hash it covers.
-    pub(crate) fn group_from(&self, hash: u64) -> (Vec<(u64, Ref)>, u64) {
-        self.index.group_from(hash, &self.entries)
+    /// The entries of some databases, a bit for each, in hash order from `hash` on, in groups: this one, as (hash, entry), and the last
+    /// hash it covers.
+    pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
+        self.index.group_from(databases, hash, &self.entries)
     }
 
     /// One step of what makes memory faster to reach; `false` if there is none left to do.
@@ -909,6 +941,7 @@ impl Store {
             return Err(SnapshotBusy);
         }
         self.parity ^= PARITY;
+        self.flushed.exclude_from_snapshot();
         self.snapshot = Some(Snapshot::default());
         Ok(())
     }
@@ -939,7 +972,7 @@ impl Store {
                     continue;
                 }
                 match self.image_of(entry) {
-                    _ if snapshot.abandoned => {}
+                    _ if snapshot.abandoned || self.was_flushed_before_snapshot(entry) => {}
                     (image, None) => {
                         bytes += image.key.len() + image.value.len();
                         visit(image);
@@ -973,7 +1006,9 @@ impl Store {
         }
         let flags = self.entries.header(entry).flags();
         if flags & PARITY != self.parity {
-            if let Some(mut snapshot) = self.snapshot.take() {
+            if !self.was_flushed_before_snapshot(entry)
+                && let Some(mut snapshot) = self.snapshot.take()
+            {
                 let (image, tree) = self.image_of(entry);
                 snapshot.preserve(&image, tree, &self.entries.scrap);
                 self.snapshot = Some(snapshot);
@@ -1034,7 +1069,7 @@ impl Store {
         links.newer = header.newer;
         links.older = header.older;
         self.moved(old, new);
-        self.index.replace(hash, old, new);
+        self.index.replace(key.0, hash, old, new);
         self.entries.release(&header, old);
         new
     }
@@ -1132,7 +1167,7 @@ impl Store {
     /// an entry used twice going to the main queue instead; else the main queue, an entry used at all getting another round.
     fn choose_s3_fifo(&mut self) -> usize {
         for passed_over in 0.. {
-            let (kept, _) = self.kept();
+            let kept = self.listed_bytes();
             let from_small = self.has_small_share(kept) || self.kept[SECOND] == NIL;
             let list = if from_small { FIRST } else { SECOND };
             self.catch_up(list);
@@ -1163,12 +1198,12 @@ impl Store {
     pub(crate) fn check(&self) {
         let live = self.entries.check();
         assert_eq!(
-            self.index.check(&self.entries),
+            self.index.check(self.flushed.tables(), &self.entries),
             live,
             "index and cells hold different numbers of entries"
         );
         let (mut listed, mut bytes, mut records) = (0, [0; 4], [0; 4]);
-        let mut census = Census::default();
+        let (mut census, mut flushed) = (Census::default(), (0, 0));
         for (number, list) in self.lists.iter().enumerate() {
             let (mut kept, offered) = (NIL, records[GIVEN_UP]);
             for entry in list.checked(&self.entries) {
@@ -1184,7 +1219,12 @@ impl Store {
                     "a snapshot missed an entry"
                 );
                 assert!(flags & (PINNED | EXPIRES) != PINNED, "a pinned entry has no expiry");
-                census.add(self.entries.database(entry), flags, self.entries.cost(entry));
+                if self.is_flushed(entry) {
+                    assert!(flags & OFFERED == 0, "a flushed entry is offered");
+                    flushed = (flushed.0 + self.entries.cost(entry), flushed.1 + 1);
+                } else {
+                    census.add(self.entries.database(entry), flags, self.entries.cost(entry));
+                }
                 let account = self.account_of(entry);
                 if account != GIVEN_UP {
                     assert_eq!(
@@ -1205,6 +1245,8 @@ impl Store {
         }
         assert_eq!((bytes, records), (self.bytes, self.records), "a list is miscounted");
         assert_eq!(census, self.census, "databases or pins are miscounted");
+        let counted = (self.flushed.bytes, self.flushed.records);
+        assert_eq!(flushed, counted, "flushed entries are miscounted");
         assert_eq!(listed, live, "an entry is in no list");
     }
 }

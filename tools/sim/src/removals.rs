@@ -121,6 +121,7 @@ impl Replay {
                     ChangeKind::Delete | ChangeKind::Expire => {
                         alive.remove(change.key);
                     }
+                    ChangeKind::Flush => alive.clear(),
                 };
                 machine.apply_telling(index, &batch, |_, _| (), told);
             } else {

@@ -148,6 +148,7 @@ fn stored_bytes_are_those_of_the_golden_file() {
             cursor: 0,
             limit,
             dry_run,
+            is_confined: false,
         }));
     }
     recorder.note_sessions();

@@ -14,16 +14,16 @@ impl Machine {
         mut apply: impl FnMut(&mut Self, usize, &Operation<'a>, u64),
     ) {
         for (number, window) in operations.chunks(BATCH).enumerate() {
-            let mut hashes = [0; BATCH];
-            for (hash, operation) in hashes.iter_mut().zip(window) {
+            let mut names = [(0, 0); BATCH];
+            for (name, operation) in names.iter_mut().zip(window) {
                 if let Some((database, command)) = operation.scoped_command() {
-                    *hash = self.shard.in_database(database, |shard| shard.command_hash(command));
+                    *name = self.shard.locate(database, command);
                 }
             }
             if window.len() > 1 {
-                self.shard.prefetch_for_writes(&hashes[..window.len()]);
+                self.shard.prefetch_for_writes(&names[..window.len()]);
             }
-            for (place, (operation, hash)) in window.iter().zip(hashes).enumerate() {
+            for (place, (operation, (_, hash))) in window.iter().zip(names).enumerate() {
                 apply(self, number * BATCH + place, operation, hash);
             }
         }

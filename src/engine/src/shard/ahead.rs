@@ -61,6 +61,13 @@ impl Ahead {
         self.removed[word] |= bit;
         self.has_removed = true;
     }
+
+    /// Notes that any key may have been removed.
+    pub(super) fn note_flush(&mut self) {
+        if !active(Mutant::FlushSeenEarly) {
+            (self.removed, self.has_removed) = ([u64::MAX; _], true);
+        }
+    }
 }
 
 const fn filter_place(hash: u64) -> (usize, u64) {

@@ -25,6 +25,8 @@ pub enum ChangeKind {
     Create,
     /// It is a collection that was edited or replaced, or whose expiry was set.
     Edit,
+    /// Its whole database was emptied, which had too many keys to name each. The change has no key.
+    Flush,
 }
 
 /// A change of an entry: a function of the log, the same on every replica.

@@ -46,7 +46,7 @@ impl Shard {
 
     /// The state hash without the ownership.
     pub(crate) fn content_hash(&self) -> u128 {
-        digest::shard(self.digest.wrapping_add(self.rules.digest), self.time_ms)
+        digest::shard(self.digests.total().wrapping_add(self.rules.digest), self.time_ms)
     }
 
     /// Whether an entry of this key only waits to be pruned.
@@ -64,7 +64,7 @@ impl Shard {
         };
         let (mut found, mut examined, mut bytes, mut last) = (Vec::new(), 0, 0, None);
         let pruning = 'step: loop {
-            let (group, end) = self.store.group_from(at);
+            let (group, end) = self.store.group_from(u16::MAX, at);
             for (hash, entry) in group {
                 // A cursor cannot point between entries of equal hash.
                 if (examined >= STEP_ENTRIES || bytes >= STEP_BYTES) && last != Some(hash) {

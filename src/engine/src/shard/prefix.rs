@@ -5,18 +5,26 @@
 
 use super::{Change, ChangeKind, Shard};
 use crate::atomic::{Answer, DeletePrefix};
+use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// Bytes of matching entries after which a step ends: removing an entry hashes its value.
 const STEP_BYTES: u64 = 1 << 20;
 
 impl Shard {
-    /// Applies a step, and calls `tell` with each removal.
-    pub(crate) fn delete_prefix(&mut self, step: &DeletePrefix<'_>, mut tell: impl FnMut(Change<'_>)) -> Answer {
+    /// Applies a step, and calls `tell` with each removal. `None`: it is a flush that has to wait.
+    pub(crate) fn delete_prefix(
+        &mut self,
+        step: &DeletePrefix<'_>,
+        mut tell: impl FnMut(Change<'_>),
+    ) -> Option<Answer> {
+        if step.is_flush() && !active(Mutant::FlushInSteps) {
+            return self.flush(tell);
+        }
         let (mut matches, next) = self.find_prefixed(step);
         let count = matches.len() as u32;
         if step.dry_run {
-            return Answer::deleted(Version::ABSENT, count, next);
+            return Some(Answer::deleted(Version::ABSENT, count, next));
         }
         matches.sort_unstable();
         // Only colliding hashes take a step past its limit. Their removals share its last position.
@@ -39,15 +47,21 @@ impl Shard {
             });
             self.remove_entry(hash, entry);
         }
-        Answer::deleted(version, count, next)
+        Some(Answer::deleted(version, count, next))
     }
 
     /// The hashes and versions of a step's live entries, and the cursor of the next step.
     fn find_prefixed(&self, step: &DeletePrefix<'_>) -> (Vec<(u64, Version)>, Option<u64>) {
         let mut matches = Vec::new();
         let (mut at, mut examined, mut bytes, mut last) = (step.cursor, 0, 0, None);
+        let is_confined = step.is_confined && !active(Mutant::WalkUnconfined);
+        let databases = if is_confined {
+            1 << self.store.database
+        } else {
+            u16::MAX
+        };
         loop {
-            let (group, end) = self.store.group_from(at);
+            let (group, end) = self.store.group_from(databases, at);
             for (hash, entry) in group {
                 // A cursor cannot point between entries of equal hash.
                 if (examined >= usize::from(step.limit) || bytes >= STEP_BYTES) && last != Some(hash) {

@@ -48,7 +48,9 @@ impl Shard {
         shard.rules.each = head.rules;
         shard.set_ownership(head.ownership);
         shard.follow_rules();
-        shard.store.reserve(head.records);
+        if !head.has_databases {
+            shard.store.reserve(head.records);
+        }
         Restore {
             shard,
             levels: [[List::EMPTY; LEVELS]; _],
@@ -81,7 +83,7 @@ impl Restore {
             }
             if let Some(entry) = entries.get(at) {
                 *hash = self.shard.hash_in(entry.database, entry.key);
-                self.shard.store.prefetch_home(*hash);
+                self.shard.store.prefetch_home(entry.database, *hash);
             }
         }
         Ok(())
@@ -141,7 +143,7 @@ impl Restore {
         let shard = &mut self.shard;
         let lifetime = digest::lifetime(entry.expires_at_ms, entry.is_pinned);
         let digest = digest::hashed(hash, value.1.digest(), entry.version.get(), lifetime);
-        shard.digest = shard.digest.wrapping_add(digest);
+        shard.digests.add(entry.database, digest);
         shard.store.restore(hash, entry, value, &mut self.levels)
     }
 

@@ -13,6 +13,9 @@ use crate::version::Version;
 const MAX_RETAINED: usize = 256;
 const RETAINED_MS: u64 = 60_000;
 
+/// Flushed entries that one call of [`Shard::reclaim`] frees.
+const FLUSHED_PER_CALL: usize = 4 << 10;
+
 /// Nodes of deleted collections that one call of [`Shard::reclaim`] frees, and about how many nodes it compares.
 const FREED_PER_CALL: usize = 16 << 10;
 const COMPARED_PER_CALL: usize = 16 << 10;
@@ -79,9 +82,10 @@ impl Shard {
         self.drop_retained(|known| known.readers == 0);
     }
 
-    /// One bounded step of freeing what deleted collections and abandoned readers have left, and of measuring what readers hold.
+    /// One bounded step of freeing what flushes, deleted collections and abandoned readers have left, and of measuring what readers hold.
     pub fn reclaim(&mut self, now_ms: u64) {
         self.drop_retained(|known| known.used_ms + RETAINED_MS <= now_ms);
+        self.free_flushed(FLUSHED_PER_CALL);
         self.store.scrap().free(FREED_PER_CALL);
         // Those that were compared longest ago come first.
         self.readers.retained.sort_by_key(|known| known.compared);
@@ -107,7 +111,7 @@ impl Shard {
 
     /// Whether [`Shard::reclaim`] has anything left to free.
     pub fn has_leftovers(&self) -> bool {
-        !self.readers.retained.is_empty() || self.store.has_scrap()
+        !self.readers.retained.is_empty() || self.store.has_scrap() || self.store.has_flushed()
     }
 
     /// The memory that only retained versions hold, as [`Shard::reclaim`] has last measured it.

@@ -3,7 +3,7 @@
 //! A short string is copied, and a long one keeps its old pages. An edit of a collection is kept as the splice that reverses it, and a large collection that is replaced or
 //! loses many elements keeps its old root.
 
-use super::{Shard, view_digest};
+use super::Shard;
 use crate::arena::Ref;
 use crate::collection::pages::{Pages, Text};
 use crate::collection::{Collection, Scrap, Tree};
@@ -56,6 +56,8 @@ pub(super) enum Old {
         start: u64,
         added: u32,
     },
+    /// No key's record: the database had what the store keeps of its last flush.
+    Flushed,
 }
 
 #[derive(Debug, Clone)]
@@ -278,10 +280,11 @@ impl Shard {
                     let collection = Collection::of_stored(bytes, tree.as_deref().cloned());
                     shard.put_collection((hash, key, old), collection, stamp);
                 }
+                Old::Flushed => shard.unflush(earlier.database, bytes),
                 Old::Retimed => {
                     let Some(entry) = found else { return };
                     let entry = shard.store.set_lifetime(hash, entry, stamp.version, stamp.lifetime);
-                    shard.digest = shard.digest.wrapping_add(view_digest(hash, &shard.store.view(entry)));
+                    shard.recall(hash, entry);
                 }
                 &Old::Spliced { kind, start, added } => {
                     let own = found.map(|entry| shard.store.take_collection(entry));
@@ -323,7 +326,7 @@ impl Shard {
     ) -> Ref {
         let lasts = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
         let digest = digest::hashed(hash, value.1.digest(), version.get(), lasts);
-        self.digest = self.digest.wrapping_add(digest);
+        self.digests.add(self.store.database, digest);
         match old {
             Some((old, old_cost)) => self
                 .store

@@ -72,12 +72,9 @@ impl Shard {
         if self.occupied_databases() & databases == 0 {
             return None;
         }
-        let (group, last) = self.store.group_from(from);
+        let (group, last) = self.store.group_from(databases, from);
         for (_, entry) in group {
             let database = self.store.database_of(entry);
-            if databases >> database & 1 == 0 {
-                continue;
-            }
             let slot = slot_of(self.store.key(entry));
             let run = runs.get(runs.partition_point(|run| run.end <= slot));
             if let Some(run) = run.filter(|run| run.contains(slot)) {

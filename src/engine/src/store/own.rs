@@ -61,7 +61,8 @@ impl Store {
             return;
         }
         self.forget_offers();
-        let occupied = both(self.census.occupied(), self.census.occupied());
+        let occupied = self.census.occupied() | self.flushed.databases();
+        let occupied = both(occupied, occupied);
         if (wanted ^ self.own.wanted) & occupied != 0 {
             self.move_entries(usize::MAX);
             self.own.next_page = 0;
@@ -161,7 +162,7 @@ impl Store {
         }
     }
 
-    fn make_newest(&mut self, entry: Ref, list: usize) {
+    pub(super) fn make_newest(&mut self, entry: Ref, list: usize) {
         if self.kept[list] == entry {
             self.kept[list] = self.entries.header(entry).newer.get();
         }
@@ -208,6 +209,9 @@ impl Store {
     /// Passes over the oldest entries of a list that may not be evicted and have not left it yet. Returns whether a victim is next.
     fn skip_protected(&mut self, list: usize) -> bool {
         for _ in 0..MAX_PASSED_OVER {
+            if self.has_flushed() && !self.pass_over_flushed(list) {
+                return false;
+            }
             match self.kept[list] {
                 NIL => return false,
                 entry if self.may_evict(entry) => return true,

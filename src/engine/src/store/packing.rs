@@ -1,7 +1,6 @@
 //! Moves entries out of the arena's sparse pages, and their other memory out of the heap's.
 
 use super::Store;
-use crate::index::Entries as _;
 use crate::progress::Progress;
 use crate::repack::Repack;
 
@@ -24,7 +23,7 @@ impl Store {
     pub(crate) fn has_freed(&mut self) -> bool {
         let used_bytes = self.used_bytes();
         let has_shrunk = used_bytes < std::mem::replace(&mut self.seen_bytes, used_bytes);
-        let is_freeing = self.has_scrap() || self.snapshot.is_some();
+        let is_freeing = self.has_scrap() || self.has_flushed() || self.snapshot.is_some();
         std::mem::replace(&mut self.entries.has_freed, is_freeing) || has_shrunk
     }
 
@@ -53,10 +52,12 @@ impl Store {
         let Some(from) = self.entries.arena.next_to_move() else {
             return false;
         };
+        if self.free_if_flushed(from) {
+            return true;
+        }
         self.preserve(from);
-        let hash = self.entries.hash(from);
         let to = self.entries.duplicate(from);
-        self.index.replace(hash, from, to);
+        self.reindex(from, to);
         self.moved(from, to);
         self.entries.release_moved(from);
         true

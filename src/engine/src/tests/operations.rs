@@ -443,8 +443,8 @@ impl Pair {
             .clone()
             .map(|command| self.shard.command_hash(&command))
             .collect();
-        self.shard.prefetch_index(&hashes);
-        self.shard.prefetch_entries(&hashes);
+        self.shard.prefetch_index(0, &hashes);
+        self.shard.prefetch_entries(0, &hashes);
         self.shard.apply_batch_hashed(commands.clone(), &hashes, each);
         assert_eq!(outcomes.len(), keys.len());
         for (command, outcome) in commands.zip(outcomes) {

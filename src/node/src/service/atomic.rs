@@ -61,11 +61,13 @@ fn bounds(Lengths { limits, max_long_len }: Lengths, time: ShardTime) -> Bounds 
     }
 }
 
-pub(super) const fn delete_prefix<'a>(step: &prefix::DeletePrefix<'a>) -> DeletePrefix<'a> {
+/// `is_confined`: the cluster supports [flushes](generation_engine::format::Feature::Flushes).
+pub(super) const fn delete_prefix<'a>(step: &prefix::DeletePrefix<'a>, is_confined: bool) -> DeletePrefix<'a> {
     DeletePrefix {
         prefix: step.prefix,
         cursor: step.cursor,
         limit: step.limit as u16,
         dry_run: step.dry_run,
+        is_confined,
     }
 }

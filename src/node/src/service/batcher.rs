@@ -161,20 +161,16 @@ impl<'t> Batcher<'t> {
             Member::Standalone(standalone) => Some(standalone.shard()),
             Member::Group(_) | Member::Elsewhere => None,
         };
-        let batches = || {
-            self.open
-                .iter()
-                .filter_map(|batch| Some((standalone(batch)?, [&batch.write_hashes, &batch.hashes])))
-        };
-        for (shard, hashes) in batches() {
-            for hashes in hashes {
-                shard.prefetch_index(hashes);
-            }
+        let batches = || self.open.iter().filter_map(|batch| Some((standalone(batch)?, batch)));
+        // Plain writes are in database 0, and the lookups of a turn are mostly in one.
+        let database = |batch: &Batch<'_>| batch.readers.first().map_or(0, |reader| reader.database);
+        for (shard, batch) in batches() {
+            shard.prefetch_index(0, &batch.write_hashes);
+            shard.prefetch_index(database(batch), &batch.hashes);
         }
-        for (shard, hashes) in batches() {
-            for hashes in hashes {
-                shard.prefetch_entries(hashes);
-            }
+        for (shard, batch) in batches() {
+            shard.prefetch_entries(0, &batch.write_hashes);
+            shard.prefetch_entries(database(batch), &batch.hashes);
         }
     }
 

@@ -249,11 +249,8 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::Query(_) => self.read_keys(admitted, shard, What::Query),
             Operation::Load(load) => self.load(admitted, shard, &load),
             Operation::DeletePrefix(step) => {
-                self.write_atomic(
-                    admitted,
-                    shard,
-                    AtomicRequest::DeletePrefix(atomic::delete_prefix(&step)),
-                );
+                let step = atomic::delete_prefix(&step, self.supports(Feature::Flushes));
+                self.write_atomic(admitted, shard, AtomicRequest::DeletePrefix(step));
             }
             Operation::Keys(scan) => self.page(admitted, scan, PageKind::Keys),
             Operation::Entries(scan) => self.page(admitted, scan, PageKind::Entries),
@@ -575,8 +572,12 @@ impl<'t> Dispatcher<'_, 't> {
 
     /// Whether every node understands log entries with numbered databases and transactions.
     fn has_atomic_format(&self) -> bool {
+        self.supports(Feature::Transactions)
+    }
+
+    fn supports(&self, feature: Feature) -> bool {
         let context = self.shards.context();
-        context.is_none_or(|context| context.agreement.get().supports(Feature::Transactions))
+        context.is_none_or(|context| context.agreement.get().supports(feature))
     }
 
     fn open_session(&mut self, origin: Origin, request: ShardSession) {

@@ -147,6 +147,7 @@ impl Watcher {
         change.database == self.database
             && (change.kind != ChangeKind::Edit || self.has_edits)
             && match &self.wanted {
+                Wanted::Key(_) | Wanted::Prefix(_) if change.kind == ChangeKind::Flush => true,
                 Wanted::Key(key) => change.key() == &key[..],
                 Wanted::Prefix(prefix) => change.key().starts_with(prefix),
                 Wanted::Moved => false,
@@ -717,8 +718,9 @@ impl Delivery<'_> {
                 return false;
             }
             *self.scan_left = self.scan_left.saturating_sub(scan_cost);
-            if change.is_long && self.watcher.values && self.watcher.wants(change) {
-                // No notice holds its value, so the watcher has to read again.
+            let is_untold = change.kind == ChangeKind::Flush || (change.is_long && self.watcher.values);
+            if is_untold && self.watcher.wants(change) {
+                // No notice holds its keys or its value, so the watcher has to read again.
                 self.mark(NoticeKind::Compacted, change.version);
                 has_sent = true;
             } else if self.watcher.wants(change) {
@@ -750,6 +752,7 @@ impl Delivery<'_> {
                         ChangeKind::Delete | ChangeKind::Create | ChangeKind::Edit => NoticeKind::Delete,
                         ChangeKind::Evict => NoticeKind::Evict,
                         ChangeKind::Expire => NoticeKind::Expire,
+                        ChangeKind::Flush => NoticeKind::Compacted,
                     },
                     shard: self.shard,
                     epoch: reached.epoch,

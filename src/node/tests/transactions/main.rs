@@ -134,6 +134,7 @@ impl Replica {
                 cursor,
                 limit: 100,
                 dry_run,
+                is_confined: false,
             }));
             let deleted = Deleted::decode(answer.body()).unwrap();
             counts.push(deleted.count);
@@ -531,6 +532,7 @@ fn a_prefix_is_deleted_in_the_same_steps_whatever_the_layout_of_the_index() {
             cursor: 0,
             limit: 4096,
             dry_run: false,
+            is_confined: false,
         };
         replica.apply(&[replica.atomic(Request::DeletePrefix(everything)); 5]);
         replica.fill("page:", 1_000);

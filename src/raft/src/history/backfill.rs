@@ -22,13 +22,14 @@ use super::{History, Remembered, end_of};
 /// Bytes of a page after which no change is added.
 const PAGE_BYTES: usize = 1 << 20;
 
-const KINDS: [ChangeKind; 6] = [
+const KINDS: [ChangeKind; 7] = [
     ChangeKind::Put,
     ChangeKind::Delete,
     ChangeKind::Evict,
     ChangeKind::Expire,
     ChangeKind::Create,
     ChangeKind::Edit,
+    ChangeKind::Flush,
 ];
 
 const MISSING: u8 = 0;

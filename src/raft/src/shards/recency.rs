@@ -101,10 +101,7 @@ impl Shards {
 }
 
 fn note_uses(replica: &Replica, hashes: &[u64]) {
-    replica.machine().with(|machine| {
-        machine.shard().prefetch_index(hashes);
-        machine.shard_mut().note_uses(hashes);
-    });
+    replica.machine().with(|machine| machine.shard_mut().note_uses(hashes));
 }
 
 /// Whether it has applied all that it knows to be committed, including an entry of the current term.

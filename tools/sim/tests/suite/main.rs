@@ -10,6 +10,7 @@ mod databases;
 mod disk;
 mod faults;
 mod fitness;
+mod flushes;
 mod follower_reads;
 mod forwarding;
 mod gossip;

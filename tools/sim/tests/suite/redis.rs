@@ -13,7 +13,7 @@ use crate::common::{Cluster, replication};
 const INCREMENT: &str = "return redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1)";
 
 /// Three nodes of one core, whose processors take time. Each leads one shard.
-fn setup() -> NodeSetup {
+pub(crate) fn setup() -> NodeSetup {
     NodeSetup {
         cores: 1,
         shards: 3,
@@ -26,7 +26,7 @@ fn setup() -> NodeSetup {
 }
 
 /// A cluster that has settled.
-fn cluster(setup: &NodeSetup) -> Sim {
+pub(crate) fn cluster(setup: &NodeSetup) -> Sim {
     let weather = Weather {
         delay: Duration::from_micros(500),
         ..Weather::default()
@@ -36,18 +36,18 @@ fn cluster(setup: &NodeSetup) -> Sim {
     sim
 }
 
-fn connect(sim: &mut Sim, node: usize) -> RespConnection {
+pub(crate) fn connect(sim: &mut Sim, node: usize) -> RespConnection {
     let connection = RespConnection::open(sim, 0, node, 0);
     assert_eq!(sim.until(|sim| connection.reply(sim)), ok());
     connection
 }
 
-fn call(sim: &mut Sim, connection: RespConnection, words: &[&str]) -> Resp {
+pub(crate) fn call(sim: &mut Sim, connection: RespConnection, words: &[&str]) -> Resp {
     connection.send(sim, words);
     sim.until(|sim| connection.reply(sim))
 }
 
-fn ok() -> Resp {
+pub(crate) fn ok() -> Resp {
     Resp::SimpleString(b"OK".to_vec())
 }
 

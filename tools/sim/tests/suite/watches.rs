@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::common::*;
 use bytes::BytesMut;
 use generation_node::{Durability, Membership, NodeLimits, Replication, Timing};
+use generation_proto::prefix::DeletePrefix;
 use generation_proto::{Notice, NoticeKind, Operation, Place, PlaceList, RequestOptions, Status, Watch};
 use generation_sim::history::{Event, Told as What};
 use generation_sim::runner::{Omission, replay_line, run};
@@ -343,6 +344,52 @@ fn a_restarted_replica_fetches_what_a_watcher_has_missed() {
         let ancient = Place { after: 1, ..start };
         assert_eq!(resume(&mut cluster, 2, ancient), [NoticeKind::Compacted]);
     });
+}
+
+#[test]
+fn a_flush_is_told_key_by_key_or_as_a_whole_and_only_in_its_database() {
+    let (mut cluster, watching, _) = watched_cluster();
+    let keys: Vec<_> = (0..3_000).map(|number| format!("key-{number}")).collect();
+    let mut kinds = Vec::new();
+    for (database, count) in [(0, 2), (1, keys.len()), (0, keys.len())] {
+        let options = RequestOptions {
+            database,
+            ..RequestOptions::default()
+        };
+        let leader = cluster.leader();
+        let lane = cluster.lane(leader);
+        for keys in keys[..count].chunks(100) {
+            let put = |key: &String| {
+                send(
+                    &mut cluster.sim,
+                    lane,
+                    Operation::Put {
+                        key: key.as_bytes(),
+                        value: b"v",
+                    },
+                    options,
+                )
+            };
+            keys.iter().map(put).for_each(drop);
+            cluster.sim.run_for(Duration::from_millis(50));
+        }
+        watching.take(&mut cluster.sim);
+        let all = Operation::DeletePrefix(DeletePrefix {
+            shard: 0,
+            dry_run: false,
+            limit: 1,
+            cursor: 0,
+            prefix: b"",
+        });
+        assert_eq!(status(&call_with(&mut cluster.sim, lane, all, options)), Status::Ok);
+        cluster.sim.run_for(Duration::from_millis(50));
+        let told = watching.take(&mut cluster.sim).0.into_iter().map(|told| told.kind);
+        kinds.push(told.filter(|kind| *kind != NoticeKind::Mark).collect::<Vec<_>>());
+    }
+    assert_eq!(
+        kinds,
+        [vec![NoticeKind::Delete; 3], vec![], vec![NoticeKind::Compacted]]
+    );
 }
 
 #[test]

@@ -329,7 +329,7 @@ fn entries_without_the_mark_give_the_digests_of_earlier_releases() {
             entry.version.get(),
             entry.expires_at_ms,
         );
-        assert_eq!(shard.digest, expected, "{edit:?}");
+        assert_eq!(shard.digests.total(), expected, "{edit:?}");
     }
 }
 

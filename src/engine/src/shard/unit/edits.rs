@@ -366,7 +366,7 @@ impl Unit {
             }
             let view = shard.store.view(entry);
             let (stamp, cost) = (Stamp::of(&view), view.cost(key.key.len()));
-            shard.digest = shard.digest.wrapping_sub(view_digest(key.hash, &view));
+            shard.digests.subtract(key.database, view_digest(key.hash, &view));
             let collection = shard.store.take_collection(entry);
             let count = collection.elements().size().count;
             Edited {

@@ -278,9 +278,7 @@ impl Draft for ProcedureDraft<'_, '_> {
         let (cursor, limit) = page;
         let cursor = Cursor::from(u64::from(cursor) << Cursor::COARSE_BITS);
         let next = unit.scan(shard, (database, cursor), (limit, PAGE_WORK), visit);
-        // The shard's other databases are passed over too.
-        let ratio = shard.stats().records / shard.database_stats(database).records.max(1);
-        let work = limit.saturating_mul(ratio as usize).clamp(1_024, PAGE_WORK);
+        let work = limit.clamp(1_024, PAGE_WORK);
         Ok((next.map_or(0, |next| (next.get() >> Cursor::COARSE_BITS) as u32), work))
     }
 

@@ -1,0 +1,341 @@
+//! The index of one database: an extendible hash table (Fagin et al., TODS 1979) of 4 KiB segments.
+//!
+//! The directory maps the top bits of a hash to a segment. A full segment splits alone, into two that differ in the next bit, so
+//! no insertion ever touches more than one segment's entries, whatever the size of the table; two sparse ones join again. Since
+//! the directory goes by the top bits, segments are in hash order, which is what cursors walk.
+//!
+//! Invariants ([`Table::check`]): a segment of depth d is named by 2^(global depth - d) neighbouring directory pointers; every entry
+//! is in the segment its hash selects, or, if equal hashes have overfilled that, in the overflow.
+
+use std::collections::BTreeSet;
+use std::ops::{Range, RangeInclusive};
+
+use super::pool::{Info, Pool, VOID};
+use crate::arena::Ref;
+use crate::segment;
+
+/// Two neighbours with together at most this many entries are joined.
+const SPARSE: usize = segment::FULL / 3;
+
+/// The directory may have this many pointers per segment before splitting is given up as useless: the entries that will not part
+/// have equal hashes, as far as the directory can tell. A good hash function never comes near.
+const MAX_POINTERS_PER_SEGMENT: usize = 32;
+
+/// The greatest depth that is laid out at once: whoever says how many entries will come may be wrong.
+const MOST_RESERVED: u32 = 20;
+
+/// What the index asks about the entries it refers to.
+pub(crate) trait Entries {
+    /// The hash of the entry's key.
+    fn hash(&self, entry: Ref) -> u64;
+    /// Its key will be read soon.
+    fn prefetch(&self, entry: Ref);
+}
+
+#[derive(Debug)]
+pub(super) struct Table {
+    /// Segment numbers, by the top bits of a hash. There are two at least, because a shift by 64 would take two steps.
+    directory: Vec<u32>,
+    /// 64 less the global depth.
+    shift: u32,
+    segments: usize,
+    database: u8,
+    /// Entries that found no room in their segment, by hash.
+    overflow: BTreeSet<(u64, Ref)>,
+}
+
+const _: () = assert!(size_of::<Table>().is_power_of_two(), "one shift finds a table");
+
+impl Table {
+    pub(super) fn new(database: u8) -> Self {
+        Self {
+            directory: vec![VOID; 2],
+            shift: 63,
+            segments: 0,
+            database,
+            overflow: BTreeSet::new(),
+        }
+    }
+
+    /// See [`super::Index::reserve`]. Returns whether it has taken segments.
+    pub(super) fn reserve(&mut self, pool: &mut Pool, entries: u64) -> bool {
+        let mut depth = 0;
+        // Hashes spread entries evenly, but for some 25 more or less a segment.
+        while entries >> depth > segment::FULL as u64 * 9 / 10 && depth < MOST_RESERVED {
+            depth += 1;
+        }
+        if depth == 0 || pool.used() > 0 {
+            return false;
+        }
+        (self.segments, self.shift) = (1 << depth, 64 - depth);
+        self.directory = pool.reserve(self.segments).collect();
+        for (pointer, &number) in (0_u64..).zip(&self.directory) {
+            pool.infos[number as usize] = self.info(pointer << self.shift, depth as u8);
+        }
+        true
+    }
+
+    #[inline]
+    pub(super) fn locate(&self, hash: u64) -> u32 {
+        self.directory[(hash >> self.shift) as usize]
+    }
+
+    #[inline]
+    pub(super) fn find(&self, pool: &Pool, hash: u64, mut accept: impl FnMut(Ref) -> bool) -> Option<Ref> {
+        let found = pool.segment(self.locate(hash)).find(hash, &mut accept);
+        if found.is_some() || self.overflow.is_empty() {
+            return found;
+        }
+        self.overflow
+            .range((hash, 0)..=(hash, Ref::MAX))
+            .map(|&(_, entry)| entry)
+            .find(|&entry| accept(entry))
+    }
+
+    /// Adds an entry, if its segment has room.
+    #[inline]
+    pub(super) fn try_insert(&self, pool: &mut Pool, hash: u64, entry: Ref) -> bool {
+        let number = self.locate(hash);
+        let full = usize::from(pool.infos[number as usize].entries) >= segment::FULL;
+        let is_added = !full && pool.segment_mut(number).insert(hash, entry);
+        if is_added {
+            pool.infos[number as usize].entries += 1;
+        }
+        is_added
+    }
+
+    /// Adds an entry whose segment has no room.
+    #[cold]
+    pub(super) fn grow_for(&mut self, pool: &mut Pool, hash: u64, entry: Ref, entries: &impl Entries) {
+        while self.split(pool, hash, entries) {
+            if self.try_insert(pool, hash, entry) {
+                return;
+            }
+        }
+        self.overflow.insert((hash, entry));
+    }
+
+    /// Returns the entry, and whether its segment has become sparse enough for a [join](Table::join).
+    #[inline]
+    pub(super) fn remove(
+        &mut self,
+        pool: &mut Pool,
+        hash: u64,
+        mut accept: impl FnMut(Ref) -> bool,
+    ) -> Option<(Ref, bool)> {
+        let number = self.locate(hash);
+        let Some(removed) = pool.segment_mut(number).remove(hash, &mut accept) else {
+            let mut overflow = self.overflow.range((hash, 0)..=(hash, Ref::MAX));
+            let found = *overflow.find(|&&(_, entry)| accept(entry))?;
+            self.overflow.remove(&found);
+            return Some((found.1, false));
+        };
+        let info = &mut pool.infos[number as usize];
+        info.entries -= 1;
+        Some((removed, usize::from(info.entries) <= SPARSE / 2))
+    }
+
+    pub(super) fn replace(&mut self, pool: &mut Pool, hash: u64, old: Ref, new: Ref) {
+        if !self.overflow.is_empty() && self.overflow.remove(&(hash, old)) {
+            self.overflow.insert((hash, new));
+            return;
+        }
+        let replaced = pool.segment_mut(self.locate(hash)).replace(hash, old, new);
+        assert!(replaced, "invariant: an entry that moves is in the index");
+    }
+
+    /// The last hash that belongs to the same segment as this one.
+    pub(super) fn last_beside(&self, pool: &Pool, hash: u64) -> u64 {
+        hash | u64::MAX >> pool.infos[self.locate(hash) as usize].depth
+    }
+
+    /// The entries with some hashes of one segment, as (hash, entry).
+    pub(super) fn within(&self, pool: &Pool, hashes: RangeInclusive<u64>, entries: &impl Entries) -> Vec<(u64, Ref)> {
+        let mut group = hashed(pool, self.locate(*hashes.start()), entries);
+        group.retain(|(hash, _)| hashes.contains(hash));
+        group.extend(self.overflow.range((*hashes.start(), 0)..=(*hashes.end(), Ref::MAX)));
+        group
+    }
+
+    /// Frees the segment of `hash`, appends its entries and the overflow to `out`, and returns its last hash. Nothing may be looked up in
+    /// that segment's range afterwards.
+    pub(super) fn drain(&mut self, pool: &mut Pool, hash: u64, out: &mut Vec<Ref>) -> u64 {
+        let (number, last) = (self.locate(hash), self.last_beside(pool, hash));
+        out.extend(std::mem::take(&mut self.overflow).into_iter().map(|(_, entry)| entry));
+        if number != VOID {
+            out.extend(pool.segment(number).refs());
+            pool.free(number);
+        }
+        last
+    }
+
+    /// Moves a segment into a gap of the pool, if it is this table's and not that of one which the database had before.
+    pub(super) fn relocate(&mut self, pool: &mut Pool, number: u32) -> bool {
+        let Info { start, depth, .. } = pool.infos[number as usize];
+        let hash = u64::from(start) << 32;
+        let is_own = self.locate(hash) == number;
+        if is_own {
+            let pointers = self.pointers(hash, depth);
+            self.directory[pointers].fill(pool.relocate(number));
+        }
+        is_own
+    }
+
+    /// Without its segments.
+    pub(super) fn resident_bytes(&self) -> usize {
+        self.directory.capacity() * size_of::<u32>() + self.overflow.len() * size_of::<(u64, Ref)>() * 2
+    }
+
+    /// That of the empty segment of `hash` at `depth`.
+    const fn info(&self, hash: u64, depth: u8) -> Info {
+        Info {
+            start: ((hash & !(u64::MAX >> depth)) >> 32) as u32,
+            entries: 0,
+            depth,
+            database: self.database,
+        }
+    }
+
+    /// Splits the segment of `hash`, or takes the first one; `false` if that leads nowhere.
+    fn split(&mut self, pool: &mut Pool, hash: u64, entries: &impl Entries) -> bool {
+        let number = self.locate(hash);
+        let depth = pool.infos[number as usize].depth;
+        if pool.is_exhausted() || u32::from(depth) == 64 - self.shift && !self.double() {
+            return false;
+        }
+        self.segments += 1;
+        if number == VOID {
+            let first = pool.allocate(self.info(0, 0));
+            self.directory.fill(first);
+            return true;
+        }
+        let (hashed, bit) = (hashed(pool, number, entries), 1 << (63 - depth));
+        let upper = pool.allocate(self.info(hash | bit, depth + 1));
+        pool.infos[number as usize] = self.info(hash & !bit, depth + 1);
+        pool.segment_mut(number).clear();
+        let pointers = self.pointers(hash | bit, depth + 1);
+        self.directory[pointers].fill(upper);
+        self.refill(pool, hashed);
+        true
+    }
+
+    /// Joins the segment of `hash`, which is sparse, with its neighbour, if that is sparse too. Returns whether it has.
+    #[cold]
+    pub(super) fn join(&mut self, pool: &mut Pool, hash: u64, entries: &impl Entries) -> bool {
+        let number = self.locate(hash);
+        let own = pool.infos[number as usize];
+        if own.depth == 0 {
+            return false;
+        }
+        let buddy = self.locate(hash ^ 1 << (64 - own.depth));
+        let of_buddy = pool.infos[buddy as usize];
+        if of_buddy.depth != own.depth || usize::from(own.entries + of_buddy.entries) > SPARSE {
+            return false;
+        }
+        let mut all = hashed(pool, buddy, entries);
+        all.extend(hashed(pool, number, entries));
+        let (kept, pointers) = (number.min(buddy), self.pointers(hash, own.depth - 1));
+        self.directory[pointers].fill(kept);
+        pool.infos[kept as usize] = self.info(hash, own.depth - 1);
+        pool.segment_mut(kept).clear();
+        self.refill(pool, all);
+        pool.free(number.max(buddy));
+        self.segments -= 1;
+        self.halve();
+        true
+    }
+
+    /// Adds entries to segments that were cleared for them.
+    fn refill(&mut self, pool: &mut Pool, hashed: Vec<(u64, Ref)>) {
+        for (hash, entry) in hashed {
+            let number = self.locate(hash);
+            if pool.segment_mut(number).insert(hash, entry) {
+                pool.infos[number as usize].entries += 1;
+            } else {
+                self.overflow.insert((hash, entry));
+            }
+        }
+    }
+
+    /// The directory pointers that name the segment of `hash` at `depth`.
+    fn pointers(&self, hash: u64, depth: u8) -> Range<usize> {
+        let count = self.directory.len() >> depth;
+        let first = (hash >> self.shift) as usize & !(count - 1);
+        first..first + count
+    }
+
+    fn double(&mut self) -> bool {
+        if self.directory.len() * 2 > self.segments * MAX_POINTERS_PER_SEGMENT {
+            return false;
+        }
+        self.directory = self.directory.iter().flat_map(|&number| [number, number]).collect();
+        self.shift -= 1;
+        true
+    }
+
+    /// Halves the directory while it is much too large for its segments.
+    fn halve(&mut self) {
+        if self.directory.len() < (self.segments * 8).max(256) {
+            return;
+        }
+        // Every segment must be named by a pair: looked at seldom, because segments are joined some hundreds of removals apart.
+        if self.directory.chunks_exact(2).all(|pair| pair[0] == pair[1]) {
+            self.directory = self.directory.iter().copied().step_by(2).collect();
+            self.shift += 1;
+        }
+    }
+
+    /// Panics on a broken invariant from the hash `from` on. Adds its segments to `seen`, and returns the number of its entries.
+    pub(super) fn check(&self, pool: &Pool, from: u64, seen: &mut BTreeSet<u32>, entries: &impl Entries) -> u64 {
+        assert_eq!(self.directory.len(), 1 << (64 - self.shift));
+        let (mut count, mut next) = (0, Some(from).filter(|_| self.segments > 0));
+        while let Some(hash) = next {
+            let number = self.locate(hash);
+            assert!(seen.insert(number), "a segment is named in two places");
+            let info = pool.infos[number as usize];
+            assert_eq!(
+                (u64::from(info.start) << 32, info.database),
+                (hash, self.database),
+                "a segment is misdescribed"
+            );
+            let named = &self.directory[self.pointers(hash, info.depth)];
+            assert!(named.iter().all(|&named| named == number), "a segment lacks a pointer");
+            let segment = pool.segment(number);
+            segment.check(|entry| entries.hash(entry));
+            let mut found = 0;
+            for entry in segment.refs() {
+                assert_eq!(
+                    self.locate(entries.hash(entry)),
+                    number,
+                    "an entry is in the wrong segment"
+                );
+                found += 1;
+            }
+            assert_eq!(found, info.entries, "a segment's entries are miscounted");
+            count += u64::from(found);
+            next = self.last_beside(pool, hash).checked_add(1);
+        }
+        for &(hash, entry) in &self.overflow {
+            assert_eq!(entries.hash(entry), hash, "an entry overflowed under another hash");
+        }
+        count + self.overflow.len() as u64
+    }
+}
+
+/// Every entry of a segment with its hash.
+fn hashed(pool: &Pool, number: u32, entries: &impl Entries) -> Vec<(u64, Ref)> {
+    const AHEAD: usize = 16;
+    let mut hashed: Vec<(u64, Ref)> = Vec::with_capacity(usize::from(pool.infos[number as usize].entries));
+    hashed.extend(pool.segment(number).refs().map(|entry| (0, entry)));
+    hashed
+        .iter()
+        .take(AHEAD)
+        .for_each(|&(_, entry)| entries.prefetch(entry));
+    for at in 0..hashed.len() {
+        if let Some(&(_, ahead)) = hashed.get(at + AHEAD) {
+            entries.prefetch(ahead);
+        }
+        hashed[at].0 = entries.hash(hashed[at].1);
+    }
+    hashed
+}

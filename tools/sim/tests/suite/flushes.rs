@@ -1,0 +1,79 @@
+//! `FLUSHDB` and `FLUSHALL` through whole nodes.
+
+use std::time::Duration;
+
+use generation_node::format;
+use generation_sim::{NodeSetup, OldRelease, Resp, RespConnection, Sim};
+
+use crate::common::*;
+use crate::redis::{call, cluster, connect, ok, setup};
+
+/// More than one step of a deletion by prefix takes.
+const KEYS: u16 = 3_000;
+
+fn one_shard() -> NodeSetup {
+    NodeSetup { shards: 1, ..setup() }
+}
+
+/// A connection to a database with so many keys.
+fn filled(sim: &mut Sim, node: usize, database: &str, keys: u16) -> RespConnection {
+    let connection = connect(sim, node);
+    assert_eq!(call(sim, connection, &["SELECT", database]), ok());
+    let keys: Vec<_> = (0..keys).map(|number| format!("{{old}}{number}")).collect();
+    for keys in keys.chunks(250) {
+        let pairs = keys.iter().flat_map(|key| [key, "value"]);
+        let words: Vec<_> = ["MSET"].into_iter().chain(pairs).collect();
+        assert_eq!(call(sim, connection, &words), ok());
+    }
+    connection
+}
+
+fn last_index(sim: &Sim) -> u64 {
+    let replicas = sim.replicas(0).into_iter().flat_map(|core| core.replicas());
+    let of_shard = replicas.filter(|(shard, _)| *shard == 0);
+    of_shard.map(|(_, replica)| replica.last_index()).sum()
+}
+
+#[test]
+fn a_flush_is_one_log_entry_and_keeps_what_is_written_after_it() {
+    guards_against(Mutant::FlushInSteps, || {
+        let sim = &mut cluster(&one_shard());
+        let [flusher, other] = [(0, "1"), (1, "2")].map(|(node, database)| filled(sim, node, database, KEYS));
+        let (writer, before) = (filled(sim, 2, "1", 0), last_index(sim));
+        flusher.send(sim, &["FLUSHDB"]);
+        while call(sim, writer, &["DBSIZE"]) == Resp::Integer(KEYS.into()) {}
+        sim.run_for(Duration::from_millis(5));
+        assert_eq!(last_index(sim), before + 1);
+        assert_eq!(call(sim, writer, &["MSET", "a", "1", "b", "2"]), ok());
+        assert_eq!(sim.until(|sim| flusher.reply(sim)), ok());
+        assert_eq!(call(sim, writer, &["DBSIZE"]), Resp::Integer(2));
+        assert_eq!(call(sim, other, &["DBSIZE"]), Resp::Integer(KEYS.into()));
+
+        let before = last_index(sim);
+        assert_eq!(call(sim, flusher, &["FLUSHALL"]), ok());
+        sim.run_for(Duration::from_millis(5));
+        assert_eq!(last_index(sim), before + 1);
+        for connection in [writer, other] {
+            assert_eq!(call(sim, connection, &["DBSIZE"]), Resp::Integer(0));
+        }
+    });
+}
+
+#[test]
+fn a_cluster_below_format_8_flushes_in_steps() {
+    let sim = &mut cluster(&NodeSetup {
+        old_release: Some(OldRelease {
+            format: format::QUEUES,
+            until: Duration::from_secs(1_000),
+        }),
+        ..one_shard()
+    });
+    let connections = ["0", "3", "5"].map(|database| filled(sim, 0, database, 500));
+    let before = last_index(sim);
+    assert_eq!(call(sim, connections[1], &["FLUSHDB"]), ok());
+    assert!(last_index(sim) > before + 3);
+    let sizes = |sim: &mut Sim| connections.map(|connection| call(sim, connection, &["DBSIZE"]));
+    assert_eq!(sizes(sim), [500, 0, 500].map(Resp::Integer));
+    assert_eq!(call(sim, connections[1], &["FLUSHALL"]), ok());
+    assert_eq!(sizes(sim), [0; 3].map(Resp::Integer));
+}
