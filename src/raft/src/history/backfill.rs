@@ -270,7 +270,7 @@ mod tests {
         fetches
     }
 
-    type Listed<'a> = (ChangeKind, u64, u64, bool, u8, &'a [u8], &'a [u8]);
+    type Listed<'a> = (ChangeKind, u64, u64, bool, u8, &'a [u8], generation_engine::Text<'a>);
 
     fn listed(history: &History, after: u64) -> Option<Vec<Listed<'_>>> {
         let changes = history.after(after)?;
