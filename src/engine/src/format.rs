@@ -106,6 +106,8 @@ pub enum Feature {
     Denials,
     /// A flush as one log operation, and deletions by prefix that examine only their database.
     Flushes,
+    /// Procedures that ask for the keys which their scripts read.
+    ReadReports,
     /// Values that are longer than a log entry, and edits of a part of a string.
     LongValues,
 }
@@ -146,7 +148,7 @@ impl Feature {
             | Self::DatabaseSplits
             | Self::VolatileRetention
             | Self::Denials => QUEUES,
-            Self::Flushes | Self::LongValues => PAGES,
+            Self::Flushes | Self::ReadReports | Self::LongValues => PAGES,
         }
     }
 }

@@ -168,6 +168,20 @@ mutants! {
     FlushedOffered = "flushed-offered",
     /// A deletion by prefix examines the entries of all databases.
     WalkUnconfined = "walk-unconfined",
+    /// A replica that has stopped applying keeps its watchers.
+    StalledWatchKept = "stalled-watch-kept",
+    /// A change counts as later than the reads that have seen it.
+    ChangePostdated = "change-postdated",
+    /// A script counts as reading only the keys that it declares.
+    ScriptReadsUnreported = "script-reads-unreported",
+    /// An expiry is not announced if a write meets it.
+    OverwrittenExpiryUntold = "overwritten-expiry-untold",
+    /// A new key is reported as one that was there.
+    CreationUntold = "creation-untold",
+    /// The changes of a long unit do not name the entry that has ended it.
+    UnitEndUnnamed = "unit-end-unnamed",
+    /// A pattern without a literal start may not watch the keys of any database.
+    OpenPatternUnnotified = "open-pattern-unnotified",
     /// Watchers are not told that a snapshot took the place of changes.
     SnapshotUntold = "snapshot-untold",
     /// A watch that is gone on with begins with what was told last.

@@ -48,7 +48,7 @@ use crate::version::Version;
 
 pub(crate) use ahead::Before;
 pub use ahead::Obstacle;
-pub use changes::{Change, ChangeKind, Tell};
+pub use changes::{Change, ChangeKind, Prior, Tell};
 pub use long::{LongImage, LongImageError, LongLoader};
 pub use need::Need;
 pub use opened::{Held, Opened};

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Change, ChangeKind, Pages, Text, Version};
+use generation_engine::{Change, ChangeKind, Pages, Prior, Text, Version};
 use generation_env::types::queue::TakeFront as _;
 
 use self::backfill::Backfill;
@@ -122,6 +122,10 @@ pub struct Remembered {
     pub continues: bool,
     /// Its value was too long to be kept.
     pub is_long: bool,
+    /// What the key had. A change that was fetched from another replica does not say.
+    pub prior: Prior,
+    /// The log entry with which it took effect: that of its version, or the end of its long unit. A fetched change has the former.
+    pub index: u64,
     key_len: u32,
     /// The key and, unless it has pages, the value.
     bytes: Box<[u8]>,
@@ -141,7 +145,7 @@ impl Remembered {
         self.pages.as_deref().map_or(flat, Text::Paged)
     }
 
-    fn of(change: &Change<'_>, longest: usize) -> Self {
+    fn of(index: u64, change: &Change<'_>, longest: usize) -> Self {
         let is_long = change.value.len() > longest;
         let (flat, pages) = match change.value {
             _ if is_long => (&[][..], None),
@@ -155,6 +159,8 @@ impl Remembered {
             expires_at_ms: change.expires_at_ms,
             continues: change.continues,
             is_long,
+            prior: change.prior,
+            index,
             key_len: change.key.len() as u32,
             bytes: [change.key, flat].concat().into(),
             pages,
@@ -236,7 +242,7 @@ impl History {
 
     /// Records a change that the entry at `index` has made.
     pub fn hold(&mut self, index: u64, change: &Change<'_>) {
-        let change = Remembered::of(change, self.histories.longest.get());
+        let change = Remembered::of(index, change, self.histories.longest.get());
         self.count(change.cost(), 0);
         self.held.push_back((index, change));
         while self.histories.used.get() > self.histories.limit.get() && self.forget_one() {}
@@ -365,6 +371,7 @@ mod tests {
                 version: Version::new(index, 0),
                 expires_at_ms: 0,
                 continues: false,
+                prior: Prior::Present,
             },
         );
         history.show(index);
@@ -410,6 +417,7 @@ mod tests {
             version: Version::new(index, 0),
             expires_at_ms: 0,
             continues: false,
+            prior: Prior::Present,
         };
         // A long unit spans the entries 8 to 10, and entry 11 is taken back.
         for history in [&mut history, &mut late] {

@@ -33,6 +33,7 @@ mod rest;
 mod snapshot_receiver;
 mod snapshots;
 mod sole_voter;
+mod stall;
 mod status;
 mod transfer;
 
@@ -91,6 +92,7 @@ struct Inner {
     contact: LeaderContact,
     /// Appends that openraft has not answered yet.
     pending_appends: Cell<u32>,
+    stall: stall::Stall,
     lease: Lease,
     read_batch: ReadBatch<Confirmed>,
     snapshot_receiver: SnapshotReceiver<Box<Incoming>>,

@@ -213,6 +213,12 @@ impl Gateway {
         self.shared.context.has_partial_reads = has_partial_reads;
     }
 
+    /// Says whether all leaders report the keys that a script reads, as from format 8 on.
+    #[inline]
+    pub const fn allow_read_reports(&mut self, has_read_reports: bool) {
+        self.shared.tracking.has_read_reports = has_read_reports;
+    }
+
     /// Says whether the cluster uses format 7.
     #[inline]
     pub const fn set_upgraded(&mut self, is_upgraded: bool) {
@@ -329,7 +335,10 @@ impl Gateway {
             self.advance_deliveries();
         }
         while let Some(id) = blocked::take_due(&mut self.shared.timers, self.shared.now) {
-            self.touch(id);
+            // The timer of an invalidation may outlive its connection.
+            if self.connections.contains(id) {
+                self.touch(id);
+            }
         }
         for _ in 0..self.runnable.len() {
             let Some(id) = self.has_room().then(|| self.runnable.pop_front()).flatten() else {

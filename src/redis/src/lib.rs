@@ -48,7 +48,7 @@ pub use gateway::{
 };
 pub use gateway::{Wait, WaitedKey, Wake};
 pub use generation_proto::submission::{Chunks, Plain, Submission};
-pub use notifications::KeyspaceEvents;
+pub use notifications::{ChangeNote, KeyspaceEvents};
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 /// The released name of [`procedure`].
 pub use procedure as job;

@@ -4,7 +4,8 @@
 //! Nodes of format 7 and later exchange them. Numbers are little-endian, and a *string* is a u32 length and as many bytes.
 //! ```text
 //! event  a record as that of a [message](crate::message), of kind 2: its channel is the class's flag and the name, its payload the key.
-//!        The class `-` marks a change without an event, and `!` that events are missing.
+//!        The class `-` marks a change without an event, and `!` that events are missing. From format 8 on, `r` marks a key that a
+//!        script has read, and with the empty key that it has read more. Those go into no label.
 //! label  u16 shard, u64 lowest and u64 highest version of the changes of one request, its events as a string
 //! ```
 
@@ -24,10 +25,14 @@ const ALL_CLASSES: u16 = (1 << 10) - 1;
 const GENERIC: u16 = bits(b"g");
 const STRINGS: u16 = bits(b"$");
 const COLLECTIONS: u16 = bits(b"lshzt");
+const NEW: u16 = bits(b"n");
 
 /// The classes of a change that has no event, and of the record that stands for events that were left out.
 pub(crate) const SILENT: u8 = b'-';
 pub(crate) const MISSING: u8 = b'!';
+
+/// The class of a record that names a key which a script has read.
+pub(crate) const READ: u8 = b'r';
 
 const fn bits(flags: &[u8]) -> u16 {
     let (mut bits, mut place) = (0, 0);
@@ -48,7 +53,7 @@ impl KeyspaceEvents {
     pub(crate) const ALL: Self = Self(u16::MAX);
 
     pub(crate) const fn is_on(self) -> bool {
-        self.0 & const { bits(b"KE") } != 0 && self.0 & ALL_CLASSES != 0
+        self.0 & const { bits(b"KE") } != 0 && self.0 & (ALL_CLASSES | NEW) != 0
     }
 
     pub(crate) const fn has(self, flag: u8) -> bool {
@@ -61,13 +66,23 @@ impl KeyspaceEvents {
 
     /// The classes that labels must have, so that every change that waits for a label gets one.
     const fn labelled(self) -> Self {
-        let collections = if self.has_collections() { COLLECTIONS } else { 0 };
-        let is_any = self.is_on() && self.0 & (GENERIC | STRINGS | COLLECTIONS) != 0;
+        let awaited = self.awaited();
+        let collections = if awaited.has_collections() { COLLECTIONS } else { 0 };
+        let is_any = self.is_on() && awaited.0 & (GENERIC | STRINGS | COLLECTIONS) != 0;
         Self(if is_any {
-            GENERIC | self.0 & STRINGS | collections
+            GENERIC | awaited.0 & STRINGS | collections
         } else {
             0
         })
+    }
+
+    /// The classes whose changes wait for a label. Only the events of all classes show that a script has made a key anew.
+    pub(crate) const fn awaited(self) -> Self {
+        if self.0 & NEW == 0 {
+            self
+        } else {
+            Self(self.0 | GENERIC | STRINGS | COLLECTIONS)
+        }
     }
 
     /// The channels and the payloads that announce an event.
@@ -106,6 +121,42 @@ impl Switches {
 
     pub(crate) const fn set(&mut self, flags: KeyspaceEvents) {
         (self.current, self.labelled) = (flags, flags.labelled());
+    }
+}
+
+/// What a node's watch tells its own gateway of a change beyond a notice. It stands in the place of the notice's value.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ChangeNote {
+    /// The log entry with which the change took effect. For a long unit that is its last, and later than its version says.
+    pub index: u64,
+    /// The key had no entry, or one that had expired.
+    pub was_absent: bool,
+    /// It had one that had expired.
+    pub had_expired: bool,
+}
+
+impl ChangeNote {
+    /// The length of its encoding.
+    pub const LEN: usize = 8;
+
+    /// Its encoding: the index in the place that it has in a version, above the flags.
+    pub const fn to_bytes(self) -> [u8; Self::LEN] {
+        (self.index << 16 | self.was_absent as u64 | (self.had_expired as u64) << 1).to_le_bytes()
+    }
+
+    /// That of a notice. A mark has none, and gets the default.
+    pub(crate) fn of(notice: &Notice<'_>) -> Self {
+        let word = notice.value.try_into().map_or(0, u64::from_le_bytes);
+        Self {
+            index: word >> 16,
+            was_absent: word & 1 != 0,
+            had_expired: word & 2 != 0,
+        }
+    }
+
+    /// The lowest version of a state that shows the change, which has this version.
+    pub(crate) fn visible_from(self, version: u64) -> u64 {
+        version.max(self.index << 16)
     }
 }
 
@@ -234,9 +285,17 @@ impl fmt::Display for KeyspaceEvents {
     }
 }
 
+/// What the channels of all notifications begin with.
+const STEM: &[u8] = b"__key";
+
+/// Whether channels that begin with `start` are meant for notifications, as opposed to a pattern that merely matches them too.
+pub(crate) fn is_for_notifications(start: &[u8]) -> bool {
+    start.starts_with(STEM)
+}
+
 /// The databases whose notifications can go to channels that begin with `start`, each with what the keys that they tell of begin with.
 pub(crate) fn sources(start: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    let databases = (0..DATABASES).take_while(|_| start.starts_with(b"__key"));
+    let databases = (0..DATABASES).take_while(|_| is_for_notifications(start) || STEM.starts_with(start));
     databases.filter_map(move |database| {
         let heads = heads(database);
         let overlaps = |head: &String| head.as_bytes().starts_with(start) || start.starts_with(head.as_bytes());

@@ -130,6 +130,7 @@ impl Machine {
                             version,
                             expires_at_ms: 0,
                             continues: false,
+                            prior: crate::Prior::Present,
                         });
                     }
                 });

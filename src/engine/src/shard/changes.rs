@@ -29,6 +29,28 @@ pub enum ChangeKind {
     Flush,
 }
 
+/// What a key had before a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Prior {
+    /// An entry.
+    Present,
+    /// None.
+    Absent,
+    /// One that had expired. Its removal has no version of its own, so it is no change of its own.
+    Expired,
+}
+
+impl Prior {
+    /// That of a key with this entry, if it has one: whether that had expired.
+    pub(super) fn of(has_expired: Option<bool>) -> Self {
+        match has_expired {
+            Some(true) if !active(Mutant::OverwrittenExpiryUntold) => Self::Expired,
+            Some(true) | None if !active(Mutant::CreationUntold) => Self::Absent,
+            _ => Self::Present,
+        }
+    }
+}
+
 /// A change of an entry: a function of the log, the same on every replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change<'a> {
@@ -46,6 +68,8 @@ pub struct Change<'a> {
     pub expires_at_ms: u64,
     /// The next change belongs to the same transaction.
     pub continues: bool,
+    /// What the key had. Of an entry that expired while a long unit ran, replicas may say different things.
+    pub prior: Prior,
 }
 
 /// Who is told of changes, if anybody is.
@@ -78,6 +102,8 @@ pub(super) struct Written<'a> {
     pub(super) key: &'a [u8],
     pub(super) version: Version,
     pub(super) was: Was,
+    /// It had an entry that had expired.
+    pub(super) had_expired: bool,
 }
 
 impl Shard {
@@ -89,10 +115,12 @@ impl Shard {
                  key,
                  version,
                  was,
+                 had_expired,
              }| {
                 let entry = self.store.find_in(database, self.hash_in(database, key), key);
                 let view = entry.map(|entry| self.store.view(entry));
                 let (kind, value) = match (view, was) {
+                    (None, Was::Absent) if had_expired => (ChangeKind::Expire, Text::EMPTY),
                     (None, Was::Absent) => return None,
                     (None, _) => (ChangeKind::Delete, Text::EMPTY),
                     (Some(view), _) if !view.is_collection => (ChangeKind::Put, view.value),
@@ -107,6 +135,7 @@ impl Shard {
                     version,
                     expires_at_ms: view.map_or(0, |view| view.expires_at_ms),
                     continues: false,
+                    prior: Prior::of((had_expired || was != Was::Absent).then_some(had_expired)),
                 })
             },
         );
@@ -132,6 +161,7 @@ impl Shard {
             version,
             expires_at_ms: 0,
             continues: false,
+            prior: Prior::Present,
         };
         let (kind, key) = match *command {
             Command::Put { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => (ChangeKind::Put, key),
@@ -159,7 +189,7 @@ impl Shard {
             }
         };
         let here = Version::new(self.index, self.position as u16);
-        let was_there = self.store.find(hash, key).is_some();
+        let had_expired = self.store.find(hash, key).map(|entry| self.has_expired(entry));
         let outcome = self.apply(command);
         match outcome {
             Outcome::Applied { version } | Outcome::Counter { version, .. } => {
@@ -178,13 +208,16 @@ impl Shard {
                         version,
                         expires_at_ms: view.expires_at_ms,
                         continues: false,
+                        prior: Prior::of(had_expired),
                     });
                 } else {
                     tell(gone(kind, key, version));
                 }
             }
             // What was refused has removed the entry that it met when the time of that was over.
-            _ if was_there && self.store.find(hash, key).is_none() => tell(gone(ChangeKind::Expire, key, here)),
+            _ if had_expired.is_some() && self.store.find(hash, key).is_none() => {
+                tell(gone(ChangeKind::Expire, key, here));
+            }
             _ => {}
         }
         outcome

@@ -96,6 +96,7 @@ impl Shard {
                     key,
                     version,
                     was,
+                    had_expired: found.is_some() && was == Was::Absent,
                 });
             }
             match (effect.entry, found) {

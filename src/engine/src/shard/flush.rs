@@ -7,7 +7,7 @@
 mod tests;
 
 use super::undo::{Old, Stamp};
-use super::{Change, ChangeKind, Shard};
+use super::{Change, ChangeKind, Prior, Shard};
 use crate::arena::Ref;
 use crate::atomic::{Answer, MAX_TOLD_BY_FLUSH as MAX_TOLD};
 use crate::mutants::{Mutant, active};
@@ -38,6 +38,7 @@ impl Shard {
             version: first,
             expires_at_ms: 0,
             continues: false,
+            prior: Prior::Present,
         };
         let mut count = 0;
         if keys <= MAX_TOLD.into() {

@@ -41,6 +41,8 @@ pub(super) struct Saved {
     undo: Undo,
     /// The version that the part gave each.
     versions: Vec<Version>,
+    /// The places of those whose entries had expired, in ascending order. Only watchers need them, so no snapshot has them.
+    expired: Vec<usize>,
     /// The bytes of a long element that the part has brought.
     pub(super) staged: Vec<u8>,
 }
@@ -60,6 +62,9 @@ impl Saved {
             Some(entry) if shard.store.version(entry) >= first => return,
             Some(entry) => self.undo.push_entry(&shard.store, entry),
             None => _ = self.undo.push(name, Old::Absent, Stamp::default()),
+        }
+        if found.is_some() && Was::of(shard, found) == Was::Absent {
+            self.expired.push(self.versions.len());
         }
         self.versions.push(version);
     }
@@ -308,6 +313,7 @@ impl Shard {
                             Old::Whole(..) => Was::Collection,
                             _ => Was::Absent,
                         },
+                        had_expired: part.expired.binary_search(&place).is_ok(),
                     });
                 }
             }

@@ -3,7 +3,7 @@
 //! A step ends after a number of entries or of bytes, in hash order. Neither depends on how a replica has laid out its index, so all
 //! delete the same keys.
 
-use super::{Change, ChangeKind, Shard};
+use super::{Change, ChangeKind, Prior, Shard};
 use crate::atomic::{Answer, DeletePrefix};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
@@ -44,6 +44,7 @@ impl Shard {
                 version,
                 expires_at_ms: 0,
                 continues: false,
+                prior: Prior::Present,
             });
             self.remove_entry(hash, entry);
         }

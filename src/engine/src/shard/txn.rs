@@ -15,7 +15,7 @@ use generation_proto::txn::Abort;
 use self::draft::{Draft, Row, Value};
 use super::rules::{Delta, numbers};
 use super::undo::Stamp;
-use super::{Change, ChangeKind, Shard, Tell};
+use super::{Change, ChangeKind, Prior, Shard, Tell};
 use crate::atomic::effects::Origin;
 use crate::atomic::{Answer, Bounds, Effects, StepOutcome, Txn};
 use crate::collection::Collection;
@@ -171,6 +171,7 @@ impl Shard {
                 version: row.changed,
                 expires_at_ms: row.entry.as_ref().map_or(0, |entry| entry.expires_at_ms),
                 continues: place + 1 < count,
+                prior: Prior::of(row.stored.map(|_| !row.was_live)),
             });
         }
         self.store.database = outer;

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format::{self, Feature};
+use generation_engine::mutants::{Mutant, active};
 use generation_env::tcp::{Event, SocketId, Tcp};
 use generation_env::types::config::{CoreConfig, Durability};
 use generation_env::types::identity::Credentials;
@@ -194,6 +195,7 @@ impl RedisFrontend {
         let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
         let format = service.groups().map(|groups| groups.agreement.get().format);
         let supports = |feature| format.is_none_or(|format| format::supports(format, feature));
+        gateway.allow_read_reports(supports(Feature::ReadReports) && !active(Mutant::ScriptReadsUnreported));
         gateway.allow_long_values(service.max_long_len());
         gateway.set_upgraded(supports(Feature::QueueCommands));
         gateway.allow_partial_reads(supports(Feature::LongValues));
@@ -623,6 +625,9 @@ impl Host for NodeHost<'_> {
     }
 
     fn watch(&mut self, connection: ConnectionId, databases: u16, start: &[u8]) -> u16 {
+        if active(Mutant::OpenPatternUnnotified) && start.is_empty() && databases.is_power_of_two() {
+            return 0;
+        }
         self.service
             .begin_watching(self.peers.client(connection), databases, start)
     }

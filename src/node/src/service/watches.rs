@@ -16,7 +16,7 @@
 //! - A shard that has not been watched at any replica for [`NodeLimits::watch_linger`] keeps no history.
 //! - Replicas announce to each other that they are watched, so that a watcher can resume at another one. One that resumes before the
 //!   start of this history waits while the other replicas are asked for the rest.
-//! - A replica that cannot know of new changes has no watchers: they are told that it is gone.
+//! - A replica that cannot know of new changes, or has stopped applying them, has no watchers: they are told that it is gone.
 //!
 //! Not here: what history is retained ([`generation_raft::history`]), and where requests come from.
 
@@ -27,7 +27,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::{ChangeKind, Text};
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{ChangeKind, Prior, Text, Version};
 use generation_env::CoreId;
 use generation_env::types::config::NodeLimits;
 use generation_env::types::memory::Charge;
@@ -38,12 +39,12 @@ use generation_proto::limits::{FRAME_OVERHEAD, MIN_FRAME_LIMIT};
 use generation_proto::watch::{Notice, NoticeKind, Watch};
 use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions, shares};
 use generation_raft::history::{Histories, History, Remembered, end_of};
+use generation_redis::ChangeNote;
 
 use self::pacer::Pacer;
 use super::accounts::Account;
 use super::channels::Channels;
 use super::replies::{LONG, Replies};
-use crate::shard::group::Group;
 use crate::shard::local::{LocalShards, Reached};
 
 /// How often a replica announces that it is watched.
@@ -86,7 +87,7 @@ struct Watcher {
     database: u8,
     wanted: Wanted,
     values: bool,
-    /// It is told of the edits of collections too, as of their creation.
+    /// It is a Redis listener's. It is told of the edits of collections too, as of their creation, and gets a [`ChangeNote`] as each value.
     has_edits: bool,
     account: Rc<Account>,
     /// Its weight against the limit of watched shards, in its account.
@@ -163,7 +164,12 @@ impl Watcher {
     }
 
     fn notice_len(&self, change: &Remembered) -> usize {
-        Notice::OVERHEAD + change.key().len() + self.value(change).len()
+        let value_len = if self.has_edits {
+            ChangeNote::LEN
+        } else {
+            self.value(change).len()
+        };
+        Notice::OVERHEAD + change.key().len() + value_len
     }
 
     /// Bytes of the notices for the changes up to the end of the current transaction.
@@ -200,7 +206,7 @@ struct Watched {
     followers: BTreeMap<u64, Follower>,
     /// Until when changes are recorded.
     until: Option<Instant>,
-    /// The replica was cut off or unsound when it was last checked.
+    /// The replica was cut off, unsound or stalled when it was last checked.
     is_uninformed: bool,
 }
 
@@ -310,7 +316,7 @@ impl Watches {
         let mut behind = Vec::new();
         for place in watch.places.iter().filter(|place| is_own(place.shard)) {
             self.remember(place.shard, now, shards);
-            self.shards[usize::from(place.shard)].is_uninformed = is_uninformed(shards, place.shard);
+            self.shards[usize::from(place.shard)].is_uninformed = is_uninformed(shards, place.shard, now);
             let follower = Follower {
                 sent: (place.after != 0).then_some(place.after),
                 epoch: place.epoch,
@@ -589,7 +595,7 @@ impl Watches {
                     history.iter_mut().for_each(History::forget_unavailable);
                 });
                 let watched = &mut self.shards[usize::from(shard)];
-                watched.is_uninformed = is_uninformed(shards, shard);
+                watched.is_uninformed = is_uninformed(shards, shard, now);
                 let is_gone = !is_here || watched.is_uninformed;
                 for (number, follower) in &mut watched.followers {
                     if is_gone || follower.sent.is_none_or(|sent| sent > follower.marked) {
@@ -631,8 +637,24 @@ impl Watches {
     }
 }
 
-fn is_uninformed(shards: &LocalShards, shard: u16) -> bool {
-    shards.member(shard).group().is_some_and(Group::is_uninformed)
+fn is_uninformed(shards: &LocalShards, shard: u16, now: Instant) -> bool {
+    shards
+        .member(shard)
+        .group()
+        .is_some_and(|group| group.is_uninformed(now))
+}
+
+fn note_of(change: &Remembered) -> ChangeNote {
+    let index = if active(Mutant::UnitEndUnnamed) {
+        Version::from(change.version).index()
+    } else {
+        change.index
+    };
+    ChangeNote {
+        index: index + u64::from(active(Mutant::ChangePostdated)),
+        was_absent: change.prior != Prior::Present,
+        had_expired: change.prior == Prior::Expired,
+    }
 }
 
 /// A watcher's weight, in shards.
@@ -745,6 +767,10 @@ impl Delivery<'_> {
                     return false;
                 }
                 *self.notices += 1;
+                let note = self.watcher.has_edits.then(|| note_of(change).to_bytes());
+                let value = note
+                    .as_ref()
+                    .map_or_else(|| self.watcher.value(change), |note| Text::Flat(note));
                 Notice {
                     kind: match change.kind {
                         ChangeKind::Put => NoticeKind::Put,
@@ -763,7 +789,7 @@ impl Delivery<'_> {
                         _ => 0,
                     },
                     key: change.key(),
-                    value: &self.watcher.value(change).to_cow(),
+                    value: &value.to_cow(),
                 }
                 .encode(self.body);
                 (has_sent, is_within) = (true, true);
@@ -803,7 +829,7 @@ impl Delivery<'_> {
 
 #[cfg(test)]
 mod tests {
-    use generation_engine::{Change, Version};
+    use generation_engine::Change;
     use generation_env::types::time::ShardTime;
 
     use super::*;
@@ -823,6 +849,7 @@ mod tests {
                     version: Version::new(index, 0),
                     expires_at_ms: 0,
                     continues: false,
+                    prior: Prior::Present,
                 },
             );
             history.show(index);
@@ -897,6 +924,7 @@ mod tests {
                         version: Version::new(index, position),
                         expires_at_ms: 0,
                         continues: position < 2,
+                        prior: Prior::Present,
                     },
                 );
             }

@@ -15,7 +15,7 @@
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_engine::{ChangeKind, DATABASES};
+use generation_engine::{ChangeKind, DATABASES, Prior, Version};
 
 use super::{History, Remembered, end_of};
 
@@ -111,6 +111,8 @@ impl Page {
                 expires_at_ms,
                 continues: flags & 1 != 0,
                 is_long: flags & 2 != 0,
+                prior: Prior::Present,
+                index: Version::from(newest).index(),
                 database,
                 key_len,
                 bytes: own.into(),
@@ -227,7 +229,7 @@ pub fn answer(history: Option<&History>, epoch: u32, applied: u64, request: &[u8
 
 #[cfg(test)]
 mod tests {
-    use generation_engine::{Change, Version};
+    use generation_engine::Change;
 
     use super::*;
     use crate::history::Histories;
@@ -246,6 +248,7 @@ mod tests {
                     value: vec![index as u8; 200_000].as_slice().into(),
                     version: Version::new(index, 0),
                     expires_at_ms: index,
+                    prior: Prior::Present,
                     continues: index.is_multiple_of(2),
                     database: (index % 16) as u8,
                 },

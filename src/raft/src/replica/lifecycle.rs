@@ -206,6 +206,7 @@ impl Replica {
             has_journal_failed: Cell::new(false),
             is_deferred: Cell::new(defers),
             contact: LeaderContact::new(CoreInstant::now()),
+            stall: super::stall::Stall::default(),
             pending_appends: Cell::new(0),
             lease: Lease::default(),
             read_batch: ReadBatch::default(),

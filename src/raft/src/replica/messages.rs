@@ -114,6 +114,10 @@ impl Replica {
             return None;
         }
         self.0.contact.appended_by(request.vote);
+        let sent = request.entries.last().map(|entry| entry.log_id.index);
+        self.0
+            .stall
+            .heard(request.leader_commit.map(|committed| committed.index), sent);
         let pending = &self.0.pending_appends;
         if pending.get() >= MAX_PENDING_APPENDS {
             return None;

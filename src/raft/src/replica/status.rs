@@ -155,6 +155,15 @@ impl Replica {
             .unwrap_or(0)
     }
 
+    /// Whether it has applied nothing for a second although it is behind. Only the calls of that second tell, so ask regularly.
+    pub fn has_stalled(&self, now: Instant) -> bool {
+        let applied = self.0.machine.applied().map_or(0, |applied| applied.index);
+        let is_appending = self.0.pending_appends.get() > 0;
+        self.0
+            .stall
+            .has_lasted(now, applied, self.committed_index(), is_appending)
+    }
+
     /// When a recent entry became durable here. `None` stands for the last entry.
     pub fn durable_at(&self, index: Option<u64>) -> Option<Instant> {
         self.0.log.durable_at(index)

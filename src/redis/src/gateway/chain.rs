@@ -7,6 +7,7 @@ use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Program};
 use generation_proto::{Frame, Operation, Reply, RequestOptions};
 
+use super::calls::ConnectionId;
 use super::frames::plain_step;
 use super::pipeline::{Class, NO_SLOT, Pipeline, State};
 use super::shared::{Leaders, Shared};
@@ -23,7 +24,11 @@ pub(super) const MAX_RECOUNTS: u8 = 5;
 
 /// Makes a procedure of an entry and those that wait behind it. Returns it with the number of its entries, unless the entry is better sent
 /// as it is.
-pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) -> Option<(Frame, usize)> {
+pub(super) fn build(
+    pipeline: &mut Pipeline,
+    (id, first): (ConnectionId, u64),
+    shared: &mut Shared,
+) -> Option<(Frame, usize)> {
     let head = pipeline.get(first)?;
     let (slot, is_procedure) = (head.slot, matches!(head.state, State::HeldProcedure(_)));
     let most = match shared.leaders {
@@ -58,6 +63,7 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
     }
     let asks = Asks {
         wants_events: shared.is_labelling(),
+        wants_reads: shared.tracking.wants_reads(id, first),
         needs_counts: needs_counts && shared.is_upgraded,
         counts: if let State::HeldProcedure(unit) = &head.state {
             &unit.counts

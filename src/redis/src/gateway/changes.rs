@@ -7,19 +7,22 @@ use generation_proto::keyspace::databases_in;
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::txn::TxnReply;
 use generation_proto::watch::Notice;
-use generation_proto::{Operation, Reply, Status};
+use generation_proto::{Opcode, Operation, Reply, Status};
 
 use super::Gateway;
-use super::calls::Call;
+use super::calls::{Call, Owner};
 use super::coverage::Coverage;
 use super::frames::plain_step;
-use super::shared::{Feed, Host};
-use super::tracking::Mode;
-use crate::notifications::{KeyspaceEvents, Label};
+use super::shared::{Feed, Host, Leaders};
+use super::tracking::{Cause, Mode, Seen};
+use crate::notifications::{ChangeNote, KeyspaceEvents, Label};
 use crate::procedure::events;
 
 /// How often a connection is told to drop everything while the changes of its prefixes are not followed.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long an invalidation by prefix waits for those of its command's other shards.
+const JOIN_WAIT: Duration = Duration::from_millis(10);
 
 /// The databases whose changes are not all followed, a bit for each.
 #[derive(Debug, Default)]
@@ -35,16 +38,21 @@ impl Gateway {
         let shared = &mut self.shared;
         if shared.notified_databases() >> database & 1 == 1 {
             let awaits = if shared.is_upgraded {
-                shared.events.current
+                shared.events.current.awaited()
             } else {
                 KeyspaceEvents::default()
             };
             self.sequencer.add_notice(database, notice, awaits, shared.now);
         }
-        if notice.kind.is_change() && !shared.tracking.is_empty() {
-            shared
-                .tracking
-                .changed(database, notice.key, (notice.shard, notice.version));
+        if !notice.kind.is_change() {
+            shared.tracking.follow((database, notice.shard), true);
+        } else if !shared.tracking.is_empty() {
+            let cause = Cause {
+                stamp: (notice.shard, notice.version),
+                visible_from: ChangeNote::of(notice).visible_from(notice.version),
+            };
+            let joins_until = (shared.shards_of(database).len() > 1).then(|| shared.now + JOIN_WAIT);
+            shared.tracking.changed((database, notice.key), cause, joins_until);
             self.wake_trackers();
         }
     }
@@ -57,6 +65,8 @@ impl Gateway {
                 reach.notifications >> database & 1 == 1 && (is_own || !reach.is_per_master)
             });
         }
+        self.sequencer.unfollow((database, shard));
+        self.shared.tracking.follow((database, shard), false);
         self.shared.tracking.flush_where(1 << database, |_, _| true);
         self.wake_trackers();
     }
@@ -88,8 +98,7 @@ impl Gateway {
             is_starting |= feeds.contains(&Feed::Starting);
             if notified >> database & 1 == 1 && feeds.contains(&Feed::Unavailable) {
                 self.close_subscribers(|reach| {
-                    reach.notifications >> database & 1 == 1
-                        && feeds[usize::from(reach.is_per_master)] == Feed::Unavailable
+                    reach.required >> database & 1 == 1 && feeds[usize::from(reach.is_per_master)] == Feed::Unavailable
                 });
             }
         }
@@ -129,9 +138,38 @@ impl Gateway {
         }
     }
 
-    /// Notes what an executed request has written.
+    /// Notes which changes the reply to a tracking connection has seen, and which keys its scripts have read.
+    fn observe_reads(&mut self, call: &Call, reply: &Reply<'_>) {
+        let (tracking, meta) = (&mut self.shared.tracking, &reply.meta);
+        let entries = match call.owner {
+            Owner::Entry(seq) | Owner::Part(seq) => seq..=seq,
+            Owner::Chain(first, _) => first..=u64::MAX,
+            Owner::Round(_) | Owner::Task(_) | Owner::Nobody => return,
+        };
+        // The reads of a legacy round have no reply of their own, so those of other commands say nothing about them.
+        let index = if self.shared.leaders == Leaders::RunJobs {
+            meta.index
+        } else {
+            0
+        };
+        let seen = Seen::of(index, call.request.is_write());
+        tracking.replied(call.connection, &entries, meta.shard, seen);
+        if reply.opcode == Opcode::Job.code()
+            && tracking.wants_reads(call.connection, *entries.start())
+            && let Ok(ProcedureReply {
+                results: Some(results), ..
+            }) = ProcedureReply::decode(reply.body)
+        {
+            for (database, key) in events::reads_of(results) {
+                tracking.track_reported((call.connection, &entries), (database, meta.shard), key);
+            }
+        }
+    }
+
+    /// Notes what an executed request has read and written.
     #[cold]
     pub(super) fn observe(&mut self, call: &Call, reply: &Reply<'_>) {
+        self.observe_reads(call, reply);
         let (shared, meta) = (&mut self.shared, &reply.meta);
         if !call.request.is_write() || meta.status() != Some(Status::Ok) {
             return;

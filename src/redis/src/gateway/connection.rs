@@ -584,7 +584,7 @@ impl Connection {
                 entry.class == Class::Write && (next != 0 || matches!(entry.state, State::HeldProcedure(_)));
             let (id, times) = (self.client.id, (shared.now, deadline));
             self.pending += 1;
-            if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, seq, shared) {
+            if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, (self.client.id, seq), shared) {
                 let target = if slot == NO_SLOT {
                     Target::Node
                 } else {

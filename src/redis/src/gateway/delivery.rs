@@ -108,6 +108,7 @@ impl Gateway {
         {
             let source = Source::Change {
                 is_own: self.shared.discovery.announces(due.shard),
+                key: due.event().key,
             };
             self.deliveries.work += 1;
             for (channel, payload) in self.shared.events.current.messages(due.event()) {

@@ -1,19 +1,22 @@
 //! Sends a connection the invalidations that [tracking](super::tracking) owes it, or takes them to the client that it redirects them to.
 //!
 //! ```text
-//! request  u64 id of the target, the identity that it must have as a string, then u8 1 if keys may share a message, and each key.
-//!          The empty key stands for everything.
+//! request  u64 id of the target, the identity that it must have as a string, then each message as a string of its keys, which are
+//!          strings. One without keys stands for everything.
 //! answer   one byte from the core that has the target
 //! ```
 
-use bytes::{Buf as _, BufMut as _};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Buf as _;
 
 use super::Gateway;
 use super::backlog::Chunk;
 use super::calls::ConnectionId;
 use super::outbox::{Scope, Waiting, redirect_request};
 use super::registry::Topic;
-use super::tracking::{CHANNEL, Mode};
+use super::tracking::{CHANNEL, Mode, Options};
 use crate::procedure::program::{put_string, take_string};
 use crate::value::{Protocol, Value};
 
@@ -21,26 +24,32 @@ impl Gateway {
     /// Passes on the invalidations of a connection that are due.
     pub(super) fn send_invalidations(&mut self, id: ConnectionId) {
         let (connection, tracking) = (&mut self.connections[id], &mut self.shared.tracking);
+        if let Some(tracker) = tracking.get_mut(id) {
+            tracker.joins_until.take_if(|until| *until <= self.shared.now);
+            self.shared.timers.extend(tracker.joins_until.map(|until| (until, id)));
+        }
         let is_free = tracking.get(id).is_some_and(|tracker| !tracker.is_redirecting);
         let unanswered = connection.unanswered().filter(|_| is_free);
         let due = unanswered.map_or_else(Vec::new, |unanswered| tracking.take_due(id, unanswered));
         let Some(tracker) = tracking.get_mut(id) else { return };
         connection.client.modes.set_tracked_bytes(tracker.size());
-        let keys = due.iter().map(|key| key.as_deref().unwrap_or_default());
+        let messages = messages(&due, tracker.options());
         match tracker.options().redirect {
             _ if due.is_empty() => {}
             Some(target) => {
                 let mut request = redirect_request(target, tracker.identity());
-                request.put_u8(u8::from(tracker.options().mode == Mode::Broadcast));
-                keys.for_each(|key| put_string(&mut request, key));
+                for keys in messages {
+                    let mut message = Vec::new();
+                    for key in keys {
+                        put_string(&mut message, key);
+                    }
+                    put_string(&mut request, &message);
+                }
                 tracker.is_redirecting = true;
                 connection.pending += 1;
                 self.shared.outbox.ask(Scope::Node, request, Waiting::Redirect(id));
             }
-            None => {
-                let is_joined = tracker.options().mode == Mode::Broadcast;
-                self.invalidate(id, &keys.collect::<Vec<_>>(), is_joined);
-            }
+            None => self.invalidate(id, messages),
         }
         self.wake_trackers();
     }
@@ -61,9 +70,9 @@ impl Gateway {
             return None;
         }
         answer.push(1);
-        let is_joined = request.try_get_u8().ok()? == 1;
-        let keys: Vec<_> = std::iter::from_fn(|| take_string(&mut request)).collect();
-        self.invalidate(id, &keys, is_joined);
+        let keys_of = |mut message| std::iter::from_fn(|| take_string(&mut message)).collect();
+        let messages = std::iter::from_fn(|| take_string(&mut request)).map(keys_of);
+        self.invalidate(id, messages.collect());
         self.touch(id);
         Some(())
     }
@@ -89,18 +98,18 @@ impl Gateway {
         }
     }
 
-    /// Adds invalidations to a connection's output, in one message if `is_joined`. RESP2 has them only as messages of a subscription.
-    fn invalidate(&mut self, id: ConnectionId, keys: &[&[u8]], is_joined: bool) {
+    /// Adds invalidations to a connection's output, each with its keys. RESP2 has them only as messages of a subscription.
+    fn invalidate(&mut self, id: ConnectionId, messages: Vec<Vec<&[u8]>>) {
         let head = match self.connections[id].protocol() {
             Protocol::Resp3 => vec![Value::bulk("invalidate")],
             Protocol::Resp2 if self.shared.registry.count(id, Topic::Channel) == 0 => return,
             Protocol::Resp2 => vec![Value::bulk("message"), Value::bulk(CHANNEL)],
         };
-        let groups = keys.chunk_by(|key, next| is_joined && !key.is_empty() && !next.is_empty());
-        let messages = groups.map(|keys| {
-            let keys = match keys {
-                [[]] => Value::Nil,
-                _ => Value::Array(keys.iter().copied().map(Value::bulk).collect()),
+        let messages = messages.into_iter().map(|keys| {
+            let keys = if keys.is_empty() {
+                Value::Nil
+            } else {
+                Value::Array(keys.into_iter().map(Value::bulk).collect())
             };
             Value::Push(head.iter().cloned().chain([keys]).collect())
         });
@@ -119,4 +128,21 @@ impl Gateway {
         }
         self.bound_backlogs();
     }
+}
+
+/// The keys of the messages for some invalidations; none for everything. As in Redis, those of one prefix share a message.
+fn messages<'a>(due: &'a [Option<Rc<[u8]>>], options: &Options) -> Vec<Vec<&'a [u8]>> {
+    if options.mode != Mode::Broadcast {
+        return due.iter().map(|key| Vec::from_iter(key.as_deref())).collect();
+    }
+    let mut by_prefix = BTreeMap::<_, BTreeSet<&[u8]>>::new();
+    for key in due.iter().flatten() {
+        let prefix = options.prefixes.iter().find(|prefix| key.starts_with(prefix));
+        by_prefix.entry(prefix).or_default().insert(key);
+    }
+    let everything = due.contains(&None).then(Vec::new);
+    everything
+        .into_iter()
+        .chain(by_prefix.into_values().map(Vec::from_iter))
+        .collect()
 }

@@ -42,8 +42,10 @@ pub(super) struct Reach {
     pub(super) messages: u16,
     /// The same, if their channels have one of the subscriber's prefixes.
     pub(super) partial: u16,
-    /// Keyspace notifications.
+    /// Keyspace notifications. Where `partial` has the bit, only those whose keys have such a prefix.
     pub(super) notifications: u16,
+    /// Those among them that it has asked for by their channels. It is refused or closed if this node cannot give all.
+    pub(super) required: u16,
     /// It gets those only of the shards whose master this node is.
     pub(super) is_per_master: bool,
 }
@@ -53,6 +55,7 @@ impl Reach {
         Self {
             messages: self.messages | other.messages,
             notifications: self.notifications | other.notifications,
+            required: self.required | other.required,
             partial: self.partial | other.partial,
             is_per_master: self.is_per_master || other.is_per_master,
         }
@@ -66,12 +69,13 @@ impl Reach {
 
 /// Where a message comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum Source<'a> {
     Channel,
     ShardChannel,
     /// A keyspace event. `is_own`: this node announces its shard to Redis Cluster clients.
     Change {
         is_own: bool,
+        key: &'a [u8],
     },
     /// A Sentinel's event, which needs no permission.
     Sentinel,
@@ -82,7 +86,7 @@ pub(super) enum Source {
 pub(super) struct Offer<'a> {
     pub(super) database: u8,
     pub(super) channel: &'a [u8],
-    pub(super) source: Source,
+    pub(super) source: Source<'a>,
 }
 
 /// A pattern, with the literal ends by which most channels are ruled out at once.
@@ -340,15 +344,19 @@ impl Registry {
         offer: Offer<'a>,
     ) -> impl Iterator<Item = ConnectionId> {
         let bit = 1 << offer.database;
-        let has_prefix = move |id| {
+        let has_prefix = move |id, name: &[u8]| {
             let mut prefixes = self.subscribers[id].prefixes.iter();
-            prefixes.any(|(databases, prefix)| databases & bit != 0 && offer.channel.starts_with(prefix))
+            prefixes.any(|(databases, prefix)| databases & bit != 0 && name.starts_with(prefix))
         };
         let members = audience.members.iter().filter(move |(id, reach)| match offer.source {
             Source::Channel | Source::ShardChannel => {
-                reach.messages & bit != 0 || (reach.partial & bit != 0 && has_prefix(*id))
+                reach.messages & bit != 0 || (reach.partial & bit != 0 && has_prefix(*id, offer.channel))
             }
-            Source::Change { is_own } => reach.notifications & bit != 0 && (is_own || !reach.is_per_master),
+            Source::Change { is_own, key } => {
+                reach.notifications & bit != 0
+                    && (is_own || !reach.is_per_master)
+                    && (reach.partial & bit == 0 || has_prefix(*id, key))
+            }
             Source::Sentinel => true,
         });
         members.map(|(id, _)| *id)

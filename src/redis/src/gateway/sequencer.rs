@@ -3,18 +3,28 @@
 //! A replica's watch reports every change in that order, but not the command that made it. The gateway that ran the command broadcasts a
 //! [`Label`] with its events. A change waits for its label, and one that gets none in time, because it came through another protocol, is
 //! announced by its kind.
+//!
+//! The watch also says what a key had before a change. From that come the events that precede a command's own: `expired` for an entry that
+//! the write has met, and `new`. So a label is announced only when all its changes are known.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_proto::watch::{Notice, NoticeKind};
 
-use crate::notifications::{Event, KeyspaceEvents, Label};
+use crate::notifications::{ChangeNote, Event, KeyspaceEvents, Label, MISSING};
 
 /// How long a change waits for its label, and a label for its changes.
 const CHANGE_WAIT: Duration = Duration::from_millis(500);
 const LABEL_WAIT: Duration = Duration::from_secs(2);
+
+/// How long a label waits for changes that are sure to come. A long unit holds them up for as long as it runs.
+const FOLLOWED_LABEL_WAIT: Duration = Duration::from_mins(2);
+
+/// The events after which a key is absent.
+const REMOVALS: [&[u8]; 3] = [b"del", b"rename_from", b"move_from"];
 
 /// The memory of what waits, beyond which nothing does, and that of the events that are due, in bytes.
 const MAX_WAITING_BYTES: usize = 8 << 20;
@@ -61,22 +71,48 @@ impl Announcement {
 #[derive(Debug)]
 struct Change {
     version: u64,
-    key: Box<[u8]>,
+    key: Rc<[u8]>,
+    /// Without the flags once their events are due.
+    note: ChangeNote,
     /// Its event if it gets no label.
     fallback: Option<Announcement>,
-    /// Until when it waits for a label. `None`: it needs none.
-    deadline: Option<Instant>,
+    /// Only a command can have made it, as opposed to an expiry, an eviction or a mark.
+    is_write: bool,
+    is_removal: bool,
+    waits_for_label: bool,
+    deadline: Instant,
+}
+
+impl Change {
+    /// The versions among which the highest of its own label is.
+    fn label_range(&self) -> RangeInclusive<u64> {
+        let from = self.note.visible_from(self.version);
+        from..=from | u64::from(u16::MAX)
+    }
+
+    fn belongs_to(&self, last: u64, named: &Named) -> bool {
+        let range = self.label_range();
+        self.is_write && range.contains(&last) && named.first <= *range.start() && named.keys.contains(&self.key)
+    }
+
+    /// Takes the flags of its note: whether its key had expired, and whether it was absent.
+    fn take_prior(&mut self) -> (bool, bool) {
+        (
+            std::mem::take(&mut self.note.had_expired),
+            std::mem::take(&mut self.note.was_absent),
+        )
+    }
 }
 
 #[derive(Debug)]
 struct Named {
-    /// The lowest version that it can be about. Its highest is its key in [`Lane::labels`].
+    /// The lowest version that it can be about, unless it is a long unit's. Its highest is its key in [`Lane::labels`].
     first: u64,
     keys: BTreeSet<Rc<[u8]>>,
     /// Empty once they are due.
     events: Vec<Announcement>,
     bytes: usize,
-    deadline: Instant,
+    arrived_at: Instant,
 }
 
 /// One database in one shard.
@@ -86,6 +122,68 @@ struct Lane {
     labels: BTreeMap<u64, Named>,
     /// Everything up to this version has been announced.
     position: u64,
+    /// The last write that was announced without a label, or that came before it was followed.
+    unlabelled: u64,
+    /// Its changes arrive.
+    is_followed: bool,
+    /// `new` is among the wanted events.
+    has_new: bool,
+}
+
+impl Lane {
+    /// The highest version of the label that the first change belongs to, if that has come.
+    fn label_of_first(&self) -> Option<u64> {
+        let change = self.changes.front()?;
+        // The versions of one request are consecutive, so only the next label can be its own. A long unit may end behind others.
+        let is_long = *change.label_range().start() > change.version;
+        let mut labels = self
+            .labels
+            .range(change.label_range())
+            .take(if is_long { usize::MAX } else { 1 });
+        labels
+            .find(|(last, named)| change.belongs_to(**last, named))
+            .map(|(last, _)| *last)
+    }
+
+    /// Makes the events of a label due, unless they are, behind those that follow from what their keys had.
+    fn announce_label(&mut self, last: u64, due: &mut VecDeque<Announcement>) {
+        let Some(named) = self.labels.get_mut(&last).filter(|named| !named.events.is_empty()) else {
+            return;
+        };
+        let mut priors = BTreeMap::new();
+        let changes = self.changes.iter_mut().take_while(|change| change.version <= last);
+        for change in changes.filter(|change| change.belongs_to(last, named)) {
+            let prior = change.take_prior();
+            priors.entry(Rc::clone(&change.key)).or_insert(prior);
+        }
+        // A key without a change was made and removed again, unless its change was announced before the label came.
+        let is_timely = self.is_followed && self.unlabelled < named.first.max(1);
+        for event in std::mem::take(&mut named.events) {
+            let is_removal = REMOVALS.contains(&&event.name[..]);
+            let prior = priors.insert(Rc::clone(&event.key), (false, is_removal));
+            let (had_expired, was_absent) = prior.unwrap_or((false, is_timely));
+            let is_new = was_absent && self.has_new && !is_removal && event.class != MISSING;
+            due.extend(preludes((event.database, event.shard), &event.key, had_expired, is_new));
+            due.push_back(event);
+        }
+    }
+}
+
+/// The events of a key that precede those of a write.
+fn preludes(place: (u8, u16), key: &[u8], had_expired: bool, is_new: bool) -> impl Iterator<Item = Announcement> {
+    let events = [(had_expired, b'x', "expired"), (is_new, b'n', "new")];
+    events
+        .into_iter()
+        .filter(|(is_due, ..)| *is_due)
+        .map(move |(_, class, name)| {
+            let event = Event {
+                database: place.0,
+                class,
+                name: name.as_bytes(),
+                key,
+            };
+            Announcement::new(place, event)
+        })
 }
 
 /// See the module.
@@ -109,11 +207,27 @@ impl Sequencer {
             _ => false,
         };
         self.waiting_bytes += ITEM_BYTES + 2 * notice.key.len();
-        self.lanes.entry(place).or_default().changes.push_back(Change {
+        let (lane, is_write) = (
+            self.lanes.entry(place).or_default(),
+            matches!(notice.kind, NoticeKind::Put | NoticeKind::Delete),
+        );
+        if !lane.is_followed {
+            lane.unlabelled = notice.version.saturating_sub(is_write.into());
+        }
+        (lane.is_followed, lane.has_new) = (true, awaits.has(b'n'));
+        lane.changes.push_back(Change {
             version: notice.version,
             key: notice.key.into(),
+            note: if is_write {
+                ChangeNote::of(notice)
+            } else {
+                ChangeNote::default()
+            },
             fallback: fallback.map(|event| Announcement::new(place, event)),
-            deadline: waits.then(|| now + CHANGE_WAIT),
+            is_write,
+            is_removal: notice.kind == NoticeKind::Delete && !is_edit,
+            waits_for_label: waits,
+            deadline: now + CHANGE_WAIT,
         });
         self.advance(place, now);
     }
@@ -132,11 +246,18 @@ impl Sequencer {
                 keys: events.iter().map(|event| Rc::clone(&event.key)).collect(),
                 events,
                 bytes,
-                deadline: now + LABEL_WAIT,
+                arrived_at: now,
             };
             let replaced = self.lanes.entry(place).or_default().labels.insert(label.last, named);
             self.waiting_bytes = self.waiting_bytes + bytes - replaced.map_or(0, |named| named.bytes);
             self.advance(place, now);
+        }
+    }
+
+    /// Notes that changes of a database in a shard may not come.
+    pub(super) fn unfollow(&mut self, place: (u8, u16)) {
+        if let Some(lane) = self.lanes.get_mut(&place) {
+            lane.is_followed = false;
         }
     }
 
@@ -174,36 +295,49 @@ impl Sequencer {
                 .changes
                 .front()
                 .map_or(lane.position, |next| next.version.saturating_sub(1));
-            while let Some(entry) = lane.labels.first_entry()
-                && (*entry.key() <= passed
-                    || (lane.changes.is_empty() && is_over(entry.get().deadline, self.waiting_bytes)))
+            let label_wait = if lane.is_followed {
+                FOLLOWED_LABEL_WAIT
+            } else {
+                LABEL_WAIT
+            };
+            while let Some((&last, named)) = lane.labels.first_key_value()
+                && (last <= passed
+                    || (lane.changes.is_empty() && is_over(named.arrived_at + label_wait, self.waiting_bytes)))
             {
-                let named = entry.remove();
                 self.waiting_bytes -= named.bytes;
-                self.due.extend(named.events);
+                lane.announce_label(last, &mut self.due);
+                lane.labels.remove(&last);
             }
-            let Some(change) = lane.changes.front_mut() else { break };
-            // The versions of one request are consecutive, so only the next label can be its own.
-            let named = lane.labels.values_mut().next();
-            let is_removal = change
-                .fallback
-                .as_ref()
-                .is_some_and(|event| matches!(event.class, b'x' | b'e'));
-            match named
-                .filter(|named| !is_removal && named.first <= change.version && named.keys.contains(&change.key[..]))
-            {
-                Some(named) => self.due.extend(std::mem::take(&mut named.events)),
-                None if change
-                    .deadline
-                    .is_some_and(|deadline| !is_over(deadline, self.waiting_bytes)) =>
-                {
-                    break;
-                }
-                None => self.due.extend(change.fallback.take()),
+            let Some(first) = lane.changes.front() else { break };
+            let (label, may_wait) = (lane.label_of_first(), !is_over(first.deadline, self.waiting_bytes));
+            let is_whole = |last| lane.changes.back().is_some_and(|newest| newest.version >= last);
+            if may_wait && label.map_or(first.waits_for_label, |last| !is_whole(last)) {
+                break;
+            }
+            if let Some(last) = label {
+                lane.announce_label(last, &mut self.due);
+            }
+            let Some(mut change) = lane.changes.pop_front() else {
+                break;
+            };
+            if label.is_none() {
+                let (had_expired, was_absent) = change.take_prior();
+                self.due.extend(preludes(
+                    place,
+                    &change.key,
+                    had_expired,
+                    was_absent && lane.has_new && !change.is_removal,
+                ));
+                self.due
+                    .extend(change.fallback.take().filter(|_| !(change.is_removal && had_expired)));
+                lane.unlabelled = if change.is_write {
+                    change.version
+                } else {
+                    lane.unlabelled
+                };
             }
             lane.position = change.version;
             self.waiting_bytes -= ITEM_BYTES + 2 * change.key.len();
-            lane.changes.pop_front();
         }
         self.due_bytes += self.due.range(start..).map(Announcement::size).sum::<usize>();
     }

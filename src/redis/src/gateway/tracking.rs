@@ -4,14 +4,23 @@
 //! - A key is tracked before its read is sent, and only while its shard's changes are [followed](super::Host::feed). Otherwise it is
 //!   invalidated right after its reply.
 //! - An invalidation follows the replies to all commands that had started when it became due. So no reply with the old value overtakes it.
+//! - A change invalidates a key only if a read of it has not seen that change, and ends its tracking only if none has.
+//! - The keys that a script reports are tracked with its reply. One that may have changed since the script started is invalidated at once.
 //! - Whatever is forgotten, by a limit or a gap in the changes, is invalidated as a whole.
 
+mod reads;
+mod recent;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
+use std::time::Instant;
 
 use generation_proto::keyspace::DATABASES;
 
+pub(super) use self::reads::Seen;
+use self::reads::{Read, Reads};
+use self::recent::Recent;
 use super::calls::ConnectionId;
 
 /// The channel on which a RESP2 connection gets the invalidations that are redirected to it.
@@ -32,6 +41,14 @@ type Key = Rc<[u8]>;
 
 /// A shard, and the version of one of its changes.
 pub(super) type Stamp = (u16, u64);
+
+/// The change that an invalidation is for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cause {
+    pub(super) stamp: Stamp,
+    /// A read has seen it if it has seen this version.
+    pub(super) visible_from: u64,
+}
 
 /// Which keys a connection is told of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -63,9 +80,21 @@ pub(super) struct Options {
 struct Owed {
     /// With its database. `None`: everything.
     key: Option<(u8, Key)>,
-    cause: Option<Stamp>,
+    cause: Option<Cause>,
     /// The end of the pipeline's entries that it follows, once that is known.
     after: Option<u64>,
+}
+
+/// A key that a connection may have cached.
+#[derive(Debug)]
+struct Tracked {
+    /// See [`Read::number`].
+    number: u64,
+    /// Of its answered reads that have not been invalidated, if there are any.
+    seen: Option<Seen>,
+    unanswered: usize,
+    /// The place of its last [`Owed`] among all of the connection's, unless a read has started since.
+    owed_at: Option<u64>,
 }
 
 /// One connection that tracks.
@@ -75,10 +104,17 @@ pub(super) struct Tracker {
     options: Options,
     /// The databases that it has cached keys of, a bit for each.
     databases: u16,
-    keys: BTreeSet<(u8, Key)>,
+    keys: BTreeMap<(u8, Key), Tracked>,
+    /// How many keys it has tracked.
+    numbered: u64,
+    reads: Reads,
     key_bytes: usize,
     owed: VecDeque<Owed>,
+    /// How many have left `owed`.
+    settled: u64,
     owed_bytes: usize,
+    /// Until when its invalidations wait for more of the same command.
+    pub(super) joins_until: Option<Instant>,
     own_writes: VecDeque<Stamp>,
     /// Invalidations are on their way to the target of its redirect.
     pub(super) is_redirecting: bool,
@@ -98,12 +134,17 @@ impl Tracker {
     /// Its memory, in bytes.
     pub(super) fn size(&self) -> usize {
         let prefixes = self.options.prefixes.iter().map(|prefix| KEY_BYTES + prefix.len());
-        self.key_bytes + self.owed_bytes + prefixes.sum::<usize>() + self.own_writes.len() * size_of::<Stamp>()
+        self.key_bytes
+            + self.reads.size()
+            + self.owed_bytes
+            + prefixes.sum::<usize>()
+            + self.own_writes.len() * size_of::<Stamp>()
     }
 
-    fn owe(&mut self, key: Option<(u8, Key)>, cause: Option<Stamp>) {
+    fn owe(&mut self, key: Option<(u8, Key)>, cause: Option<Cause>) {
         let key = key.filter(|_| self.owed_bytes <= MAX_OWED_BYTES);
         if key.is_none() {
+            self.settled += self.owed.len() as u64;
             (self.owed, self.owed_bytes) = Default::default();
         }
         self.owed_bytes += key.as_ref().map_or(0, |(_, key)| OWED_BYTES + key.len());
@@ -112,6 +153,66 @@ impl Tracker {
             key,
             after: None,
         });
+    }
+
+    /// Owes the invalidation of a key that has changed. A later change takes the place of one that follows the same reads.
+    fn owe_change(&mut self, name: (u8, Key), cause: Cause) {
+        // `NOLOOP` has to know each change, since the later one may be its own.
+        if let Some(tracked) = self.keys.get_mut(&name).filter(|_| !self.options.skips_own_writes) {
+            let place = tracked.owed_at.and_then(|at| at.checked_sub(self.settled));
+            if let Some(owed) = place
+                .and_then(|place| self.owed.get_mut(place as usize))
+                .filter(|owed| owed.key.is_some())
+            {
+                let known = owed.cause.map_or(0, |known| known.visible_from);
+                owed.cause = Some(Cause {
+                    visible_from: known.max(cause.visible_from),
+                    ..cause
+                });
+                return;
+            }
+            tracked.owed_at = Some(self.settled + self.owed.len() as u64);
+        }
+        self.owe(Some(name), Some(cause));
+    }
+
+    /// Records what the reads that have been answered have seen.
+    fn settle_reads(&mut self, unanswered: &Range<u64>) {
+        while let Some(group) = self.reads.next_answered(unanswered) {
+            for read in &group.reads {
+                if let Some(tracked) = self
+                    .keys
+                    .get_mut(&read.name)
+                    .filter(|tracked| tracked.number == read.number)
+                {
+                    let seen = group.seen(read.shard);
+                    tracked.seen = Some(tracked.seen.map_or(seen, |known| known.union(seen)));
+                    tracked.unanswered -= 1;
+                }
+            }
+        }
+    }
+
+    /// Whether a change calls for the invalidation of a key, whose earlier reads are all answered. Only those that may have seen it count
+    /// afterwards.
+    fn invalidates(&mut self, name: &(u8, Key), Cause { stamp, visible_from }: Cause) -> bool {
+        if self.own_writes.contains(&stamp) {
+            return false;
+        }
+        if self.options.mode == Mode::Broadcast {
+            return true;
+        }
+        let Some(tracked) = self.keys.get_mut(name) else {
+            return false;
+        };
+        let Some(seen) = tracked.seen.filter(|seen| seen.least < visible_from) else {
+            return false;
+        };
+        tracked.seen = (visible_from <= seen.most).then_some(Seen {
+            least: visible_from,
+            ..seen
+        });
+        true
     }
 }
 
@@ -127,6 +228,9 @@ pub(super) struct Tracking {
     bytes: BTreeMap<Rc<str>, usize>,
     /// The connections that are owed more than when they were last settled.
     woken: BTreeSet<ConnectionId>,
+    recent: Recent,
+    /// All leaders can report the keys that a script reads.
+    pub(super) has_read_reports: bool,
 }
 
 impl Tracking {
@@ -153,10 +257,14 @@ impl Tracking {
             identity,
             options: Options::default(),
             databases: 0,
-            keys: BTreeSet::new(),
+            keys: BTreeMap::new(),
+            numbered: 0,
+            reads: Reads::default(),
             key_bytes: 0,
             owed: VecDeque::new(),
+            settled: 0,
             owed_bytes: 0,
+            joins_until: None,
             own_writes: VecDeque::new(),
             is_redirecting: false,
             is_broken: false,
@@ -181,16 +289,87 @@ impl Tracking {
         }
     }
 
-    /// Tracks a key that a connection is about to read. Beyond its identity's limit, the connection with the most keys loses them.
-    pub(super) fn track(&mut self, id: ConnectionId, database: u8, key: &[u8]) {
+    /// Tracks a key of a database and a shard that a connection is about to read.
+    pub(super) fn track(&mut self, id: ConnectionId, place: (u8, u16), key: &[u8]) {
+        self.add_read(id, place, key, |reads| Some(&mut reads.current().reads));
+    }
+
+    /// Notes that a connection is about to run a script whose reads it may cache.
+    pub(super) fn track_script(&mut self, id: ConnectionId) {
+        if let Some(tracker) = self.trackers.get_mut(&id) {
+            tracker.reads.current().script_since.get_or_insert(self.recent.start());
+        }
+    }
+
+    /// Whether a procedure of a connection's entries from `first` on is to report the keys that its scripts read.
+    #[inline]
+    pub(super) fn wants_reads(&self, id: ConnectionId, first: u64) -> bool {
+        let has_script = |tracker: &Tracker| tracker.reads.script_since(&(first..=u64::MAX)).is_some();
+        !self.is_empty() && self.has_read_reports && self.get(id).is_some_and(has_script)
+    }
+
+    /// Tracks a key that a script among some entries has read. The empty key stands for keys that are not known.
+    pub(super) fn track_reported(
+        &mut self,
+        (id, entries): (ConnectionId, &RangeInclusive<u64>),
+        place: (u8, u16),
+        key: &[u8],
+    ) {
+        let Some(since) = self.get(id).and_then(|tracker| tracker.reads.script_since(entries)) else {
+            return;
+        };
+        if key.is_empty() {
+            return self.flush(id);
+        }
+        self.add_read(id, place, key, |reads| {
+            reads.of_script(entries).map(|group| &mut group.reads)
+        });
+        if !self.recent.is_unchanged(place, key, since) {
+            self.refuse(id, place.0, key);
+        }
+    }
+
+    /// Notes which changes a shard's reply to some of a connection's entries has seen.
+    pub(super) fn replied(&mut self, id: ConnectionId, entries: &RangeInclusive<u64>, shard: u16, seen: Seen) {
+        if let Some(tracker) = self.trackers.get_mut(&id) {
+            tracker.reads.replied(entries, shard, seen);
+        }
+    }
+
+    /// Notes that the changes of a database in a shard arrive, or that some have not.
+    pub(super) fn follow(&mut self, place: (u8, u16), is_followed: bool) {
+        self.recent.follow(place, is_followed);
+    }
+
+    /// Adds a read to the group that `choose` gives. Beyond its identity's limit, the connection with the most keys loses them.
+    fn add_read(
+        &mut self,
+        id: ConnectionId,
+        (database, shard): (u8, u16),
+        key: &[u8],
+        choose: impl FnOnce(&mut Reads) -> Option<&mut Vec<Read>>,
+    ) {
         let Some(tracker) = self.trackers.get_mut(&id) else {
+            return;
+        };
+        let Some(reads) = choose(&mut tracker.reads) else {
             return;
         };
         let key = Key::from(key);
         tracker.databases |= 1 << database;
-        if !tracker.keys.insert((database, Rc::clone(&key))) {
+        let tracked = tracker.keys.entry((database, Rc::clone(&key))).or_insert(Tracked {
+            number: tracker.numbered,
+            seen: None,
+            unanswered: 0,
+            owed_at: None,
+        });
+        (tracked.unanswered, tracked.owed_at) = (tracked.unanswered + 1, None);
+        let (name, number) = ((database, Rc::clone(&key)), tracked.number);
+        reads.push(Read { name, shard, number });
+        if number < tracker.numbered {
             return;
         }
+        tracker.numbered += 1;
         let identity = Rc::clone(&tracker.identity);
         let total = self.bytes.entry(Rc::clone(&identity)).or_default();
         tracker.key_bytes += cost(&key);
@@ -228,8 +407,9 @@ impl Tracking {
         }
     }
 
-    /// Invalidates a key that has changed.
-    pub(super) fn changed(&mut self, database: u8, key: &[u8], stamp: Stamp) {
+    /// Invalidates a key that has changed. Connections that track prefixes are told at `joins_until`, with what else has changed by then.
+    pub(super) fn changed(&mut self, (database, key): (u8, &[u8]), cause: Cause, joins_until: Option<Instant>) {
+        self.recent.change(database, key);
         let lengths = self.prefixes.range(..=key.len());
         let by_prefix = lengths.filter_map(|(len, prefixes)| prefixes.get(&key[..*len]));
         let readers = self.readers[usize::from(database)].get(key);
@@ -245,11 +425,10 @@ impl Tracking {
             else {
                 continue;
             };
-            tracker.owe(Some((database, Rc::clone(&key))), Some(stamp));
-            // It keeps the key if the change turns out to be its own.
-            if !tracker.options.skips_own_writes {
-                self.forget(id, database, &key);
+            if tracker.options.mode == Mode::Broadcast && tracker.owed.is_empty() {
+                tracker.joins_until = joins_until;
             }
+            tracker.owe_change((database, Rc::clone(&key)), cause);
             self.woken.insert(id);
         }
     }
@@ -281,23 +460,26 @@ impl Tracking {
         for owed in tracker.owed.iter_mut().rev().take_while(|owed| owed.after.is_none()) {
             owed.after = Some(unanswered.end);
         }
+        tracker.settle_reads(&unanswered);
         let (mut due, mut dropped) = (Vec::new(), Vec::new());
-        while tracker
-            .owed
-            .front()
-            .is_some_and(|owed| owed.after <= Some(unanswered.start))
+        while tracker.joins_until.is_none()
+            && tracker
+                .owed
+                .front()
+                .is_some_and(|owed| owed.after <= Some(unanswered.start))
             && let Some(owed) = tracker.owed.pop_front()
         {
             tracker.owed_bytes -= owed.key.as_ref().map_or(0, |(_, key)| OWED_BYTES + key.len());
-            if owed.cause.is_some_and(|cause| tracker.own_writes.contains(&cause)) {
+            tracker.settled += 1;
+            let Some(name) = owed.key else {
+                due.push(None);
                 continue;
+            };
+            if owed.cause.is_none_or(|cause| tracker.invalidates(&name, cause)) {
+                due.push(Some(Rc::clone(&name.1)));
+                let is_unread = |tracked: &Tracked| tracked.seen.is_none() && tracked.unanswered == 0;
+                dropped.extend(tracker.keys.get(&name).is_some_and(is_unread).then_some(name));
             }
-            due.push(owed.key.as_ref().map(|(_, key)| Rc::clone(key)));
-            // A read that is under way needs the key to stay.
-            dropped.extend(
-                owed.key
-                    .filter(|_| tracker.options.skips_own_writes && unanswered.is_empty()),
-            );
         }
         for (database, key) in dropped {
             self.forget(id, database, &key);
@@ -315,7 +497,7 @@ impl Tracking {
     }
 
     fn forget_all(&mut self, id: ConnectionId) {
-        while let Some((database, key)) = self.get(id).and_then(|tracker| tracker.keys.first().cloned()) {
+        while let Some((database, key)) = self.get(id).and_then(|tracker| tracker.keys.keys().next().cloned()) {
             self.forget(id, database, &key);
         }
     }
@@ -325,7 +507,7 @@ impl Tracking {
         let Some(tracker) = self.trackers.get_mut(&id) else {
             return false;
         };
-        if !tracker.keys.remove(&(database, Rc::clone(key))) {
+        if tracker.keys.remove(&(database, Rc::clone(key))).is_none() {
             return false;
         }
         tracker.key_bytes -= cost(key);
@@ -365,14 +547,63 @@ mod tests {
         tracking
     }
 
+    /// Reports a change of the key in the log entry `index`.
+    fn change(tracking: &mut Tracking, database: u8, index: u64) {
+        let cause = Cause {
+            stamp: (0, index << 16),
+            visible_from: index << 16,
+        };
+        tracking.changed((database, b"key"), cause, None);
+    }
+
+    #[test]
+    fn only_a_change_that_a_read_has_not_seen_invalidates_it_and_ends_its_tracking() {
+        let (mut tracking, told) = (tracking(&["app"]), [Some(Key::from(&b"key"[..]))]);
+        let read = |tracking: &mut Tracking, seq: u64, index, during: Option<u64>| {
+            tracking.track(0, (0, 0), b"key");
+            assert_eq!(tracking.take_due(0, seq..seq + 1), []);
+            if let Some(index) = during {
+                change(tracking, 0, index);
+            }
+            tracking.replied(0, &(seq..=seq), 0, Seen::of(index, false));
+            tracking.take_due(0, seq + 1..seq + 1)
+        };
+        assert_eq!(read(&mut tracking, 0, 6, Some(5)), []);
+        change(&mut tracking, 0, 6);
+        assert_eq!(tracking.take_due(0, 1..1), []);
+        // The first read has not seen it, and the second one has.
+        assert_eq!(read(&mut tracking, 1, 7, Some(7)), told);
+        change(&mut tracking, 0, 8);
+        assert_eq!(tracking.take_due(0, 2..2), told);
+        change(&mut tracking, 0, 9);
+        assert!(tracking.take_due(0, 2..2).is_empty() && tracking.bytes.is_empty());
+        assert_eq!(read(&mut tracking, 2, 9, Some(10)), told);
+    }
+
+    #[test]
+    fn a_key_that_a_script_reports_is_invalidated_if_its_change_may_have_passed() {
+        let mut tracking = tracking(&["app"]);
+        tracking.follow((0, 0), true);
+        tracking.track_script(0);
+        tracking.follow((1, 0), true);
+        change(&mut tracking, 0, 8);
+        for (database, key) in [(0, &b"key"[..]), (0, b"unchanged"), (1, b"late")] {
+            tracking.track_reported((0, &(0..=0)), (database, 0), key);
+        }
+        assert_eq!(
+            tracking.take_due(0, 1..1),
+            [&b"key"[..], b"late"].map(|key| Some(Key::from(key)))
+        );
+    }
+
     #[test]
     fn an_invalidation_waits_for_the_reads_that_were_under_way() {
         let mut tracking = tracking(&["app"]);
-        tracking.track(0, 3, b"key");
-        tracking.changed(4, b"key", (0, 1));
+        tracking.track(0, (3, 0), b"key");
+        change(&mut tracking, 4, 1);
         assert_eq!(tracking.next_woken(), None, "another database");
-        tracking.changed(3, b"key", (0, 2));
-        tracking.changed(3, b"key", (0, 3));
+        change(&mut tracking, 3, 2);
+        change(&mut tracking, 3, 3);
         assert_eq!(tracking.take_due(0, 5..7), []);
         assert_eq!(tracking.take_due(0, 6..9), []);
         assert_eq!(tracking.take_due(0, 7..9), [Some(Key::from(&b"key"[..]))]);
@@ -383,7 +614,7 @@ mod tests {
         let mut tracking = tracking(&["app", "app", "other"]);
         let mut fill = |id: ConnectionId, bytes: usize| {
             for number in 0..bytes / 32_768 {
-                tracking.track(id, 0, format!("{number:032512}").as_bytes());
+                tracking.track(id, (0, 0), format!("{number:032512}").as_bytes());
             }
         };
         fill(2, MAX_IDENTITY_BYTES);

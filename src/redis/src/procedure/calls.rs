@@ -373,6 +373,11 @@ impl Commands for ScriptCalls<'_, '_> {
             Ok(command) => command,
             Err(error) => return Ok(Some(error.into())),
         };
+        if self.calls.asks.wants_reads && command.spec().kind == Kind::Read {
+            let database = self.calls.database;
+            let keys = command.keys(args).filter(|key| !key.is_empty());
+            keys.for_each(|key| self.calls.log().add_read(database, key));
+        }
         let started = match command.spec().kind {
             Kind::Server if command.publishes() => self.calls.publish(command, args, None).map(Some),
             Kind::Server if command.is_keyspace() => self.calls.keyspace(command, args, protocol),

@@ -14,7 +14,7 @@ use generation_proto::txn::{Action, Expiry, Outcome, Step, Txn, TxnReply};
 use super::program::{self, Parsed, Program, UnitResult, take_string};
 use crate::collections::{Access, Element, Held, Keyspace};
 use crate::command::{Change, Command};
-use crate::notifications::{Event, KeyspaceEvents, MISSING, SILENT};
+use crate::notifications::{Event, KeyspaceEvents, MISSING, READ, SILENT};
 use crate::parser::Args;
 
 /// The bytes of a unit's events and messages beyond which it gets no more events.
@@ -44,6 +44,29 @@ impl<'a> Log<'a> {
         Self {
             max_bytes: MAX_BYTES.min(limits.max_txn_len() / 4),
             ..Self::new(records, KeyspaceEvents::ALL, unix_ms)
+        }
+    }
+
+    /// Adds a key that a script has read. Such keys take a quarter of its room at most, so that they leave some for the events.
+    pub(super) fn add_read(&mut self, database: u8, key: &[u8]) {
+        let has_room = self.records.len() + key.len() <= self.max_bytes / 4;
+        let (database, key) = if has_room { (database, key) } else { (0, &[][..]) };
+        let mut record = Vec::new();
+        Event {
+            database,
+            class: READ,
+            name: b"",
+            key,
+        }
+        .encode(&mut record);
+        if self.records.ends_with(&record) {
+            return;
+        }
+        // One mark of missing keys is enough. It goes first, where it is found again.
+        if has_room {
+            self.records.extend(record);
+        } else if !self.records.starts_with(&record) {
+            self.records.splice(..0, record);
         }
     }
 
@@ -165,6 +188,16 @@ impl<'a> Log<'a> {
             }
         }
     }
+}
+
+/// The databases and keys that the scripts of a procedure with these results have read. An empty key stands for those that are left out.
+pub(crate) fn reads_of(mut results: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    let records = std::iter::from_fn(move || UnitResult::take(&mut results)).filter_map(|result| match result {
+        UnitResult::Published { messages, .. } => Some(messages),
+        _ => None,
+    });
+    let reads = records.flat_map(Event::decode_all).filter(|event| event.class == READ);
+    reads.map(|event| (event.database, event.key))
 }
 
 /// A key that a function has edited.

@@ -4,6 +4,7 @@
 //! ```text
 //! program  u8 RESP version and flags, string of sources, then each unit as a string
 //!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
+//!          from format 8 on, the flag 8: it wants the keys that its scripts read
 //! source   40 digits of the SHA-1, the script as a string. A first one of 40 dashes, without a script, marks a [retry](is_retry).
 //! unit     u8 kind, u8 database, then by kind:
 //!          0 transaction  its body, as in the native protocol
@@ -54,6 +55,7 @@ const BLOCK: u8 = 2;
 const LOAD: u8 = 3;
 const PIECE: u8 = 4;
 
+const WANTS_READS: u8 = 8;
 const WANTS_EVENTS: u8 = 16;
 const NEEDS_COUNTS: u8 = 32;
 const HAS_COUNTS: u8 = 64;
@@ -71,6 +73,8 @@ pub(crate) type Watch = (Vec<u8>, u64);
 pub(crate) struct Asks<'a> {
     /// To add keyspace events to their results.
     pub(crate) wants_events: bool,
+    /// To add the keys that their scripts read.
+    pub(crate) wants_reads: bool,
     /// To keep no script that has [published](super::publish) on a channel without a count.
     pub(crate) needs_counts: bool,
     /// A message for each channel whose count is known.
@@ -359,6 +363,7 @@ impl ProgramWriter {
         let mut out = Vec::with_capacity(self.units.len() + 256);
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let flags = flag(asks.wants_events, WANTS_EVENTS)
+            | flag(asks.wants_reads, WANTS_READS)
             | flag(asks.needs_counts, NEEDS_COUNTS)
             | flag(!asks.counts.is_empty(), HAS_COUNTS);
         out.push(protocol as u8 | flags);
@@ -388,10 +393,11 @@ pub(super) struct Program<'a> {
 impl<'a> Program<'a> {
     pub(super) fn parse(mut rest: &'a [u8]) -> Option<Self> {
         let head = *rest.split_off_first()?;
-        let protocol = Protocol::from_code(head & !(WANTS_EVENTS | NEEDS_COUNTS | HAS_COUNTS))?;
+        let protocol = Protocol::from_code(head & !(WANTS_READS | WANTS_EVENTS | NEEDS_COUNTS | HAS_COUNTS))?;
         let sources = take_string(&mut rest)?;
         let asks = Asks {
             wants_events: head & WANTS_EVENTS != 0,
+            wants_reads: head & WANTS_READS != 0,
             needs_counts: head & NEEDS_COUNTS != 0,
             counts: if head & HAS_COUNTS == 0 {
                 &[]

@@ -105,6 +105,7 @@ impl Unit {
                 key: &self.names[touched.name.1.clone()],
                 version: self.version_of(shard, place),
                 was: touched.was,
+                had_expired: touched.before.is_some() && touched.was == Was::Absent,
             });
             shard.tell_unit(&written.collect::<Vec<_>>(), tell);
         }

@@ -28,9 +28,12 @@ impl Group {
     }
 
     /// Whether the shard may change without this replica's knowledge, so that its silence would mislead a watcher.
-    pub(crate) fn is_uninformed(&self) -> bool {
+    pub(crate) fn is_uninformed(&self, now: Instant) -> bool {
         let is_uninformed = |replica: Replica| {
-            self.is_cut_off(&replica) || !replica.is_sound() || replica.ownership().following.is_some()
+            (replica.has_stalled(now) && !active(Mutant::StalledWatchKept))
+                || self.is_cut_off(&replica)
+                || !replica.is_sound()
+                || replica.ownership().following.is_some()
         };
         self.replica().is_some_and(is_uninformed) && !active(Mutant::IsolatedWatchKept)
     }

@@ -198,8 +198,8 @@ impl Dispatcher<'_> {
         let reaches = args.from(1).map(|name| self.reach(topic, name));
         let reaches = reaches.collect::<Result<Vec<_>, _>>()?;
         let wants_events = args.from(1).any(|name| hears_sentinel(topic, name));
-        let notified = reaches.iter().fold(0, |all, reach| all | reach.notifications);
-        if self.awaits_feeds(notified)? || (wants_events && self.awaits_topology()) {
+        let all = reaches.iter().copied().fold(Reach::default(), Reach::union);
+        if self.awaits_feeds(all)? || (wants_events && self.awaits_topology()) {
             return Ok(Progress::Postponed);
         }
         if wants_events {
@@ -239,9 +239,17 @@ impl Dispatcher<'_> {
             Topic::Channel | Topic::ShardChannel => name.to_vec(),
         };
         reach.messages = self.host.watch(id, u16::MAX, &start);
-        for (database, keys) in notifications::sources(&start).filter(|_| topic != Topic::ShardChannel) {
+        let may_be_notified = match topic {
+            Topic::Pattern => true,
+            Topic::Channel => notifications::is_for_notifications(name),
+            Topic::ShardChannel => false,
+        };
+        for (database, keys) in notifications::sources(&start).filter(|_| may_be_notified) {
             reach.notifications |= self.host.watch(id, 1 << database, keys);
             reach.is_per_master = self.client.is_cluster();
+        }
+        if notifications::is_for_notifications(&start) {
+            reach.required = reach.notifications;
         }
         if hears_sentinel(topic, name) {
             // It cannot be refused, so it gets the channels that it may.
@@ -253,6 +261,7 @@ impl Dispatcher<'_> {
             {
                 reach.partial |= self.host.watch(id, databases & !reach.messages, prefix);
             }
+            reach.notifications |= if name == b"*" { reach.partial } else { 0 };
         } else if reach.databases() == 0 {
             let what = if topic == Topic::Pattern {
                 "every channel that matches"
@@ -275,8 +284,9 @@ impl Dispatcher<'_> {
             || (hears_sentinel(topic, name) && name != b"*" && (is_sentinel_client || !name.contains(&b'*')))
     }
 
-    /// Whether a subscription has to wait until the changes of these databases are followed.
-    fn awaits_feeds(&mut self, databases: u16) -> Result<bool, Error> {
+    /// Whether a subscription has to wait until the changes of the databases that it reaches are followed.
+    fn awaits_feeds(&mut self, reach: Reach) -> Result<bool, Error> {
+        let databases = reach.notifications;
         let (is_cluster, mut is_waiting) = (self.client.is_cluster(), false);
         if databases != 0 && is_cluster && self.awaits_topology() {
             return Ok(true);
@@ -285,6 +295,7 @@ impl Dispatcher<'_> {
             match Coverage::of(database, self.shared, self.host).for_port(is_cluster) {
                 Feed::Ready => {}
                 Feed::Starting => is_waiting = true,
+                Feed::Unavailable if reach.required >> database & 1 == 0 => {}
                 Feed::Unavailable => return Err(Coverage::refusal("keyspace notifications", database)),
             }
         }

@@ -160,6 +160,16 @@ impl Dispatcher<'_> {
             Mode::OptIn => self.client.modes.has_chosen,
             Mode::OptOut => !self.client.modes.has_chosen,
         };
+        if kind == Kind::Script && is_cached && mode != Mode::Broadcast {
+            // It may read keys that it does not declare.
+            if shared
+                .shards_of(database)
+                .any(|shard| self.host.feed(database, shard) == Feed::Starting)
+            {
+                return false;
+            }
+            shared.tracking.track_script(id);
+        }
         for key in command.keys(args).filter(|key| !key.is_empty()) {
             if kind == Kind::Write {
                 shared.tracking.overwrite(id, database, key);
@@ -174,7 +184,7 @@ impl Dispatcher<'_> {
                 (Feed::Starting, _) => return false,
                 (Feed::Ready, Mode::Broadcast) if databases >> database & 1 == 1 => {}
                 (Feed::Unavailable, _) | (_, Mode::Broadcast) => shared.tracking.refuse(id, database, key),
-                (Feed::Ready, _) => shared.tracking.track(id, database, key),
+                (Feed::Ready, _) => shared.tracking.track(id, (database, shard), key),
             }
         }
         true
