@@ -46,29 +46,15 @@ def attempted(test: Callable[[Any], None]) -> Callable[[Any], None]:
 class Base(unittest.TestCase):
     cluster: ClassVar[Cluster]
 
-    def tracking(
-        self,
-        *options: str | int,
-        node: int = 1,
-        token: str | None = None,
-        port: str = "redis",
-    ) -> Wire:
+    def tracking(self, *options: str | int, node: int = 1, token: str | None = None, port: str = "redis") -> Wire:
         wire = self.cluster.connect(node, token, port)
-        self.assertEqual(
-            wire.pipeline([["HELLO", 3], ["CLIENT", "TRACKING", "ON", *options]])[1],
-            "OK",
-        )
+        self.assertEqual(wire.pipeline([["HELLO", 3], ["CLIENT", "TRACKING", "ON", *options]])[1], "OK")
         return wire
 
     def put(self, key: str) -> None:
         """Writes a key through HTTP."""
-        url, headers = (
-            f"{self.cluster.nodes[3]['http']}/v1/kv/{key}",
-            {"Authorization": f"Bearer {self.cluster.token}"},
-        )
-        urllib.request.urlopen(
-            urllib.request.Request(url, b"1", headers, method="PUT")
-        ).close()
+        url, headers = f"{self.cluster.nodes[3]['http']}/v1/kv/{key}", {"Authorization": f"Bearer {self.cluster.token}"}
+        urllib.request.urlopen(urllib.request.Request(url, b"1", headers, method="PUT")).close()
 
 
 class Changes(Base):
@@ -79,13 +65,8 @@ class Changes(Base):
         cls.cluster.run("database", "set", "1", "--unsharded")
 
     def set_flags(self, flags: str) -> None:
-        self.assertEqual(
-            self.cluster.connect(3)("CONFIG", "SET", "notify-keyspace-events", flags),
-            "OK",
-        )
-        self.addCleanup(
-            self.cluster.run, "cluster", "config", "set", "notify_keyspace_events", ""
-        )
+        self.assertEqual(self.cluster.connect(3)("CONFIG", "SET", "notify-keyspace-events", flags), "OK")
+        self.addCleanup(self.cluster.run, "cluster", "config", "set", "notify_keyspace_events", "")
 
     @attempted
     def test_events_are_those_of_valkey(self) -> None:
@@ -93,22 +74,14 @@ class Changes(Base):
         self.addCleanup(valkey.stop)
         valkey.connect()("CONFIG", "SET", "notify-keyspace-events", "KA")
         self.set_flags("KA")
-        commands: list[Command] = [
-            step.split() for step in WRITES.strip().replace("\n", "|").split("|")
-        ]
+        commands: list[Command] = [step.split() for step in WRITES.strip().replace("\n", "|").split("|")]
         for connect in (lambda _: valkey.connect(), self.cluster.connect):
             wire, events = connect(1), []
             wire.pipeline([["SELECT", 1], ["FLUSHDB"]])
             listener = subscribed(connect(2), "__keyspace@1__:*", command="PSUBSCRIBE")
             for is_pipelined in (False, True):
-                replies = (
-                    wire.pipeline(commands)
-                    if is_pipelined
-                    else [wire(*command) for command in commands]
-                )
-                self.assertFalse(
-                    [reply for reply in replies if isinstance(reply, Error)]
-                )
+                replies = wire.pipeline(commands) if is_pipelined else [wire(*command) for command in commands]
+                self.assertFalse([reply for reply in replies if isinstance(reply, Error)])
                 wire("DEL", "s", "m", "v", "x", "e", "f", "end")
                 while (event := listener.read()[2:]) != [b"__keyspace@1__:end", b"del"]:
                     events.append(event)
@@ -118,17 +91,10 @@ class Changes(Base):
     @attempted
     def test_events_are_set_for_the_cluster_and_obey_grants(self) -> None:
         token, wire = self.cluster.tenant("own", "watch:own:"), self.cluster.connect()
-        events = subscribed(
-            self.cluster.connect(2), "__keyevent@*__:*", command="PSUBSCRIBE"
-        )
+        events = subscribed(self.cluster.connect(2), "__keyevent@*__:*", command="PSUBSCRIBE")
         own = self.cluster.connect(2, token)
-        self.assertRegex(
-            own("CONFIG", "SET", "notify-keyspace-events", "Kg"), "^NOPERM "
-        )
-        self.assertRegex(
-            wire("CONFIG", "SET", "notify-keyspace-events", "all"),
-            "Invalid event class",
-        )
+        self.assertRegex(own("CONFIG", "SET", "notify-keyspace-events", "Kg"), "^NOPERM ")
+        self.assertRegex(wire("CONFIG", "SET", "notify-keyspace-events", "all"), "Invalid event class")
         self.set_flags("KEA")
         self.assertEqual(own("CONFIG", "SET", "notify-keyspace-events", "AKE"), "OK")
         self.assertRegex(own("SUBSCRIBE", "__keyevent@0__:set"), "^NOPERM ")
@@ -136,26 +102,18 @@ class Changes(Base):
         self.put("other")
         self.assertEqual(events.read()[2:], [b"__keyevent@0__:set", b"other"])
         wire.pipeline([["SELECT", 3], ["SET", "own:b", 1, "PX", 50]])
-        self.assertEqual(
-            [events.read()[2][15:] for _ in range(3)], [b"set", b"expire", b"expired"]
-        )
+        self.assertEqual([events.read()[2][15:] for _ in range(3)], [b"set", b"expire", b"expired"])
         wire.pipeline([["SELECT", 0], ["INCR", "own:a"]])
-        self.assertEqual(
-            [own.read()[2:], drain(own)], [[b"__keyspace@0__:own:a", b"incrby"], []]
-        )
+        self.assertEqual([own.read()[2:], drain(own)], [[b"__keyspace@0__:own:a", b"incrby"], []])
 
     @attempted
     def test_a_star_gets_the_events_of_the_keys_that_it_may_watch(self) -> None:
         self.set_flags("E$")
         own = subscribed(
-            self.cluster.connect(2, self.cluster.tenant("star", "watch:{s}own")),
-            "*",
-            command="PSUBSCRIBE",
+            self.cluster.connect(2, self.cluster.tenant("star", "watch:{s}own")), "*", command="PSUBSCRIBE"
         )
         self.cluster.connect()("MSET", "{s}other", 1, "{s}own", 1)
-        self.assertEqual(
-            [own.read()[2:], drain(own)], [[b"__keyevent@0__:set", b"{s}own"], []]
-        )
+        self.assertEqual([own.read()[2:], drain(own)], [[b"__keyevent@0__:set", b"{s}own"], []])
 
     @attempted
     def test_a_redirect_that_breaks_after_a_write_and_a_read_is_reported(self) -> None:
@@ -164,22 +122,14 @@ class Changes(Base):
         subscribed(target, "__redis__:invalidate")
         reader = self.tracking("REDIRECT", number)
         writer("SET", "redirected", 1)
-        self.assertEqual(
-            [reader("GET", "redirected"), drain(target), target("QUIT")],
-            [b"1", [], "OK"],
-        )
+        self.assertEqual([reader("GET", "redirected"), drain(target), target("QUIT")], [b"1", [], "OK"])
         writer("SET", "redirected", 2)
         self.assertEqual(reader.read(), (">", [b"tracking-redir-broken", number]))
 
     @attempted
     def test_cluster_clients_get_each_event_from_one_master(self) -> None:
         self.set_flags("E$")
-        wires = [
-            subscribed(
-                self.cluster.connect(n, listener="redis_cluster"), "__keyevent@0__:set"
-            )
-            for n in NODES
-        ]
+        wires = [subscribed(self.cluster.connect(n, listener="redis_cluster"), "__keyevent@0__:set") for n in NODES]
         keys, got = [b"event:%d" % n for n in range(30)], list[bytes]()
         self.cluster.connect()("MSET", *(word for key in keys for word in (key, b"1")))
 
@@ -195,10 +145,7 @@ class Changes(Base):
         reader, writer = self.tracking(), self.cluster.connect(2)
         changes: list[tuple[Command, Callable[[], object]]] = [
             (["GET", "a"], lambda: self.put("a")),
-            (
-                ["MGET", "b", "unchanged"],
-                lambda: writer.pipeline([["SET", "b", 1], ["SET", "b", 2]]),
-            ),
+            (["MGET", "b", "unchanged"], lambda: writer.pipeline([["SET", "b", 1], ["SET", "b", 2]])),
             (["HGETALL", "h"], lambda: writer("HSET", "h", "a", 1)),
             (["HGET", "h", "a"], lambda: writer("HSET", "h", "a", 2)),
             (["EXISTS", "h"], lambda: writer("PEXPIRE", "h", 300)),
@@ -208,15 +155,11 @@ class Changes(Base):
             self.assertNotIsInstance(reader(*read), Error)
             change()
             self.assertEqual(reader.read(), invalidation(str(read[1])))
-        reader.pipeline(
-            [["SELECT", 2], ["SET", "short", 1, "PX", 1_000], ["GET", "short"]]
-        )
+        reader.pipeline([["SELECT", 2], ["SET", "short", 1, "PX", 1_000], ["GET", "short"]])
         self.assertEqual(reader.read(), invalidation("short"))
         # Its own write is announced with the reply.
         reader("GET", "mine")
-        self.assertEqual(
-            [reader("SET", "mine", 1), *drain(reader)], ["OK", invalidation("mine")]
-        )
+        self.assertEqual([reader("SET", "mine", 1), *drain(reader)], ["OK", invalidation("mine")])
 
     def test_no_old_value_comes_after_its_invalidation(self) -> None:
         reader, writer = self.tracking(), self.cluster.connect(2)
@@ -235,24 +178,10 @@ class Changes(Base):
     @attempted
     def test_modes_choose_the_keys(self) -> None:
         writer, keys = self.cluster.connect(2), ["{m}no", "{m}yes"]
-        opt_in, opt_out, no_loop = (
-            self.tracking("OPTIN"),
-            self.tracking("OPTOUT"),
-            self.tracking("NOLOOP"),
-        )
+        opt_in, opt_out, no_loop = self.tracking("OPTIN"), self.tracking("OPTOUT"), self.tracking("NOLOOP")
         by_prefix = self.tracking("BCAST", "PREFIX", "{m}y")
-        opt_in.pipeline(
-            [
-                ["GET", keys[0]],
-                ["CLIENT", "CACHING", "YES"],
-                ["MULTI"],
-                ["GET", keys[1]],
-                ["EXEC"],
-            ]
-        )
-        opt_out.pipeline(
-            [["CLIENT", "CACHING", "NO"], ["GET", keys[0]], ["GET", keys[1]]]
-        )
+        opt_in.pipeline([["GET", keys[0]], ["CLIENT", "CACHING", "YES"], ["MULTI"], ["GET", keys[1]], ["EXEC"]])
+        opt_out.pipeline([["CLIENT", "CACHING", "NO"], ["GET", keys[0]], ["GET", keys[1]]])
         no_loop("MGET", *keys)
         no_loop("SET", keys[0], 1)
         writer("SET", keys[1], 1)
@@ -261,30 +190,19 @@ class Changes(Base):
 
     @attempted
     def test_invalidations_are_redirected_to_the_same_identity(self) -> None:
-        token, target = (
-            self.cluster.tenant("reader", "read:open:"),
-            self.cluster.connect(),
-        )
+        token, target = self.cluster.tenant("reader", "read:open:"), self.cluster.connect()
         number = target("CLIENT", "ID")
         subscribed(target, "__redis__:invalidate")
         stranger = self.tracking(token=token)
-        self.assertRegex(
-            stranger("CLIENT", "TRACKING", "ON", "REDIRECT", number), "does not exist"
-        )
-        self.assertRegex(
-            self.cluster.connect(1, token)("CLIENT", "TRACKING", "ON", "BCAST"),
-            "^NOPERM ",
-        )
+        self.assertRegex(stranger("CLIENT", "TRACKING", "ON", "REDIRECT", number), "does not exist")
+        self.assertRegex(self.cluster.connect(1, token)("CLIENT", "TRACKING", "ON", "BCAST"), "^NOPERM ")
         self.assertRegex(stranger("GET", "{r}secret"), "^NOPERM ")
         readers = [self.tracking("REDIRECT", number) for _ in range(4)]
         self.assertEqual(readers[0]("CLIENT", "GETREDIR"), number)
         for reader in readers:
             reader("MGET", "{r}secret", "{r}later")
         self.cluster.connect(2)("SET", "{r}secret", 1)
-        self.assertEqual(
-            [target.read() for _ in readers],
-            [[b"message", b"__redis__:invalidate", [b"{r}secret"]]] * 4,
-        )
+        self.assertEqual([target.read() for _ in readers], [[b"message", b"__redis__:invalidate", [b"{r}secret"]]] * 4)
         self.assertEqual(drain(stranger), [])
         self.cluster.connect()("CLIENT", "KILL", "ID", number)
         self.cluster.connect(2)("SET", "{r}later", 1)
@@ -303,9 +221,7 @@ class Changes(Base):
         """
         for step in steps.strip().replace("\n", "|").split("|"):
             replies = [wire("CLIENT", *step.split()) for wire in wires]
-            theirs, ours = (
-                reply[:12] if isinstance(reply, Error) else reply for reply in replies
-            )
+            theirs, ours = (reply[:12] if isinstance(reply, Error) else reply for reply in replies)
             self.assertEqual(theirs, ours, step)
 
 
@@ -319,16 +235,10 @@ class Failures(Base):
         def is_partly_cached() -> bool:
             reader = self.tracking()
             reader.send([["MGET", *keys]])
-            return (
-                0
-                < sum(reply[1][0] == b"invalidate" for reply in drain(reader)[1:])
-                < len(keys)
-            )
+            return 0 < sum(reply[1][0] == b"invalidate" for reply in drain(reader)[1:]) < len(keys)
 
         wait_until("three shards of four", is_partly_cached)
-        self.assertRegex(
-            wire("CLIENT", "TRACKING", "ON", "BCAST"), "replica of each of its shards"
-        )
+        self.assertRegex(wire("CLIENT", "TRACKING", "ON", "BCAST"), "replica of each of its shards")
         reader = self.tracking()
         reader.send([["MGET", *keys]])
         drain(reader)
