@@ -6,6 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use crate::frame::HEADER_LEN;
 use crate::placement::{Routing, UNSHARDED, is_marked};
 use crate::request::RequestError;
+use crate::txn::{Action, ExpireIf, Expiry, Step, Test};
 use crate::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session};
 
 /// The size of a chunk, in bytes.
@@ -71,6 +72,38 @@ pub enum Verb {
     Touch,
 }
 
+impl Verb {
+    /// The step that does the same. `argument` is as in [`Plain::verb`].
+    #[inline]
+    pub const fn step<'a>(self, argument: u64, key: &'a [u8], value: &'a [u8]) -> Step<'a> {
+        let expiry = if argument == 0 {
+            Expiry::Never
+        } else {
+            Expiry::After(argument)
+        };
+        let (only, pin) = (ExpireIf::Always, false);
+        match self {
+            Self::Get => Step::get(key),
+            Self::Put => Step::new(key, Action::Put { value, expiry, pin }),
+            Self::PutIfAbsent => Step::new(key, Action::Put { value, expiry, pin }).when(Test::Absent),
+            Self::Delete => Step::new(key, Action::Delete),
+            Self::Incr => {
+                let (delta, min, max, expiry) = (argument.cast_signed(), i64::MIN, i64::MAX, Expiry::Never);
+                Step::new(
+                    key,
+                    Action::Incr {
+                        delta,
+                        min,
+                        max,
+                        expiry,
+                    },
+                )
+            }
+            Self::Touch => Step::new(key, Action::Expire { expiry, only }),
+        }
+    }
+}
+
 /// A decoded `Get`, `Put`, `Delete`, `Incr` or `Touch`, whose key and value have been checked against the limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plain {
@@ -126,6 +159,18 @@ impl Plain {
             Verb::Incr => Opcode::Incr,
             Verb::Touch => Opcode::Touch,
         }
+    }
+
+    /// Its verb and argument: the time to live in milliseconds, the delta, or the node in whose session it reads.
+    #[inline]
+    pub const fn verb(&self) -> (Verb, u64) {
+        (self.verb, self.argument)
+    }
+
+    /// The step that does the same.
+    #[inline]
+    pub fn step(&self) -> Step<'_> {
+        self.verb.step(self.argument, self.key(), self.value())
     }
 
     /// The slot that the gateway has routed it by.

@@ -108,6 +108,8 @@ pub enum Feature {
     Flushes,
     /// Procedures that ask for the keys which their scripts read.
     ReadReports,
+    /// Brief reads and plain requests in procedures.
+    MixedChains,
     /// Values that are longer than a log entry, and edits of a part of a string.
     LongValues,
 }
@@ -148,7 +150,7 @@ impl Feature {
             | Self::DatabaseSplits
             | Self::VolatileRetention
             | Self::Denials => QUEUES,
-            Self::Flushes | Self::ReadReports | Self::LongValues => PAGES,
+            Self::Flushes | Self::MixedChains | Self::ReadReports | Self::LongValues => PAGES,
         }
     }
 }

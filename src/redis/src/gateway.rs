@@ -33,6 +33,7 @@ mod legacy;
 mod listing;
 mod long;
 mod outbox;
+mod overtakers;
 mod parts;
 mod pipeline;
 mod pressure;
@@ -217,6 +218,12 @@ impl Gateway {
     #[inline]
     pub const fn allow_read_reports(&mut self, has_read_reports: bool) {
         self.shared.tracking.has_read_reports = has_read_reports;
+    }
+
+    /// Says whether all leaders take reads and plain requests into a procedure, as from format 8 on.
+    #[inline]
+    pub const fn allow_mixed_chains(&mut self, has_mixed_chains: bool) {
+        self.shared.has_mixed_chains = has_mixed_chains;
     }
 
     /// Says whether the cluster uses format 7.

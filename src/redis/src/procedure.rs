@@ -27,6 +27,7 @@ pub use self::element::ElementChange;
 use self::program::UnitResult;
 pub use self::program::{commands_in, is_retry, parcel_bytes, program_of_load, program_of_load_piece};
 pub use self::query::{Answered, Unanswered, answer};
+pub(crate) use self::run::BRIEF_REPLY_BYTES;
 pub use self::run::{Finished, Run, Runner};
 pub use self::uses::{
     Use, command_of_operation, command_of_query, command_of_transaction, units_in, visit_some_uses, visit_uses,

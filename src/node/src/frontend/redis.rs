@@ -198,6 +198,7 @@ impl RedisFrontend {
         gateway.allow_read_reports(supports(Feature::ReadReports) && !active(Mutant::ScriptReadsUnreported));
         gateway.allow_long_values(service.max_long_len());
         gateway.set_upgraded(supports(Feature::QueueCommands));
+        gateway.allow_mixed_chains(supports(Feature::MixedChains));
         gateway.allow_partial_reads(supports(Feature::LongValues));
         gateway.begin(generation_redis::Moment {
             now,

@@ -1,7 +1,6 @@
 //! The command that a connection's later commands wait for.
 
 use super::blocked::Blocked;
-use super::gather::Gather;
 use super::tasks::Task;
 use crate::value::Value;
 
@@ -9,8 +8,6 @@ use crate::value::Value;
 #[derive(Debug)]
 pub(super) enum Barrier {
     None,
-    /// It runs key by key.
-    Gather(Box<Gather>),
     /// It visits many shards.
     Task(Box<Task>),
     Blocked(Box<Blocked>),
@@ -24,7 +21,6 @@ impl Barrier {
     pub(super) fn size(&self) -> usize {
         match self {
             Self::None | Self::Sharing(_) => 0,
-            Self::Gather(gather) => gather.size(),
             Self::Task(task) => task.size(),
             Self::Blocked(blocked) => blocked.size(),
         }
@@ -42,7 +38,7 @@ impl Barrier {
 
     /// Ends it because its connection has ended, unless others must be told of that or still answer it.
     pub(super) fn cancel(&mut self) {
-        if matches!(self, Self::Gather(_) | Self::Task(_)) {
+        if matches!(self, Self::Task(_)) {
             *self = Self::None;
         }
     }

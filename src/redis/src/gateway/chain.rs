@@ -1,64 +1,72 @@
-//! A *chain* is the writes, blocks and scripts of one connection that wait for the same slot. They travel as one procedure, which keeps
+//! A *chain* is the entries of one connection that wait for the same slot, if one of them writes. They travel as one procedure, which keeps
 //! their order without a round trip for each. Every one stays a unit of its own, so a watcher sees what it would see without the chain.
+//!
+//! Its reads are *brief*: the leader stops at one whose reply is too long for the log, and that is sent by itself.
+//! Reads without a write make no chain. They overlap, need no session, and are served by any replica.
 
 use bytes::BytesMut;
 use generation_proto::procedure::{Procedure, ProcedureReply};
 use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Program};
-use generation_proto::{Frame, Operation, Reply, RequestOptions};
+use generation_proto::{Consistency, Frame, Operation, Reply, RequestOptions};
 
 use super::calls::ConnectionId;
-use super::frames::plain_step;
-use super::pipeline::{Class, NO_SLOT, Pipeline, State};
+use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
+use super::render::Render;
 use super::shared::{Leaders, Shared};
 use crate::plan::error_of;
 use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
+use crate::procedure::query;
 use crate::value::Error;
 
 /// Units of a chain, and the bytes after which it takes no more.
-const MAX_UNITS: usize = 256;
+pub(super) const MAX_UNITS: usize = 1_024;
 const MAX_BYTES: usize = 256 << 10;
 
 /// After so many attempts, a script that keeps choosing other channels runs without their counts.
 pub(super) const MAX_RECOUNTS: u8 = 5;
 
-/// Makes a procedure of an entry and those that wait behind it. Returns it with the number of its entries, unless the entry is better sent
-/// as it is.
+/// Makes a procedure of a connection's entry and those that wait behind it. Returns it with the number of its entries, unless the entry is
+/// better sent as it is.
 pub(super) fn build(
     pipeline: &mut Pipeline,
     (id, first): (ConnectionId, u64),
     shared: &mut Shared,
 ) -> Option<(Frame, usize)> {
     let head = pipeline.get(first)?;
+    if head.class == Class::Read && !leads_to_write(pipeline, head, shared) {
+        return None;
+    }
     let (slot, is_procedure) = (head.slot, matches!(head.state, State::HeldProcedure(_)));
     let most = match shared.leaders {
         _ if matches!(&head.state, State::HeldProcedure(unit) if unit.is_parcel()) => 1,
-        Leaders::RunJobs if !head.is_alone => MAX_UNITS,
+        Leaders::RunJobs if !head.is_alone => MAX_UNITS.min(head.reach.into()),
         Leaders::RunTransactions if slot != NO_SLOT => return None,
         _ => 1,
     };
     let (mut program, mut buffer) = (ProgramWriter::default(), BytesMut::new());
-    let (mut seq, mut count, mut needs_counts) = (first, 0, false);
+    let (mut seq, mut count, mut needs_counts, mut has_write) = (first, 0, false, false);
     while let Some(entry) = pipeline.get(seq)
         && (count == 0 || (count < most && !entry.is_alone && program.len_bytes() + entry.size() <= MAX_BYTES))
+        && (entry.class == Class::Write || (!entry.is_apart && takes_reads(id, shared)))
     {
-        match (&entry.state, entry.class) {
-            (State::HeldProcedure(unit), _) => {
+        match &entry.state {
+            State::HeldProcedure(unit) => {
                 program.add(unit, entry.resends > 0);
                 needs_counts |=
                     entry.resends < MAX_RECOUNTS && unit.scripts.iter().any(|script| !script.ignores_counts());
             }
-            (State::Held(request), Class::Write) if entry.size() <= MAX_BYTES => {
-                let Some(body) = transaction_of(request, shared, &mut buffer) else {
+            State::Held(request) if entry.size() <= MAX_BYTES => {
+                if add_request(&mut program, (entry, request), shared, &mut buffer).is_none() {
                     break;
-                };
-                program.add_transaction(entry.database, body);
+                }
             }
             _ => break,
         }
+        has_write |= entry.class == Class::Write;
         (seq, count) = (entry.next, count + 1);
     }
-    if count < 2 && !is_procedure {
+    if !has_write || (count < 2 && !is_procedure) {
         return None;
     }
     let asks = Asks {
@@ -92,20 +100,60 @@ pub(super) fn build(
     ))
 }
 
-/// The body of the transaction that does what a write does. `None` for one that may have to be [split](super::split), which later writes
-/// must not overtake.
-fn transaction_of<'a>(request: &'a Submission, shared: &Shared, buffer: &'a mut BytesMut) -> Option<&'a [u8]> {
-    let limits = &shared.context.limits;
-    let request = request.decode(limits).ok()?;
-    if let Operation::Txn(txn) = request.operation {
-        return (txn.then().filter(|step| step.returns_value).count() < 2).then(|| txn.body());
-    }
-    let program = Program {
-        continue_on_error: true,
-        then: &[plain_step(&request)?],
-        ..Program::default()
+/// Whether the reads of a connection join its chains.
+fn takes_reads(id: ConnectionId, shared: &Shared) -> bool {
+    // The replies of a chain cannot wait for memory, and do not tell tracking which of its writes each read has seen.
+    shared.has_mixed_chains && !shared.pressure.is_short() && shared.tracking.get(id).is_none()
+}
+
+/// Whether a read may lead a chain. It does not while it overlaps an earlier one, or if its own node answers it without a round trip.
+fn leads_to_write(pipeline: &Pipeline, head: &Entry, shared: &Shared) -> bool {
+    let waits = |entry: &&Entry| {
+        matches!(entry.state, State::Held(_) | State::HeldProcedure(_)) && !entry.is_alone && !entry.is_apart
     };
-    program.build(limits, buffer).ok().map(|txn| txn.body())
+    let entries = std::iter::successors(Some(head), |entry| pipeline.get(entry.next));
+    pipeline.blocker(head).is_none()
+        && shared.context.routing.consistency(head.database) == Consistency::Linearizable
+        && entries.take_while(waits).any(|entry| entry.class == Class::Write)
+}
+
+/// Adds the unit that does what an entry's request does, if there is one.
+#[inline]
+fn add_request(
+    program: &mut ProgramWriter,
+    (entry, request): (&Entry, &Submission),
+    shared: &Shared,
+    buffer: &mut BytesMut,
+) -> Option<()> {
+    let (database, limits) = (entry.database, &shared.context.limits);
+    match (request, &entry.render) {
+        (Submission::Plain(plain), Render::Command(shape)) if shared.has_mixed_chains => {
+            program.add_plain(database, plain, *shape);
+        }
+        // Leaders below format 8 take it as a transaction.
+        (Submission::Plain(plain), _) => {
+            let steps = Program {
+                continue_on_error: true,
+                then: &[plain.step()],
+                ..Program::default()
+            };
+            program.add_transaction(database, steps.build(limits, buffer).ok()?.body());
+        }
+        // Its connection needs more of the reply than a chain passes on.
+        (_, Render::Watch(..)) => return None,
+        (Submission::Frame(_), _) => match request.decode(limits).ok()?.operation {
+            // One that returns several values may have to be split, which later writes must not overtake.
+            Operation::Txn(txn) if txn.then().filter(|step| step.returns_value).count() < 2 => {
+                program.add_transaction(database, txn.body());
+            }
+            Operation::TxnRead(txn) if txn.compares().next().is_none() => {
+                program.add_read_only_transaction(database, txn.body());
+            }
+            Operation::Query(read) => program.add_query(database, query::item_of(read.program)),
+            _ => return None,
+        },
+    }
+    Some(())
 }
 
 /// What became of one entry of a chain.

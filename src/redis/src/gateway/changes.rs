@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use generation_proto::keyspace::databases_in;
 use generation_proto::procedure::ProcedureReply;
+use generation_proto::submission::Submission;
 use generation_proto::txn::TxnReply;
 use generation_proto::watch::Notice;
 use generation_proto::{Opcode, Operation, Reply, Status};
@@ -12,7 +13,6 @@ use generation_proto::{Opcode, Operation, Reply, Status};
 use super::Gateway;
 use super::calls::{Call, Owner};
 use super::coverage::Coverage;
-use super::frames::plain_step;
 use super::shared::{Feed, Host, Leaders};
 use super::tracking::{Cause, Mode, Seen};
 use crate::notifications::{ChangeNote, KeyspaceEvents, Label};
@@ -198,8 +198,8 @@ impl Gateway {
             }
             _ => {
                 first = meta.version;
-                if let Some(step) = plain_step(&request) {
-                    log.add_step(database, &step);
+                if let Submission::Plain(plain) = &call.request {
+                    log.add_step(database, &plain.step());
                 }
             }
         }

@@ -1,9 +1,11 @@
 //! One connection: its input and flow control, and the start and the end of its pipeline's entries.
 
+mod chains;
 mod describe;
 mod long;
 mod memory;
 mod messages;
+mod reads;
 mod waits;
 
 use std::net::SocketAddr;
@@ -17,11 +19,13 @@ use generation_proto::txn::TxnReply;
 use super::backlog::Backlog;
 use super::barrier::Barrier;
 use super::calls::{Call, ConnectionId, Ending, Owner, Target};
-use super::chain::{self, Fate};
+use super::chain;
 use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
+use super::gather::Gathers;
 use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::intake::Intake;
-use super::long::{has_met_long_value, unit_of};
+use super::long::has_met_long_value;
+use super::overtakers::Overtakers;
 use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::pressure::LONG_REPLY_BYTES;
@@ -31,8 +35,6 @@ use super::shared::{Host, LegacyProcedure, Shared};
 use super::split::Split;
 use super::tasks::Advance;
 use crate::parser::{ParseLimits, Parser, Remainder};
-use crate::plan::is_too_large;
-use crate::procedure::program::UnitResult;
 use crate::procedure::query::is_long;
 use crate::value::{Error, Value};
 
@@ -42,14 +44,11 @@ const ANONYMOUS: ParseLimits = ParseLimits {
     bytes: 16 << 10,
 };
 
-/// Commands that one connection starts before the next has its turn.
+/// Commands that one connection starts before the next has its turn, unless they are filling a chain.
 const COMMANDS_PER_RUN: usize = 256;
 
 /// How often an entry is sent again after a leader has run nothing of its chain.
 const MAX_RESENDS: u8 = 8;
-
-const NOT_RUN: Error =
-    Error::new("TRYAGAIN The command was not executed: the shard's leader has no room for its reply");
 
 /// For how long a connection is silent before its buffers are freed.
 const IDLE: Duration = Duration::from_secs(1);
@@ -71,6 +70,7 @@ enum Phase {
 pub(super) struct Connection {
     pub(super) client: Client,
     pipeline: Pipeline,
+    overtakers: Overtakers,
     /// Messages that come before the pipeline's output. It is never empty.
     backlog: Option<Box<Backlog>>,
     parser: Parser,
@@ -106,6 +106,7 @@ impl Connection {
         Self {
             client: Client::new(id, number, remote, now),
             pipeline: Pipeline::new(),
+            overtakers: Overtakers::default(),
             backlog: None,
             parser: Parser::default(),
             input: Input::default(),
@@ -243,6 +244,7 @@ impl Connection {
         self.input.size()
             + self.pipeline.request_bytes()
             + self.pipeline.reply_bytes()
+            + self.overtakers.size()
             + self.sending
             + self.client.size()
             + self.backlog.as_ref().map_or(0, |backlog| backlog.size())
@@ -326,7 +328,7 @@ impl Connection {
             used = self.skip(input, shared);
         }
         while used < input.len()
-            && count < COMMANDS_PER_RUN
+            && (count < COMMANDS_PER_RUN || (count < chain::MAX_UNITS && self.pipeline.has_unsent_chain()))
             && self.can_run(shared)
             && (count == 0 || shared.has_budget())
         {
@@ -393,13 +395,17 @@ impl Connection {
             let calls = task.begin(shared);
             self.advance_task(calls, shared);
         }
-        self.advance_gather(shared);
     }
 
     /// Moves the replies that are due to the output, and starts what waited for that.
     #[inline]
     pub(super) fn settle(&mut self, shared: &mut Shared) {
-        self.advance_gather(shared);
+        if !self.overtakers.is_empty() {
+            self.resume_overtakers(shared);
+        }
+        if !self.client.gathers.is_empty() {
+            self.advance_gathers(shared);
+        }
         if self.client.barrier.is_blocked() {
             self.advance_blocked(shared);
         }
@@ -432,6 +438,7 @@ impl Connection {
         if let Some((command, end, since)) = self.client.timed
             && end <= first
             && !self.client.is_busy()
+            && !self.client.gathers.has_unsent_parts()
         {
             shared
                 .usage
@@ -463,6 +470,7 @@ impl Connection {
         if self.received_at + IDLE <= shared.now && self.input.is_empty() && self.is_idle() {
             self.input.shrink();
             self.pipeline.shrink();
+            self.client.gathers.shrink();
             self.is_ticked = self.unsent() > 0
                 || !self.client.is_admitted(&shared.config)
                 || self.client.subscriptions.follows_masters();
@@ -558,6 +566,7 @@ impl Connection {
         self.halt();
         self.phase = Phase::Ended;
         self.pipeline.clear();
+        (self.overtakers, self.client.gathers) = (Overtakers::default(), Gathers::default());
         self.client.transaction.clear();
         self.client.barrier.cancel();
     }
@@ -574,17 +583,19 @@ impl Connection {
         while let Some(entry) = self.pipeline.get(seq)
             && matches!(entry.state, State::Held(_) | State::HeldProcedure(_))
             && self.pipeline.blocker(entry).is_none_or(|previous| {
-                let overlaps = entry.class != Class::Write && entry.class == previous.class && !entry.is_alone;
+                let overlaps = entry.class == Class::Read && previous.class == Class::Read && !entry.is_alone;
                 overlaps && matches!(previous.state, State::Started)
             })
         {
             let (slot, next) = (entry.slot, entry.next);
             let deadline = if entry.is_late { shared.now } else { shared.deadline };
-            let may_chain =
-                entry.class == Class::Write && (next != 0 || matches!(entry.state, State::HeldProcedure(_)));
+            let may_chain = match entry.class {
+                Class::Read => next != 0 && self.pipeline.may_write_after(seq),
+                Class::Write => next != 0 || matches!(entry.state, State::HeldProcedure(_)),
+            };
             let (id, times) = (self.client.id, (shared.now, deadline));
             self.pending += 1;
-            if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, (self.client.id, seq), shared) {
+            if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, (id, seq), shared) {
                 let target = if slot == NO_SLOT {
                     Target::Node
                 } else {
@@ -624,24 +635,18 @@ impl Connection {
         shared: &mut Shared,
     ) {
         let Some(entry) = self.pipeline.get(seq) else { return };
-        if let Class::Read(_) = entry.class {
-            let limit = shared.pressure.output_bytes;
-            let is_first = seq == self.pipeline.seqs().start;
-            let has_room = self.sending
-                + if is_first {
-                    self.pipeline.output.len()
-                } else {
-                    self.pipeline.reply_bytes()
-                }
-                <= limit;
-            let is_stale = ending == Ending::Executed && reply.meta.index < entry.min_index;
-            if !has_room || is_stale || self.pipeline.blocker(entry).is_some() {
+        if entry.class == Class::Read {
+            let has_room = self.has_room_for_read(seq, shared);
+            if !has_room || (ending == Ending::Executed && reply.meta.index < entry.min_index) {
                 return self.repeat(seq, request, has_room, shared);
             }
             let len = reply.body.len();
             if len >= LONG_REPLY_BYTES && !shared.pressure.admits_reply(self.client.identity.as_deref(), len) {
                 self.await_memory(len, shared);
                 return self.repeat(seq, request, false, shared);
+            }
+            if self.pipeline.blocker(entry).is_some() {
+                return self.overtakers.keep(seq, request, reply, ending);
             }
             if matches!(entry.render, Render::Query) && ending == Ending::Executed && is_long(reply.body) {
                 queries::make_procedure(&mut self.pipeline, seq, &request, shared);
@@ -680,125 +685,10 @@ impl Connection {
                 .transaction
                 .watch(keys.iter().zip(txn.results.iter().map(|result| result.version)));
         }
-        if let (Class::Read(_), next) = (entry.class, entry.next) {
+        if let (Class::Read, next) = (entry.class, entry.next) {
             self.note_read_before(next, reply);
         }
         self.finish(seq, &value, shared);
-    }
-
-    /// Makes a read that overlaps its predecessor see at least what that one saw.
-    #[inline]
-    fn note_read_before(&mut self, seq: u64, reply: &Reply<'_>) {
-        if let Some(entry) = self.pipeline.get_mut(seq)
-            && matches!(entry.state, State::Started)
-        {
-            entry.min_index = reply.meta.index;
-        }
-    }
-
-    /// Drops the reply of a read, to be read again. Without room, that waits until it is the first entry.
-    #[cold]
-    fn repeat(&mut self, seq: u64, request: Submission, has_room: bool, shared: &mut Shared) {
-        if let Some(entry) = self.pipeline.get_mut(seq) {
-            (entry.state, entry.is_alone, entry.min_index) = (State::Held(request), true, 0);
-        }
-        if has_room {
-            self.start(seq, shared);
-        }
-    }
-
-    fn chain_ended(&mut self, first: u64, count: usize, reply: &Reply<'_>, ending: &Ending, shared: &mut Shared) {
-        // What may be committed may have published.
-        if *ending == Ending::InDoubt || (self.is_ended() && !self.salvage_messages(first, count, reply, ending)) {
-            shared.outbox.flush(true);
-        }
-        let (mut seq, mut unsent, protocol) = (first, None, self.pipeline.protocol);
-        for fate in chain::fates(reply).take(count) {
-            let Some(mut held) = self.pipeline.begin(seq).and_then(State::unchained) else {
-                // The connection has ended.
-                return;
-            };
-            let entry = self.pipeline.get_mut(seq).expect("invariant: it was there just now");
-            let (this, next) = (seq, entry.next);
-            seq = next;
-            let value = match (ending, fate) {
-                (Ending::Executed, Fate::Result(UnitResult::Reply(bytes))) => {
-                    if let State::HeldProcedure(unit) = &held {
-                        shared.counters.scripts += unit.scripts.len() as u64;
-                    }
-                    self.finish_unit((this, held), bytes, reply, shared);
-                    continue;
-                }
-                (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
-                    if let (true, State::Held(request)) =
-                        (is_too_large(body) && shared.context.has_long_values(), &held)
-                        && let Some(unit) = unit_of(entry, request, (shared.context, protocol))
-                    {
-                        self.pipeline.make_procedure(this, unit);
-                        unsent = unsent.or(Some(this));
-                        continue;
-                    }
-                    entry.render.body(body, reply.meta.server_time_ms)
-                }
-                (Ending::Executed, Fate::Result(UnitResult::Published { reply: bytes, messages })) => {
-                    if let State::HeldProcedure(unit) = &held {
-                        shared.counters.scripts += unit.scripts.len() as u64;
-                    }
-                    if !self.hold_messages(this, bytes, messages) {
-                        self.finish_unit((this, held), bytes, reply, shared);
-                    }
-                    continue;
-                }
-                (Ending::Executed, Fate::Result(UnitResult::NeedsCounts(channels))) => {
-                    entry.resends += 1;
-                    // The scripts behind it would ask for counts again.
-                    entry.is_alone |= entry.resends >= chain::MAX_RECOUNTS;
-                    entry.state = held.chained();
-                    self.ask_for_counts(this, channels, shared);
-                    continue;
-                }
-                (Ending::Executed, Fate::Refused(error)) => Some(error.into()),
-                (Ending::Executed, Fate::Forgotten) => {
-                    shared.outbox.flush(true);
-                    None
-                }
-                (Ending::Executed, _) if entry.resends == MAX_RESENDS => Some(NOT_RUN.into()),
-                (Ending::Executed, fate) => {
-                    if let Fate::Result(UnitResult::NeedsSlot(slot)) = fate {
-                        // It is the connection's only entry.
-                        entry.slot = slot;
-                    }
-                    let has_advanced = match (&fate, &mut held) {
-                        (Fate::Result(UnitResult::NeedsPiece(offset)), State::HeldProcedure(unit)) => {
-                            unit.seek(*offset as usize)
-                        }
-                        _ => false,
-                    };
-                    entry.resends += u8::from(!has_advanced && (this == first || matches!(fate, Fate::Result(_))));
-                    (entry.state, unsent) = (held, unsent.or(Some(this)));
-                    continue;
-                }
-                // The reason may concern only one of them.
-                (Ending::Refused(_), _) if count > 1 => {
-                    (entry.state, entry.is_alone, unsent) = (held, true, Some(first));
-                    continue;
-                }
-                _ => {
-                    self.fail(this, ending.clone(), shared);
-                    continue;
-                }
-            };
-            if let State::HeldProcedure(unit) = held {
-                shared.counters.scripts += unit.scripts.len() as u64;
-            }
-            match value {
-                Some(value) => self.finish(this, &value, shared),
-                None => self.fail(this, Ending::InDoubt, shared),
-            }
-        }
-        if let Some(seq) = unsent {
-            self.start(seq, shared);
-        }
     }
 
     fn part_ended(&mut self, seq: u64, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
@@ -852,22 +742,10 @@ impl Connection {
         }
     }
 
-    #[inline]
-    fn advance_gather(&mut self, shared: &mut Shared) {
-        if matches!(self.client.barrier, Barrier::Gather(_)) {
-            self.refill_gather(shared);
-        }
-    }
-
-    fn refill_gather(&mut self, shared: &mut Shared) {
-        let Barrier::Gather(gather) = &mut self.client.barrier else {
-            return;
-        };
-        let first = self.pipeline.seqs().end;
-        self.pipeline.is_gathering = true;
-        if gather.advance(&mut self.pipeline, shared.config.max_output_bytes) {
-            (self.client.barrier, self.pipeline.is_gathering) = (Barrier::None, false);
-        }
+    #[inline(never)]
+    fn advance_gathers(&mut self, shared: &mut Shared) {
+        let (first, max_bytes) = (self.pipeline.seqs().end, shared.config.max_output_bytes);
+        self.client.gathers.advance(&mut self.pipeline, max_bytes);
         self.start_from(first, shared);
     }
 

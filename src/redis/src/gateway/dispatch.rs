@@ -1,7 +1,7 @@
 //! Decides what a command becomes: a reply, an entry of the pipeline, a gather or a task.
 //!
-//! A *barrier* starts only when the connection's earlier commands are answered, and later ones wait for it. These are barriers: what runs
-//! key by key, what spans shards, and what changes the identity or the protocol.
+//! A *barrier* starts only when the connection's earlier commands are answered, and later ones wait for it. These are barriers: writes that
+//! run key by key, what visits all shards, and what changes the identity or the protocol.
 
 mod block;
 mod bulk;
@@ -27,7 +27,7 @@ use generation_proto::submission::Submission;
 
 use super::barrier::Barrier;
 use super::blocked::Blocked;
-use super::gather::Gather;
+use super::gather::{self, Gather};
 use super::pipeline::{Entry, NO_SLOT, Pipeline};
 use super::queries;
 use super::render::Render;
@@ -147,15 +147,18 @@ impl Dispatcher<'_> {
         self.procedure(self.shared.unit(self.client.database, command, args), slot)
     }
 
-    /// Runs plans key by key, each in its database, as a barrier.
+    /// Runs plans key by key, each in its database.
     pub(super) fn gather(&mut self, plans: Vec<(u8, Plan<'_>)>, is_block: bool) -> Result<Progress, Error> {
         if !self.shared.config.cross_slot {
             return Err(Error::CROSS_SLOT);
         }
-        if !self.is_idle {
+        let is_barrier = gather::is_barrier(&plans);
+        if is_barrier && !self.is_idle {
             return Ok(Progress::Postponed);
         }
-        self.client.barrier = Barrier::Gather(Box::new(Gather::new(plans, is_block, self.shared)));
+        self.client.awaits_idle |= is_barrier;
+        let gather = Gather::new(plans, is_block, self.shared);
+        self.client.gathers.start(gather, self.pipeline);
         Ok(Progress::Taken)
     }
 

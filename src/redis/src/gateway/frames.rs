@@ -5,7 +5,7 @@ use generation_proto::collection::{Query, Resume};
 use generation_proto::placement::Routing;
 use generation_proto::submission::{Chunks, Plain, Submission, Verb};
 use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
-use generation_proto::{Condition, Consistency, Frame, Limits, Operation, Request, RequestOptions};
+use generation_proto::{Consistency, Frame, Limits, Operation, Request, RequestOptions};
 
 use crate::value::{Error, PAGE};
 
@@ -168,25 +168,4 @@ pub(super) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: Requ
     };
     let id = 0;
     chunks.frame(&Request { id, options, operation }, len)
-}
-
-/// The step that a plain write was made from.
-pub(super) fn plain_step<'a>(request: &Request<'a>) -> Option<Step<'a>> {
-    let expiry = request.options.ttl_ms.map_or(Expiry::Never, Expiry::After);
-    let (min, max, only, pin) = (i64::MIN, i64::MAX, ExpireIf::Always, false);
-    let action = match request.operation {
-        Operation::Put { value, .. } => Action::Put { value, expiry, pin },
-        Operation::Delete { .. } => Action::Delete,
-        Operation::Incr { delta, .. } => Action::Incr {
-            delta,
-            min,
-            max,
-            expiry,
-        },
-        Operation::Touch { .. } => Action::Expire { expiry, only },
-        _ => return None,
-    };
-    let is_if_absent = request.options.condition == Condition::IfAbsent;
-    let condition = if is_if_absent { Test::Absent } else { Test::Always };
-    Some(Step::new(request.operation.key()?, action).when(condition))
 }

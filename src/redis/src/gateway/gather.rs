@@ -1,4 +1,8 @@
 //! Commands and blocks that run key by key. Each key is an entry of the pipeline, and their replies are combined.
+//!
+//! A gather's entries follow a [mark](super::pipeline::State::Mark), at which replies stop on their way to the output. When the mark is the
+//! first entry, the gather takes the replies of its parts. So gathers that only read overlap each other and all other commands, each key in
+//! the order of its slot.
 
 use std::collections::VecDeque;
 
@@ -25,11 +29,77 @@ enum Part {
     Reply(Value<'static>),
 }
 
+/// Whether plans have to run as a barrier: because they write, or because they have more parts than a pipeline takes at once.
+pub(super) fn is_barrier(plans: &[(u8, Plan<'_>)]) -> bool {
+    let steps = || {
+        plans
+            .iter()
+            .map(|(_, plan)| plan.steps().map_or(&[][..], |(steps, _)| steps))
+    };
+    steps().map(|steps| steps.len().max(1)).sum::<usize>() > MAX_DEPTH || steps().flatten().any(Step::writes)
+}
+
+/// The gathers of one connection that are not answered, in their order. One that [is a barrier](is_barrier) is the only one.
+#[derive(Debug, Default)]
+pub(super) struct Gathers {
+    queue: VecDeque<Gather>,
+    /// The memory that they hold.
+    bytes: usize,
+}
+
+impl Gathers {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// The memory that they hold, in bytes.
+    #[inline]
+    pub(super) const fn size(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether some parts are not in the pipeline yet.
+    pub(super) fn has_unsent_parts(&self) -> bool {
+        self.queue.back().is_some_and(|last| !last.parts.is_empty())
+    }
+
+    /// Adds a gather, and its first parts to the pipeline.
+    pub(super) fn start(&mut self, mut gather: Gather, pipeline: &mut Pipeline) {
+        pipeline.push_mark();
+        gather.refill(pipeline);
+        self.bytes += gather.size();
+        self.queue.push_back(gather);
+    }
+
+    /// Takes the replies that are due, and moves those that are whole to the output.
+    pub(super) fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize) {
+        while let Some(first) = self.queue.front_mut()
+            && pipeline.begin_gathering()
+        {
+            self.bytes -= first.size();
+            if !first.advance(pipeline, max_bytes) {
+                self.bytes += first.size();
+                return;
+            }
+            self.queue.pop_front();
+            pipeline.end_gathering();
+        }
+    }
+
+    /// Frees the memory that an idle connection does not need.
+    pub(super) fn shrink(&mut self) {
+        self.queue.shrink_to_fit();
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Gather {
     /// The parts that are not in the pipeline yet, and the bytes of their requests.
     parts: VecDeque<Part>,
     part_bytes: usize,
+    /// The parts that are in the pipeline.
+    awaited: usize,
     /// For each command that is not complete: its shape if it has several keys, its number of parts, and whether it writes.
     commands: VecDeque<(Option<Shape>, usize, bool)>,
     /// The first of them: its parts so far, where its reply starts, its count, its first error, and whether it has written.
@@ -93,30 +163,21 @@ impl Gather {
     }
 
     /// The memory that it holds, in bytes.
-    pub(super) fn size(&self) -> usize {
-        self.reply.len() + self.part_bytes + self.parts.len() * size_of::<Part>()
+    fn size(&self) -> usize {
+        size_of::<Self>() + self.reply.len() + self.part_bytes + self.parts.capacity() * size_of::<Part>()
     }
 
     /// Takes the replies that the pipeline has, and refills it. Returns whether the whole reply is in its output.
-    pub(super) fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize) -> bool {
+    fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize) -> bool {
         loop {
-            pipeline.flush(|_, reply| self.add(reply, max_bytes));
-            let room = MAX_DEPTH.saturating_sub(pipeline.len()).min(self.parts.len());
-            if room == 0 {
-                break;
+            while self.awaited > 0
+                && let Some(reply) = pipeline.take_first()
+            {
+                self.awaited -= 1;
+                self.add(reply, max_bytes);
             }
-            for part in self.parts.drain(..room) {
-                match part {
-                    Part::Reply(value) => pipeline.push_reply(&value),
-                    Part::Long(entry) => {
-                        self.part_bytes -= entry.size();
-                        pipeline.push(*entry);
-                    }
-                    Part::Request(request, shape, place) => {
-                        self.part_bytes -= request.payload().len();
-                        pipeline.push(Entry::of_request(request, Render::Command(shape), place));
-                    }
-                }
+            if self.refill(pipeline) == 0 {
+                break;
             }
         }
         if self.commands.is_empty() && self.is_too_long {
@@ -130,6 +191,29 @@ impl Gather {
             pipeline.output.append(&mut self.reply);
         }
         self.commands.is_empty()
+    }
+
+    /// Adds parts to the pipeline, and returns how many.
+    fn refill(&mut self, pipeline: &mut Pipeline) -> usize {
+        let room = (MAX_DEPTH - self.awaited).min(self.parts.len());
+        for part in self.parts.drain(..room) {
+            match part {
+                Part::Reply(value) => pipeline.push_reply(&value),
+                Part::Long(entry) => {
+                    self.part_bytes -= entry.size();
+                    pipeline.push(*entry);
+                }
+                Part::Request(request, shape, place) => {
+                    self.part_bytes -= request.payload().len();
+                    pipeline.push(Entry::of_request(request, Render::Command(shape), place));
+                }
+            }
+        }
+        if self.parts.is_empty() {
+            self.parts = VecDeque::new();
+        }
+        self.awaited += room;
+        room
     }
 
     fn add(&mut self, part: &[u8], max_bytes: usize) {

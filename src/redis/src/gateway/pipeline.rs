@@ -1,8 +1,8 @@
 //! The commands of one connection that are not answered yet, in their order, and its output.
 //!
 //! Entries of one slot form a list. One may start when its predecessor is done, or together with it if that keeps their order:
-//! - reads of one kind overlap, and one that overtakes or sees an older state is repeated;
-//! - writes, blocks and scripts that wait travel together, as a [chain](super::chain).
+//! - reads overlap. The reply of one that [overtakes](super::overtakers) waits, and one that has seen an older state is repeated;
+//! - entries that wait travel together as a [chain](super::chain), if one of them writes.
 //!
 //! So an entry is done only when all earlier ones of its slot are.
 
@@ -18,7 +18,7 @@ use crate::plan::Shape;
 use crate::procedure::program::Unit;
 use crate::value::{Error, Protocol, Value};
 
-/// Entries of one pipeline.
+/// Entries at which a pipeline takes no further command. The last one may add as many again.
 pub(super) const MAX_DEPTH: usize = 1_024;
 
 /// The slot of entries without keys.
@@ -36,8 +36,7 @@ pub(super) const KEPT_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
-    /// With its opcode.
-    Read(u8),
+    Read,
     /// Also every procedure.
     Write,
 }
@@ -52,6 +51,8 @@ pub(super) enum State {
     ChainedProcedure(Box<Unit>),
     Split(Box<Split>),
     Parts(Box<Parts>),
+    /// The entries that follow are the parts of a [gather](super::gather).
+    Mark,
     /// Its reply, among the parked ones.
     Done(Range<usize>),
     /// It gets no reply, so the connection ends here.
@@ -89,9 +90,13 @@ pub(super) struct Entry {
     pub(super) database: u8,
     /// It neither overlaps nor joins a chain.
     pub(super) is_alone: bool,
+    /// It is a read that a chain has left undone, so it joins no other.
+    pub(super) is_apart: bool,
+    /// The most units of a chain that it leads.
+    pub(super) reach: u16,
     /// Its predecessor timed out, so it gets one attempt.
     pub(super) is_late: bool,
-    /// How often it has led a chain that ran nothing.
+    /// How often it has led a chain that ran nothing, or was read again with its predecessor.
     pub(super) resends: u8,
     /// The log index that the preceding read saw.
     pub(super) min_index: u64,
@@ -118,6 +123,8 @@ impl Entry {
             slot,
             database,
             is_alone: false,
+            is_apart: false,
+            reach: u16::MAX,
             is_late: false,
             resends: 0,
             min_index: 0,
@@ -130,11 +137,7 @@ impl Entry {
 
     #[inline]
     pub(super) fn of_request(request: Submission, render: Render, place: (u16, u8)) -> Self {
-        let class = if request.is_write() {
-            Class::Write
-        } else {
-            Class::Read(request.opcode())
-        };
+        let class = if request.is_write() { Class::Write } else { Class::Read };
         Self::new(State::Held(request), class, render, place)
     }
 
@@ -162,13 +165,15 @@ pub(super) struct Pipeline {
     /// The sequence number of the first entry. They start at 1.
     first: u64,
     buckets: Box<[u64; BUCKETS]>,
+    /// The last write that was added behind another entry of its slot; 0: none.
+    last_write: u64,
     /// Replies that wait for earlier ones, and how many of their bytes are still needed.
     parked: Vec<u8>,
     parked_live: usize,
     request_bytes: usize,
     pub(super) output: Vec<u8>,
     pub(super) protocol: Protocol,
-    /// Replies are parts of a larger one, so all are parked.
+    /// The first replies are parts of a larger one, so all are parked.
     pub(super) is_gathering: bool,
     /// While replies are switched off: the bytes of the output that are sent all the same.
     muted: Option<usize>,
@@ -180,6 +185,7 @@ impl Pipeline {
             entries: VecDeque::new(),
             first: 1,
             buckets: Box::new([0; BUCKETS]),
+            last_write: 0,
             parked: Vec::new(),
             parked_live: 0,
             request_bytes: 0,
@@ -229,12 +235,27 @@ impl Pipeline {
         while let Some(earlier) = self.get_mut(candidate) {
             if earlier.slot == entry.slot {
                 (earlier.next, entry.previous) = (seq, candidate);
+                if entry.class == Class::Write {
+                    self.last_write = seq;
+                }
                 break;
             }
             candidate = earlier.in_bucket;
         }
         self.request_bytes += entry.size as usize;
         self.entries.push_back(entry);
+    }
+
+    /// Whether a write may follow an entry in its slot.
+    #[inline]
+    pub(super) const fn may_write_after(&self, seq: u64) -> bool {
+        self.last_write > seq
+    }
+
+    /// Whether a write waits that would be a part of a chain.
+    pub(super) fn has_unsent_chain(&self) -> bool {
+        let last = self.get(self.last_write);
+        last.is_some_and(|entry| matches!(entry.state, State::Held(_) | State::HeldProcedure(_)))
     }
 
     /// Marks an entry as started, and returns its earlier state.
@@ -270,12 +291,38 @@ impl Pipeline {
             return value.encode(self.protocol, &mut self.output);
         }
         let state = State::Done(self.park(value));
-        self.entries.push_back(Entry::new(
-            state,
-            Class::Write,
-            Render::Command(Shape::Ok),
-            (NO_SLOT, 0),
-        ));
+        self.push_unlisted(state);
+    }
+
+    /// Adds the mark of a gather.
+    pub(super) fn push_mark(&mut self) {
+        self.push_unlisted(State::Mark);
+    }
+
+    /// Removes a mark that is the first entry. Returns whether the first entries are the parts of a gather.
+    pub(super) fn begin_gathering(&mut self) -> bool {
+        if !self.is_gathering && matches!(self.entries.front(), Some(Entry { state: State::Mark, .. })) {
+            self.entries.pop_front();
+            (self.first, self.is_gathering) = (self.first + 1, true);
+        }
+        self.is_gathering
+    }
+
+    /// Moves the replies that have waited for a gather to the output.
+    pub(super) fn end_gathering(&mut self) {
+        self.is_gathering = false;
+        self.flush(Vec::extend_from_slice);
+    }
+
+    /// Removes the first entry if it is done, and returns its reply.
+    pub(super) fn take_first(&mut self) -> Option<&[u8]> {
+        let State::Done(reply) = &self.entries.front()?.state else {
+            return None;
+        };
+        let reply = reply.clone();
+        self.entries.pop_front();
+        (self.first, self.parked_live) = (self.first + 1, self.parked_live - reply.len());
+        Some(&self.parked[reply])
     }
 
     /// Adds an entry that the end of a broadcast answers, and returns its number.
@@ -403,6 +450,13 @@ impl Pipeline {
         self.entries.shrink_to(4);
         self.parked.shrink_to_fit();
         self.output.shrink_to_fit();
+    }
+
+    /// Adds an entry that is in no slot's list.
+    fn push_unlisted(&mut self, state: State) {
+        let render = Render::Command(Shape::Ok);
+        self.entries
+            .push_back(Entry::new(state, Class::Write, render, (NO_SLOT, 0)));
     }
 
     #[inline]

@@ -249,6 +249,8 @@ pub(super) struct Shared {
     pub(super) events: Switches,
     /// The cluster uses format 7.
     pub(super) is_upgraded: bool,
+    /// Reads and plain requests may be units of a chain.
+    pub(super) has_mixed_chains: bool,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
     /// The interpreter's count at the start of this turn, and the turn's other work on procedures.
@@ -291,6 +293,7 @@ impl Shared {
             tracking: Tracking::default(),
             events: Switches::new(config.keyspace_events),
             is_upgraded: false,
+            has_mixed_chains: false,
             session_reads: 0,
             counters: Counters::default(),
             instructions: 0,

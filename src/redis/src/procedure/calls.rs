@@ -42,6 +42,8 @@ pub(super) enum Halt {
     NeedsFullProcedure,
     NeedsSlot(u16),
     NeedsCounts(Vec<u8>),
+    /// It is not the brief read that it was sent as.
+    NotBrief,
 }
 
 impl Halt {
@@ -86,6 +88,8 @@ pub(super) struct Calls<'a> {
     /// The program or the parcel that the units lie in.
     pub(super) source: &'a Bytes,
     pub(super) is_in_script: bool,
+    /// The current unit is a [brief read](super::run).
+    pub(super) is_brief: bool,
 }
 
 impl Calls<'_> {
@@ -151,6 +155,15 @@ impl Calls<'_> {
             }
             Ok(Plan::Many(..) | Plan::IfAll(..)) => unreachable!("invariant: those have a step for each key"),
         }))
+    }
+
+    /// Runs the step of a plain request.
+    pub(super) fn plain(&mut self, step: Step<'_>, shape: Shape) -> Result<Value<'static>, Halt> {
+        self.check_slot(step.key)?;
+        self.rendered(step, shape).map_err(|halt| match halt {
+            Halt::Failed(error) if self.is_brief && error == error_of(Outcome::TooLarge) => Halt::NotBrief,
+            halt => halt,
+        })
     }
 
     /// Starts to write a part of a collection.

@@ -6,7 +6,7 @@
 //!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
 //!          from format 8 on, the flag 8: it wants the keys that its scripts read
 //! source   40 digits of the SHA-1, the script as a string. A first one of 40 dashes, without a script, marks a [retry](is_retry).
-//! unit     u8 kind, u8 database, then by kind:
+//! unit     u8 kind, from format 8 on plus 128 for a [brief read](super::run), u8 database, then by kind:
 //!          0 transaction  its body, as in the native protocol
 //!          1 command      one item
 //!          2 block        u8 database of the watches, string of watches (key as a string, u64 version), items
@@ -17,6 +17,8 @@
 //!          u8 1, u8 database: SELECT
 //!          u8 2, string: a reply that is known beforehand
 //!          u8 3, u8 shape with two i64, string: from format 8 on, a command as the body of a transaction with its steps
+//!          u8 4, a shape likewise, u8 verb, u64 argument, key and value as strings: from format 8 on, a plain request. The verbs
+//!          from 0 on are get, put, put if absent, delete, increment and touch.
 //! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
 //!          [messages](crate::message). After them, if the next unit could not run:
 //!          2 (empty) it needs a full procedure, or 3 (u16 slot) it uses a key although the procedure has no slot,
@@ -31,6 +33,8 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_proto::collection::{Items, Load, LoadPiece};
+use generation_proto::submission::{Plain, Verb};
+use generation_proto::txn::Step;
 
 use super::parcels::{Piece, Reference};
 use crate::command::Command;
@@ -55,6 +59,9 @@ const BLOCK: u8 = 2;
 const LOAD: u8 = 3;
 const PIECE: u8 = 4;
 
+/// Added to the kind of a brief read.
+const BRIEF: u8 = 128;
+
 const WANTS_READS: u8 = 8;
 const WANTS_EVENTS: u8 = 16;
 const NEEDS_COUNTS: u8 = 32;
@@ -64,6 +71,17 @@ const ITEM_COMMAND: u8 = 0;
 const ITEM_SELECT: u8 = 1;
 const ITEM_REPLY: u8 = 2;
 const ITEM_STEPS: u8 = 3;
+const ITEM_PLAIN: u8 = 4;
+
+/// By their codes.
+const VERBS: [Verb; 6] = [
+    Verb::Get,
+    Verb::Put,
+    Verb::PutIfAbsent,
+    Verb::Delete,
+    Verb::Incr,
+    Verb::Touch,
+];
 
 /// A key, and the version that `WATCH` saw.
 pub(crate) type Watch = (Vec<u8>, u64);
@@ -299,9 +317,39 @@ pub(crate) struct ProgramWriter {
 
 impl ProgramWriter {
     pub(crate) fn add_transaction(&mut self, database: u8, body: &[u8]) {
+        self.add_unit((TRANSACTION, database), |out| out.extend_from_slice(body));
+    }
+
+    /// Adds a transaction that only reads, as a brief read.
+    pub(crate) fn add_read_only_transaction(&mut self, database: u8, body: &[u8]) {
+        self.add_unit((TRANSACTION | BRIEF, database), |out| out.extend_from_slice(body));
+    }
+
+    /// Adds the item of a command that only reads, as a brief read.
+    pub(crate) fn add_query(&mut self, database: u8, item: &[u8]) {
+        self.add_unit((COMMAND | BRIEF, database), |out| out.extend_from_slice(item));
+    }
+
+    /// Adds a plain request, whose reply the leader renders. A `Get` is a brief read.
+    #[inline]
+    pub(crate) fn add_plain(&mut self, database: u8, plain: &Plain, shape: Shape) {
+        let (verb, argument) = plain.verb();
+        let kind = if verb == Verb::Get { COMMAND | BRIEF } else { COMMAND };
+        self.add_unit((kind, database), |out| {
+            out.push(ITEM_PLAIN);
+            shape.encode(out);
+            out.push(VERBS.iter().take_while(|other| **other != verb).count() as u8);
+            out.extend(argument.to_le_bytes());
+            put_string(out, plain.key());
+            put_string(out, plain.value());
+        });
+    }
+
+    #[inline]
+    fn add_unit(&mut self, (kind, database): (u8, u8), fill: impl FnOnce(&mut Vec<u8>)) {
         let start = begin_string(&mut self.units);
-        self.units.extend([TRANSACTION, database]);
-        self.units.extend_from_slice(body);
+        self.units.extend([kind, database]);
+        fill(&mut self.units);
         end_string(&mut self.units, start);
         self.databases |= 1 << database;
     }
@@ -476,6 +524,8 @@ pub fn commands_in(program: &[u8]) -> usize {
 pub(crate) struct Parsed<'a> {
     pub(crate) database: u8,
     pub(crate) kind: Kind<'a>,
+    /// It is a [brief read](super::run).
+    pub(crate) is_brief: bool,
     /// The items, or the transaction's body.
     pub(crate) rest: &'a [u8],
 }
@@ -497,7 +547,8 @@ pub(crate) struct Watches<'a> {
 impl<'a> Parsed<'a> {
     pub(super) fn new(mut rest: &'a [u8]) -> Option<Self> {
         let (kind, database) = (*rest.split_off_first()?, take_database(&mut rest)?);
-        let kind = match kind {
+        let is_brief = kind & BRIEF != 0;
+        let kind = match kind & !BRIEF {
             TRANSACTION => Kind::Transaction,
             COMMAND => Kind::Command,
             LOAD => Kind::Load,
@@ -507,7 +558,12 @@ impl<'a> Parsed<'a> {
             }),
             _ => return None,
         };
-        Some(Self { database, kind, rest })
+        Some(Self {
+            database,
+            kind,
+            is_brief,
+            rest,
+        })
     }
 }
 
@@ -528,6 +584,7 @@ pub(crate) enum Item<'a> {
     Reply(&'a [u8]),
     /// With the body of a transaction.
     Steps(Shape, &'a [u8]),
+    Plain(Shape, Step<'a>),
 }
 
 impl<'a> Item<'a> {
@@ -540,6 +597,15 @@ impl<'a> Item<'a> {
                 Shape::decode(rest.split_off(..Shape::LEN)?)?,
                 take_string(rest)?,
             )),
+            ITEM_PLAIN => {
+                let shape = Shape::decode(rest.split_off(..Shape::LEN)?)?;
+                let verb = VERBS.get(usize::from(*rest.split_off_first()?))?;
+                let argument = u64::from_le_bytes(generation_proto::wire::take_array(rest)?);
+                Some(Self::Plain(
+                    shape,
+                    verb.step(argument, take_string(rest)?, take_string(rest)?),
+                ))
+            }
             ITEM_COMMAND => {
                 let whole = *rest;
                 spans.clear();

@@ -60,10 +60,15 @@ pub(crate) fn is_long(body: &[u8]) -> bool {
     matches!(body.get(QueryReply::HEAD_LEN..), Some([b'-', text @ .., b'\r', b'\n']) if text == LONG.0.as_bytes())
 }
 
+/// The item of a [`program`].
+pub(crate) fn item_of(program: &[u8]) -> &[u8] {
+    &program[1..program.len() - 1]
+}
+
 /// The unit that does what a [`program`] does.
 pub(crate) fn unit_of(program: &[u8], database: u8) -> Unit {
     let mut unit = Unit::command(database);
-    unit.add_item(&program[1..program.len() - 1]);
+    unit.add_item(item_of(program));
     unit
 }
 

@@ -1,4 +1,8 @@
 //! Runs procedures in slices, so that a long one yields to the rest of its core.
+//!
+//! A *brief read* is a unit that its gateway could also send as a request of its own. The results of a procedure that writes are logged, so
+//! the procedure ends before a brief read that turns out to have a long reply, or to need more than one slice. If only such reads have run,
+//! nothing is logged, and it ends after the long reply instead.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -37,6 +41,9 @@ const SOURCE_BYTES: usize = 4 << 20;
 /// The work between commands after which a procedure pauses, and after which it starts no further unit, in Lua instructions.
 const SLICE_WORK: usize = 200_000;
 
+/// The work that each unit which has ended adds to its procedure's slice, up to a second slice. So a chain of short commands runs whole.
+const UNIT_ALLOWANCE: usize = 200;
+
 /// The work of a block after which it is stopped, unless the runner is [unbounded](Runner::unbounded).
 const BLOCK_WORK: usize = 20_000_000;
 
@@ -47,7 +54,11 @@ const MAX_REPLY_BYTES: usize = 32 << 20;
 const PIECE_WORK: usize = 30_000;
 
 /// Bytes of results after which no further unit starts.
-const FULL_RESULT_BYTES: usize = 32 << 10;
+const FULL_RESULT_BYTES: usize = 64 << 10;
+
+/// The longest reply of a brief read that is logged, and the most results that it may be the end of, in bytes.
+pub(crate) const BRIEF_REPLY_BYTES: usize = 4 << 10;
+const BRIEF_RESULT_BYTES: usize = 32 << 10;
 
 /// What the procedures of one core share.
 pub struct Runner {
@@ -85,6 +96,8 @@ pub struct Run {
     finished: Finished,
     /// It ends with the unit that has paused. That may be long, and nothing shares a long unit's procedure.
     has_paused: bool,
+    /// A unit other than a brief read has started.
+    may_have_written: bool,
     work: usize,
     messages: Vec<u8>,
     parcel: Option<Box<Delivered>>,
@@ -222,6 +235,7 @@ impl Runner {
             interpreter: None,
             finished: Finished::default(),
             has_paused: false,
+            may_have_written: false,
             work: 0,
             messages: Vec::new(),
             parcel: None,
@@ -256,6 +270,7 @@ impl Runner {
                 asks: program.asks,
                 source,
                 is_in_script: false,
+                is_brief: false,
             },
             runner: self,
             run,
@@ -385,11 +400,12 @@ impl<'a> Slice<'a> {
             };
             self.calls.draft.discard();
             self.calls.messages.clear();
-            self.calls.pending = None;
+            (self.calls.pending, self.calls.is_brief) = (None, false);
             if self.calls.draft.is_put_off() {
                 return true;
             }
             let result = match halt {
+                Halt::NotBrief => return true,
                 Halt::NeedsFullProcedure => UnitResult::NeedsFullProcedure,
                 Halt::NeedsSlot(slot) => UnitResult::NeedsSlot(slot),
                 Halt::NeedsCounts(ref channels) => UnitResult::NeedsCounts(channels),
@@ -407,7 +423,7 @@ impl<'a> Slice<'a> {
     fn next_unit(&mut self) -> Option<&'a [u8]> {
         let (units, finished) = (self.program.units, &self.run.finished);
         let is_full = self.run.has_paused
-            || self.work() >= SLICE_WORK
+            || self.work() >= self.slice_work()
             || finished.results.len() >= FULL_RESULT_BYTES
             || finished.units == u16::MAX
             || self.calls.draft.is_full();
@@ -423,10 +439,14 @@ impl<'a> Slice<'a> {
     /// Starts the unit that was taken last. Returns whether it has ended.
     fn begin(&mut self, unit: &[u8]) -> Result<bool, Halt> {
         let parsed = Parsed::new(unit).ok_or_else(Halt::malformed)?;
-        self.calls.database = parsed.database;
+        (self.calls.database, self.calls.is_brief) = (parsed.database, parsed.is_brief);
+        self.run.may_have_written |= !parsed.is_brief;
         let is_block = match parsed.kind {
             Kind::Transaction => {
                 let body = self.calls.transaction(parsed.rest)?.to_vec();
+                if parsed.is_brief && is_too_large(&body) {
+                    return Err(Halt::NotBrief);
+                }
                 // Its gateway may send it again in another form, which later units must not overtake.
                 self.run.has_paused |= self.run.context.has_long_values() && is_too_large(&body);
                 return self.end(UnitResult::Transaction(&body), body.len());
@@ -486,7 +506,7 @@ impl<'a> Slice<'a> {
                     unit.add(value, self.program.protocol)
                 }
                 None if self.calls.pending.is_some() => unit.add(self.calls.resume()?, self.program.protocol),
-                None if self.calls.work >= SLICE_WORK || self.calls.draft.wants_pause() => false,
+                None if self.calls.work >= self.slice_work() || self.calls.draft.wants_pause() => false,
                 None if self.runner.is_bounded && self.work() - unit.work > BLOCK_WORK => {
                     return Err(stopped(&format_args!("its commands exceeded {BLOCK_WORK} instructions")).into());
                 }
@@ -581,6 +601,7 @@ impl<'a> Slice<'a> {
             Item::Steps(shape, body) => self
                 .calls
                 .in_pieces(Origin::Steps(shape, body.to_vec()), self.program.protocol)?,
+            Item::Plain(shape, step) => Some(self.calls.plain(step, shape)?),
             Item::Select(database) => {
                 unit.database = database;
                 Some(Value::OK)
@@ -682,11 +703,24 @@ impl<'a> Slice<'a> {
 
     /// Ends a unit with its writes.
     fn end(&mut self, result: UnitResult<'_>, len: usize) -> Result<bool, Halt> {
+        if self.calls.is_brief
+            && (len > BRIEF_REPLY_BYTES || self.run.finished.results.len() + len > BRIEF_RESULT_BYTES)
+        {
+            if self.run.may_have_written {
+                return Err(Halt::NotBrief);
+            }
+            self.run.has_paused = true;
+        }
         self.calls.draft.keep()?;
         self.calls.work += len / 16;
         result.encode(&mut self.run.finished.results);
         self.run.finished.units += 1;
         Ok(true)
+    }
+
+    /// The work after which the procedure pauses, and starts no further unit.
+    fn slice_work(&self) -> usize {
+        SLICE_WORK + SLICE_WORK.min(UNIT_ALLOWANCE * usize::from(self.run.finished.units))
     }
 
     /// The procedure's work so far.

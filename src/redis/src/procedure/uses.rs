@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use generation_proto::collection::Load;
-use generation_proto::txn::{Action, Txn};
+use generation_proto::txn::{Action, Step, Txn};
 use generation_proto::{Limits, Opcode};
 
 use super::program::{Item, Kind as UnitKind, Parsed, Program, take_string};
@@ -86,6 +86,17 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
                         base.database = database;
                         None
                     }
+                    Item::Plain(_, step) => {
+                        let (command, key) = (command_of_step(&step, true).spec().name, step.key);
+                        let is_write = step.writes();
+                        visit(Use {
+                            command,
+                            key,
+                            is_write,
+                            ..base
+                        })?;
+                        None
+                    }
                     Item::Reply(_) | Item::Steps(..) => None,
                 };
                 let Some((command, args)) = found else { continue };
@@ -112,14 +123,21 @@ pub fn command_of_query(program: &[u8]) -> Option<&'static str> {
     let (mut rest, mut spans) = (program.get(1..).filter(|_| program[0] != 0)?, Vec::new());
     match Item::take(&mut rest, &mut spans)? {
         Item::Command(args) => Some(Command::of(args).ok()?.spec().name),
-        Item::Select(_) | Item::Reply(_) | Item::Steps(..) => None,
+        Item::Select(_) | Item::Reply(_) | Item::Steps(..) | Item::Plain(..) => None,
     }
 }
 
 /// The command that does what a transaction does, or `exec` if that takes several.
 pub fn command_of_transaction(txn: Txn<'_>) -> &'static str {
     let is_single = txn.steps().nth(1).is_none();
-    let mut commands = txn.steps().map(|step| match step.action {
+    let mut commands = txn.steps().map(|step| command_of_step(&step, is_single));
+    let common = commands.next().filter(|first| commands.all(|other| other == *first));
+    common.unwrap_or(Command::Exec).spec().name
+}
+
+/// The command that consists of such steps.
+const fn command_of_step(step: &Step<'_>, is_single: bool) -> Command {
+    match step.action {
         Action::Get if is_single => Command::Get,
         Action::Get => Command::Mget,
         Action::Put { .. } if is_single => Command::Set,
@@ -130,9 +148,7 @@ pub fn command_of_transaction(txn: Txn<'_>) -> &'static str {
         Action::Append { .. } => Command::Append,
         Action::SetRange { .. } => Command::SetRange,
         Action::Rename { .. } => Command::Rename,
-    });
-    let common = commands.next().filter(|first| commands.all(|other| other == *first));
-    common.unwrap_or(Command::Exec).spec().name
+    }
 }
 
 /// The command that does what an operation without a program does, if there is one.

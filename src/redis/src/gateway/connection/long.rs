@@ -81,7 +81,7 @@ impl Connection {
         shared: &mut Shared,
     ) -> Option<Submission> {
         let entry = self.pipeline.get(seq)?;
-        if entry.class != Class::Write && seq != self.pipeline.seqs().start {
+        if entry.class == Class::Read && seq != self.pipeline.seqs().start {
             self.repeat(seq, request, false, shared);
             return None;
         }

@@ -10,7 +10,6 @@ use generation_proto::Reply;
 
 use super::{Connection, Phase};
 use crate::gateway::backlog::{Backlog, Chunk, Held};
-use crate::gateway::barrier::Barrier;
 use crate::gateway::calls::Ending;
 use crate::gateway::chain::{self, Fate};
 use crate::gateway::outbox::{COUNT, Publication, Scope, Waiting};
@@ -40,7 +39,7 @@ impl Connection {
 
     /// The entries that an invalidation has to follow. `None` while the output ends within a reply, or not all requests are entries.
     pub(in crate::gateway) fn unanswered(&self) -> Option<Range<u64>> {
-        (!self.is_amid_reply() && !matches!(self.client.barrier, Barrier::Gather(_))).then(|| self.pipeline.seqs())
+        (!self.is_amid_reply() && !self.client.gathers.has_unsent_parts()).then(|| self.pipeline.seqs())
     }
 
     /// Adds a message to the output. If more than `limit` bytes are unsent, it ends the connection instead and returns `false`.

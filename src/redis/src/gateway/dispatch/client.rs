@@ -13,6 +13,7 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::blocked::Streak;
 use crate::gateway::calls::ConnectionId;
 use crate::gateway::clients::Interruption;
+use crate::gateway::gather::Gathers;
 use crate::gateway::subscriber::{Publications, Subscriptions};
 use crate::topology::Port;
 
@@ -31,6 +32,7 @@ pub(in crate::gateway) struct Client {
     pub(in crate::gateway) subscriptions: Subscriptions,
     pub(in crate::gateway) publications: Publications,
     pub(in crate::gateway) transaction: Transaction,
+    pub(in crate::gateway) gathers: Gathers,
     pub(in crate::gateway) barrier: Barrier,
     /// `CLIENT UNBLOCK` has asked to end its barrier, which it does once no attempt is in flight.
     pub(in crate::gateway) interruption: Option<Interruption>,
@@ -71,6 +73,7 @@ impl Client {
             subscriptions: Subscriptions::default(),
             publications: Publications::default(),
             transaction: Transaction::default(),
+            gathers: Gathers::default(),
             barrier: Barrier::None,
             interruption: None,
             streak: Streak::default(),
@@ -120,6 +123,10 @@ impl Client {
     /// The memory that it holds, in bytes.
     #[inline]
     pub(in crate::gateway) fn size(&self) -> usize {
-        self.transaction.size() + self.barrier.size() + self.subscriptions.size() + self.modes.tracked_bytes()
+        self.transaction.size()
+            + self.gathers.size()
+            + self.barrier.size()
+            + self.subscriptions.size()
+            + self.modes.tracked_bytes()
     }
 }

@@ -127,6 +127,9 @@ impl Calls<'_> {
                 }
             }
         }
+        if self.is_brief {
+            return Err(Halt::NotBrief);
+        }
         let events = self
             .asks
             .wants_events

@@ -1,0 +1,73 @@
+//! Keeps the reads of a slot in order while they overlap, and reads again what cannot be used.
+
+use generation_proto::Reply;
+use generation_proto::submission::Submission;
+
+use super::Connection;
+use crate::gateway::pipeline::State;
+use crate::gateway::shared::Shared;
+
+/// How often a read is repeated together with its predecessor. After that it waits for its own turn.
+const MAX_JOINT_REPEATS: u8 = 3;
+
+impl Connection {
+    /// Whether the reply of a read can be kept. If not, the read is repeated when it is the first entry.
+    #[inline]
+    pub(super) fn has_room_for_read(&self, seq: u64, shared: &Shared) -> bool {
+        let held = if seq == self.pipeline.seqs().start {
+            self.pipeline.output.len()
+        } else {
+            self.pipeline.reply_bytes() + self.overtakers.size()
+        };
+        self.sending + held <= shared.pressure.output_bytes
+    }
+
+    /// Makes a read that overlaps its predecessor see at least what that one saw.
+    #[inline]
+    pub(super) fn note_read_before(&mut self, seq: u64, reply: &Reply<'_>) {
+        if let Some(entry) = self.pipeline.get_mut(seq)
+            && matches!(entry.state, State::Started)
+        {
+            entry.min_index = reply.meta.index;
+        }
+    }
+
+    /// Handles the replies of the reads whose predecessors have caught up.
+    #[cold]
+    pub(super) fn resume_overtakers(&mut self, shared: &mut Shared) {
+        let mut first = 0;
+        loop {
+            let pipeline = &self.pipeline;
+            let is_due = |seq: &u64| pipeline.get(*seq).is_none_or(|entry| pipeline.blocker(entry).is_none());
+            let Some(seq) = self.overtakers.seqs_from(first).find(is_due) else {
+                return;
+            };
+            let kept = self.overtakers.take(seq).expect("invariant: it was found just now");
+            self.entry_ended(seq, kept.request, &kept.reply.get(), kept.ending, shared);
+            first = seq + 1;
+        }
+    }
+
+    /// Drops the reply of a read, to be read again. Without room, that waits until it is the first entry.
+    #[cold]
+    pub(super) fn repeat(&mut self, seq: u64, request: Submission, has_room: bool, shared: &mut Shared) {
+        let Some(entry) = self.pipeline.get_mut(seq) else {
+            return;
+        };
+        (entry.state, entry.is_alone, entry.min_index) = (State::Held(request), true, 0);
+        if !has_room {
+            return;
+        }
+        // It will see a later state than those that have overtaken it, which would each find that out after a round trip of its own.
+        let mut next = entry.next;
+        while let Some(entry) = self.pipeline.get_mut(next)
+            && entry.resends < MAX_JOINT_REPEATS
+            && let Some(kept) = self.overtakers.take(next)
+        {
+            (entry.state, entry.min_index) = (State::Held(kept.request), 0);
+            entry.resends += 1;
+            next = entry.next;
+        }
+        self.start(seq, shared);
+    }
+}

@@ -1,0 +1,71 @@
+//! The replies of reads that have overtaken an earlier read of their slot.
+//!
+//! Whether such a reply may be used is known only when the earlier read has its own: it must not show an older state. Until then it is kept
+//! as it came, and its entry counts as in flight.
+
+use std::collections::BTreeMap;
+
+use bytes::BytesMut;
+use generation_proto::Reply;
+use generation_proto::submission::Submission;
+
+use super::calls::Ending;
+
+/// The end of a read's call.
+#[derive(Debug)]
+pub(super) struct Overtaker {
+    pub(super) request: Submission,
+    pub(super) ending: Ending,
+    pub(super) reply: KeptReply,
+}
+
+/// A reply that owns its bytes.
+#[derive(Debug)]
+pub(super) struct KeptReply(BytesMut);
+
+impl KeptReply {
+    pub(super) fn get(&self) -> Reply<'_> {
+        Reply::decode_first(&mut &self.0[..]).expect("invariant: it was encoded here")
+    }
+}
+
+/// The overtakers of one connection.
+#[derive(Debug, Default)]
+pub(super) struct Overtakers {
+    by_entry: BTreeMap<u64, Overtaker>,
+    /// The length of their replies.
+    bytes: usize,
+}
+
+impl Overtakers {
+    #[inline]
+    pub(super) const fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// The memory of their replies, in bytes.
+    #[inline]
+    pub(super) const fn size(&self) -> usize {
+        self.bytes
+    }
+
+    #[cold]
+    pub(super) fn keep(&mut self, seq: u64, request: Submission, reply: &Reply<'_>, ending: Ending) {
+        let mut encoded = BytesMut::new();
+        reply.encode(&mut encoded);
+        self.bytes += encoded.len();
+        let reply = KeptReply(encoded);
+        self.by_entry.insert(seq, Overtaker { request, ending, reply });
+    }
+
+    /// The entries that have one, from `first` on.
+    pub(super) fn seqs_from(&self, first: u64) -> impl Iterator<Item = u64> {
+        self.by_entry.range(first..).map(|(seq, _)| *seq)
+    }
+
+    pub(super) fn take(&mut self, seq: u64) -> Option<Overtaker> {
+        self.by_entry
+            .remove(&seq)
+            .inspect(|taken| self.bytes -= taken.reply.0.len())
+    }
+}
