@@ -204,6 +204,8 @@ mutants! {
     AbortForgotten = "abort-forgotten",
     /// A procedure is logged without its session, so a retry is executed again.
     JobSessionless = "job-sessionless",
+    /// The retry of a pipeline's chain is taken for a new request, so the chain runs twice.
+    ChainRepeated = "chain-repeated",
     /// A procedure's reply is not stored in its session.
     JobReplyUnstored = "job-reply-unstored",
     /// A script over a limit keeps its writes.

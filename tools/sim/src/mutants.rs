@@ -61,7 +61,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::PingConfirms | Mutant::ConfirmsAnybody => &["cluster-deposed"],
         Mutant::CompareIgnored | Mutant::AbortCommitted => &["bank"],
         Mutant::StepConditionIgnored | Mutant::PinIgnored => &["locks"],
-        Mutant::JobSessionless | Mutant::JobReplyUnstored => &["redis-doubts"],
+        Mutant::JobSessionless | Mutant::JobReplyUnstored | Mutant::ChainRepeated => &["redis-doubts"],
         Mutant::StoppedScriptKept | Mutant::UnitsShareVersion | Mutant::UnitsUntold => &["redis-cluster"],
         Mutant::RemovalUnapplied | Mutant::WakeLost => &["redis-queues"],
         Mutant::FullDiskLeads => &["fitness-full-disk"],

@@ -229,7 +229,7 @@ impl RedisAgent {
                 }
                 _ => link.watched.iter_mut().for_each(|watched| watched.extend(&ids)),
             }
-            link.finish(at, &ids, outcomes, request, log);
+            link.finish(at, (command.role, &ids), outcomes, &request, log);
             if !link.awaited.is_empty() {
                 link.deadline = now + self.setup.timeout;
                 sim.wake_at(link.deadline);
@@ -260,22 +260,23 @@ impl RedisAgent {
                 }
             });
             let at = sim.elapsed().as_nanos() as u64;
-            link.finish(at, &ids, outcomes.collect(), ids.clone(), log);
+            link.finish(at, (command.role, &ids), outcomes.collect(), &ids, log);
         }
     }
 }
 
 impl Link {
-    /// Records how a command's operations ended, and that `operations` were one request.
-    fn finish(&self, at: u64, ids: &[u64], outcomes: Vec<Outcome>, operations: Vec<u64>, log: &mut Log) {
+    /// Records how a command's operations ended, and that `operations` were one request, unless it ran key by key.
+    fn finish(&self, at: u64, (role, ids): (Role, &[u64]), outcomes: Vec<Outcome>, operations: &[u64], log: &mut Log) {
         for (&id, outcome) in ids.iter().zip(outcomes) {
             log.returned(at, id, outcome);
         }
-        if !operations.is_empty() {
+        let len = if role == Role::KeyByKey { 1 } else { usize::MAX };
+        for request in operations.chunks(len) {
             log.history.events.push(Event::Request {
                 at,
                 connection: self.connection.number as u32,
-                operations,
+                operations: request.to_vec(),
             });
         }
     }

@@ -5,6 +5,7 @@ mod backups;
 mod bad_input;
 mod bad_peers;
 mod broken_links;
+mod chains;
 mod changes;
 mod common;
 mod databases;

@@ -50,6 +50,54 @@ const PATTERNS: &[Pattern] = &[
     ("empty RPOP behind another client's SET", (2.0, 1.5), |stage| {
         stage.behind("SET y 1").call(Near, "RPOP q", "nil");
     }),
+    ("pipeline: GET EXPIRE", (1.0, 1.0), |stage| {
+        stage
+            .prepare(SHARDED, "SET x 1")
+            .call(Near, "GET x; EXPIRE x 60", "1; 1");
+    }),
+    ("pipeline: GET of a long value, EXPIRE", (2.0, 1.0), |stage| {
+        stage
+            .prepare(SHARDED, "SETRANGE long 9999 v")
+            .call(Near, "GET long; EXPIRE long 60", "1");
+    }),
+    ("pipeline: INCR EXPIRE TTL", (1.0, 1.0), |stage| {
+        stage
+            .prepare(SHARDED, "DEL x")
+            .call(Near, "INCR x; EXPIRE x 60; TTL x", "1; 1; 60");
+    }),
+    ("pipeline: 5 x (INCR GET)", (1.0, 1.0), |stage| {
+        stage
+            .prepare(UNSHARDED, "DEL x")
+            .call(Near, &"INCR x; GET x;".repeat(5), "4; 4; 5; 5");
+    }),
+    ("pipeline: 5 x (INCR GET) at a follower", (2.0, 1.0), |stage| {
+        stage
+            .prepare(UNSHARDED, "DEL x")
+            .call(Far, &"INCR x; GET x;".repeat(5), "4; 4; 5; 5");
+    }),
+    ("pipeline: 10 x (HGETALL TTL)", (1.0, 0.0), |stage| {
+        stage.prepare(UNSHARDED, "HSET h n 1");
+        stage.call(Near, &"HGETALL h; TTL h;".repeat(10), &"[n 1]; -1;".repeat(10));
+    }),
+    ("pipeline: 10 x (HGETALL GET) at a follower", (1.0, 0.0), |stage| {
+        stage.prepare(UNSHARDED, "HSET h n 1; SET x 2");
+        stage.call(Far, &"HGETALL h; GET x;".repeat(10), &"[n 1]; 2;".repeat(10));
+    }),
+    ("pipeline: 1,000 LPUSH", (1.0, 1.0), |stage| {
+        stage
+            .prepare(UNSHARDED, "DEL q")
+            .call(Near, &"LPUSH q job;".repeat(1_000), "999; 1000");
+    }),
+    ("pipeline: 5 MGET across slots", (1.0, 0.0), |stage| {
+        stage
+            .prepare(SHARDED, "MSET x 1 y 2")
+            .call(Near, &"MGET x y;".repeat(5), &"[1 2];".repeat(5));
+    }),
+    ("pipeline: SET, MGET across slots, SET", (1.0, 1.0), |stage| {
+        stage
+            .prepare(SHARDED, "MSET x 1 y 2")
+            .call(Near, "SET x 3; MGET x y; SET y 4", "OK; [3 2]; OK");
+    }),
     ("pipeline: SET, DEL across slots, SET", (3.5, 3.5), |stage| {
         stage.prepare(SHARDED, "MSET x 1 y 1");
         stage.call(Near, "SET v 1; DEL x y; SET w 1", "OK; 2; OK");

@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use generation_engine::format::Feature;
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
 use generation_proto::collection::{Load, LoadPiece};
 use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
-use generation_redis::procedure::{program_of_load, program_of_load_piece};
+use generation_redis::procedure::{is_retry, program_of_load, program_of_load_piece, units_in};
 
 use super::{Admitted, Dispatcher};
 use crate::service::access::Caller;
@@ -39,7 +40,9 @@ impl Dispatcher<'_, '_> {
                 return;
             }
         }
-        let session = admitted.request.options.session;
+        let runs_twice =
+            active(Mutant::ChainRepeated) && is_retry(procedure.program) && units_in(procedure.program) > 1;
+        let session = admitted.request.options.session.filter(|_| !runs_twice);
         let session = session.map(|session| self.numbered(origin, session, admitted.request.options.idempotency));
         let caller = own.unwrap_or_else(|| payload.slice_ref(procedure.caller));
         let read = Caller::identity(&caller).and_then(|(name, is_restricted)| {

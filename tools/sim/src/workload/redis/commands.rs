@@ -21,11 +21,17 @@ const LONG_SPIN: u64 = 300_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Plain,
-    Auth { node: usize },
+    Auth {
+        node: usize,
+    },
     Discover,
     Load,
     Watch,
     Exec,
+    /// Each of its operations is a request of its own.
+    KeyByKey,
+    /// It answers an absent key with the empty string.
+    Range,
 }
 
 /// Whether a command gets an error from a cluster that serves.
@@ -78,6 +84,14 @@ impl Command {
             command.ops.push((op, if is_write { 0 } else { position }));
         }
         command
+    }
+
+    /// A `GETRANGE` of a whole value, which is a query where `GET` is a plain request.
+    fn range(key: &str) -> Self {
+        Self {
+            ops: vec![(read(key.to_owned()), 0)],
+            ..Self::bare(Role::Range, &["GETRANGE", key, "0", "99999"])
+        }
     }
 
     /// A script that executes `ops`. It adds to counters by reading and writing them.
@@ -227,7 +241,8 @@ impl Author {
     fn part(&mut self, setup: &WorkloadSetup, slot: u64) -> Vec<Command> {
         let plain = |ops: Vec<Op>| ops.into_iter().map(Command::plain).collect::<Vec<_>>();
         match self.dice.below(100) {
-            0..25 => {
+            0..10 => self.mixture(setup, slot),
+            10..25 => {
                 let (key, counter) = (self.key(setup, slot), self.counter(setup, slot));
                 plain((0..=self.dice.below(6)).map(|_| self.op(&key, &counter)).collect())
             }
@@ -268,6 +283,33 @@ impl Author {
             }
             _ => vec![self.script(setup, slot)],
         }
+    }
+
+    /// Reads of every form of request, also across slots, among more or fewer writes.
+    fn mixture(&mut self, setup: &WorkloadSetup, slot: u64) -> Vec<Command> {
+        let (len, writes_per_mille) = (2 + self.dice.below(10), 250 * self.dice.below(3));
+        let command = |_| {
+            let (key, counter) = (self.key(setup, slot), self.counter(setup, slot));
+            let is_write = self.dice.chance(writes_per_mille);
+            match self.dice.below(4) {
+                0 | 1 if is_write => Command::plain(self.put(key, None)),
+                _ if is_write => Command::plain(self.incr(counter)),
+                0 => Command::plain(read(key)),
+                1 => Command::range(&counter),
+                2 => Command::multiple(vec![read(key), read(counter)]),
+                _ => Command {
+                    role: Role::KeyByKey,
+                    // The Redis Cluster port refuses it.
+                    failure: if setup.redis.is_some_and(|redis| redis.discovers) {
+                        Failure::Possible
+                    } else {
+                        Failure::Never
+                    },
+                    ..Command::multiple(vec![read(counter), read(self.key(setup, (slot + 1) % SLOTS))])
+                },
+            }
+        };
+        (0..len).map(command).collect()
     }
 
     fn script(&mut self, setup: &WorkloadSetup, slot: u64) -> Command {

@@ -42,7 +42,10 @@ pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, (port, 
         _ => {}
     }
     let mut results = Vec::new();
-    flatten(reply, &mut results);
+    match reply {
+        Resp::BulkString(value) if command.role == Role::Range && value.is_empty() => results.push(&Resp::Null),
+        _ => flatten(reply, &mut results),
+    }
     let outcome = |(op, position): &(Op, usize)| {
         let key = match op {
             Op::Txn(txn) => &txn.then[0].key,
