@@ -26,9 +26,12 @@ pub(super) struct Ahead {
     committed: Option<(u64, u64)>,
     /// The changes of the open entry. They are recorded only while the shard is ahead.
     pub(super) undo: Undo,
-    /// A bit for the hashes of the keys that were removed since the shard was last level with its log.
+    /// A bit for the hashes of the keys that uncommitted entries may have removed: lately, and before that.
     removed: [u64; FILTER_WORDS],
     has_removed: bool,
+    removed_before: [u64; FILTER_WORDS],
+    /// The last entry with bits in `removed_before`, if it has any.
+    removed_before_until: Option<u64>,
     /// The last entry that has ended a long unit, whose earlier parts count only with it.
     pub(super) long_ended: u64,
 }
@@ -40,6 +43,8 @@ impl Default for Ahead {
             undo: Undo::default(),
             removed: [0; _],
             has_removed: false,
+            removed_before: [0; _],
+            removed_before_until: None,
             long_ended: 0,
         }
     }
@@ -66,6 +71,17 @@ impl Ahead {
     pub(super) fn note_flush(&mut self) {
         if !active(Mutant::FlushSeenEarly) {
             (self.removed, self.has_removed) = ([u64::MAX; _], true);
+        }
+    }
+
+    /// Forgets the removals of committed entries, because a shard under load may never be level with its log.
+    fn age_removals(&mut self, committed: u64, executed: u64) {
+        if self.removed_before_until.take_if(|until| *until <= committed).is_some() {
+            self.removed_before = [0; _];
+        }
+        if self.removed_before_until.is_none() && std::mem::take(&mut self.has_removed) {
+            self.removed_before = std::mem::replace(&mut self.removed, [0; _]);
+            self.removed_before_until = Some(executed);
         }
     }
 }
@@ -109,7 +125,7 @@ impl Shard {
             view.version.index() > index || (view.expires_at_ms > time_ms && view.expires_at_ms <= self.time_ms)
         } else {
             let (word, bit) = filter_place(hash);
-            self.ahead.removed[word] & bit != 0 && !active(Mutant::DirtyMiss)
+            (self.ahead.removed[word] | self.ahead.removed_before[word]) & bit != 0 && !active(Mutant::DirtyMiss)
         };
         (is_changed || self.ahead.long_ended > index).then_some(Obstacle::Uncommitted)
     }
@@ -153,7 +169,10 @@ impl Shard {
             .into_iter()
             .for_each(|long| long.discard(self.store.scrap()));
         match next {
-            Some(next) => self.ahead.committed = Some((next.index, next.time_ms)),
+            Some(next) => {
+                self.ahead.committed = Some((next.index, next.time_ms));
+                self.ahead.age_removals(next.index, self.index);
+            }
             None => self.level(),
         }
     }
@@ -173,6 +192,50 @@ impl Shard {
         (self.ahead.committed, self.ahead.long_ended) = (None, 0);
         if std::mem::take(&mut self.ahead.has_removed) {
             self.ahead.removed = [0; _];
+        }
+        if self.ahead.removed_before_until.take().is_some() {
+            self.ahead.removed_before = [0; _];
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::Machine;
+    use crate::session::SessionLimits;
+    use crate::{Command, Condition, ShardConfig};
+
+    #[test]
+    fn a_removal_is_an_obstacle_until_it_is_committed_and_not_for_long_after_that() {
+        let mut machine = Machine::new(ShardConfig::default(), SessionLimits::default(), 1);
+        let condition = Condition::None;
+        for number in 0..40_u8 {
+            let key = &[number][..];
+            let put = Command::Put {
+                key,
+                value: b"v",
+                expires_at_ms: 0,
+                condition,
+            };
+            machine.open_entry(1);
+            machine.apply_operations(
+                &[put.into(), Command::Delete { key, condition }.into()],
+                |_, _| (),
+                None,
+            );
+            machine.close_entry();
+            if number >= 3 {
+                machine.commit_entry();
+            }
+            for earlier in 0..=number {
+                let obstacle = machine.shard().obstacle(0, &[earlier]);
+                match number - earlier {
+                    0..3 => assert_eq!(obstacle, Some(Obstacle::Uncommitted)),
+                    3..8 => {}
+                    _ => assert_eq!(obstacle, None, "{earlier} at {number}"),
+                }
+            }
         }
     }
 }
