@@ -86,6 +86,10 @@ mutants! {
     PausedForEver = "paused-for-ever",
     /// An append is treated as a commit notification, which may be dropped.
     AppendDropped = "append-dropped",
+    /// A follower acknowledges an append that has overtaken another.
+    GapAcknowledged = "gap-acknowledged",
+    /// A read is served by a round of its shard that began before it arrived.
+    ReadJoinsRound = "read-joins-round",
     /// A read shares a confirmation that had begun before it came.
     ReadSharesLate = "read-shares-late",
     /// A follower does not wait until it has applied what the leader confirmed.

@@ -1,14 +1,15 @@
-//! What a leader knows of its followers beyond openraft's metrics: when each last acknowledged it, and whether a long append to it is
-//! making progress. The network layer writes it; the replica reads it.
+//! What a leader knows of its followers beyond openraft's metrics: when each last acknowledged it, whether a long append to it is making
+//! progress, and which of them a commit can [do without](crate::pauses). The network layer writes it; the replica reads it.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
-use std::time::Duration;
+use std::task::Waker;
+
+use openraft_rt::Instant as _;
 
 use super::journal::LogObserver;
+use super::pauses::{Pauses, Rank};
 use super::runtime::CoreInstant;
 use super::types::{LogId, Place, ReplicaId, Vote};
 
@@ -18,13 +19,14 @@ const MAX_FAILURES: u32 = 2;
 /// One follower.
 pub(crate) struct Follower {
     pub(crate) place: Place,
+    rank: Rc<Rank>,
     /// The newest message that it has acknowledged: the leader's vote, and when the message was sent.
     acknowledged: Cell<Option<(Vote, CoreInstant)>>,
     progressed: Cell<Option<CoreInstant>>,
     failures: Cell<u32>,
     /// The snapshot for whose purge its stream was last ended.
     released: Cell<Option<u64>>,
-    /// The end of its last append that succeeded, and since when the next one is in flight.
+    /// The end of its last append that succeeded, and since when the oldest unanswered one is in flight.
     matched: Cell<Option<LogId>>,
     sending_since: Cell<Option<CoreInstant>>,
     /// It has answered since its last append failed.
@@ -32,7 +34,10 @@ pub(crate) struct Follower {
     /// The highest commit index that its stream has passed on, and the highest that reads at it wait for.
     told_commit: Cell<u64>,
     awaited_commit: Cell<u64>,
-    is_paused: Cell<bool>,
+    /// When the first entry that it has not been sent was appended.
+    unsent_since: Cell<Option<CoreInstant>>,
+    /// Its stream is at the end of the log, and is answered quickly.
+    is_prompt: Cell<bool>,
     /// What its stream waits for, and that stream's waker.
     awaited: Cell<Option<Awaited>>,
     waker: RefCell<Waker>,
@@ -41,30 +46,10 @@ pub(crate) struct Follower {
 /// What ends the wait of a follower's stream, beside its being [hurried](Followers::is_hurried).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Awaited {
-    /// Nothing else.
-    Hurry,
     /// A new entry in the leader's log.
     Entry,
-    /// A [review of the pauses](Followers::review_pauses).
-    Review,
-}
-
-/// Ends a wait when it is dropped.
-struct Waiting<'f>(&'f Follower);
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.awaited.set(None);
-    }
-}
-
-/// Marks a follower as paused until it is dropped.
-pub(crate) struct Paused<'f>(&'f Follower);
-
-impl Drop for Paused<'_> {
-    fn drop(&mut self) {
-        self.0.is_paused.set(false);
-    }
+    /// Another follower that ceases to be [prompt](Followers::set_prompt).
+    Need,
 }
 
 impl Follower {
@@ -102,6 +87,12 @@ impl Follower {
         }
     }
 
+    fn end_wait_for(&self, event: Awaited) {
+        if self.awaited.get() == Some(event) {
+            self.end_wait();
+        }
+    }
+
     /// More of a long append has reached it.
     pub(crate) fn progress(&self, now: CoreInstant) {
         if self.failures.get() < MAX_FAILURES {
@@ -109,32 +100,32 @@ impl Follower {
         }
     }
 
-    pub(crate) fn pause(&self) -> Paused<'_> {
-        self.is_paused.set(true);
-        Paused(self)
-    }
-
-    /// Completes when this follower is next hurried, or at the next event of that kind.
-    pub(crate) fn wait(&self, awaited: Awaited) -> impl Future<Output = ()> + Unpin {
+    /// Has `waker` woken when this follower is next hurried, or at the next event of that kind.
+    pub(crate) fn wait(&self, awaited: Awaited, waker: &Waker) {
         self.awaited.set(Some(awaited));
-        let waiting = Waiting(self);
-        poll_fn(move |context| {
-            let Waiting(follower) = &waiting;
-            if follower.awaited.get().is_none() {
-                return Poll::Ready(());
-            }
-            follower.waker.borrow_mut().clone_from(context.waker());
-            Poll::Pending
-        })
+        self.waker.borrow_mut().clone_from(waker);
     }
 
-    pub(crate) fn append_started(&self, now: CoreInstant) {
-        self.sending_since.set(Some(now));
+    pub(crate) fn is_prompt(&self) -> bool {
+        self.is_prompt.get()
+    }
+
+    pub(crate) fn unsent_since(&self) -> Option<CoreInstant> {
+        self.unsent_since.get()
+    }
+
+    /// It has been sent the whole log.
+    pub(crate) fn note_all_sent(&self) {
+        self.unsent_since.set(None);
+    }
+
+    /// Sets when its oldest unanswered append was sent.
+    pub(crate) fn set_sending_since(&self, since: Option<CoreInstant>) {
+        self.sending_since.set(since);
     }
 
     /// An append to it has ended. `matched` is its last entry, if it was accepted.
     pub(crate) fn append_ended(&self, succeeded: bool, matched: Option<LogId>) {
-        self.sending_since.set(None);
         self.matched.set(matched);
         self.has_answered.set(succeeded);
         self.failures
@@ -151,18 +142,26 @@ type IsQuorum = Box<dyn Fn(&dyn Fn(ReplicaId) -> bool) -> bool>;
 /// The followers of one replica.
 #[derive(Default)]
 pub(crate) struct Followers {
+    pauses: Rc<Pauses>,
     all: RefCell<BTreeMap<ReplicaId, Rc<Follower>>>,
     urgent_purge: OnceCell<UrgentPurge>,
     is_quorum: OnceCell<IsQuorum>,
     hurried_until: Cell<Option<CoreInstant>>,
-    /// The last entry that this replica has appended as a leader.
+    /// The last entry that this replica has appended as a leader, and when.
     last: Cell<Option<LogId>>,
+    appended_at: Cell<Option<CoreInstant>>,
 }
 
 impl LogObserver for Followers {
     fn appended(&self, last: LogId) {
+        let now = CoreInstant::now();
         self.last.set(Some(last));
-        self.end_waits(Awaited::Entry);
+        self.appended_at.set(Some(now));
+        for follower in self.all.borrow().values() {
+            follower.unsent_since.update(|since| since.or(Some(now)));
+            follower.end_wait_for(Awaited::Entry);
+        }
+        self.pauses.appended(now);
     }
 
     fn awaits_followers(&self, last: LogId) -> bool {
@@ -172,12 +171,20 @@ impl LogObserver for Followers {
 }
 
 impl Followers {
+    pub(crate) fn new(pauses: Rc<Pauses>) -> Self {
+        Self {
+            pauses,
+            ..Self::default()
+        }
+    }
+
     /// The record of a follower. Those that no connection uses any more are dropped.
     pub(crate) fn get(&self, id: ReplicaId, place: Place) -> Rc<Follower> {
         let mut all = self.all.borrow_mut();
         all.retain(|other, follower| *other == id || Rc::strong_count(follower) > 1);
         let new = || Follower {
             place,
+            rank: self.pauses.rank(place.node),
             acknowledged: Cell::new(None),
             progressed: Cell::new(None),
             failures: Cell::new(0),
@@ -187,7 +194,8 @@ impl Followers {
             has_answered: Cell::new(false),
             told_commit: Cell::new(0),
             awaited_commit: Cell::new(0),
-            is_paused: Cell::new(false),
+            unsent_since: Cell::new(None),
+            is_prompt: Cell::new(false),
             awaited: Cell::new(None),
             waker: RefCell::new(Waker::noop().clone()),
         };
@@ -233,42 +241,44 @@ impl Followers {
         self.is_quorum.get_or_init(|| Box::new(is_quorum));
     }
 
-    /// Whether a majority without `follower` has all its entries, is not paused, and has no append in flight for as long as `late`.
-    pub(crate) fn is_spare(&self, follower: &Follower, now: CoreInstant, late: Duration) -> bool {
+    /// Whether the leader is a majority with prompt followers that rank ahead of `follower`.
+    pub(crate) fn is_spare(&self, follower: &Follower) -> bool {
         let all = self.all.borrow();
-        let is_prompt = |other: &Rc<Follower>| {
-            !std::ptr::eq(&raw const **other, follower)
-                && !other.is_paused.get()
-                && other.matched.get() >= follower.matched.get()
-                && other.sending_since.get().is_none_or(|since| now < since + late)
-        };
-        let is_quorum = self.is_quorum.get();
-        is_quorum.is_some_and(|is_quorum| is_quorum(&|id| all.get(&id).is_some_and(is_prompt)))
+        let suffices = |other: &Rc<Follower>| other.is_prompt() && other.rank.is_ahead_of(&follower.rank);
+        let has_majority = |is_quorum: &IsQuorum| is_quorum(&|id| all.get(&id).is_some_and(suffices));
+        all.values().any(suffices) && self.is_quorum.get().is_some_and(has_majority)
     }
 
-    /// When the next append that has been in flight for `slow` will have been so for `late`.
-    pub(crate) fn next_late(&self, now: CoreInstant, slow: Duration, late: Duration) -> Option<CoreInstant> {
-        let all = self.all.borrow();
-        let started = all.values().filter_map(|follower| follower.sending_since.get());
-        let times = started.filter(|since| *since + slow <= now).map(|since| since + late);
-        times.filter(|at| *at > now).min()
+    /// Sets whether commits may count on `follower`. If they no longer may, the spare followers check whether they are needed.
+    pub(crate) fn set_prompt(&self, follower: &Follower, is_prompt: bool) {
+        if follower.is_prompt.replace(is_prompt) && !is_prompt {
+            let all = self.all.borrow();
+            all.values().for_each(|other| other.end_wait_for(Awaited::Need));
+        }
     }
 
-    /// Has the paused followers check whether they are still spare.
-    pub(crate) fn review_pauses(&self) {
-        self.end_waits(Awaited::Review);
+    /// Compares `follower`, which has just accepted an append of `sent`, with those that rank ahead of it. `is_fresh`: the append left
+    /// as soon as its last entry was in the log.
+    pub(crate) fn race(&self, follower: &Follower, sent: CoreInstant, is_fresh: bool) {
+        let (all, rank) = (self.all.borrow(), &follower.rank);
+        for ahead in all.values().filter(|other| other.rank.is_ahead_of(rank)) {
+            if ahead.matched.get() >= follower.matched.get() {
+                if is_fresh {
+                    rank.lose(&ahead.rank);
+                }
+            } else if ahead.sending_since.get().is_some_and(|since| since <= sent) && rank.win(&ahead.rank, sent) {
+                // Other shards hold entries for a node that they count on from now on.
+                return self.pauses.release(CoreInstant::now(), Waker::noop());
+            }
+        }
     }
 
     pub(crate) fn last(&self) -> Option<LogId> {
         self.last.get()
     }
 
-    fn end_waits(&self, awaited: Awaited) {
-        for follower in self.all.borrow().values() {
-            if follower.awaited.get() == Some(awaited) {
-                follower.end_wait();
-            }
-        }
+    pub(crate) fn appended_at(&self) -> Option<CoreInstant> {
+        self.appended_at.get()
     }
 
     /// Sends every follower its entries and commit notifications without delay, from now until `until`.
@@ -312,6 +322,8 @@ impl Followers {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::testing::Bench;
 

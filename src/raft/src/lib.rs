@@ -15,6 +15,7 @@ pub mod journal;
 pub mod machine;
 mod membership;
 pub mod network;
+mod pauses;
 pub mod placement;
 pub mod quarantine;
 pub mod replica;

@@ -3,13 +3,13 @@
 //! # What a commit costs
 //! openraft tells each follower of every commit in an append without entries, and waits for the answer. Where no entry follows at
 //! once, that would be half of all messages. The answer says nothing new: the follower has confirmed before that its log is the
-//! leader's up to there. So such an append becomes a message without an answer ([`Kind::Commit`]) that leaves with whatever its node
-//! says next. It is held for a moment first, and dropped if an append follows, which names the commit too. One that is lost is made good by the next append or heartbeat, which name the commit too. openraft hears nothing of it:
-//! what it has not seen answered counts for no lease.
+//! leader's up to there. So such an append becomes a message without an answer ([`Kind::Commit`]). It is held until the core's next
+//! release, and dropped if an append follows, which names the commit too. One that is lost is made good by the next append or heartbeat.
+//! openraft hears nothing of it: what it has not seen answered counts for no lease.
 
 mod appending;
 mod heartbeats;
-mod quorum_first;
+mod input;
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::failpoints;
 use generation_peers::{Kind, LinkState, Payload};
@@ -32,14 +32,14 @@ use openraft::raft::{
 use openraft::{AnyError, Config, OptionalSend};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Select2};
 
-use self::appending::Appending;
+use self::appending::{Appending, Span};
 use self::heartbeats::Heartbeats;
 use super::followers::{Follower, Followers};
-use super::integrity::Integrity;
+use super::integrity::{Integrity, Known};
 use super::machine::Hurry;
 use super::runtime::{CoreInstant, Runtime};
 use super::snapshot::{Outgoing, Pace, SnapshotFile};
-use super::transport::{CallError, Transport};
+use super::transport::{Answer, CallError, Transport};
 use super::types::{LeaderId, Membership, Place, ReplicaId, Types, Vote};
 use super::wire::{self, AppendReply, Campaign, Chunks, ChunksReply, Wire};
 use crate::runtime::pass;
@@ -100,12 +100,12 @@ impl Network {
         hurries: Hurry,
     ) -> Self {
         Self {
+            followers: Rc::new(Followers::new(Rc::clone(transport.pauses()))),
             transport,
             shard,
             id,
             committed,
             hurries,
-            followers: Rc::default(),
             integrity: Rc::default(),
         }
     }
@@ -127,6 +127,14 @@ enum Delivery {
     Reliable,
     /// [Unreliably](Transport::call_unreliably).
     Datagram,
+}
+
+/// What the reply to an append is judged by.
+#[derive(Debug, Clone, Copy)]
+struct Asked {
+    sent: CoreInstant,
+    known: Known,
+    timeout: Duration,
 }
 
 /// The way to one replica.
@@ -204,11 +212,11 @@ impl Route {
         self.committed.set(self.committed.get().max(committed));
     }
 
-    /// Tells the replica of a commit.
-    fn tell_commit(&self, rpc: &AppendEntriesRequest<Types>) {
+    /// Tells the replica of a commit: at once if that `is_due` or reads wait for it, and otherwise with the next message to its node.
+    fn tell_commit(&self, rpc: &AppendEntriesRequest<Types>, is_due: bool) {
         self.note(rpc);
         let (node, message) = (self.follower.place.node, wire::request(self.to, rpc));
-        if self.follower.has_waiting_reads() {
+        if is_due || self.follower.has_waiting_reads() {
             self.transport
                 .tell_at_once(node, self.shard, Kind::Commit.code(), message);
         } else {
@@ -216,29 +224,39 @@ impl Route {
         }
     }
 
-    /// Sends an append or a heartbeat, and records the follower's acknowledgement.
+    /// Sends an append or a heartbeat reliably, and records the follower's acknowledgement.
     async fn append(
+        &self,
+        rpc: &AppendEntriesRequest<Types>,
+        timeout: Duration,
+    ) -> Result<AppendReply, RPCError<Types>> {
+        let (answer, asked) = self.begin_append(rpc, Delivery::Reliable, timeout);
+        self.end_append(rpc, asked, answer.await)
+    }
+
+    fn begin_append(
         &self,
         rpc: &AppendEntriesRequest<Types>,
         delivery: Delivery,
         timeout: Duration,
-    ) -> Result<AppendReply, RPCError<Types>> {
+    ) -> (Answer, Asked) {
         self.note(rpc);
         let (sent, known) = (CoreInstant::now(), self.integrity.known(rpc.vote, self.to));
         let request = wire::append(self.to, rpc, &mut self.buffer.borrow_mut());
         let (transport, node, deadline) = (&self.transport, self.follower.place.node, (sent + timeout).get());
         let answer = match delivery {
-            Delivery::Reliable => {
-                transport
-                    .call_in_pieces(node, self.shard, Kind::Append.code(), request, deadline)
-                    .await
-            }
-            Delivery::Datagram => {
-                transport
-                    .call_unreliably(node, self.shard, Kind::Append.code(), request, deadline)
-                    .await
-            }
+            Delivery::Reliable => transport.call_in_pieces(node, self.shard, Kind::Append.code(), request, deadline),
+            Delivery::Datagram => transport.call_unreliably(node, self.shard, Kind::Append.code(), request, deadline),
         };
+        (answer, Asked { sent, known, timeout })
+    }
+
+    fn end_append(
+        &self,
+        rpc: &AppendEntriesRequest<Types>,
+        Asked { sent, known, timeout }: Asked,
+        answer: Result<Bytes, CallError>,
+    ) -> Result<AppendReply, RPCError<Types>> {
         let response = self.read_answer(RPCTypes::AppendEntries, answer, timeout)?;
         self.integrity.check(self.shard, self.to, rpc, known, &response)?;
         if !matches!(response, AppendReply::HigherVote(_)) {
@@ -403,7 +421,7 @@ impl RaftNetworkV2<Types> for Target {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
-        appending::outcome(&rpc, appending::append_reliably(&self.route, &rpc, &option).await?)
+        Span::of(&rpc).outcome(appending::append_reliably(&self.route, &rpc, &option).await?)
     }
 
     fn stream_append<'s, S>(
@@ -414,9 +432,22 @@ impl RaftNetworkV2<Types> for Target {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let appending = Box::new(Appending::new(self, input, option));
-        let next = async |mut appending: Box<Appending<'s, S>>| Some((appending.next().await?, appending));
-        let results: AppendResults<'s> = Box::pin(stream::unfold(appending, next));
+        let Self { route, heartbeats, .. } = self;
+        let route = &*route;
+        let results: AppendResults<'s> = if let Some(heartbeats) = heartbeats {
+            let state = (heartbeats, input, option);
+            Box::pin(stream::unfold(
+                state,
+                move |(heartbeats, mut input, option)| async move {
+                    let rpc = input.next().await?;
+                    let span = Span::of(&rpc);
+                    let reply = heartbeats.beat(route, rpc, &option).await;
+                    Some((reply.and_then(|reply| span.outcome(reply)), (heartbeats, input, option)))
+                },
+            ))
+        } else {
+            Box::pin(Appending::new(route, input, option))
+        };
         Box::pin(std::future::ready(Ok(results)))
     }
 
@@ -483,11 +514,11 @@ mod tests {
     use std::time::Instant;
 
     use async_trait::async_trait;
-    use futures_util::StreamExt as _;
 
     use super::*;
     use crate::journal::LogObserver as _;
     use crate::testing::Bench;
+    use crate::testing::replicas::Others;
     use crate::transport::Carrier;
     use crate::types::{Entry, LogId, Payload};
 
@@ -572,6 +603,35 @@ mod tests {
             assert_eq!(results.unwrap().count().await, 1);
             assert_eq!(transport.calls.borrow().len(), 4);
             assert_eq!(committed.get(), 7);
+        });
+    }
+
+    /// A follower that does not wait for a missing append refuses the one that has overtaken it.
+    #[test]
+    fn appends_overlap_and_one_that_overtakes_ends_the_stream_without_a_conflict() {
+        let bench = Bench::new();
+        bench.run(async {
+            let (calls, takes) = (Cell::new(0), Duration::from_millis(2));
+            let others = Others::answering(move |_, _, _| {
+                let reply = match calls.replace(calls.get() + 1) {
+                    3 => AppendReply::Conflict,
+                    _ => AppendReply::Accepted,
+                };
+                Some((takes, wire::reply(Some(&reply))))
+            });
+            let mut network = Network::new(Transport::over(others), 3, 1, Rc::default(), Rc::new(|| false));
+            let mut target = network.new_client(2, &Place { node: 2 }).await;
+            network.followers.appended(at(6));
+            let (began, input) = (
+                CoreInstant::now(),
+                stream::iter((1..6).map(|before| append(before, 1, 1))),
+            );
+            let results = target
+                .stream_append(input, RPCOption::new(Duration::from_secs(1)))
+                .await;
+            let matched: Vec<_> = results.unwrap().map(|result| result.unwrap().unwrap()).collect().await;
+            assert_eq!(matched, [2, 3, 4].map(|index| Some(at(index))));
+            assert_eq!(CoreInstant::now() - began, 2 * takes, "the first travels alone");
         });
     }
 }

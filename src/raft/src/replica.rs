@@ -13,13 +13,14 @@
 //! | `reads`, `read_batch`, `lease` | linearizable reads |
 //! | `transfer` | leadership transfer |
 //! | `contact` | the last word from a leader, and which candidates that rules out |
-//! | `messages` | requests from other replicas |
+//! | `messages`, `append_order` | requests from other replicas |
 //! | `snapshots`, `snapshot_receiver` | taking snapshots, and installing the leader's |
 //! | `rest` | whether periodic work may skip it |
 //! | `audit_progress`, `sole_voter` | per-replica state of the integrity checks |
 //!
 //! Not here: clients' requests, replies and sessions, and when a snapshot is due.
 
+mod append_order;
 pub(crate) mod audit_progress;
 mod config;
 mod contact;
@@ -42,6 +43,7 @@ use std::rc::Rc;
 
 use openraft::Raft;
 
+use self::append_order::AppendOrder;
 use self::audit_progress::AuditProgress;
 pub use self::config::{Beginning, ReplicaConfig};
 use self::contact::LeaderContact;
@@ -93,6 +95,7 @@ struct Inner {
     /// Appends that openraft has not answered yet.
     pending_appends: Cell<u32>,
     stall: stall::Stall,
+    append_order: AppendOrder,
     lease: Lease,
     read_batch: ReadBatch<Confirmed>,
     snapshot_receiver: SnapshotReceiver<Box<Incoming>>,

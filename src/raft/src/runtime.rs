@@ -36,7 +36,7 @@ pub use mpsc::{LocalMpsc, MpscReceiver, MpscSender, MpscWeakSender};
 pub use mutex::{LocalMutex, MutexGuard};
 pub use oneshot::{LocalOneshot, OneshotReceiver, OneshotSender, SenderLost};
 pub use scheduler::Scheduler;
-pub(crate) use scheduler::{DEFERRAL, Stage, defer_relayed_wakes, defer_wakes};
+pub(crate) use scheduler::{Stage, defer_relayed_wakes, defer_wakes};
 pub use tasks::Tasks;
 pub use timeout::{Elapsed, Sleep, Timeout};
 pub use watch::{LocalWatch, WatchReceiver, WatchSender};

@@ -15,6 +15,8 @@ use futures_util::future::LocalBoxFuture;
 use generation_env::types::view::Views;
 use generation_peers::{Call, LinkState, Payload, PeerError, PeerId, Peers};
 
+use crate::pauses::Pauses;
+
 /// Why a call has no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
@@ -51,7 +53,10 @@ pub trait Carrier: 'static {
 
 /// Calls from one core to the other nodes.
 #[derive(Clone)]
-pub struct Transport(Medium);
+pub struct Transport {
+    medium: Medium,
+    pauses: Rc<Pauses>,
+}
 
 #[derive(Clone)]
 enum Medium {
@@ -67,18 +72,28 @@ impl fmt::Debug for Transport {
 
 impl Transport {
     /// Over `peers`, to the nodes of the newest of `views`.
-    pub const fn new(peers: Peers, views: Views) -> Self {
-        Self(Medium::Peers { peers, views })
+    pub fn new(peers: Peers, views: Views) -> Self {
+        Self::of(Medium::Peers { peers, views })
     }
 
     /// Over a test's carrier.
     pub fn over(carrier: impl Carrier) -> Self {
-        Self(Medium::Carrier(Rc::new(carrier)))
+        Self::of(Medium::Carrier(Rc::new(carrier)))
+    }
+
+    fn of(medium: Medium) -> Self {
+        let pauses = Rc::default();
+        Self { medium, pauses }
+    }
+
+    /// The pauses that the leaders of this core share.
+    pub(crate) const fn pauses(&self) -> &Rc<Pauses> {
+        &self.pauses
     }
 
     /// See [`Peers::is_expelled`].
     pub fn is_expelled(&self) -> bool {
-        matches!(&self.0, Medium::Peers { peers, .. } if peers.is_expelled())
+        matches!(&self.medium, Medium::Peers { peers, .. } if peers.is_expelled())
     }
 
     /// The core of `node` that has `shard`.
@@ -88,7 +103,7 @@ impl Transport {
 
     #[inline]
     fn route(&self, node: u64, shard: u16) -> Option<(&Peers, PeerId)> {
-        let Medium::Peers { peers, views } = &self.0 else {
+        let Medium::Peers { peers, views } = &self.medium else {
             return None;
         };
         let core = views.core(node, shard)?;
@@ -102,7 +117,7 @@ impl Transport {
 
     /// As [`Transport::call`], for a payload in pieces.
     pub fn call_in_pieces(&self, node: u64, shard: u16, kind: u8, payload: Payload, deadline: Instant) -> Answer {
-        Answer(if let Medium::Carrier(carrier) = &self.0 {
+        Answer(if let Medium::Carrier(carrier) = &self.medium {
             Awaited::Carried(Rc::clone(carrier).call(node, shard, kind, payload.into_bytes(), deadline))
         } else if let Some((peers, to)) = self.route(node, shard) {
             Awaited::Peer(node, peers.call_in_pieces(to, shard, kind, payload, deadline))
@@ -124,7 +139,7 @@ impl Transport {
     /// Tells the replicas of `shard` on `node` something that may be lost, and that may wait for the next message to
     /// that node.
     pub fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
-        if let Medium::Carrier(carrier) = &self.0 {
+        if let Medium::Carrier(carrier) = &self.medium {
             Rc::clone(carrier).tell(node, shard, kind, payload);
         } else if let Some((peers, to)) = self.route(node, shard) {
             // It may be lost.
@@ -143,7 +158,7 @@ impl Transport {
 
     /// Whether a node was heard of lately. A hint: it may be wrong either way.
     pub fn is_alive(&self, node: u64) -> bool {
-        match &self.0 {
+        match &self.medium {
             Medium::Peers { peers, .. } => peers.is_alive(node),
             Medium::Carrier(carrier) => carrier.is_alive(node),
         }
@@ -151,7 +166,7 @@ impl Transport {
 
     /// Whether a call that is lost always ends with an error. If not, only a short deadline reveals the loss of an append.
     pub const fn reports_loss(&self) -> bool {
-        matches!(self.0, Medium::Peers { .. })
+        matches!(self.medium, Medium::Peers { .. })
     }
 
     /// The state of the link that carries `shard`'s calls to `node`; the default where nothing is known.

@@ -1,189 +1,395 @@
 //! The stream of appends to one follower.
 //!
+//! ```text
+//! openraft ─▶ held, while the follower is spare ─▶ in flight, in order ─▶ replies, in the same order ─▶ openraft
+//! ```
+//!
 //! # Invariants
-//! - One append is in flight. On a long path the next one is read meanwhile, and grows to [`flight_bytes`](super::flight_bytes).
+//! - The first append travels alone. Later ones follow each other without waiting for a reply, up to [`WINDOW_APPENDS`] and
+//!   [`WINDOW_BYTES`]. While the window is full on a long path, the next one is read, and grows to [`flight_bytes`](super::flight_bytes).
+//! - An append that was sent behind another may overtake it, or be lost. If it is refused or lost, the stream ends without an error, and
+//!   openraft begins the next from what has been accepted.
 //! - An append of one packet travels as a datagram while the follower answers quickly. Without a reply after [`DATAGRAM_TIMEOUT`] it is sent
 //!   again, reliably. A follower that gets both accepts the second as it would any repeated append.
-//! - An append fails when its connection is lost, or after [`STALL_TIMEOUT`](super::STALL_TIMEOUT) without progress; never for its size. What was not sent of a
-//!   failed one is dropped, so a retry does not wait behind it.
+//! - Entries are [held](crate::pauses) only for a follower that is [spare](crate::followers::Followers::is_spare), answers quickly and is
+//!   not hurried. That costs no wake-up while the others answer in time.
+//! - An append fails when its connection is lost, or after [`STALL_TIMEOUT`](super::STALL_TIMEOUT) without progress; never for its size.
+//!   What was not sent of a failed one is dropped, so a retry does not wait behind it.
 //! - A follower does not hold up a purge that the leader needs. openraft postpones a purge while it streams from below it, so the stream
 //!   ends with an error; openraft then purges, and sends a snapshot.
+//! - Every wait but that for openraft's next request has a deadline, so a stream that openraft has closed ends.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
-use futures_util::stream::Fuse;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::future::LocalBoxFuture;
+use futures_util::{FutureExt as _, Stream};
 use generation_engine::mutants::{Mutant, active};
 use generation_peers::MAX_DATAGRAM_PAYLOAD_BYTES;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::network::{RPCOption, RPCTypes};
-use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
+use openraft::raft::{AppendError, AppendResult};
 use openraft::{AnyError, LogIdOptionExt as _};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::quorum_first::{MAX_PAUSE, MIN_LATE, Sent, pause};
-use super::{Delivery, MAX_DURATION, MIN_FLIGHT_BYTES, Route, Target};
+use super::input::{Input, Request, bytes_of, last_of};
+use super::{Asked, Delivery, MAX_DURATION, MIN_FLIGHT_BYTES, Route};
 use crate::followers::Awaited;
-use crate::runtime::{CoreInstant, DEFERRAL, Runtime};
-use crate::types::{LogId, Payload, Types};
+use crate::runtime::{CoreInstant, Runtime, Sleep};
+use crate::transport::Answer;
+use crate::types::{LogId, Types};
 use crate::wire::{AppendReply, Malformed};
-
-/// Bytes of an entry on the wire beside its commands.
-const ENTRY_OVERHEAD: usize = 29;
 
 /// The most bytes of an append beside its entries.
 const HEAD_BYTES: usize = 79;
 
-/// How long the reply to a datagram is waited for: some times as long as the last append may have taken.
-const DATAGRAM_TIMEOUT: Duration = MAX_PAUSE.saturating_mul(2);
+/// The most appends in flight, and the bytes in flight from which no other follows. A follower may delay a longer append.
+const WINDOW_APPENDS: usize = 8;
+const WINDOW_BYTES: usize = 64 << 10;
 
-/// How long a commit notification waits for an append that makes it redundant. If none comes, it shares a wake-up of the core with what
-/// the apply has deferred.
-const COMMIT_HOLD: Duration = DEFERRAL;
+/// A follower answers quickly while its appends take less than this.
+const QUICK: Duration = Duration::from_millis(5);
 
-type Request = AppendEntriesRequest<Types>;
+/// How long the reply to a datagram is waited for.
+const DATAGRAM_TIMEOUT: Duration = QUICK.saturating_mul(2);
+
+/// An append is late after twice the time of the last one, and not before this.
+const MIN_LATE: Duration = Duration::from_millis(1);
+
+/// Entries and bytes of an append after which nothing is held: the follower would gain little, and fall behind.
+const LARGE_ENTRIES: usize = 32;
+const LARGE_BYTES: usize = 128 << 10;
+
 type Response = Result<AppendReply, RPCError<Types>>;
+type Outcome = Result<AppendResult<Types>, RPCError<Types>>;
+
+/// The part of the log that an append holds.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Span {
+    previous: Option<LogId>,
+    last: Option<LogId>,
+}
+
+impl Span {
+    pub(super) fn of(rpc: &Request) -> Self {
+        Self {
+            previous: rpc.prev_log_id,
+            last: last_of(rpc),
+        }
+    }
+
+    /// The reply to the append, in openraft's terms.
+    pub(super) fn outcome(self, reply: AppendReply) -> Outcome {
+        Ok(match (reply, self.previous) {
+            (AppendReply::Accepted, _) => Ok(self.last),
+            (AppendReply::HigherVote(vote), _) => Err(AppendError::HigherVote(vote)),
+            (AppendReply::Conflict, Some(log_id)) => Err(AppendError::Conflict { log_id, hint: None }),
+            (AppendReply::Conflict, None) => return Err(NetworkError::new(&Malformed).into()),
+        })
+    }
+}
+
+/// The wait for the reply to an append.
+enum Call<'s> {
+    /// With the request, which may have to be sent again.
+    Datagram(Answer, Asked, Request),
+    Reliable(LocalBoxFuture<'s, Response>),
+}
+
+impl<'s> Call<'s> {
+    /// The append has been queued when this returns.
+    fn reliable(route: &'s Route, rpc: Request, option: RPCOption, context: &mut Context<'_>) -> Self {
+        let mut call = async move { append_reliably(route, &rpc, &option).await }.boxed_local();
+        match call.poll_unpin(context) {
+            Poll::Ready(response) => Self::ended(response),
+            Poll::Pending => Self::Reliable(call),
+        }
+    }
+
+    fn ended(response: Response) -> Self {
+        Self::Reliable(Box::pin(std::future::ready(response)))
+    }
+}
+
+/// An append in flight.
+struct Flight<'s> {
+    call: Call<'s>,
+    span: Span,
+    sent: CoreInstant,
+    entries: usize,
+    bytes: usize,
+    /// Others were in flight when it was sent.
+    is_behind: bool,
+    /// It left as soon as its last entry was in the log.
+    is_fresh: bool,
+}
 
 /// A stream of appends to one replica.
 pub(super) struct Appending<'s, S> {
-    target: &'s mut Target,
+    route: &'s Route,
     input: Input<S>,
     option: RPCOption,
-    /// Up to where the replica has confirmed its log in this stream.
+    flights: VecDeque<Flight<'s>>,
+    /// Up to where the replica has confirmed its log in this stream, and up to where it has been sent.
     matched: Option<LogId>,
-    /// The last append, if it had entries and was accepted.
-    sent: Option<Sent>,
-    /// The last append was not accepted.
+    sent: Option<LogId>,
+    /// The time of the last append, if it had entries and was accepted quickly.
+    took: Option<Duration>,
+    /// The size to which the next append may grow, on a long path.
+    ahead_bytes: Option<usize>,
+    /// The last commit notification, unless an append has followed it.
+    commit: Option<Request>,
+    /// Since when there may be a commit that the follower has not heard of. openraft is not asked for it while it would be held.
+    untold_since: Option<CoreInstant>,
+    /// See [`Pauses::hold`](crate::pauses::Pauses::hold).
+    listed_for: Option<u64>,
+    timer: Option<(CoreInstant, Sleep)>,
+    /// An append was not accepted.
     has_ended: bool,
 }
 
+/// What a stream does next about its input.
+enum Step {
+    /// It has taken a request.
+    Again,
+    /// It has arranged to be woken, at this time at the latest.
+    Wait(Option<CoreInstant>),
+}
+
 impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
-    pub(super) fn new(target: &'s mut Target, requests: S, option: RPCOption) -> Self {
-        let input = Input {
-            requests: requests.fuse(),
-            ahead: VecDeque::new(),
-        };
+    pub(super) fn new(route: &'s Route, requests: S, option: RPCOption) -> Self {
         Self {
-            target,
-            input,
+            route,
+            input: Input::new(requests),
             option,
+            flights: VecDeque::new(),
             matched: None,
             sent: None,
+            took: None,
+            ahead_bytes: None,
+            commit: None,
+            untold_since: None,
+            listed_for: None,
+            timer: None,
             has_ended: false,
         }
     }
 
-    /// Sends what needs an answer next, and waits for that.
-    pub(super) async fn next(&mut self) -> Option<Result<AppendResult<Types>, RPCError<Types>>> {
-        if std::mem::replace(&mut self.has_ended, true) {
+    /// Waits for the reply to the oldest append. `None`: it has to be sent again, with all that follow it.
+    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Option<Response>> {
+        let Some(Flight { call, is_behind, .. }) = self.flights.front_mut() else {
+            return Poll::Pending;
+        };
+        let response = loop {
+            match call {
+                Call::Reliable(call) => break ready!(call.poll_unpin(context)),
+                Call::Datagram(answer, asked, rpc) => {
+                    match self.route.end_append(rpc, *asked, ready!(answer.poll_unpin(context))) {
+                        Err(RPCError::Timeout(_)) if *is_behind => return Poll::Ready(None),
+                        Err(RPCError::Timeout(_)) => {}
+                        response => break response,
+                    }
+                    *call = Call::reliable(self.route, rpc.clone(), self.option.clone(), context);
+                }
+            }
+        };
+        let has_overtaken = *is_behind && matches!(response, Ok(AppendReply::Conflict));
+        Poll::Ready((!has_overtaken).then_some(response))
+    }
+
+    /// Ends the oldest append.
+    fn land(&mut self, response: Response, now: CoreInstant) -> Option<Outcome> {
+        let Route {
+            followers, follower, ..
+        } = self.route;
+        let flight = self.flights.pop_front()?;
+        let is_accepted = matches!(response, Ok(AppendReply::Accepted));
+        follower.append_ended(response.is_ok(), flight.span.last.filter(|_| is_accepted));
+        follower.set_sending_since(self.flights.front().map(|next| next.sent));
+        self.has_ended = !is_accepted;
+        self.matched = flight.span.last;
+        self.took = Some(now - flight.sent).filter(|took| is_accepted && flight.entries > 0 && *took < QUICK);
+        let is_large = flight.entries >= LARGE_ENTRIES || flight.bytes >= LARGE_BYTES;
+        followers.set_prompt(follower, self.took.is_some() && !is_large);
+        if is_accepted && flight.entries > 0 {
+            followers.race(follower, flight.sent, flight.is_fresh);
+            self.untold_since.get_or_insert(now);
+        }
+        Some(response.and_then(|reply| flight.span.outcome(reply)))
+    }
+
+    /// Takes openraft's next request, if it may leave now.
+    fn advance(&mut self, now: CoreInstant, context: &mut Context<'_>) -> Step {
+        if !self.has_room() {
+            if let Some(limit) = self.ahead_bytes {
+                self.input.read_ahead(limit, context);
+            }
+            return Step::Wait(None);
+        }
+        let may_hold = self.matched.is_some() && !self.route.followers.is_hurried(&self.route.follower, now);
+        if may_hold
+            && !self.input.has_ended()
+            && let Some(wait) = self.hold(now, context)
+        {
+            return wait;
+        }
+        let Poll::Ready(Some(rpc)) = self.input.poll_next(context) else {
+            self.tell_commit(may_hold);
+            return Step::Wait(None);
+        };
+        if (rpc.entries.is_empty() || active(Mutant::AppendDropped))
+            && self.matched.is_some()
+            && self.sent >= rpc.prev_log_id
+        {
+            self.untold_since.get_or_insert(now);
+            self.commit = Some(rpc);
+        } else {
+            self.send(rpc, now, context);
+        }
+        Step::Again
+    }
+
+    fn has_room(&self) -> bool {
+        self.flights.is_empty()
+            || (self.matched.is_some()
+                && self.flights.len() < WINDOW_APPENDS
+                && self.flights.iter().map(|flight| flight.bytes).sum::<usize>() < WINDOW_BYTES)
+    }
+
+    /// The wait before openraft is asked for more, if nothing that it may have is needed yet.
+    fn hold(&mut self, now: CoreInstant, context: &Context<'_>) -> Option<Step> {
+        let Route {
+            followers,
+            follower,
+            transport,
+            ..
+        } = self.route;
+        let (awaited, since) = if followers.last() > self.sent {
+            if !follower.is_prompt() || !followers.is_spare(follower) {
+                return None;
+            }
+            let since = follower.unsent_since()?;
+            (Awaited::Need, Some(since).filter(|_| !active(Mutant::PausedForEver)))
+        } else if self.flights.is_empty() {
+            (Awaited::Entry, Some(self.untold_since?))
+        } else {
+            (Awaited::Entry, None)
+        };
+        let until = match since {
+            Some(since) => Some(
+                transport
+                    .pauses()
+                    .hold((since, now), context.waker(), &mut self.listed_for)?,
+            ),
+            None => None,
+        };
+        follower.wait(awaited, context.waker());
+        Some(Step::Wait(until))
+    }
+
+    /// Sends the commit notification, once the follower has accepted what it is about.
+    fn tell_commit(&mut self, is_due: bool) {
+        self.untold_since = None;
+        let (matched, is_idle) = (self.matched, self.flights.is_empty());
+        if let Some(mut commit) = self.commit.take_if(|commit| is_idle || commit.leader_commit <= matched) {
+            commit.prev_log_id = matched;
+            commit.entries.clear();
+            self.route.tell_commit(&commit, is_due);
+            self.route.follower.note_told(committed_by(&commit));
+        }
+    }
+
+    fn send(&mut self, rpc: Request, now: CoreInstant, context: &mut Context<'_>) {
+        let route = self.route;
+        let (span, entries, bytes) = (Span::of(&rpc), rpc.entries.len(), bytes_of(&rpc));
+        let is_behind = !self.flights.is_empty();
+        if !is_behind {
+            route.follower.set_sending_since(Some(now));
+        }
+        let is_last = span.last >= route.followers.last();
+        if is_last {
+            route.follower.note_all_sent();
+        }
+        route.follower.note_told(committed_by(&rpc));
+        (self.sent, self.commit, self.untold_since) = (span.last, None, None);
+        let is_light = self.took.is_some() && HEAD_BYTES + bytes <= MAX_DATAGRAM_PAYLOAD_BYTES;
+        // Only a long path is worth reading ahead for.
+        let flight_bytes = (!is_light).then(|| route.flight_bytes());
+        self.ahead_bytes = flight_bytes.filter(|bytes| *bytes > MIN_FLIGHT_BYTES);
+        let call = if !is_light || !route.transport.reports_loss() {
+            Call::reliable(route, rpc, self.option.clone(), context)
+        } else if let Err(error) = release(route, &rpc) {
+            Call::ended(Err(error.into()))
+        } else {
+            let (answer, asked) = route.begin_append(&rpc, Delivery::Datagram, DATAGRAM_TIMEOUT);
+            Call::Datagram(answer, asked, rpc)
+        };
+        self.flights.push_back(Flight {
+            call,
+            span,
+            sent: now,
+            entries,
+            bytes,
+            is_behind,
+            is_fresh: is_last && route.followers.appended_at() == Some(now),
+        });
+    }
+
+    /// When the oldest append will be late, if commits count on this follower. Once it is, they no longer do.
+    fn late_at(&self, now: CoreInstant) -> Option<CoreInstant> {
+        let oldest = self.flights.front().filter(|_| self.route.follower.is_prompt())?;
+        let late_at = oldest.sent + (2 * self.took?).max(MIN_LATE);
+        if late_at <= now {
+            self.route.followers.set_prompt(&self.route.follower, false);
             return None;
         }
-        let mut held_until = None;
-        if let Some(sent) = self.sent {
-            let (followers, follower) = (&self.target.route.followers, &self.target.route.follower);
-            pause(followers, follower, sent).await;
-            // At the end of the log only a commit can follow, so openraft is not asked before that has been held.
-            if followers.last() <= self.matched && !followers.is_hurried(follower, CoreInstant::now()) {
-                let held = Runtime::timeout(COMMIT_HOLD, follower.wait(Awaited::Entry)).await;
-                held_until = held.is_err().then(CoreInstant::now);
-            }
-        }
-        let mut rpc = self.input.next().await?;
-        while (rpc.entries.is_empty() || active(Mutant::AppendDropped))
-            && self.matched.is_some()
-            && self.matched >= rpc.prev_log_id
-        {
-            let is_held = held_until.take() == Some(CoreInstant::now());
-            rpc = Box::pin(self.after_commit(&rpc, is_held)).await?;
-        }
-        let last = last_of(&rpc);
-        let response = if let Some(heartbeats) = &mut self.target.heartbeats {
-            Box::pin(heartbeats.beat(&self.target.route, rpc.clone(), &self.option)).await
-        } else {
-            self.send(&rpc).await
-        };
-        let result = response.and_then(|reply| outcome(&rpc, reply));
-        self.has_ended = !matches!(result, Ok(Ok(_)));
-        self.matched = last;
-        Some(result)
+        Some(late_at)
     }
 
-    /// Gives the request after a commit notification, and sends the notification unless that request comes in time.
-    async fn after_commit(&mut self, commit: &Request, is_held: bool) -> Option<Request> {
-        let route = &self.target.route;
-        if !is_held && !route.followers.is_hurried(&route.follower, CoreInstant::now()) {
-            let next = pin!(self.input.next());
-            let held = Runtime::timeout(COMMIT_HOLD, select(next, route.follower.wait(Awaited::Hurry))).await;
-            if let Ok(Either::Left((Some(next), _))) = held {
-                return Some(next);
-            }
+    fn set_timer(&mut self, at: Option<CoreInstant>, context: &mut Context<'_>) {
+        if self.timer.as_ref().map(|(set, _)| *set) != at {
+            self.timer = at.map(|at| (at, Runtime::sleep_until(at)));
         }
-        route.tell_commit(commit);
-        route.follower.note_told(committed_by(commit));
-        self.input.next().await
-    }
-
-    async fn send(&mut self, rpc: &Request) -> Response {
-        let (route, option) = (&*self.target.route, &self.option);
-        let (started, bytes) = (CoreInstant::now(), bytes_of(rpc));
-        let is_quick = self.sent.is_some_and(|sent| sent.took < MAX_PAUSE);
-        let is_short = HEAD_BYTES + bytes <= MAX_DATAGRAM_PAYLOAD_BYTES;
-        route.follower.append_started(started);
-        route.follower.note_told(committed_by(rpc));
-        let mut sending = pin!(async {
-            if is_quick && is_short && route.transport.reports_loss() {
-                release(route, rpc)?;
-                match route.append(rpc, Delivery::Datagram, DATAGRAM_TIMEOUT).await {
-                    Err(RPCError::Timeout(_)) => {}
-                    answered => return answered,
-                }
-            }
-            Box::pin(append_reliably(route, rpc, option)).await
-        });
-        // Only a long path is worth reading ahead for.
-        let flight_bytes = (!is_quick || !is_short).then(|| route.flight_bytes());
-        let flight_bytes = flight_bytes.filter(|bytes| *bytes > MIN_FLIGHT_BYTES);
-        let mut reading = flight_bytes.map(|bytes| Box::pin(self.input.read_ahead(bytes)));
-        let mut late = self.sent.is_none_or(|_| is_quick).then(|| Runtime::sleep(MIN_LATE));
-        let response = poll_fn(|context| {
-            let poll = sending.as_mut().poll(context);
-            if poll.is_pending() {
-                reading.take_if(|reading| reading.as_mut().poll(context).is_ready());
-                if late.take_if(|late| Pin::new(late).poll(context).is_ready()).is_some() {
-                    route.followers.review_pauses();
-                }
-            }
-            poll
-        })
-        .await;
-        let is_accepted = matches!(response, Ok(AppendReply::Accepted));
-        route
-            .follower
-            .append_ended(response.is_ok(), last_of(rpc).filter(|_| is_accepted));
-        if !is_accepted {
-            route.followers.review_pauses();
+        let rung = self.timer.take_if(|(_, sleep)| sleep.poll_unpin(context).is_ready());
+        if rung.is_some() {
+            context.waker().wake_by_ref();
         }
-        self.sent = (is_accepted && !rpc.entries.is_empty()).then(|| Sent {
-            took: CoreInstant::now() - started,
-            entries: rpc.entries.len(),
-            bytes,
-        });
-        response
     }
 }
 
-/// The reply to an append, in openraft's terms.
-pub(super) fn outcome(rpc: &Request, reply: AppendReply) -> Result<AppendResult<Types>, RPCError<Types>> {
-    Ok(match (reply, rpc.prev_log_id) {
-        (AppendReply::Accepted, _) => Ok(last_of(rpc)),
-        (AppendReply::HigherVote(vote), _) => Err(AppendError::HigherVote(vote)),
-        (AppendReply::Conflict, Some(log_id)) => Err(AppendError::Conflict { log_id, hint: None }),
-        (AppendReply::Conflict, None) => return Err(NetworkError::new(&Malformed).into()),
-    })
+impl<S: Stream<Item = Request> + Unpin> Stream for Appending<'_, S> {
+    type Item = Outcome;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Outcome>> {
+        let (this, now) = (self.get_mut(), CoreInstant::now());
+        if this.has_ended {
+            return Poll::Ready(None);
+        }
+        let held_until = loop {
+            if let Poll::Ready(response) = this.poll_reply(context) {
+                this.has_ended = true;
+                return Poll::Ready(response.and_then(|response| this.land(response, now)));
+            }
+            if let Step::Wait(until) = this.advance(now, context) {
+                break until;
+            }
+        };
+        if this.flights.is_empty() && this.input.has_ended() {
+            return Poll::Ready(None);
+        }
+        let at = held_until.into_iter().chain(this.late_at(now)).min();
+        this.set_timer(at, context);
+        Poll::Pending
+    }
+}
+
+impl<S> Drop for Appending<'_, S> {
+    fn drop(&mut self) {
+        self.route.follower.set_sending_since(None);
+        self.route.followers.set_prompt(&self.route.follower, false);
+    }
 }
 
 /// Fails if an append holds up an urgent purge.
@@ -205,7 +411,7 @@ fn release(route: &Route, rpc: &Request) -> Result<(), NetworkError<Types>> {
 pub(super) async fn append_reliably(route: &Route, rpc: &Request, option: &RPCOption) -> Response {
     release(route, rpc)?;
     if !route.transport.reports_loss() {
-        return route.append(rpc, Delivery::Reliable, option.soft_ttl()).await;
+        return route.append(rpc, option.soft_ttl()).await;
     }
     let check = |has_moved| {
         if has_moved {
@@ -219,59 +425,12 @@ pub(super) async fn append_reliably(route: &Route, rpc: &Request, option: &RPCOp
         }
         release(route, rpc)
     };
-    let call = pin!(route.append(rpc, Delivery::Reliable, MAX_DURATION));
+    let call = pin!(route.append(rpc, MAX_DURATION));
     route.while_progressing(RPCTypes::AppendEntries, call, check).await
-}
-
-/// openraft's requests, and those that were read ahead.
-struct Input<S> {
-    requests: Fuse<S>,
-    /// With their bytes.
-    ahead: VecDeque<(Request, usize)>,
-}
-
-impl<S: Stream<Item = Request> + Unpin> Input<S> {
-    async fn next(&mut self) -> Option<Request> {
-        match self.ahead.pop_front() {
-            Some((request, _)) => Some(request),
-            None => self.requests.next().await,
-        }
-    }
-
-    /// Merges the next requests into one of at most `limit` bytes, and keeps the first that does not fit. Dropping the future loses nothing.
-    async fn read_ahead(&mut self, limit: usize) {
-        while self.ahead.len() < 2
-            && self.ahead.front().is_none_or(|(_, bytes)| *bytes < limit)
-            && let Some(mut next) = self.requests.next().await
-        {
-            let more = bytes_of(&next);
-            match self.ahead.front_mut() {
-                Some((merged, bytes)) if *bytes + more <= limit && last_of(merged) == next.prev_log_id => {
-                    merged.entries.append(&mut next.entries);
-                    merged.leader_commit = next.leader_commit;
-                    *bytes += more;
-                }
-                _ => self.ahead.push_back((next, more)),
-            }
-        }
-    }
-}
-
-/// Where the follower's log ends when it has accepted the request.
-fn last_of(rpc: &Request) -> Option<LogId> {
-    rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id)
 }
 
 /// Up to which index the follower may apply when it has accepted the request.
 fn committed_by(rpc: &Request) -> u64 {
     let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
     index(rpc.leader_commit).min(index(last_of(rpc)))
-}
-
-fn bytes_of(rpc: &Request) -> usize {
-    let commands = rpc.entries.iter().map(|entry| match &entry.payload {
-        Payload::Normal(commands) => commands.0.len(),
-        Payload::Blank | Payload::Membership(_) => 0,
-    });
-    commands.sum::<usize>() + rpc.entries.len() * ENTRY_OVERHEAD
 }

@@ -17,7 +17,7 @@ use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::AppendEntriesRequest;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::{Delivery, Route};
+use super::Route;
 use crate::runtime::{CoreInstant, Runtime};
 use crate::types::Types;
 use crate::wire::AppendReply;
@@ -52,7 +52,7 @@ impl Heartbeats {
         let own = Rc::clone(route);
         self.0.push(InFlight {
             expires: now + lifetime,
-            reply: Box::pin(async move { own.append(&rpc, Delivery::Reliable, lifetime).await }),
+            reply: Box::pin(async move { own.append(&rpc, lifetime).await }),
         });
         let next = poll_fn(|context| self.poll_replies(context).map_or(Poll::Pending, Poll::Ready));
         if let Some(Ok(late)) = late {

@@ -18,6 +18,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{Raft, RaftState};
 use openraft_rt::Instant as _;
 
+use super::append_order::AppendOrder;
 use super::audit_progress::AuditProgress;
 use super::config::{Beginning, ReplicaConfig, raft_config};
 use super::contact::LeaderContact;
@@ -208,6 +209,7 @@ impl Replica {
             contact: LeaderContact::new(CoreInstant::now()),
             stall: super::stall::Stall::default(),
             pending_appends: Cell::new(0),
+            append_order: AppendOrder::default(),
             lease: Lease::default(),
             read_batch: ReadBatch::default(),
             integrity,

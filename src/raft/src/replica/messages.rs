@@ -122,7 +122,15 @@ impl Replica {
         if pending.get() >= MAX_PENDING_APPENDS {
             return None;
         }
+        let (order, last_index) = (&self.0.append_order, || self.0.log.last_index());
+        let is_early = order.is_early(&request, last_index);
+        if is_early && active(Mutant::GapAcknowledged) {
+            return Some(AppendReply::Accepted);
+        }
         pending.update(|count| count + 1);
+        if is_early {
+            Box::pin(order.wait(&request, last_index)).await;
+        }
         // openraft holds up to 1,024 committed entries in memory until they are applied, whatever their size.
         if is_long
             && !active(Mutant::BacklogUnbounded)
@@ -131,6 +139,7 @@ impl Replica {
             // If the replica ends meanwhile, the append fails.
             let _ = self.0.machine.reached(committed).await;
         }
+        order.pass(&request, last_index);
         let response = self.0.raft.append_entries(request).await;
         pending.update(|count| count - 1);
         response.ok().map(AppendReply::from)

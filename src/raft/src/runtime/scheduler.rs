@@ -31,8 +31,9 @@ use super::turn;
 /// Polls in one step, after which the turn goes on although tasks are ready.
 const POLLS_PER_STEP: usize = 1_024;
 
-/// The longest delay of a [deferred](defer_wakes) wake-up.
-pub(crate) const DEFERRAL: Duration = Duration::from_millis(2);
+/// The longest delay of a [deferred](defer_wakes) wake-up. It outlasts a commit and the gap to a shard's next entry, so that it rarely costs
+/// a wake-up of the core.
+pub(super) const DEFERRAL: Duration = Duration::from_millis(10);
 
 pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
 

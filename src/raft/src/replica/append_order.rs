@@ -1,0 +1,111 @@
+//! Puts a leader's appends back in order. Several are in flight, and datagrams and the two lanes overtake each other.
+//!
+//! This only saves the leader from sending again. An append that still has a gap before it is refused by openraft, as it is by a follower
+//! of a release that does not wait.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use openraft::LogIdOptionExt as _;
+use openraft::raft::AppendEntriesRequest;
+use openraft_rt::AsyncRuntime as _;
+
+use crate::runtime::Runtime;
+use crate::types::{Types, Vote};
+
+/// How long an append waits for those before it.
+const TIMEOUT: Duration = Duration::from_millis(20);
+
+type Request = AppendEntriesRequest<Types>;
+
+/// See the module. `last_index` gives the end of the log, which lacks what is in openraft's queue.
+#[derive(Debug, Default)]
+pub(super) struct AppendOrder {
+    /// The leader whose append was last passed on, and the index that follows all that it has sent without a gap.
+    next: Cell<Option<(Vote, u64)>>,
+    waiting: RefCell<Vec<Waker>>,
+}
+
+impl AppendOrder {
+    /// Whether an append seems to have overtaken another. A leader's search for the end of the log does not count.
+    #[inline]
+    pub(super) fn is_early(&self, request: &Request, last_index: impl FnOnce() -> u64) -> bool {
+        let (Some(next), Some(previous)) = (self.next_of(request.vote), request.prev_log_id) else {
+            return false;
+        };
+        (1..=previous.index).contains(&next)
+            && previous.leader_id == request.vote.leader_id
+            && !request.entries.is_empty()
+            && previous.index > last_index()
+    }
+
+    /// Waits until an append is no longer early, for at most [`TIMEOUT`].
+    pub(super) async fn wait(&self, request: &Request, last_index: impl Fn() -> u64) {
+        let in_order = poll_fn(|context| {
+            if !self.is_early(request, &last_index) {
+                return Poll::Ready(());
+            }
+            let mut waiting = self.waiting.borrow_mut();
+            if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
+                waiting.push(context.waker().clone());
+            }
+            Poll::Pending
+        });
+        // After a timeout openraft reports the gap.
+        let _ = Runtime::timeout(TIMEOUT, in_order).await;
+    }
+
+    /// Records an append that is passed to openraft before its task next waits.
+    #[inline]
+    pub(super) fn pass(&self, request: &Request, last_index: impl FnOnce() -> u64) {
+        let (first, next) = (
+            request.prev_log_id.next_index(),
+            self.next_of(request.vote).unwrap_or(0),
+        );
+        if first <= next || first - 1 <= last_index() {
+            let end = first.saturating_add(request.entries.len() as u64);
+            self.next.set(Some((request.vote, next.max(end))));
+            self.waiting.borrow_mut().drain(..).for_each(Waker::wake);
+        }
+    }
+
+    fn next_of(&self, vote: Vote) -> Option<u64> {
+        self.next.get().filter(|(of, _)| *of == vote).map(|(_, next)| next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Entry, LeaderId, LogId, Payload};
+
+    /// Of the leader of term 2, with one entry behind one of `term`.
+    fn append(term: u64, previous: u64) -> Request {
+        let at = |term, index| LogId::new(LeaderId { term, node_id: 1 }, index);
+        AppendEntriesRequest {
+            vote: Vote::new_committed(2, 1),
+            prev_log_id: Some(at(term, previous)),
+            entries: vec![Entry {
+                log_id: at(2, previous + 1),
+                payload: Payload::Blank,
+            }],
+            leader_commit: None,
+        }
+    }
+
+    #[test]
+    fn only_an_append_behind_a_gap_in_a_leaders_own_entries_is_early() {
+        let order = AppendOrder::default();
+        let is_early = |term, previous| order.is_early(&append(term, previous), || 4);
+        assert!(!is_early(2, 9), "the leader is looking for the end of the log");
+        order.pass(&append(2, 4), || 4);
+        assert_eq!([is_early(2, 5), is_early(2, 6), is_early(1, 6)], [false, true, false]);
+        order.pass(&append(2, 6), || 4);
+        assert!(is_early(2, 7), "a refused append closes no gap");
+        order.pass(&append(2, 5), || 4);
+        assert!(!is_early(2, 6));
+        assert!(!order.is_early(&append(2, 30), || 30), "a snapshot has closed it");
+    }
+}
