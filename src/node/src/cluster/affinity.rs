@@ -9,6 +9,7 @@
 //!
 //! # Invariants
 //! - Another node *attracts* a shard only with three quarters of its requests, at [`MIN_ATTRACTING_RATE`], without a break for [`STEADY`].
+//!   Those requests must also have been enough to [repay](PRICE) a move, which reads that the node serves itself do slowly.
 //!   A leader *retains* it with three fifths, averaged over [`HISTORY`] samples. A shard that has just been attracted is therefore retained.
 //! - Only a node that reports attracts a shard. One of an older release, or with the setting off, would hand it straight back.
 //! - Requests of clients that follow the leader count towards the total and for no node, so they attract and retain nothing.
@@ -50,6 +51,12 @@ const HISTORY: usize = 20;
 /// Requests a second that attract a shard, and that retain it. Below them a transfer delays more requests than the saved hop is worth.
 const MIN_ATTRACTING_RATE: u64 = 20;
 const MIN_RETAINING_RATE: u64 = 5;
+
+/// What a leader on its node saves a forwarded request, counted in what it saves a read. That takes one round trip at a follower too.
+const FORWARDED_GAIN: u64 = 16;
+
+/// The gain that a node's requests must have added up to before a shard is moved for them.
+const PRICE: u64 = FORWARDED_GAIN * MIN_ATTRACTING_RATE * STEADY.as_millis() as u64 / 1_000;
 
 /// A node's sticky requests and all requests of a shard, in requests a second.
 #[derive(Debug, Clone, Copy)]
@@ -112,6 +119,21 @@ impl Remote {
     fn per_second(&self) -> u64 {
         self.reported().max(self.forwarded.per_second)
     }
+
+    /// What leading the shard would have saved its requests in a sample of this length.
+    fn gain(&self, elapsed: Duration) -> u64 {
+        let per_second = self.per_second() + (FORWARDED_GAIN - 1) * self.forwarded.per_second;
+        per_second.saturating_mul(elapsed.as_millis() as u64) / 1_000
+    }
+}
+
+/// The node whose share attracts a shard.
+#[derive(Debug, Clone, Copy)]
+struct Candidate {
+    node: u64,
+    since: Instant,
+    /// The sum of its [gains](Remote::gain) since then.
+    gain: u64,
 }
 
 /// What only a leader measures, for one term.
@@ -124,8 +146,7 @@ struct Leading {
     executed: Rate,
     /// This node's share in the latest samples.
     history: VecDeque<Share>,
-    /// The node whose share attracts the shard, and since when.
-    candidate: Option<(u64, Instant)>,
+    candidate: Option<Candidate>,
 }
 
 impl Leading {
@@ -206,9 +227,11 @@ impl Traffic {
             let sticky = remote.per_second();
             remote.reported() > 0 && Share { sticky, total }.attracts()
         });
-        leading.candidate = attracting.map(|(&node, _)| {
-            let unchanged = leading.candidate.filter(|(candidate, _)| *candidate == node);
-            unchanged.unwrap_or((node, now))
+        leading.candidate = attracting.map(|(&node, remote)| {
+            let unchanged = leading.candidate.filter(|candidate| candidate.node == node);
+            let (since, gain) = unchanged.map_or((now, 0), |candidate| (candidate.since, candidate.gain));
+            let gain = gain.saturating_add(sampled.map_or(0, |elapsed| remote.gain(elapsed)));
+            Candidate { node, since, gain }
         });
     }
 
@@ -293,9 +316,11 @@ impl Affinity {
     pub(crate) fn preferred_leader(&self, shard: u16, now: Instant, is_eligible: impl Fn(u64) -> bool) -> Option<u64> {
         let state = self.state.as_ref()?.borrow();
         let leading = state.shards.get(&shard)?.leading.as_ref()?;
-        let candidate = leading.candidate.filter(|(node, _)| is_eligible(*node));
-        if let Some((node, _)) = candidate.filter(|(_, since)| *since + STEADY <= now) {
-            return Some(node);
+        let candidate = leading.candidate.filter(|candidate| is_eligible(candidate.node));
+        if let Some(candidate) =
+            candidate.filter(|candidate| candidate.since + STEADY <= now && candidate.gain >= PRICE)
+        {
+            return Some(candidate.node);
         }
         let waits = candidate.is_some() && now < leading.since + NEW_LEADER;
         ((waits || leading.retains()) && is_eligible(self.node)).then_some(self.node)

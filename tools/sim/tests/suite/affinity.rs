@@ -76,17 +76,17 @@ fn use_leaders(cluster: &mut Cluster, seconds: u32) {
 }
 
 #[test]
-fn every_kind_of_command_moves_the_leaders_to_its_node_within_three_seconds_and_keeps_them_there() {
+fn every_kind_of_command_moves_the_leaders_to_its_node_once_that_pays_and_keeps_them_there() {
     let commands = [
-        "SET KEY v",
-        "GET KEY",
-        "MGET KEY KEY",
-        "LPUSH KEY v",
-        "EVAL return(1) 1 KEY",
+        ("SET KEY v", 3),
+        ("GET KEY", 14),
+        ("MGET KEY KEY", 14),
+        ("LPUSH KEY v", 3),
+        ("EVAL return(1) 1 KEY", 3),
     ];
-    for (seed, command) in (1..).zip(commands) {
+    for (seed, (command, seconds)) in (1..).zip(commands) {
         let mut cluster = cluster(seed);
-        use_node(&mut cluster, 1, command, 3);
+        use_node(&mut cluster, 1, command, seconds);
         assert_eq!(led(&mut cluster), [0, 3, 0], "{command}");
         let terms = cluster.terms();
         use_node(&mut cluster, 1, command, 12);
@@ -146,11 +146,21 @@ fn clients_that_keep_shifting_move_a_leader_ever_more_rarely() {
     for _ in 0..2 {
         let before = cluster.terms()[0].unwrap();
         for shift in 0..14 {
-            use_node(&mut cluster, 1 - shift % 2, "GET KEY", 3);
+            use_node(&mut cluster, 1 - shift % 2, "SET KEY v", 3);
         }
         elections.push(cluster.terms()[0].unwrap() - before);
     }
     assert!((2..=6).contains(&elections[0]) && elections[1] <= 2, "{elections:?}");
+}
+
+#[test]
+fn a_light_reader_that_roams_moves_no_leader() {
+    let mut cluster = cluster(5);
+    let terms = cluster.terms();
+    for node in 0..3 {
+        use_node(&mut cluster, node, "GET KEY", 9);
+    }
+    assert_eq!(cluster.terms(), terms);
 }
 
 #[test]

@@ -83,15 +83,15 @@ impl Group {
 }
 
 #[test]
-fn writes_or_reads_attract_a_shard_after_two_seconds() {
-    let reads = Load {
-        reads: [1, 8, 1],
+fn writes_attract_a_shard_after_two_seconds_and_reads_once_they_have_repaid_the_move() {
+    let reads = |reads| Load {
+        reads,
         ..Load::default()
     };
-    for load in [writes([1, 8, 1]), reads] {
-        let preferred = Group::new([true; 3]).run(30, load);
-        assert_eq!(preferred.iter().position(|node| *node == Some(1)), Some(19));
-        assert_eq!(preferred[19..], [Some(1); 11]);
+    for (load, ticks) in [(writes([1, 8, 1]), 19), (reads([5, 40, 5]), 19), (reads([1, 8, 1]), 59)] {
+        let preferred = Group::new([true; 3]).run(ticks + 11, load);
+        assert_eq!(preferred.iter().position(|node| *node == Some(1)), Some(ticks));
+        assert_eq!(preferred[ticks..], [Some(1); 11]);
     }
 }
 
