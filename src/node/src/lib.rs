@@ -55,5 +55,5 @@ pub use shard::relocator::{RelocationError, Relocator};
 pub mod raft {
     pub use generation_raft::*;
 
-    pub use crate::shard::{linger as company, proposer};
+    pub use crate::shard::{beat as company, proposer};
 }

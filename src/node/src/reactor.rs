@@ -274,6 +274,9 @@ impl Core {
             self.tasks.step();
         }
         more |= self.flush(moment);
+        if let Some(control) = &self.control {
+            control.context().beat.count_turn(moment.now, || self.env.now());
+        }
         more || self.has_backlog()
     }
 

@@ -3,10 +3,10 @@
 pub(crate) mod allotment;
 pub(crate) mod assignment;
 pub(crate) mod balancer;
+pub mod beat;
 pub(crate) mod confirmer;
 pub(crate) mod entry;
 pub(crate) mod group;
-pub mod linger;
 pub(crate) mod local;
 mod meter;
 pub mod proposer;

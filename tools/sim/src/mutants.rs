@@ -55,6 +55,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::RecordUncompared => WAVERING,
         Mutant::GivenReplicaKept => MOVING,
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
+        Mutant::GapAcknowledged | Mutant::ReadJoinsRound => &["cluster-reordered"],
         Mutant::ForwardedTwice => &["forwarded-doubts"],
         Mutant::NeverRelayed => &["links-redis", "links-forwarded"],
         Mutant::ForwardIgnored => &["links-native"],

@@ -123,6 +123,7 @@ pub const SCENARIOS: &[Scenario] = &[
     shifting::CALM,
     shifting::FAULTS,
     discovery::REDIS,
+    cluster::REORDERED,
 ];
 
 impl Scenario {

@@ -34,9 +34,9 @@ use crate::cluster::splitter::{self, Splitter};
 use crate::frontend::redis::SharedListener;
 use crate::service::Mailbox;
 use crate::shard::assignment::{Assignment, exchange};
+use crate::shard::beat::Beat;
 use crate::shard::confirmer::Confirmer;
 use crate::shard::group::{GroupContext, ReadySet};
-use crate::shard::linger::Linger;
 use crate::shard::redistribution::{self, redistribute};
 use crate::shard::relocator::{self, Relocator};
 use crate::shard::upkeep::Upkeep;
@@ -254,7 +254,7 @@ pub(super) async fn open_groups(
         quiescer,
         leadership,
         ready,
-        linger: Linger::default(),
+        beat: Beat::default(),
         timeout: replication.timing.election_max * 2,
         lease_reads: replication.timing.lease_reads,
         views,

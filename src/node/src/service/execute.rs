@@ -99,7 +99,6 @@ impl Executor<'_> {
                     this.start_reads(shard, group, batch);
                 }
                 this.settle(shard, group);
-                group.confirm(this.moment.now);
             }),
         }
     }
@@ -111,7 +110,6 @@ impl Executor<'_> {
             this.resume_reads(shard, group);
             this.reply_snapshots(shard, group);
             this.settle(shard, group);
-            group.confirm(this.moment.now);
         });
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! writes of a turn ─▶ leads? room? a majority alive? ─▶ proposer ─▶ … ─▶ outcomes by token ─▶ replies
-//! reads of a turn  ─▶ waiting ─▶ one confirmation ─▶ ready ─▶ the state ─▶ replies
+//! reads of a turn  ─▶ waiting for the beat ─▶ one confirmation ─▶ ready ─▶ the state ─▶ replies
 //! ```
 //!
 //! # Invariants
@@ -148,7 +148,7 @@ impl Group {
             shard,
             context: Rc::clone(context),
             wake: Rc::new(move || ready.mark(shard)),
-            proposer: Proposer::new(WRITE_TIMEOUT, context.linger.clone())
+            proposer: Proposer::new(WRITE_TIMEOUT, context.beat.clone())
                 .charging(context.shards.charge_batches())
                 .following(Rc::clone(&context.agreement)),
             gate: Gate::default(),
@@ -223,7 +223,8 @@ impl Group {
 
     /// The earliest deadline of anything that waits.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let others = earlier(self.reads.next_deadline(), self.gate.next_check());
+        let reads = earlier(self.reads.next_deadline(), self.next_round());
+        let others = earlier(reads, self.gate.next_check());
         earlier(
             self.proposer.next_deadline(),
             earlier(others, self.withheld.next_deadline()),
@@ -297,7 +298,7 @@ impl Group {
         self.update_hold();
     }
 
-    /// Proposes the pending batch if its linger has ended.
+    /// Proposes the pending batch if its beat has come.
     pub(crate) fn propose_gathered(&mut self, now: Instant, reading: &Reading) {
         if self.proposer.next_deadline().is_some_and(|deadline| deadline <= now) {
             let now_ms = self.time(reading).now_ms;

@@ -359,22 +359,24 @@ impl LocalShards {
             .confirmer
             .borrow_mut()
             .poll(now, |shard| context.ready.insert(shard));
-        for (_, group) in self.occupied() {
+        for (shard, group) in self.occupied() {
             if group.next_deadline().is_some_and(|deadline| deadline <= now) {
-                group.mark_ready();
+                context.ready.insert(shard);
             }
         }
     }
 
-    /// Sends the turn's read confirmations, and proposes the entries whose linger has ended, which writes to any shard can bring about.
+    /// Begins the read rounds and proposes the entries whose beat has come, which the traffic of any shard can bring about.
     pub(crate) fn flush(&mut self, now: Instant, reading: &Reading) {
         let Some(context) = &self.context else { return };
-        context.confirmer.borrow_mut().flush();
+        context.beat.arrive(now, 0);
         for &shard in &self.occupied {
             if let Member::Group(group) = &mut self.members[usize::from(shard)] {
+                group.confirm(now);
                 group.propose_gathered(now, reading);
             }
         }
+        context.confirmer.borrow_mut().flush();
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {

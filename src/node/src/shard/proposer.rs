@@ -7,9 +7,8 @@
 //! - **An entry is executed only on the state that it will follow.** The leader has applied an entry of its term, its log ends with the
 //!   last entry that it has executed, and openraft appends the proposal only in that term. If another entry comes between all the same,
 //!   the state is rewound, and the late entry is applied like any other. The effects of its procedures are void then.
-//! - At most [`PIPELINE`] entries are in flight, and later writes are batched into the next, so entries grow with the load: an entry costs
-//!   the same with one operation or with hundreds. More follow without waiting when one could not take all that waited, up to a window.
-//! - An entry [lingers](super::linger) if more writes are likely.
+//! - An entry is proposed on its core's [beat](super::beat), behind at most [`PIPELINE`] others, and later writes are batched into the next.
+//!   More follow without waiting when one could not take all that waited, up to a window.
 //! - A change of the configuration is proposed behind the evictions that it needs, and nothing is executed until it is applied.
 //! - What the journal would reject is refused before any of it is proposed.
 //! - A leader without a current lease confirms its leadership first.
@@ -35,18 +34,19 @@ use generation_raft::types::LeaderId;
 use openraft_rt::AsyncRuntime as _;
 
 use self::flights::{Answers, Flights};
+pub use super::beat::PIPELINE;
+use super::beat::{Beat, Traffic};
 use super::entry::{self, expiry};
-use super::linger::{Linger, Wait};
 use super::timing::Landed;
 use super::writer::{Control, Landing, Page, Writer};
 use crate::cluster::agreement::Agreement;
 
-/// Entries of a shard in flight at once, unless one has left work behind.
-pub const PIPELINE: usize = 1;
-
 /// The most entries in flight, and the bytes that those of procedures may have in the log and in undo logs, or more on a long path.
 const WINDOW_ENTRIES: usize = 64;
 const WINDOW_BYTES: usize = 4 << 20;
+
+/// The same for other entries. Behind more than this, an append would only wait for the follower's reply.
+const SMALL_WINDOW_BYTES: usize = 64 << 10;
 
 /// When to look again whether the log has caught up with the state, if nothing says so.
 const RETRY: Duration = Duration::from_millis(2);
@@ -103,7 +103,7 @@ enum Confirmation {
 pub(crate) enum Procedures {
     #[default]
     None,
-    /// They wait for the entries in flight.
+    /// They wait for the beat.
     Waiting,
     /// The last entry had no time or room for them.
     Behind,
@@ -130,9 +130,9 @@ pub struct Proposer<K> {
     agreement: Option<Rc<Agreement>>,
     procedures: Procedures,
     confirmation: Rc<Cell<Confirmation>>,
-    linger: Linger,
-    /// The linger that it joined when its last entry was applied.
-    wait: Option<Rc<Wait>>,
+    beat: Beat,
+    /// Since when nothing but the beat has kept it from opening an entry.
+    waiting_since: Option<Instant>,
     /// When to try again to open an entry, and the log index whose apply wakes it for that.
     retry_at: Option<Instant>,
     awaited: u64,
@@ -145,8 +145,8 @@ pub struct Proposer<K> {
 }
 
 impl<K> Proposer<K> {
-    /// A proposal is in doubt after `timeout`. `linger` is shared with the other proposers of the core.
-    pub fn new(timeout: Duration, linger: Linger) -> Self {
+    /// A proposal is in doubt after `timeout`. `beat` is shared with the other proposers of the core.
+    pub fn new(timeout: Duration, beat: Beat) -> Self {
         Self {
             writer: Writer::new(timeout),
             flights: Flights::new(timeout),
@@ -155,8 +155,8 @@ impl<K> Proposer<K> {
             agreement: None,
             procedures: Procedures::None,
             confirmation: Rc::default(),
-            linger,
-            wait: None,
+            beat,
+            waiting_since: None,
             retry_at: None,
             awaited: 0,
             held: false,
@@ -235,7 +235,7 @@ impl<K> Proposer<K> {
             return;
         }
         self.writer.entry_bytes = replica.entry_bytes();
-        self.linger.arrive(now, writes.len());
+        self.beat.arrive(now, writes.len());
         for Write { token, operation } in writes.drain(..) {
             self.push(now, Some(token), &operation);
         }
@@ -299,10 +299,10 @@ impl<K> Proposer<K> {
         each: impl FnMut(K, Answer),
     ) {
         let mishaps = self.flights.mishaps;
-        if let Some((took, answered)) = self.flights.land(now, &mut self.answers) {
-            // So that the clients that this entry answered can join the writes batched meanwhile.
-            let gathered = self.writer.backlog().iter().map(|batch| batch.tokens.len()).sum();
-            self.wait = Some(self.linger.join(now, took, answered, gathered));
+        if let Some((proposed, answered)) = self.flights.land(&mut self.answers) {
+            self.beat.committed(proposed, now, answered);
+            // A beat that it has missed for this entry's sake is over.
+            self.waiting_since = self.waiting_since.map(|_| now);
         }
         if self.next_deadline().is_some_and(|deadline| deadline <= now)
             && let Some(progressed) = replica.progressed()
@@ -335,25 +335,23 @@ impl<K> Proposer<K> {
     }
 
     /// Returns every token after the replica has gone. Proposals without an outcome are in doubt.
-    pub fn abandon(&mut self, now: Instant, each: impl FnMut(K, Answer)) {
-        self.flights.land(now, &mut self.answers);
+    pub fn abandon(&mut self, _now: Instant, each: impl FnMut(K, Answer)) {
+        self.flights.land(&mut self.answers);
         self.flights.give_up(None, &mut self.answers);
         self.refuse(None, || Answer::NotProposed(None));
         self.flights.mishaps += u64::from(self.writer.abandon());
-        self.retry_at = None;
+        (self.retry_at, self.waiting_since) = (None, None);
         self.answers.drain(each);
     }
 
     /// The earliest time at which an entry in flight becomes in doubt, or a pending batch is proposed or times out.
     #[inline]
     pub fn next_deadline(&self) -> Option<Instant> {
-        let has_writes = !self.writer.backlog().is_empty() || self.procedures != Procedures::None;
-        let waits = self.flights.is_empty() && !self.held && self.confirmation.get() == Confirmation::None;
-        let wait = self.wait.as_deref().filter(|_| waits && has_writes).map(Wait::until);
+        let beat = |since| self.beat.due(Traffic::Writes, since, self.flights.in_flight());
         let deadlines = [
             self.flights.next_deadline(),
             self.writer.next_deadline(),
-            wait,
+            self.waiting_since.and_then(beat),
             self.retry_at,
         ];
         deadlines.into_iter().flatten().min()
@@ -363,7 +361,7 @@ impl<K> Proposer<K> {
     pub(crate) fn expect_procedures(&mut self, procedures: Procedures, (now, arrived): (Instant, usize)) {
         self.procedures = procedures;
         if arrived > 0 {
-            self.linger.arrive(now, arrived);
+            self.beat.arrive(now, arrived);
         }
     }
 
@@ -416,6 +414,7 @@ impl<K> Proposer<K> {
         self.follows_control = false;
         if open.is_needed() {
             self.flights.send_executed(cx, leader, open);
+            self.beat.strike(Traffic::Writes, cx.now);
         } else {
             let index = cx.replica.machine().with(|machine| machine.executed_index());
             self.answers.read(open.landings, index, leader.term);
@@ -430,7 +429,7 @@ impl<K> Proposer<K> {
     pub(crate) fn send(&mut self, cx: &Context<'_>) {
         if self.procedures == Procedures::None {
             self.send_backlog(cx);
-        } else if self.flights.is_empty() && self.wait.is_none() && !self.held && !self.writer.is_open() {
+        } else if self.flights.is_empty() && self.waiting_since.is_none() && !self.held && !self.writer.is_open() {
             // Their stage of this turn may be over.
             self.retry_at = self.retry_at.or(self.writer.backlog().front().map(|_| cx.now));
         }
@@ -440,7 +439,7 @@ impl<K> Proposer<K> {
     pub(crate) fn send_backlog(&mut self, cx: &Context<'_>) {
         self.retry_at = None;
         if self.writer.is_open() || !cx.replica.machine().with(|machine| self.writer.has_work(machine)) {
-            self.wait.take_if(|wait| wait.until() <= cx.now);
+            self.waiting_since = None;
         } else if let Some(leader) = self.may_open(cx) {
             self.write_backlog(cx, leader);
         }
@@ -462,13 +461,23 @@ impl<K> Proposer<K> {
     fn may_open(&mut self, cx: &Context<'_>) -> Option<LeaderId> {
         let (replica, now) = (cx.replica, cx.now);
         self.retry_at = None;
-        self.wait.take_if(|wait| wait.until() <= now);
-        let is_due = if self.flights.is_empty() {
-            self.wait.is_none() || self.writer.backlog().len() > 1 || self.procedures == Procedures::Behind
-        } else {
-            self.has_room_in_flight(replica)
-        };
-        if !is_due || self.held || self.confirmation.get() != Confirmation::None || !replica.leads() {
+        let since = self.waiting_since.take().unwrap_or(now);
+        let yields = self.yields && !self.flights.is_empty();
+        if yields || self.held || self.confirmation.get() != Confirmation::None || !replica.leads() {
+            return None;
+        }
+        // A batch with another behind it is full, and gains nothing by waiting.
+        if self.writer.backlog().len() > 1 || self.procedures == Procedures::Behind {
+            if !self.has_room_in_flight(replica) {
+                return None;
+            }
+        } else if !self
+            .beat
+            .is_due(Traffic::Writes, (since, now), self.flights.in_flight())
+        {
+            self.waiting_since = Some(since);
+            return None;
+        } else if !self.flights.is_empty() && !self.is_within(replica, SMALL_WINDOW_BYTES) {
             return None;
         }
         if !replica.is_confirmed() {
@@ -489,21 +498,22 @@ impl<K> Proposer<K> {
         leader.ok()
     }
 
-    /// Whether another entry may be in flight.
+    /// Whether an entry that does not wait for the beat may be in flight.
     fn has_room_in_flight(&self, replica: &Replica) -> bool {
-        // A batch with another behind it is full, and gains nothing by waiting.
-        let is_full = self.writer.backlog().len() > 1;
-        if self.yields || self.flights.len() >= WINDOW_ENTRIES || !(is_full || self.procedures == Procedures::Behind) {
-            return false;
-        }
-        let undo_bytes = replica.machine().with(|machine| machine.undo_bytes()) as usize;
-        let (bytes, window) = (self.flights.len_bytes(), replica.window_bytes());
-        let least = if self.procedures == Procedures::Behind {
+        let least_bytes = if self.procedures == Procedures::Behind {
             WINDOW_BYTES
         } else {
             0
         };
-        bytes < window.max(least) && undo_bytes < 2 * window.max(WINDOW_BYTES)
+        self.flights.is_empty() || (self.flights.len() < WINDOW_ENTRIES && self.is_within(replica, least_bytes))
+    }
+
+    /// Whether the entries in flight leave room in a window of the path's size, and at least `least_bytes`.
+    fn is_within(&self, replica: &Replica, least_bytes: usize) -> bool {
+        let undo_bytes = replica.machine().with(|machine| machine.undo_bytes()) as usize;
+        let bytes = self.flights.len_bytes();
+        let fits = |window: usize| bytes < window.max(least_bytes) && undo_bytes < 2 * window.max(WINDOW_BYTES);
+        fits(0) || fits(replica.window_bytes())
     }
 
     fn confirm(&self, cx: &Context<'_>) {

@@ -373,6 +373,39 @@ pub(super) const DOUBTS: Scenario = Scenario {
     },
 };
 
+/// Appends and read rounds overtake each other.
+pub(super) const REORDERED: Scenario = Scenario {
+    name: "cluster-reordered",
+    about: "replicated nodes, three or five, with several appends and read rounds in flight, which are reordered, repeated and lost",
+    plan: |dice| {
+        let mut plan = of_size(dice);
+        // Around the time up to which short appends are datagrams, and longer than the time between two of them.
+        plan.weather.delay = Duration::from_micros(50);
+        plan.weather.distance = Duration::from_micros(300 + dice.below(1_500));
+        plan.weather.jitter = Duration::from_micros(500 + dice.below(2_000));
+        plan.weather.duplicate_per_mille = dice.below(20);
+        plan.setup.shards = 1 + dice.below(3) as u16;
+        if dice.chance(300) {
+            // The cores are busy at times.
+            plan.setup.clock_read_cost = Duration::from_micros(10);
+        }
+        // Datagrams and both lanes.
+        (plan.workload.value_bytes, plan.workload.long_value_bytes) = (16 << dice.below(7), 6_000);
+        (plan.workload.endpoints, plan.workload.agents) = (2, 6);
+        (plan.workload.keys, plan.workload.operations) = (12 + dice.below(30), 3_000);
+        (plan.calm, plan.workload.spread) = (Duration::from_secs(4), Duration::from_secs(2));
+        plan.workload.watchers = dice.below(2) as usize;
+        add_incidents(
+            &mut plan,
+            dice,
+            &[group::kill, group::partition, group::one_way, group::freeze],
+        );
+        // Longer than a follower waits for a missing append, and short enough to keep the clients writing.
+        plan.weather.tail = Duration::from_millis(40);
+        plan
+    },
+};
+
 /// Several want to lead at once.
 pub(super) const CONTESTED: Scenario = Scenario {
     name: "cluster-contested",

@@ -38,16 +38,16 @@ const PATTERNS: &[Pattern] = &[
     ("GET at a follower", (1.0, 0.0), |stage| {
         stage.prepare(SHARDED, "SET x 1").call(Far, "GET x", "1");
     }),
-    ("SET behind another client's SET", (2.0, 2.5), |stage| {
+    ("SET behind another client's SET", (1.0, 1.0), |stage| {
         stage.behind("SET y 1").call(Near, "SET x 2", "OK");
     }),
-    ("LPUSH behind another client's HSET", (2.0, 2.5), |stage| {
+    ("LPUSH behind another client's HSET", (1.0, 1.0), |stage| {
         stage.behind("HSET h n 2").call(Near, "LPUSH q job", "1");
     }),
-    ("GET behind another client's GET", (1.5, 0.0), |stage| {
+    ("GET behind another client's GET", (1.0, 0.0), |stage| {
         stage.behind("GET y").call(Near, "GET x", "1");
     }),
-    ("empty RPOP behind another client's SET", (2.0, 1.5), |stage| {
+    ("empty RPOP behind another client's SET", (1.0, 0.0), |stage| {
         stage.behind("SET y 1").call(Near, "RPOP q", "nil");
     }),
     ("pipeline: GET EXPIRE", (1.0, 1.0), |stage| {
@@ -98,7 +98,7 @@ const PATTERNS: &[Pattern] = &[
             .prepare(SHARDED, "MSET x 1 y 2")
             .call(Near, "SET x 3; MGET x y; SET y 4", "OK; [3 2]; OK");
     }),
-    ("pipeline: SET, DEL across slots, SET", (3.5, 3.5), |stage| {
+    ("pipeline: SET, DEL across slots, SET", (3.0, 3.0), |stage| {
         stage.prepare(SHARDED, "MSET x 1 y 1");
         stage.call(Near, "SET v 1; DEL x y; SET w 1", "OK; 2; OK");
     }),
@@ -116,8 +116,8 @@ const PATTERNS: &[Pattern] = &[
             .call(Near, "GET x", "1")
             .call(Near, "MULTI; SET x 2; EXEC", "[OK]");
     }),
-    ("LPUSH to a blocked BRPOP", (2.5, 2.5), |stage| stage.hand_off(Near)),
-    ("the same, blocked at a follower", (3.0, 2.5), |stage| {
+    ("LPUSH to a blocked BRPOP", (1.3, 1.3), |stage| stage.hand_off(Near)),
+    ("the same, blocked at a follower", (2.5, 1.0), |stage| {
         stage.hand_off(Far);
     }),
     ("BRPOP finds a job after a wait", (2.0, 1.0), |stage| {

@@ -162,21 +162,22 @@ impl Executor<'_> {
         if let Some((unserved, age_ms)) = group.postponed.take(has_room) {
             self.serve(shard, group, unserved, Freshness::AsAsked(age_ms));
         }
-        match group.confirmed() {
-            None => {}
-            // The duration of the round does not matter, because they arrived before it began.
-            Some((group::Outcome::Fresh(reads), timeline)) => {
-                self.observe_reads(shard, timeline, &reads, None);
-                self.serve(shard, group, reads, Freshness::AsAsked(0));
-            }
-            Some((group::Outcome::Failed(error, reads), timeline)) => {
-                let status = match error {
-                    ReadError::NotLeader(_) => Status::Moved,
-                    ReadError::NoQuorum | ReadError::Stopped => Status::NoQuorum,
-                };
-                self.observe_reads(shard, timeline, &reads, Some(status));
-                for read in reads {
-                    self.not_confirmed(shard, group, read, error);
+        while let Some((outcome, timeline)) = group.confirmed(now) {
+            match outcome {
+                // The duration of the round does not matter, because they arrived before it began.
+                group::Outcome::Fresh(reads) => {
+                    self.observe_reads(shard, timeline, &reads, None);
+                    self.serve(shard, group, reads, Freshness::AsAsked(0));
+                }
+                group::Outcome::Failed(error, reads) => {
+                    let status = match error {
+                        ReadError::NotLeader(_) => Status::Moved,
+                        ReadError::NoQuorum | ReadError::Stopped => Status::NoQuorum,
+                    };
+                    self.observe_reads(shard, timeline, &reads, Some(status));
+                    for read in reads {
+                        self.not_confirmed(shard, group, read, error);
+                    }
                 }
             }
         }

@@ -17,8 +17,8 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
 use crate::shard::assignment::Assignment;
+use crate::shard::beat::Beat;
 use crate::shard::confirmer::Confirmer;
-use crate::shard::linger::Linger;
 use crate::shard::relocator::Relocator;
 
 /// Leader hints from other nodes, by shard: epoch, term and node.
@@ -35,7 +35,7 @@ pub(crate) struct GroupContext {
     pub(crate) quiescer: Rc<Quiescer>,
     pub(crate) leadership: Rc<Leadership>,
     pub(crate) ready: Rc<ReadySet>,
-    pub(crate) linger: Linger,
+    pub(crate) beat: Beat,
     pub(crate) confirmer: Rc<RefCell<Confirmer>>,
     /// How long a request waits for a leader or a log index: twice the maximum election timeout.
     pub(crate) timeout: Duration,

@@ -1,27 +1,31 @@
 //! The reads of one shard that outlive their turn. Nothing here reads a clock or knows a replica.
 //!
 //! ```text
-//! waiting ─▶ the ReadIndex round in flight ─▶ confirmed or failed ─┐
+//! waiting ─▶ a ReadIndex round in flight ─▶ confirmed or failed ───┐
 //! lagging (a session token is ahead) ─▶ applied or timed out ──────┴─▶ served, or postponed until the reply has room
 //! ```
 //!
 //! # Invariants
-//! - One round is in flight at a time, and a read that arrives during it waits for the next.
+//! - A read joins no round that has begun. Several may be in flight.
+//! - Rounds end in the order in which they began, so of two pipelined reads the later one sees no older state.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::machine::Reply;
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
 use generation_proto::Consistency;
 use generation_proto::request::Scan;
 use generation_raft::replica::ReadError;
 
+use crate::shard::beat::InFlight;
 use crate::shard::confirmer::Confirmed;
 use crate::shard::timing::Timeline;
 
-/// Waiting reads of a shard, above which more are `Busy`.
+/// Waiting reads of a shard beside those of its oldest round, above which more are `Busy`.
 const READS_WAITING: usize = 16_384;
 
 /// What a read of a whole shard returns.
@@ -100,6 +104,15 @@ struct Lagging {
     read: Read,
 }
 
+/// A `ReadIndex` round in flight.
+struct Round {
+    started: Instant,
+    /// The same as time since boot, because the monotonic clock stops while a machine is suspended.
+    since_boot: Duration,
+    reads: Vec<Read>,
+    result: Confirmed,
+}
+
 /// The reads that wait for a `ReadIndex` round or for a log index.
 pub(super) struct ReadQueue {
     /// How long a read waits for a log index.
@@ -107,9 +120,10 @@ pub(super) struct ReadQueue {
     /// The reads of the next round, and since when they have waited.
     waiting: Vec<Read>,
     waiting_since: Option<Instant>,
-    /// The round in flight, and its start as time since boot, because the monotonic clock stops while a machine is suspended.
-    round: Option<(Duration, Vec<Read>)>,
-    round_result: Confirmed,
+    /// The oldest first.
+    rounds: VecDeque<Round>,
+    /// Those of rounds that have ended, to be used again.
+    spare_results: Vec<Confirmed>,
     /// The start and the read index of the last successful round.
     last_confirmed: Option<(Duration, u64)>,
     lagging: Vec<Lagging>,
@@ -121,19 +135,20 @@ impl ReadQueue {
             timeout,
             waiting: Vec::new(),
             waiting_since: None,
-            round: None,
-            round_result: Confirmed::default(),
+            rounds: VecDeque::new(),
+            spare_results: Vec::new(),
             last_confirmed: None,
             lagging: Vec::new(),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.round.is_none() && self.lagging.is_empty()
+        self.waiting.is_empty() && self.rounds.is_empty() && self.lagging.is_empty()
     }
 
     pub(super) fn has_room(&self, count: usize) -> bool {
-        self.waiting.len() + self.lagging.len() + count <= READS_WAITING
+        let behind: usize = self.rounds.iter().skip(1).map(|round| round.reads.len()).sum();
+        self.waiting.len() + behind + self.lagging.len() + count <= READS_WAITING
     }
 
     /// Queues reads for the next round.
@@ -152,27 +167,52 @@ impl ReadQueue {
         self.lagging.push(Lagging { index, until, read });
     }
 
-    /// If a round can start, since when its reads have waited. Call it in every turn in which reads arrive.
-    pub(super) fn round_due(&mut self, now: Instant) -> Option<Instant> {
-        if self.waiting.is_empty() {
-            self.waiting_since = None;
-            return None;
+    /// Since when reads have waited for the next round, which is `now` if they are new.
+    #[inline]
+    pub(super) fn note_waiting(&mut self, now: Instant) -> Option<Instant> {
+        if active(Mutant::ReadJoinsRound)
+            && let Some(round) = self.rounds.back_mut()
+        {
+            round.reads.append(&mut self.waiting);
         }
-        let since = *self.waiting_since.get_or_insert(now);
-        self.round.is_none().then_some(since)
+        (!self.waiting.is_empty()).then(|| *self.waiting_since.get_or_insert(now))
+    }
+
+    /// The same, as it was last noted.
+    #[inline]
+    pub(super) const fn waiting_since(&self) -> Option<Instant> {
+        self.waiting_since
+    }
+
+    #[inline]
+    pub(super) fn in_flight(&self) -> Option<InFlight> {
+        Some(InFlight {
+            count: self.rounds.len(),
+            oldest: self.rounds.front()?.started,
+            newest: self.rounds.back()?.started,
+        })
     }
 
     /// Moves all waiting reads into a round. Returns where its result is to be left.
-    pub(super) fn start_round(&mut self, since_boot: Duration) -> Confirmed {
+    pub(super) fn start_round(&mut self, started: Instant, since_boot: Duration) -> Confirmed {
         self.waiting_since = None;
-        self.round = Some((since_boot, std::mem::take(&mut self.waiting)));
-        Rc::clone(&self.round_result)
+        let result = self.spare_results.pop().unwrap_or_default();
+        self.rounds.push_back(Round {
+            started,
+            since_boot,
+            reads: std::mem::take(&mut self.waiting),
+            result: Rc::clone(&result),
+        });
+        result
     }
 
-    /// Ends the round in flight, if it has its result.
+    /// Ends the oldest round, if it has its result.
+    #[inline]
     pub(super) fn finish_round(&mut self) -> Option<(Outcome, Timeline)> {
-        let (result, timeline) = self.round_result.take()?;
-        let (started, reads) = self.round.take()?;
+        let (result, timeline) = self.rounds.front()?.result.take()?;
+        let round = self.rounds.pop_front()?;
+        let (started, reads) = (round.since_boot, round.reads);
+        self.spare_results.push(round.result);
         let outcome = match result {
             Ok(log_id) => {
                 self.last_confirmed = Some((started, log_id.index));
@@ -214,8 +254,9 @@ impl ReadQueue {
         since
     }
 
-    /// Takes all reads but those of the round in flight, which ends by itself.
+    /// Takes all reads but those of the rounds in flight, which end by themselves.
     pub(super) fn take_waiting(&mut self) -> Vec<Read> {
+        self.waiting_since = None;
         let lagging = self.lagging.drain(..).map(|lagging| lagging.read);
         self.waiting.drain(..).chain(lagging).collect()
     }
@@ -297,18 +338,22 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_arrives_during_a_round_waits_for_the_next() {
+    fn a_read_that_arrives_during_a_round_gets_the_next_which_ends_no_sooner() {
         let (mut queue, now) = (ReadQueue::new(SECOND), test_origin());
-        assert_eq!(queue.round_due(now), None);
+        assert_eq!(queue.note_waiting(now), None);
         queue.push(read(1));
-        assert_eq!(queue.round_due(now), Some(now));
-        let round = queue.start_round(SECOND);
+        assert_eq!(queue.note_waiting(now), Some(now));
+        let first = queue.start_round(now, SECOND);
         queue.push(read(2));
-        assert_eq!(queue.round_due(now + SECOND), None);
+        assert_eq!(queue.note_waiting(now + SECOND), Some(now + SECOND));
+        assert_eq!(queue.note_waiting(now + 2 * SECOND), Some(now + SECOND));
+        complete(&queue.start_round(now + 2 * SECOND, 3 * SECOND), Ok(6));
         assert!(queue.finish_round().is_none());
-        complete(&round, Ok(5));
-        assert!(matches!(queue.finish_round(), Some((Outcome::Fresh(reads), _)) if names(&reads) == [1]));
-        assert_eq!(queue.round_due(now + 2 * SECOND), Some(now + SECOND));
+        complete(&first, Ok(5));
+        for name in [1, 2] {
+            assert!(matches!(queue.finish_round(), Some((Outcome::Fresh(reads), _)) if names(&reads) == [name]));
+        }
+        assert!(queue.is_empty());
     }
 
     #[test]
@@ -316,7 +361,7 @@ mod tests {
         let mut queue = ReadQueue::new(SECOND);
         for (started, result) in [(SECOND, Ok(5)), (2 * SECOND, Err(ReadError::NoQuorum))] {
             queue.push(read(1));
-            complete(&queue.start_round(started), result);
+            complete(&queue.start_round(test_origin(), started), result);
             assert!(!queue.is_empty());
             queue.finish_round().unwrap();
             assert!(queue.is_empty());

@@ -12,6 +12,7 @@ use generation_raft::runtime::current;
 use super::read_queue::{Outcome, Read};
 use super::redirect::Refused;
 use super::{Group, Replica};
+use crate::shard::beat::Traffic;
 use crate::shard::confirmer::Reads;
 use crate::shard::timing::Timeline;
 
@@ -143,26 +144,47 @@ impl Group {
         Some(age_at(since_boot, at))
     }
 
-    /// Starts a `ReadIndex` round for all waiting reads, unless one is in flight.
+    /// When the reads that wait get their round, unless that depends on one in flight.
+    #[inline]
+    pub(super) fn next_round(&self) -> Option<Instant> {
+        let since = self.reads.waiting_since()?;
+        self.context.beat.due(Traffic::Reads, since, self.reads.in_flight())
+    }
+
+    /// Starts a `ReadIndex` round for all waiting reads, if their beat has come. Call it in every turn in which reads arrive.
+    #[inline]
     pub(crate) fn confirm(&mut self, now: Instant) {
-        let Some(since) = self.reads.round_due(now) else { return };
+        if let Some(since) = self.reads.note_waiting(now)
+            && self
+                .context
+                .beat
+                .is_due(Traffic::Reads, (since, now), self.reads.in_flight())
+        {
+            self.start_round(since, now);
+        }
+    }
+
+    fn start_round(&mut self, since: Instant, now: Instant) {
         let Some(replica) = self.replica() else { return };
+        self.context.beat.strike(Traffic::Reads, now);
         self.context.quiescer.asked(self.shard, now);
         let reads = Reads {
             shard: self.shard,
             since,
             started: now,
             replica,
-            confirmed: self.reads.start_round(current().since_boot()),
+            confirmed: self.reads.start_round(now, current().since_boot()),
             wake: self.wake(),
         };
         let format = self.context.agreement.get().format;
         self.context.confirmer.borrow_mut().start(reads, format);
     }
 
-    /// The outcome of the `ReadIndex` batch, once it has completed.
-    pub(crate) fn confirmed(&mut self) -> Option<(Outcome, Timeline)> {
+    /// The outcome of the oldest `ReadIndex` round, once it has completed.
+    #[inline]
+    pub(crate) fn confirmed(&mut self, now: Instant) -> Option<(Outcome, Timeline)> {
         let (outcome, timeline) = self.reads.finish_round()?;
+        self.context.beat.answered(Traffic::Reads, timeline.started, now);
         if let Outcome::Fresh(_) = outcome {
             self.redirector.leader_found();
         }

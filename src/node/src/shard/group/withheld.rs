@@ -53,9 +53,10 @@ impl Withheld {
         self.uncommitted.is_empty() && self.locked.is_empty()
     }
 
-    /// Whether any wait for a commit.
+    /// Whether any wait for a commit that further entries could make useless. A procedure that has run waits for a fixed index.
     pub(crate) fn awaits_commit(&self) -> bool {
-        !self.uncommitted.is_empty()
+        let mut reads = self.uncommitted.iter();
+        reads.any(|(_, read)| !matches!(read.what, What::Executed(_)))
     }
 
     /// Whether one has waited too long for a commit.

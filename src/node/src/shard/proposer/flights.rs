@@ -15,6 +15,7 @@ use generation_raft::runtime::pass;
 use generation_raft::types::{LeaderId, LogId, Replies};
 
 use super::{Answer, Context};
+use crate::shard::beat::InFlight;
 use crate::shard::timing::Landed;
 use crate::shard::writer::{Arrival, Gathered, Landing, Open};
 
@@ -133,6 +134,15 @@ impl<K> Flights<K> {
         self.flying.is_empty()
     }
 
+    #[inline]
+    pub(super) fn in_flight(&self) -> Option<InFlight> {
+        Some(InFlight {
+            count: self.flying.len(),
+            oldest: self.flying.front()?.proposed,
+            newest: self.flying.back()?.proposed,
+        })
+    }
+
     pub(super) fn len_bytes(&self) -> usize {
         self.flying.iter().map(|flight| flight.len_bytes).sum()
     }
@@ -188,9 +198,9 @@ impl<K> Flights<K> {
         self.add(cx.now, (None, len_bytes), landings.collect(), control.arrival);
     }
 
-    /// Answers the entries whose outcome has arrived. Returns how long the last one that was applied took, and how many tokens all had.
+    /// Answers the entries whose outcome has arrived. Returns when the last one that was applied was proposed, and how many tokens all had.
     #[inline]
-    pub(super) fn land(&mut self, now: Instant, answers: &mut Answers<K>) -> Option<(Duration, usize)> {
+    pub(super) fn land(&mut self, answers: &mut Answers<K>) -> Option<(Instant, usize)> {
         let mut applied = None;
         loop {
             let Some((number, outcome)) = self.outcomes.borrow_mut().pop_front() else {
@@ -204,7 +214,7 @@ impl<K> Flights<K> {
             match outcome {
                 Outcome::Applied { log_id, replies } => {
                     let answered = applied.map_or(0, |(_, answered)| answered) + flight.landings.len();
-                    applied = Some((now.saturating_duration_since(flight.proposed), answered));
+                    applied = Some((flight.proposed, answered));
                     self.mishaps += u64::from(flight.index.is_some_and(|index| index != log_id.index));
                     flight.land(log_id.index, &replies, answers);
                 }

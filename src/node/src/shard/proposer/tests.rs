@@ -17,8 +17,8 @@ use generation_raft::testing::{Bench, MemoryDisk};
 use generation_raft::transport::Transport;
 use openraft_rt::AsyncRuntime as _;
 
-use super::{Answer, PIPELINE, Proposer, Write};
-use crate::shard::linger::Linger;
+use super::{Answer, Proposer, Write};
+use crate::shard::beat::Beat;
 
 /// Proposes commands as one entry and waits for the answers, by position.
 async fn propose(
@@ -89,7 +89,7 @@ fn a_turn_is_an_entry_with_its_victims_in_front() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let commands = [put(b"a", b"1", 0), put(b"b", b"1", 0), put(b"c", b"1", 0)];
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
         let (index, first) = applied(&answers[0]);
@@ -114,7 +114,7 @@ fn nothing_is_evicted_for_a_write_that_was_never_proposed() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_millis(100), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_millis(100), Beat::default());
         let commands = [put(b"a", b"1", 0), put(b"b", b"1", 0), put(b"c", b"1", 0)];
         propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
         let stats = || replica.machine().with(|machine| machine.shard().stats());
@@ -141,9 +141,9 @@ fn what_comes_while_entries_are_on_their_way_gathers_in_one() {
     bench.run(async {
         let (journal, replica) = start_roomy(&bench, &disk).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
-        let turns = PIPELINE + 10;
+        let turns = 11;
         propose_one_by_one(&bench, &mut proposer, &replica, 0..turns, &wake);
         let mut indexes = BTreeMap::new();
         while indexes.len() < turns {
@@ -155,7 +155,7 @@ fn what_comes_while_entries_are_on_their_way_gathers_in_one() {
         }
         let first = indexes[&0];
         for (token, index) in indexes {
-            assert_eq!(index, first + token.min(PIPELINE) as u64);
+            assert_eq!(index, first + token.min(1) as u64);
         }
         assert_eq!(proposer.in_flight(), 0);
         journal.stop();
@@ -183,7 +183,7 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
         );
         let replica: Replica = starting.await.unwrap();
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let now = || Ambient::now(&bench);
         let (keys, value) = ([b"a", b"b", b"c"], vec![0; 300 << 10]);
@@ -223,7 +223,7 @@ fn an_entry_waits_for_those_just_answered_and_not_for_long() {
     bench.run(async {
         let (journal, replica) = start_roomy(&bench, &disk).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let now = || Ambient::now(&bench);
         let indexes = RefCell::new(BTreeMap::new());
@@ -232,34 +232,35 @@ fn an_entry_waits_for_those_just_answered_and_not_for_long() {
                 indexes.borrow_mut().insert(token, applied(&answer).0);
             });
         };
-        // One leaves at once; three gather meanwhile, and wait for the one that was answered.
+        let drain_until = async |proposer: &mut Proposer<usize>, answers: usize| {
+            while indexes.borrow().len() < answers {
+                Runtime::sleep(Duration::from_millis(2)).await;
+                drain(proposer);
+            }
+        };
+        // One leaves at once. Three gather meanwhile, and their beat has come when it is answered.
         propose_one_by_one(&bench, &mut proposer, &replica, 0..4, &wake);
-        while indexes.borrow().is_empty() {
-            Runtime::sleep(Duration::from_millis(2)).await;
-            drain(&mut proposer);
-        }
+        drain_until(&mut proposer, 4).await;
+        let first = indexes.borrow()[&0];
+        assert!((1..4).all(|token| indexes.borrow()[&token] == first + 1));
+        // Three are expected again. Two wait for the third.
+        propose_one_by_one(&bench, &mut proposer, &replica, 4..6, &wake);
+        assert_eq!(proposer.on_their_way(), 0);
+        propose_one_by_one(&bench, &mut proposer, &replica, 6..7, &wake);
+        assert_eq!(proposer.on_their_way(), 1);
+        drain_until(&mut proposer, 7).await;
+        assert!((4..7).all(|token| indexes.borrow()[&token] == first + 2));
+        // Only one comes.
+        propose_one_by_one(&bench, &mut proposer, &replica, 7..8, &wake);
         let until = proposer.next_deadline().unwrap();
         assert!(until > now() && until <= now() + Duration::from_millis(3));
-        propose_one_by_one(&bench, &mut proposer, &replica, 4..5, &wake);
-        while indexes.borrow().len() < 5 {
-            Runtime::sleep(Duration::from_millis(2)).await;
-            drain(&mut proposer);
-        }
-        let first = indexes.borrow()[&0];
-        assert!((1..5).all(|token| indexes.borrow()[&token] == first + 1));
-        // Four are expected again, and one comes.
-        propose_one_by_one(&bench, &mut proposer, &replica, 5..6, &wake);
-        let until = proposer.next_deadline().unwrap();
         Runtime::sleep_until(until.into()).await;
         drain(&mut proposer);
-        while indexes.borrow().len() < 6 {
-            Runtime::sleep(Duration::from_millis(2)).await;
-            drain(&mut proposer);
-        }
-        assert_eq!(indexes.borrow()[&5], first + 2);
+        assert_eq!(proposer.on_their_way(), 1);
+        drain_until(&mut proposer, 8).await;
         // Nobody else is expected now.
         let before = replica.last_index();
-        propose_one_by_one(&bench, &mut proposer, &replica, 6..7, &wake);
+        propose_one_by_one(&bench, &mut proposer, &replica, 8..9, &wake);
         while replica.last_index() == before {
             yield_now().await;
         }
@@ -274,18 +275,18 @@ fn what_gathers_when_leadership_is_lost_was_not_proposed() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let now = Ambient::now(&bench);
         journal.stop();
-        propose_one_by_one(&bench, &mut proposer, &replica, 0..=PIPELINE, &wake);
+        propose_one_by_one(&bench, &mut proposer, &replica, 0..2, &wake);
         let later = now + Duration::from_secs(2);
         let mut answers = BTreeMap::new();
         proposer.drain(&replica, later, 1_000, &wake, |token, answer| {
             answers.insert(token, answer);
         });
         for (token, answer) in answers {
-            let was_sent = token < PIPELINE;
+            let was_sent = token == 0;
             assert_eq!(answer == Answer::InDoubt, was_sent, "{token}: {answer:?}");
             assert_eq!(
                 matches!(answer, Answer::NotProposed(_)),
@@ -304,7 +305,7 @@ fn entries_and_sessions_whose_time_has_come_are_swept() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer: Proposer<usize> = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer: Proposer<usize> = Proposer::new(Duration::from_secs(1), Beat::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"k", b"v", 5_000)]).await;
         for (now_ms, left) in [(4_999, 1), (5_000, 0)] {
@@ -357,7 +358,7 @@ fn what_no_quorum_takes_is_in_doubt_and_never_hangs() {
         let (journal, replica) = start(&bench, &disk, &[1, 2, 3]).await;
         Runtime::sleep(Duration::from_secs(2)).await;
         assert!(replica.alone().is_none() && !replica.leads());
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         // Nobody leads, so nothing was appended.
         assert_eq!(answers, [Answer::NotProposed(None)]);
@@ -374,7 +375,7 @@ fn what_the_journal_would_not_take_is_refused_and_the_rest_is_written() {
     bench.run(async {
         let (journal, replica) = start_roomy(&bench, &disk).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let (most, too_much) = (vec![7; replica.entry_bytes() - 1_000], vec![7; replica.entry_bytes()]);
         // Each of the largest takes an entry of its own.
         let commands = [
@@ -407,7 +408,7 @@ fn nothing_reaches_a_replica_whose_storage_has_failed() {
         while !replica.has_ended() {
             Runtime::sleep(Duration::from_millis(1)).await;
         }
-        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         assert_eq!(answers, [Answer::NotProposed(None)]);
         journal.stop();
