@@ -8,7 +8,8 @@
 //! After the code, flags and session of [`crate::batch`], little-endian:
 //! ```text
 //! 5 Txn           u8 database, i64 lead_ms, u32 max_value_len, u32 max_len, u32 body length, body
-//! 6 DeletePrefix  u8 database, u8 flags (1 dry run, 2 confined: needs format 8), u16 limit, u64 cursor, u16 prefix length, prefix
+//! 6 DeletePrefix  u8 database, u8 flags (1 dry run, 2 confined: needs format 8), u16 limit, u64 cursor,
+//!                 u16 prefix length, prefix
 //! 7, 8 Effects    as drawn in `effects`
 //! ```
 //!

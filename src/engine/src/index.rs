@@ -1,11 +1,13 @@
-//! From a database and a hash to references: an extendible hash [table](Table) for each database, over one [pool](Pool) of segments.
+//! From a database and a hash to references: an extendible hash [table](Table) for each database, over one [pool](Pool)
+//! of segments.
 //!
-//! So walking a database costs only its own size, and a table can be [detached](Index::detach) as a whole. The tables share the pool
-//! because each region of memory reserves gigabytes of addresses.
+//! So walking a database costs only its own size, and a table can be [detached](Index::detach) as a whole. The tables
+//! share the pool because each region of memory reserves gigabytes of addresses.
 //!
 //! The tables hold no hashes: whoever asks for a split or a walk provides them ([`Entries`]).
 //!
-//! Invariants ([`Index::check`]): every segment belongs to one table, detached or not; a database that is not *populated* has none.
+//! Invariants ([`Index::check`]): every segment belongs to one table, detached or not; a database that is not
+//! *populated* has none.
 
 mod pool;
 mod table;
@@ -44,7 +46,8 @@ impl Index {
         }
     }
 
-    /// Lays an empty index out as it would have grown to with so many entries of a database, so that they come in without a split.
+    /// Lays an empty index out as it would have grown to with so many entries of a database, so that they come in
+    /// without a split.
     pub(crate) fn reserve(&mut self, database: u8, entries: u64) {
         if self.tables[place(database)].reserve(&mut self.pool, entries) {
             self.populated |= 1 << database;
@@ -124,8 +127,8 @@ impl Index {
         self.tables[place(database)].replace(&mut self.pool, hash, old, new);
     }
 
-    /// Some entries of these databases, a bit for each, from `hash` on, as (hash, entry) in ascending order; and the last hash that
-    /// they cover. They are at most a segment of each database.
+    /// Some entries of these databases, a bit for each, from `hash` on, as (hash, entry) in ascending order; and the
+    /// last hash that they cover. They are at most a segment of each database.
     pub(crate) fn group_from(&self, databases: u16, hash: u64, entries: &impl Entries) -> (Vec<(u64, Ref)>, u64) {
         let tables = || {
             let wanted = self.populated_from(0).filter(|database| databases >> database & 1 == 1);

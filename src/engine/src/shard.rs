@@ -315,7 +315,8 @@ impl Shard {
         assert!(commands.next().is_none(), "a hash for each command");
     }
 
-    /// Fetches what writes to the keys of these databases and hashes will touch, one level after another. At most [`BATCH`] of them.
+    /// Fetches what writes to the keys of these databases and hashes will touch, one level after another. At most
+    /// [`BATCH`] of them.
     pub(crate) fn prefetch_for_writes(&self, names: &[(u8, u64)]) {
         for fetch in [
             Store::prefetch_bucket,
@@ -491,7 +492,8 @@ impl Shard {
         }
     }
 
-    /// Says that keys of a database with these hashes will be looked up or written soon: their parts of the index are fetched meanwhile.
+    /// Says that keys of a database with these hashes will be looked up or written soon: their parts of the index are
+    /// fetched meanwhile.
     pub fn prefetch_index(&self, database: u8, hashes: &[u64]) {
         for &hash in hashes {
             self.store.prefetch_home(database, hash);
@@ -738,8 +740,9 @@ impl Shard {
         self.store.has_freed() || !self.is_settled() || !self.readers.retained.is_empty()
     }
 
-    /// Goes on with a round that moves its memory out of sparse pages, until the step is spent or the round is [`Progress::Done`]. Flushed
-    /// entries are freed first. Apart from that, a shard in which a procedure is paused is passed over.
+    /// Goes on with a round that moves its memory out of sparse pages, until the step is spent or the round is
+    /// [`Progress::Done`]. Flushed entries are freed first. Apart from that, a shard in which a procedure is paused is
+    /// passed over.
     pub fn repack(&mut self, step: &mut Repack) -> Progress {
         while let freed @ 1.. = self.free_flushed(1) {
             (0..freed).for_each(|_| step.note_move(0));

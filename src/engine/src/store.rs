@@ -9,8 +9,9 @@
 //!
 //! Keys are hashed, found and inserted in the selected database ([`Store::database`]). A reference means the same in all of them.
 //!
-//! Invariants ([`Store::check`]): every live cell is in the index once, or has been [flushed], and is in the one list its flags name; the offered entries of a list are
-//! its oldest; without a snapshot under way all entries have the store's parity.
+//! Invariants ([`Store::check`]): every live cell is in the index once, or has been [flushed], and is in the one list
+//! its flags name; the offered entries of a list are its oldest; without a snapshot under way all entries have the
+//! store's parity.
 
 mod coldest;
 mod collections;
@@ -924,8 +925,8 @@ impl Store {
         false
     }
 
-    /// The entries of some databases, a bit for each, in hash order from `hash` on, in groups: this one, as (hash, entry), and the last
-    /// hash it covers.
+    /// The entries of some databases, a bit for each, in hash order from `hash` on, in groups: this one, as (hash,
+    /// entry), and the last hash it covers.
     pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
         self.index.group_from(databases, hash, &self.entries)
     }

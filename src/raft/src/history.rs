@@ -124,7 +124,8 @@ pub struct Remembered {
     pub is_long: bool,
     /// What the key had. A change that was fetched from another replica does not say.
     pub prior: Prior,
-    /// The log entry with which it took effect: that of its version, or the end of its long unit. A fetched change has the former.
+    /// The log entry with which it took effect: that of its version, or the end of its long unit. A fetched change has
+    /// the former.
     pub index: u64,
     key_len: u32,
     /// The key and, unless it has pages, the value.

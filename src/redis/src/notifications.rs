@@ -4,8 +4,9 @@
 //! Nodes of format 7 and later exchange them. Numbers are little-endian, and a *string* is a u32 length and as many bytes.
 //! ```text
 //! event  a record as that of a [message](crate::message), of kind 2: its channel is the class's flag and the name, its payload the key.
-//!        The class `-` marks a change without an event, and `!` that events are missing. From format 8 on, `r` marks a key that a
-//!        script has read, and with the empty key that it has read more. Those go into no label.
+//!        The class `-` marks a change without an event, and `!` that events are missing.
+//!        From format 8 on, `r` marks a key that a script has read, and with the empty key that it has read more.
+//!        Those go into no label.
 //! label  u16 shard, u64 lowest and u64 highest version of the changes of one request, its events as a string
 //! ```
 
@@ -76,7 +77,8 @@ impl KeyspaceEvents {
         })
     }
 
-    /// The classes whose changes wait for a label. Only the events of all classes show that a script has made a key anew.
+    /// The classes whose changes wait for a label. Only the events of all classes show that a script has made a key
+    /// anew.
     pub(crate) const fn awaited(self) -> Self {
         if self.0 & NEW == 0 {
             self
@@ -127,7 +129,8 @@ impl Switches {
 /// What a node's watch tells its own gateway of a change beyond a notice. It stands in the place of the notice's value.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ChangeNote {
-    /// The log entry with which the change took effect. For a long unit that is its last, and later than its version says.
+    /// The log entry with which the change took effect. For a long unit that is its last, and later than its version
+    /// says.
     pub index: u64,
     /// The key had no entry, or one that had expired.
     pub was_absent: bool,
@@ -288,7 +291,8 @@ impl fmt::Display for KeyspaceEvents {
 /// What the channels of all notifications begin with.
 const STEM: &[u8] = b"__key";
 
-/// Whether channels that begin with `start` are meant for notifications, as opposed to a pattern that merely matches them too.
+/// Whether channels that begin with `start` are meant for notifications, as opposed to a pattern that merely matches
+/// them too.
 pub(crate) fn is_for_notifications(start: &[u8]) -> bool {
     start.starts_with(STEM)
 }

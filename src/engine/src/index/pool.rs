@@ -1,6 +1,7 @@
 //! The memory of a shard's index: numbered segments in one region, and what is known of each.
 //!
-//! Segment [`VOID`] is always empty and counts as full. A table without segments names it, so a lookup needs no branch for that case.
+//! Segment [`VOID`] is always empty and counts as full. A table without segments names it, so a lookup needs no branch
+//! for that case.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;

@@ -1,11 +1,11 @@
 //! The index of one database: an extendible hash table (Fagin et al., TODS 1979) of 4 KiB segments.
 //!
-//! The directory maps the top bits of a hash to a segment. A full segment splits alone, into two that differ in the next bit, so
-//! no insertion ever touches more than one segment's entries, whatever the size of the table; two sparse ones join again. Since
-//! the directory goes by the top bits, segments are in hash order, which is what cursors walk.
+//! The directory maps the top bits of a hash to a segment. A full segment splits alone, into two that differ in the
+//! next bit, so no insertion ever touches more than one segment's entries, whatever the size of the table; two sparse
+//! ones join again. Since the directory goes by the top bits, segments are in hash order, which is what cursors walk.
 //!
-//! Invariants ([`Table::check`]): a segment of depth d is named by 2^(global depth - d) neighbouring directory pointers; every entry
-//! is in the segment its hash selects, or, if equal hashes have overfilled that, in the overflow.
+//! Invariants ([`Table::check`]): a segment of depth d is named by 2^(global depth - d) neighbouring directory
+//! pointers; every entry is in the segment its hash selects, or, if equal hashes have overfilled that, in the overflow.
 
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
@@ -17,8 +17,8 @@ use crate::segment;
 /// Two neighbours with together at most this many entries are joined.
 const SPARSE: usize = segment::FULL / 3;
 
-/// The directory may have this many pointers per segment before splitting is given up as useless: the entries that will not part
-/// have equal hashes, as far as the directory can tell. A good hash function never comes near.
+/// The directory may have this many pointers per segment before splitting is given up as useless: the entries that will
+/// not part have equal hashes, as far as the directory can tell. A good hash function never comes near.
 const MAX_POINTERS_PER_SEGMENT: usize = 32;
 
 /// The greatest depth that is laid out at once: whoever says how many entries will come may be wrong.
@@ -157,8 +157,8 @@ impl Table {
         group
     }
 
-    /// Frees the segment of `hash`, appends its entries and the overflow to `out`, and returns its last hash. Nothing may be looked up in
-    /// that segment's range afterwards.
+    /// Frees the segment of `hash`, appends its entries and the overflow to `out`, and returns its last hash. Nothing
+    /// may be looked up in that segment's range afterwards.
     pub(super) fn drain(&mut self, pool: &mut Pool, hash: u64, out: &mut Vec<Ref>) -> u64 {
         let (number, last) = (self.locate(hash), self.last_beside(pool, hash));
         out.extend(std::mem::take(&mut self.overflow).into_iter().map(|(_, entry)| entry));
@@ -278,14 +278,16 @@ impl Table {
         if self.directory.len() < (self.segments * 8).max(256) {
             return;
         }
-        // Every segment must be named by a pair: looked at seldom, because segments are joined some hundreds of removals apart.
+        // Every segment must be named by a pair: looked at seldom, because segments are joined some hundreds of
+        // removals apart.
         if self.directory.chunks_exact(2).all(|pair| pair[0] == pair[1]) {
             self.directory = self.directory.iter().copied().step_by(2).collect();
             self.shift += 1;
         }
     }
 
-    /// Panics on a broken invariant from the hash `from` on. Adds its segments to `seen`, and returns the number of its entries.
+    /// Panics on a broken invariant from the hash `from` on. Adds its segments to `seen`, and returns the number of its
+    /// entries.
     pub(super) fn check(&self, pool: &Pool, from: u64, seen: &mut BTreeSet<u32>, entries: &impl Entries) -> u64 {
         assert_eq!(self.directory.len(), 1 << (64 - self.shift));
         let (mut count, mut next) = (0, Some(from).filter(|_| self.segments > 0));

@@ -1,7 +1,7 @@
 //! Empties a database in one step, whatever its size. The store [frees the memory later](crate::store::Store::flush).
 //!
-//! Watchers are told of each key if there are at most [`MAX_TOLD`], and otherwise of the flush as a whole. The positions that it takes and
-//! the count in its answer are the same whether or not anybody is told.
+//! Watchers are told of each key if there are at most [`MAX_TOLD`], and otherwise of the flush as a whole. The
+//! positions that it takes and the count in its answer are the same whether or not anybody is told.
 
 #[cfg(test)]
 mod tests;
@@ -14,8 +14,8 @@ use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 impl Shard {
-    /// Flushes the selected database, and calls `tell` with the changes. `None`: a long unit has written to it, whose abort would bring
-    /// keys back.
+    /// Flushes the selected database, and calls `tell` with the changes. `None`: a long unit has written to it, whose
+    /// abort would bring keys back.
     pub(super) fn flush(&mut self, mut tell: impl FnMut(Change<'_>)) -> Option<Answer> {
         let database = self.store.database;
         let keys = self.key_counts()[usize::from(database)].keys;
@@ -94,7 +94,8 @@ impl Shard {
         freed
     }
 
-    /// The entries of the selected database that a split has not given away, with hash and version, in an order that all replicas share.
+    /// The entries of the selected database that a split has not given away, with hash and version, in an order that
+    /// all replicas share.
     fn owned_entries(&self) -> Vec<(u64, Version, Ref)> {
         let (database, mut found, mut next) = (self.store.database, Vec::new(), Some(0));
         while let Some(from) = next {

@@ -41,7 +41,8 @@ pub(super) struct Saved {
     undo: Undo,
     /// The version that the part gave each.
     versions: Vec<Version>,
-    /// The places of those whose entries had expired, in ascending order. Only watchers need them, so no snapshot has them.
+    /// The places of those whose entries had expired, in ascending order. Only watchers need them, so no snapshot has
+    /// them.
     expired: Vec<usize>,
     /// The bytes of a long element that the part has brought.
     pub(super) staged: Vec<u8>,

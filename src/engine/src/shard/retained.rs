@@ -82,7 +82,8 @@ impl Shard {
         self.drop_retained(|known| known.readers == 0);
     }
 
-    /// One bounded step of freeing what flushes, deleted collections and abandoned readers have left, and of measuring what readers hold.
+    /// One bounded step of freeing what flushes, deleted collections and abandoned readers have left, and of measuring
+    /// what readers hold.
     pub fn reclaim(&mut self, now_ms: u64) {
         self.drop_retained(|known| known.used_ms + RETAINED_MS <= now_ms);
         self.free_flushed(FLUSHED_PER_CALL);

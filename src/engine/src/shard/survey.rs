@@ -29,7 +29,8 @@ impl Shard {
         self.describe(self.store.find_hash(hash)?)
     }
 
-    /// Visits up to a thousand entries of each database from the hash `from` on, each with its hash. Returns the hash to go on from, if there is more.
+    /// Visits up to a thousand entries of each database from the hash `from` on, each with its hash. Returns the hash
+    /// to go on from, if there is more.
     pub fn survey(&self, from: u64, mut visit: impl FnMut(u64, Surveyed<'_>)) -> Option<u64> {
         let (group, last) = self.store.group_from(u16::MAX, from);
         for (hash, entry) in group {

@@ -1,7 +1,8 @@
 //! The entries of databases that were flushed, until their memory is freed.
 //!
-//! A flush [detaches](crate::index::Index::detach) the database's table and resets its counts, so no lookup or walk finds its entries, and
-//! they count against no limit. They stay in their cells and lists, where their versions tell them from the others.
+//! A flush [detaches](crate::index::Index::detach) the database's table and resets its counts, so no lookup or walk
+//! finds its entries, and they count against no limit. They stay in their cells and lists, where their versions tell
+//! them from the others.
 //!
 //! ```text
 //! flush ─▶ uncommitted ─▶ final ─▶ freed, a segment of its table at a time
@@ -11,7 +12,8 @@
 //! # Invariants
 //! - A flushed entry is never offered for removal, and is freed only once its flush is final.
 //! - A snapshot has the entries of exactly those flushes that came after its beginning.
-//! - New entries take the place of flushed ones: with them the store holds no more than before the flush, but for the uncommitted writes.
+//! - New entries take the place of flushed ones: with them the store holds no more than before the flush, but for the
+//!   uncommitted writes.
 
 use super::{LISTS, OWN, PINS, Store};
 use crate::arena::{NIL, Ref};
@@ -71,7 +73,8 @@ impl Flushed {
 }
 
 impl Store {
-    /// Removes all entries of the selected database. They have lower versions than this one, and later entries will not.
+    /// Removes all entries of the selected database. They have lower versions than this one, and later entries will
+    /// not.
     pub(crate) fn flush(&mut self, version: Version) {
         self.forget_offers();
         let (database, flushed) = (self.database, &mut self.flushed);
@@ -114,8 +117,8 @@ impl Store {
         while self.free_step(true) > 0 && is_above(self) {}
     }
 
-    /// Makes the flushes up to a log entry final, and frees some hundred entries. Returns the work done, in entries: 0 if there is none.
-    /// What the snapshot under way would have to copy stays.
+    /// Makes the flushes up to a log entry final, and frees some hundred entries. Returns the work done, in entries: 0
+    /// if there is none. What the snapshot under way would have to copy stays.
     pub(crate) fn free_flushed(&mut self, final_index: u64) -> usize {
         self.flushed.final_index = final_index;
         self.free_step(false)

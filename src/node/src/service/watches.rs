@@ -16,7 +16,8 @@
 //! - A shard that has not been watched at any replica for [`NodeLimits::watch_linger`] keeps no history.
 //! - Replicas announce to each other that they are watched, so that a watcher can resume at another one. One that resumes before the
 //!   start of this history waits while the other replicas are asked for the rest.
-//! - A replica that cannot know of new changes, or has stopped applying them, has no watchers: they are told that it is gone.
+//! - A replica that cannot know of new changes, or has stopped applying them, has no watchers: they are told that it is
+//!   gone.
 //!
 //! Not here: what history is retained ([`generation_raft::history`]), and where requests come from.
 
@@ -87,7 +88,8 @@ struct Watcher {
     database: u8,
     wanted: Wanted,
     values: bool,
-    /// It is a Redis listener's. It is told of the edits of collections too, as of their creation, and gets a [`ChangeNote`] as each value.
+    /// It is a Redis listener's. It is told of the edits of collections too, as of their creation, and gets a
+    /// [`ChangeNote`] as each value.
     has_edits: bool,
     account: Rc<Account>,
     /// Its weight against the limit of watched shards, in its account.

@@ -25,8 +25,8 @@ impl Stall {
         self.sent.update(|known| sent.unwrap_or(known));
     }
 
-    /// Whether it was behind at the same index at all calls of the last [`PATIENCE`]. `committed` is by its own log, and `is_appending`
-    /// says that appends wait for an answer.
+    /// Whether it was behind at the same index at all calls of the last [`PATIENCE`]. `committed` is by its own log,
+    /// and `is_appending` says that appends wait for an answer.
     pub(super) fn has_lasted(&self, now: Instant, applied: u64, committed: u64, is_appending: bool) -> bool {
         let is_behind = committed.max(self.committed.get()) > applied || (is_appending && self.sent.get() > applied);
         let known = self.behind.get().filter(|(index, _)| *index == applied);

@@ -155,7 +155,8 @@ impl Replica {
             .unwrap_or(0)
     }
 
-    /// Whether it has applied nothing for a second although it is behind. Only the calls of that second tell, so ask regularly.
+    /// Whether it has applied nothing for a second although it is behind. Only the calls of that second tell, so ask
+    /// regularly.
     pub fn has_stalled(&self, now: Instant) -> bool {
         let applied = self.0.machine.applied().map_or(0, |applied| applied.index);
         let is_appending = self.0.pending_appends.get() > 0;

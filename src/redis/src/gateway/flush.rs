@@ -1,7 +1,7 @@
 //! `FLUSHDB` and `FLUSHALL`: a deletion by the empty prefix for each shard and database.
 //!
-//! A shard empties a database with the first step. Those of all its databases are sent together, so that they share a log entry. Below
-//! format 8 a step deletes only some keys, and a shard's databases are then walked one after another.
+//! A shard empties a database with the first step. Those of all its databases are sent together, so that they share a
+//! log entry. Below format 8 a step deletes only some keys, and a shard's databases are then walked one after another.
 
 use std::time::Instant;
 
@@ -46,7 +46,8 @@ impl Flush {
         self.database.is_none()
     }
 
-    /// Returns the first requests of the shards in which it has not begun. A second flush of the others would delete later writes.
+    /// Returns the first requests of the shards in which it has not begun. A second flush of the others would delete
+    /// later writes.
     pub(super) fn begin(&mut self, shared: &mut Shared) -> Vec<(u16, Frame)> {
         let new = self.shards.len() as u16..shared.node.shards;
         let progress = Progress {

@@ -1,8 +1,8 @@
 //! Sends a connection the invalidations that [tracking](super::tracking) owes it, or takes them to the client that it redirects them to.
 //!
 //! ```text
-//! request  u64 id of the target, the identity that it must have as a string, then each message as a string of its keys, which are
-//!          strings. One without keys stands for everything.
+//! request  u64 id of the target, the identity that it must have as a string, then each message as a string of its
+//!          keys, which are strings. One without keys stands for everything.
 //! answer   one byte from the core that has the target
 //! ```
 
@@ -98,7 +98,8 @@ impl Gateway {
         }
     }
 
-    /// Adds invalidations to a connection's output, each with its keys. RESP2 has them only as messages of a subscription.
+    /// Adds invalidations to a connection's output, each with its keys. RESP2 has them only as messages of a
+    /// subscription.
     fn invalidate(&mut self, id: ConnectionId, messages: Vec<Vec<&[u8]>>) {
         let head = match self.connections[id].protocol() {
             Protocol::Resp3 => vec![Value::bulk("invalidate")],
@@ -130,7 +131,8 @@ impl Gateway {
     }
 }
 
-/// The keys of the messages for some invalidations; none for everything. As in Redis, those of one prefix share a message.
+/// The keys of the messages for some invalidations; none for everything. As in Redis, those of one prefix share a
+/// message.
 fn messages<'a>(due: &'a [Option<Rc<[u8]>>], options: &Options) -> Vec<Vec<&'a [u8]>> {
     if options.mode != Mode::Broadcast {
         return due.iter().map(|key| Vec::from_iter(key.as_deref())).collect();

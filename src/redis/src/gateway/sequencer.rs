@@ -4,8 +4,9 @@
 //! [`Label`] with its events. A change waits for its label, and one that gets none in time, because it came through another protocol, is
 //! announced by its kind.
 //!
-//! The watch also says what a key had before a change. From that come the events that precede a command's own: `expired` for an entry that
-//! the write has met, and `new`. So a label is announced only when all its changes are known.
+//! The watch also says what a key had before a change. From that come the events that precede a command's own:
+//! `expired` for an entry that the write has met, and `new`. So a label is announced only when all its changes are
+//! known.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -134,7 +135,8 @@ impl Lane {
     /// The highest version of the label that the first change belongs to, if that has come.
     fn label_of_first(&self) -> Option<u64> {
         let change = self.changes.front()?;
-        // The versions of one request are consecutive, so only the next label can be its own. A long unit may end behind others.
+        // The versions of one request are consecutive, so only the next label can be its own. A long unit may end
+        // behind others.
         let is_long = *change.label_range().start() > change.version;
         let mut labels = self
             .labels

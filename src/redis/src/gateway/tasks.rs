@@ -2,8 +2,8 @@
 //!
 //! Redis Cluster clients add up the keys and the counts of all masters, so on that port those cover the shards whose master this node is.
 //!
-//! A shard answers only a node that knows of its splits. A count during which this node has learnt of one is done again, and a
-//! flush goes on in the new shards.
+//! A shard answers only a node that knows of its splits. A count during which this node has learnt of one is done
+//! again, and a flush goes on in the new shards.
 
 use std::time::Instant;
 
@@ -200,7 +200,8 @@ impl Task {
         self.proceed(next, shared)
     }
 
-    /// Prepares to do a count again or to go on with a flush, if a shard was split meanwhile: its child may have keys that were missed.
+    /// Prepares to do a count again or to go on with a flush, if a shard was split meanwhile: its child may have keys
+    /// that were missed.
     fn restart_after_split(&mut self, shared: &Shared) -> bool {
         let all = shared.node.shards;
         if std::mem::replace(&mut self.known_shards, all) == all {

@@ -5,7 +5,8 @@
 //!   invalidated right after its reply.
 //! - An invalidation follows the replies to all commands that had started when it became due. So no reply with the old value overtakes it.
 //! - A change invalidates a key only if a read of it has not seen that change, and ends its tracking only if none has.
-//! - The keys that a script reports are tracked with its reply. One that may have changed since the script started is invalidated at once.
+//! - The keys that a script reports are tracked with its reply. One that may have changed since the script started is
+//!   invalidated at once.
 //! - Whatever is forgotten, by a limit or a gap in the changes, is invalidated as a whole.
 
 mod reads;
@@ -155,7 +156,8 @@ impl Tracker {
         });
     }
 
-    /// Owes the invalidation of a key that has changed. A later change takes the place of one that follows the same reads.
+    /// Owes the invalidation of a key that has changed. A later change takes the place of one that follows the same
+    /// reads.
     fn owe_change(&mut self, name: (u8, Key), cause: Cause) {
         // `NOLOOP` has to know each change, since the later one may be its own.
         if let Some(tracked) = self.keys.get_mut(&name).filter(|_| !self.options.skips_own_writes) {
@@ -193,8 +195,8 @@ impl Tracker {
         }
     }
 
-    /// Whether a change calls for the invalidation of a key, whose earlier reads are all answered. Only those that may have seen it count
-    /// afterwards.
+    /// Whether a change calls for the invalidation of a key, whose earlier reads are all answered. Only those that may
+    /// have seen it count afterwards.
     fn invalidates(&mut self, name: &(u8, Key), Cause { stamp, visible_from }: Cause) -> bool {
         if self.own_writes.contains(&stamp) {
             return false;
@@ -341,7 +343,8 @@ impl Tracking {
         self.recent.follow(place, is_followed);
     }
 
-    /// Adds a read to the group that `choose` gives. Beyond its identity's limit, the connection with the most keys loses them.
+    /// Adds a read to the group that `choose` gives. Beyond its identity's limit, the connection with the most keys
+    /// loses them.
     fn add_read(
         &mut self,
         id: ConnectionId,
@@ -407,7 +410,8 @@ impl Tracking {
         }
     }
 
-    /// Invalidates a key that has changed. Connections that track prefixes are told at `joins_until`, with what else has changed by then.
+    /// Invalidates a key that has changed. Connections that track prefixes are told at `joins_until`, with what else
+    /// has changed by then.
     pub(super) fn changed(&mut self, (database, key): (u8, &[u8]), cause: Cause, joins_until: Option<Instant>) {
         self.recent.change(database, key);
         let lengths = self.prefixes.range(..=key.len());

@@ -47,7 +47,8 @@ impl<'a> Log<'a> {
         }
     }
 
-    /// Adds a key that a script has read. Such keys take a quarter of its room at most, so that they leave some for the events.
+    /// Adds a key that a script has read. Such keys take a quarter of its room at most, so that they leave some for the
+    /// events.
     pub(super) fn add_read(&mut self, database: u8, key: &[u8]) {
         let has_room = self.records.len() + key.len() <= self.max_bytes / 4;
         let (database, key) = if has_room { (database, key) } else { (0, &[][..]) };
@@ -190,7 +191,8 @@ impl<'a> Log<'a> {
     }
 }
 
-/// The databases and keys that the scripts of a procedure with these results have read. An empty key stands for those that are left out.
+/// The databases and keys that the scripts of a procedure with these results have read. An empty key stands for those
+/// that are left out.
 pub(crate) fn reads_of(mut results: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let records = std::iter::from_fn(move || UnitResult::take(&mut results)).filter_map(|result| match result {
         UnitResult::Published { messages, .. } => Some(messages),

@@ -28,7 +28,8 @@ fn text(resp: &Resp) -> String {
     }
 }
 
-/// The messages that a subscriber gets within some milliseconds. Each is its payload, behind the name of its keyspace event if it is one.
+/// The messages that a subscriber gets within some milliseconds. Each is its payload, behind the name of its keyspace
+/// event if it is one.
 fn messages(sim: &mut Sim, subscriber: RespConnection, wait_ms: u64) -> Vec<String> {
     sim.run_for(Duration::from_millis(wait_ms));
     let describe = |message| match message {

@@ -231,7 +231,8 @@ fn new_entries_take_the_place_of_flushed_ones() {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 64, ..ProptestConfig::with_cases(12) })]
 
-    /// A leader that evicts, takes snapshots, frees and takes entries back ends as a replica that has only applied what was committed.
+    /// A leader that evicts, takes snapshots, frees and takes entries back ends as a replica that has only applied what
+    /// was committed.
     #[test]
     fn leader_and_follower_agree_whatever_surrounds_their_flushes(
         is_lru: bool,

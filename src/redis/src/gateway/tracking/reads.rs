@@ -1,7 +1,7 @@
 //! The reads of a tracking connection that are not answered yet, and which changes their replies have seen.
 //!
-//! A reply does not name its keys. So the reads that start together form a *group*, and each is taken to have seen no more than the oldest
-//! reply that its group got from its shard. That errs only towards an invalidation.
+//! A reply does not name its keys. So the reads that start together form a *group*, and each is taken to have seen no
+//! more than the oldest reply that its group got from its shard. That errs only towards an invalidation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};

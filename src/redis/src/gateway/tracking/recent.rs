@@ -1,5 +1,5 @@
-//! Which keys may have changed while a script ran. The keys that it has read are known only from its reply, so their changes may have
-//! arrived before they are tracked.
+//! Which keys may have changed while a script ran. The keys that it has read are known only from its reply, so their
+//! changes may have arrived before they are tracked.
 //!
 //! Time is the count of the notices that the core has got.
 
