@@ -135,6 +135,14 @@ impl Routing {
 
     /// What stands for the shard in [`Routing::session_of`].
     pub const NODE_SESSION: u16 = u16::MAX;
+
+    /// The consistency of a read-only transaction that a leader may answer without confirming that it still leads. The version in its
+    /// reply then names its term. Any other replica reads linearizably.
+    pub const UNCONFIRMED: Consistency = Consistency::Session {
+        shard: Self::NODE_SESSION,
+        epoch: 1,
+        index: 0,
+    };
 }
 
 #[cfg(test)]

@@ -112,6 +112,8 @@ pub enum Feature {
     MixedChains,
     /// Values that are longer than a log entry, and edits of a part of a string.
     LongValues,
+    /// The probes of blocking commands, and blocks that run only in the term in which their keys were watched.
+    BlockGuards,
 }
 
 impl Feature {
@@ -150,7 +152,7 @@ impl Feature {
             | Self::DatabaseSplits
             | Self::VolatileRetention
             | Self::Denials => QUEUES,
-            Self::Flushes | Self::MixedChains | Self::ReadReports | Self::LongValues => PAGES,
+            Self::Flushes | Self::MixedChains | Self::ReadReports | Self::LongValues | Self::BlockGuards => PAGES,
         }
     }
 }

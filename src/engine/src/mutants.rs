@@ -286,6 +286,10 @@ mutants! {
     RemovalUnapplied = "removal-unapplied",
     /// A leader does not notice that a collection has changed on which clients are blocked.
     WakeLost = "wake-lost",
+    /// A blocked client gets its element before its pop is committed.
+    WaiterAnsweredEarly = "waiter-answered-early",
+    /// `EXEC` succeeds under another leader than the one that answered its `WATCH` unconfirmed.
+    WatchOutlivesTerm = "watch-outlives-term",
     /// The child of a split serves once it has replayed a seal, whatever the parent decides.
     ChildServesEarly = "child-serves-early",
     /// The slots of a shard are checked when a write arrives, and not when it is applied.

@@ -226,6 +226,12 @@ impl Gateway {
         self.shared.has_mixed_chains = has_mixed_chains;
     }
 
+    /// Says whether all leaders know the guards of blocks, as from format 8 on.
+    #[inline]
+    pub const fn allow_guards(&mut self, has_guards: bool) {
+        self.shared.has_guards = has_guards;
+    }
+
     /// Says whether the cluster uses format 7.
     #[inline]
     pub const fn set_upgraded(&mut self, is_upgraded: bool) {

@@ -118,6 +118,11 @@ pub trait Draft {
     /// Checks that the procedure's caller may empty a database, and logs that it does.
     fn admit_flush(&mut self, database: u8) -> Result<(), String>;
 
+    /// Whether the procedure runs in the term that a reply to `WATCH` has named.
+    fn is_in_term(&self, _term_id: u64) -> bool {
+        false
+    }
+
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.
     fn admit_to_reserve(&mut self) {}
 

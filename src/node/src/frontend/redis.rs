@@ -200,6 +200,7 @@ impl RedisFrontend {
         gateway.set_upgraded(supports(Feature::QueueCommands));
         gateway.allow_mixed_chains(supports(Feature::MixedChains));
         gateway.allow_partial_reads(supports(Feature::LongValues));
+        gateway.allow_guards(supports(Feature::BlockGuards));
         gateway.begin(generation_redis::Moment {
             now,
             unix_ms,

@@ -6,6 +6,7 @@
 //!
 //! # Invariants
 //! - Nothing here decides who gets an element. A message that is lost, late or repeated costs time or an attempt, and no more.
+//! - A client is woken when a push is executed, before it is committed. Its pop follows the push in the log, and shares its fate.
 //! - A leader's waiters are soft state. Their cores repeat them every [`REPEAT`], and at once to a new leader. Each says for how long it
 //!   has waited, so their order needs no common clock and survives a failover.
 //! - A client whose wait cannot reach the right leader is woken by its own core: when its keys have got other slots, and when its node has
@@ -217,7 +218,7 @@ impl Blocking {
         self.flush(cx);
         self.boards.retain(|&shard, board| {
             let is_alive = |node| node == self.home.0 || self.peers.is_alive(node);
-            let wake = &mut |waiter| self.outbox.wake(shard, waiter, Wake::Ready);
+            let wake = &mut |waiter| self.outbox.wake(shard, waiter, Wake::Ready { shard });
             board.advance(cx.shards.member_mut(shard), cx.now, &is_alive, wake)
         });
         self.flush(cx);
@@ -275,7 +276,7 @@ impl Blocking {
         for (number, client) in &mut self.clients {
             if !client.is_attempting && client.lines.iter().any(is_stranded) {
                 client.is_attempting = true;
-                self.woken.push((*number, Wake::Ready));
+                self.woken.push((*number, Wake::Stranded));
             }
         }
     }
@@ -363,18 +364,18 @@ impl Blocking {
             // What is lost is repeated.
             let _ = self.peers.send(to, CONTROLLER, Kind::Blocking.code(), message);
         } else if head.verb == WAKES {
-            while self.take_wake(&mut items).is_some() {}
+            while self.take_wake(head.shard, &mut items).is_some() {}
         } else {
             while self.take_wait(head, &mut items, (cx.now, cx.limit_bytes)).is_some() {}
         }
     }
 
-    fn take_wake(&mut self, items: &mut Bytes) -> Option<()> {
+    fn take_wake(&mut self, shard: u16, items: &mut Bytes) -> Option<()> {
         let (number, is_crowded) = (items.try_get_u64_le().ok()?, items.try_get_u8().ok()? == 1);
         if let Some(client) = self.clients.get_mut(&number) {
             client.is_attempting = true;
             self.woken
-                .push((number, if is_crowded { Wake::Crowded } else { Wake::Ready }));
+                .push((number, if is_crowded { Wake::Crowded } else { Wake::Ready { shard } }));
         }
         Some(())
     }

@@ -11,6 +11,7 @@
 //! - A shard's other writes go into the entries of its rounds, or between them, so none starves.
 //! - A core runs one [long] procedure at a time, and a slice of it in each turn.
 //! - No procedure is answered before all that it has seen is committed. One whose entry goes astray is answered `Busy`.
+//!   The exception is a [hint](Finished::is_hint), which no client gets to see.
 //!
 //! | module | mechanism |
 //! |---|---|
@@ -56,7 +57,7 @@ use super::accounts::Account;
 use super::budgets::Budgets;
 use super::execute::Executor;
 use super::replies::Replies;
-use crate::shard::group::Refused;
+use crate::shard::group::{Group, Refused};
 use crate::shard::local::{LocalShards, Member};
 use crate::shard::proposer;
 
@@ -274,6 +275,7 @@ impl Procedures {
             access: cx.access,
             terms: Terms {
                 shard: 0,
+                term_id: 0,
                 has_long_units: false,
                 loan_bytes: 0,
                 max_bytes: 0,
@@ -291,7 +293,7 @@ impl Procedures {
             let finished = running.advance(None, tools);
             match finished.or_else(|| (running.run.units() > 0).then(|| running.cut(None, None))) {
                 Some(finished) => {
-                    answer_keyless(running.procedure.origin, &finished, tools.executor.replies);
+                    answer_at_once(running.procedure.origin, &finished, tools.executor.replies);
                     self.spare = Some(running.work);
                 }
                 None if self.permit.is_free() => {
@@ -310,7 +312,7 @@ impl Procedures {
         if let Some(long) = queue.long.as_mut().filter(|_| has_time)
             && let Some(finished) = long.step_keyless(tools)
         {
-            answer_keyless(long.running.procedure.origin, &finished, tools.executor.replies);
+            answer_at_once(long.running.procedure.origin, &finished, tools.executor.replies);
             queue.long = None;
             self.permit.release(now);
         }
@@ -402,6 +404,7 @@ impl Procedures {
         let waits = queue.long.is_some() && cx.budgets.is_borrowing(shard);
         let terms = Terms {
             shard,
+            term_id: member.group().map_or(0, Group::term_id),
             has_long_units: member.has_long_units(),
             loan_bytes: cx.budgets.loan_bytes(shard, member, now),
             max_bytes: 0,
@@ -478,7 +481,8 @@ fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Exec
     false
 }
 
-fn answer_keyless(origin: Origin, finished: &Finished, replies: &mut Replies) {
+/// Answers a procedure whose results need no commit and no confirmation.
+fn answer_at_once(origin: Origin, finished: &Finished, replies: &mut Replies) {
     let reply = ProcedureReply {
         applied: finished.units,
         refusal: None,

@@ -1,15 +1,18 @@
 //! A command that blocks: it is attempted, and if it finds nothing its client waits to be woken, and attempts it again.
 //!
 //! Each attempt is an ordinary command that does not block, so it is executed exactly once. Between attempts nothing is in flight, which
-//! is why a client that has gone away takes nothing. Keys in several slots are attempted slot by slot, in their order.
+//! is why a client that has gone away takes nothing. Of keys in several slots, those of the first slot that has an element are attempted.
 //!
 //! A first attempt that is still on its way when its client leaves could take an element that is pushed afterwards. So a *probe* goes
 //! first: the same command in a block that runs only while its keys are absent. It finds the command's errors and takes nothing, and the
-//! attempt follows only if a key is there and the client still is. A connection that works off a backlog skips the probe ([`Streak`]).
+//! attempt follows only if a key is there and the client still is. The slots of a command are probed together, and a leader reports a key
+//! at once, without a round trip to its followers. A slot that most likely has an element is not probed: the one whose leader has woken the
+//! client, or the one whose backlog its connection works off ([`Streak`]).
 //!
 //! Not here: the order in which clients are woken. The shards' leaders keep that, and a [`Wait`] tells them.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::calls::ConnectionId;
@@ -20,7 +23,7 @@ use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking;
 use crate::command::{Command, Kind};
 use crate::parser::{Args, OwnedArgs};
-use crate::procedure::program::Unit;
+use crate::procedure::program::{Guard, Unit};
 use crate::value::{Error, PAGE, Value};
 
 /// Keys of one command that blocks, and their bytes.
@@ -32,20 +35,25 @@ const COPIES: usize = 2;
 
 /// How many blocking commands of a connection in a row were served without waiting.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Streak(u8);
+pub(super) struct Streak {
+    count: u8,
+    /// The slot that served the last one.
+    slot: u16,
+}
 
 impl Streak {
-    /// Whether the next one most likely finds an element that is there already, so that a probe would only halve its rate.
-    const fn is_backlog(self) -> bool {
-        self.0 >= 2
+    /// The slot in which the next one most likely finds an element that is there already, so that a probe would only slow it down.
+    fn backlog(self) -> Option<u16> {
+        (self.count >= 2).then_some(self.slot)
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
     /// It asks for the last id of the stream at this argument, for which it was given `$`.
     Resolving(usize),
-    Probing(usize),
+    /// It probes these places of its plan. If all are empty, it attempts the next one.
+    Probing(Range<usize>),
     Attempting(usize),
     Waiting,
 }
@@ -54,7 +62,12 @@ enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {
     /// One of its conditions holds.
-    Ready,
+    Ready {
+        /// The shard whose leader says so.
+        shard: u16,
+    },
+    /// No leader would wake it.
+    Stranded,
     /// A leader has no room for it.
     Crowded,
 }
@@ -70,8 +83,10 @@ pub(super) struct Blocked {
     plan: Plan,
     streak: Streak,
     phase: Phase,
-    /// The request of its phase is in the pipeline.
-    is_asking: bool,
+    /// The places whose requests are in the pipeline.
+    asked: Range<usize>,
+    /// The first reply of its phase that is not that of an empty probe, with its place.
+    decisive: Option<(usize, Vec<u8>)>,
     wake: Option<Wake>,
     has_waited: bool,
 }
@@ -124,6 +139,14 @@ impl Plan {
         })
     }
 
+    /// The phase that leads to an attempt in the first slot that `is_likely`, or else in the first of all.
+    fn search(&self, is_likely: impl Fn(u16) -> bool) -> Phase {
+        match self.attempts.iter().position(|(slot, _)| is_likely(*slot)) {
+            None | Some(0) => Phase::Attempting(0),
+            Some(place) => Phase::Probing(0..place),
+        }
+    }
+
     fn whole(&self) -> Args<'_> {
         self.whole.as_ref().unwrap_or(&self.attempts[0].1).args()
     }
@@ -154,15 +177,16 @@ impl Blocked {
             plan,
             streak,
             phase: Phase::Waiting,
-            is_asking: false,
+            asked: 0..0,
+            decisive: None,
             wake: None,
             has_waited: false,
         });
         let takes = command.spec().kind != Kind::Read;
-        blocked.phase = if takes && !streak.is_backlog() && shared.leaders != Leaders::RunTransactions {
-            Phase::Probing(0)
-        } else {
-            blocked.first_phase()
+        blocked.phase = match streak.backlog() {
+            _ if !takes || shared.leaders == Leaders::RunTransactions => blocked.first_phase(),
+            Some(backlog) => blocked.plan.search(|slot| slot == backlog),
+            None => Phase::Probing(0..blocked.plan.attempts.len()),
         };
         Ok(blocked)
     }
@@ -181,43 +205,44 @@ impl Blocked {
 
     /// Whether nothing is in flight for it.
     pub(super) fn is_waiting(&self) -> bool {
-        !self.is_asking
+        self.asked.is_empty()
     }
 
-    /// Takes the reply that the pipeline has, and adds the next request. Returns whether the command's reply is in its output.
+    /// Takes the replies that the pipeline has, and adds the next requests. Returns whether the command's reply is in its output.
     /// No further request is made for a client that `is_gone`, unless its command only reads and has not waited.
     pub(super) fn advance(&mut self, pipeline: &mut Pipeline, is_gone: bool, shared: &mut Shared) -> bool {
         let reply = loop {
             match self.phase {
                 Phase::Waiting if is_gone => return false,
                 Phase::Waiting => match self.wake.take() {
-                    Some(Wake::Ready) => match self.follow_placement(shared) {
-                        Ok(()) => self.phase = Phase::Attempting(0),
-                        Err(error) => break error.into(),
-                    },
                     Some(Wake::Crowded) => {
                         break Error::new("ERR too many clients are blocked on keys of this shard").into();
+                    }
+                    Some(wake) => {
+                        if let Err(error) = self.follow_placement(shared) {
+                            break error.into();
+                        }
+                        let shard_of = |slot| shared.calls.shard_of(slot);
+                        self.phase = self.plan.search(|slot| wake == Wake::Ready { shard: shard_of(slot) });
                     }
                     None if self.is_late(shared) => break Value::NilArray,
                     None => return false,
                 },
-                _ if self.is_asking => {
-                    let mut reply = None;
-                    pipeline.flush(|_, bytes| reply = Some(bytes.to_vec()));
-                    let Some(reply) = reply else { return false };
-                    self.is_asking = false;
-                    if let Some(reply) = self.take(reply, shared) {
+                _ if !self.asked.is_empty() => {
+                    pipeline.flush(|_, reply| self.note(reply));
+                    if !self.asked.is_empty() {
+                        return false;
+                    }
+                    if let Some(reply) = self.conclude(shared) {
                         break Value::Encoded(reply.into());
                     }
                 }
                 Phase::Attempting(_) if is_gone && self.command.spec().kind != Kind::Read => return false,
-                _ => match self.request(pipeline, shared) {
-                    Ok(entry) => {
-                        self.is_asking = true;
-                        pipeline.push(entry);
+                _ => {
+                    if let Err(error) = self.ask(pipeline, shared) {
+                        break error.into();
                     }
-                    Err(error) => break error.into(),
-                },
+                }
             }
         };
         reply.encode(pipeline.protocol, &mut pipeline.output);
@@ -231,11 +256,14 @@ impl Blocked {
             shared.waits.push(self.wait(Vec::new()));
             self.timer().map(|timer| shared.timers.remove(&timer));
         }
-        Streak(if self.has_waited {
-            0
-        } else {
-            self.streak.0.saturating_add(1)
-        })
+        match self.phase {
+            _ if self.has_waited => Streak::default(),
+            Phase::Attempting(place) => Streak {
+                count: self.streak.count.saturating_add(1),
+                slot: self.plan.attempts[place].0,
+            },
+            _ => Streak::default(),
+        }
     }
 
     /// Plans its attempts again if its keys have got other slots.
@@ -263,19 +291,31 @@ impl Blocked {
         keys.next().map_or(Phase::Attempting(0), Phase::Resolving)
     }
 
-    fn request(&self, pipeline: &Pipeline, shared: &mut Shared) -> Result<Entry, Error> {
-        let (slot, args) = &self.plan.attempts[if let Phase::Probing(place) | Phase::Attempting(place) = self.phase {
-            place
-        } else {
-            0
-        }];
+    /// Adds the requests of its phase to the pipeline: all, or none.
+    fn ask(&mut self, pipeline: &mut Pipeline, shared: &mut Shared) -> Result<(), Error> {
+        let places = match &self.phase {
+            Phase::Probing(places) => places.clone(),
+            Phase::Attempting(place) => *place..place + 1,
+            Phase::Resolving(_) | Phase::Waiting => 0..1,
+        };
+        let entries = places.clone().map(|place| self.request(place, pipeline, shared));
+        for entry in entries.collect::<Result<Vec<_>, _>>()? {
+            pipeline.push(entry);
+        }
+        self.asked = places;
+        Ok(())
+    }
+
+    fn request(&self, place: usize, pipeline: &Pipeline, shared: &mut Shared) -> Result<Entry, Error> {
+        let (slot, args) = &self.plan.attempts[place];
         if let Phase::Probing(_) = self.phase {
             let awaited = self
                 .command
                 .keys(args.args())
                 .zip(self.blocking.conditions(args.args()));
             let absent: Vec<_> = awaited.map(|(key, _)| (key.to_vec(), 0)).collect();
-            let mut unit = Unit::block(self.database, self.database, &absent);
+            let guard = if shared.has_guards { Guard::Probe } else { Guard::None };
+            let mut unit = Unit::guarded_block(self.database, self.database, &absent, guard);
             unit.add_command(self.command, args.args());
             return Entry::of_procedure(unit, (*slot, self.database));
         }
@@ -298,8 +338,20 @@ impl Blocked {
         )
     }
 
-    /// Goes on after a request. Returns its reply if that is the command's.
-    fn take(&mut self, reply: Vec<u8>, shared: &mut Shared) -> Option<Vec<u8>> {
+    /// Takes the reply to the first of its requests.
+    fn note(&mut self, reply: &[u8]) {
+        let is_empty = matches!(self.phase, Phase::Probing(_)) && reply.strip_prefix(b"*1\r\n").is_some_and(is_nil);
+        if let Some(place) = self.asked.next().filter(|_| !is_empty) {
+            self.decisive.get_or_insert_with(|| (place, reply.to_vec()));
+        }
+    }
+
+    /// Goes on after the requests of its phase. Returns the command's reply, if they have brought it.
+    fn conclude(&mut self, shared: &mut Shared) -> Option<Vec<u8>> {
+        let Some((place, reply)) = self.decisive.take() else {
+            self.found_nothing(Phase::Attempting(self.asked.end), self.asked.end, shared);
+            return None;
+        };
         match self.phase {
             Phase::Resolving(key) if reply.starts_with(b"*") => {
                 // Whatever is added later has a higher id than the last entry that is there.
@@ -317,23 +369,22 @@ impl Blocked {
                 self.phase = self.first_phase();
             }
             // The block did not run.
-            Phase::Probing(place) if is_nil(&reply) => self.phase = Phase::Attempting(place),
-            Phase::Probing(place) => match reply.strip_prefix(b"*1\r\n") {
-                Some(inner) if is_nil(inner) => self.found_nothing(place, Phase::Probing, shared),
-                inner => return Some(inner.unwrap_or(&reply).to_vec()),
-            },
-            Phase::Attempting(place) if is_nil(&reply) => self.found_nothing(place, Phase::Attempting, shared),
+            Phase::Probing(_) if is_nil(&reply) => self.phase = Phase::Attempting(place),
+            Phase::Probing(_) => return Some(reply.strip_prefix(b"*1\r\n").unwrap_or(&reply).to_vec()),
+            Phase::Attempting(_) if is_nil(&reply) => {
+                self.found_nothing(Phase::Probing(place + 1..self.plan.attempts.len()), place + 1, shared);
+            }
             _ => return Some(reply),
         }
         None
     }
 
-    /// Goes on with the `next` phase for the following slot, or waits after the last.
-    fn found_nothing(&mut self, place: usize, next: fn(usize) -> Phase, shared: &mut Shared) {
-        let is_last = place + 1 == self.plan.attempts.len();
-        self.phase = if is_last { Phase::Waiting } else { next(place + 1) };
+    /// Goes on with the `next` phase after so many places were `empty`, or waits if those are all.
+    fn found_nothing(&mut self, next: Phase, empty: usize, shared: &mut Shared) {
+        let is_last = empty == self.plan.attempts.len();
+        self.phase = if is_last { Phase::Waiting } else { next };
         if self.is_late(shared) {
-            (self.wake, self.streak) = (None, Streak(0));
+            self.wake = None;
         } else if is_last {
             self.begin_waiting(shared);
         }

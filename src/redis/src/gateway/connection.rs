@@ -681,9 +681,8 @@ impl Connection {
         if let Render::Watch(keys) = &entry.render
             && let Ok(txn) = transaction(reply)
         {
-            self.client
-                .transaction
-                .watch(keys.iter().zip(txn.results.iter().map(|result| result.version)));
+            let versions = keys.iter().zip(txn.results.iter().map(|result| result.version));
+            self.client.transaction.watch(versions, reply.meta.version);
         }
         if let (Class::Read, next) = (entry.class, entry.next) {
             self.note_read_before(next, reply);

@@ -121,6 +121,27 @@ impl Frames {
         then: &[Step<'_>],
         limits: &Limits,
     ) -> Result<Frame, Error> {
+        self.transaction_with(database, compares, then, limits, |_| ())
+    }
+
+    /// A transaction that reads versions, and that a leader answers without a round trip to its followers.
+    pub(super) fn unconfirmed(&mut self, database: u8, reads: &[Step<'_>], limits: &Limits) -> Result<Frame, Error> {
+        self.transaction_with(database, &[], reads, limits, |options| {
+            if options.consistency == Consistency::Linearizable {
+                options.consistency = Routing::UNCONFIRMED;
+            }
+        })
+    }
+
+    #[inline]
+    fn transaction_with(
+        &mut self,
+        database: u8,
+        compares: &[Compare<'_>],
+        then: &[Step<'_>],
+        limits: &Limits,
+        adjust: impl FnOnce(&mut RequestOptions),
+    ) -> Result<Frame, Error> {
         let program = Program {
             continue_on_error: true,
             compares,
@@ -133,7 +154,11 @@ impl Frames {
             None => program.build(limits, &mut body),
         };
         match built.map(Txn::operation) {
-            Ok(operation) => Ok(self.request(operation, self.options(database, &operation))),
+            Ok(operation) => {
+                let mut options = self.options(database, &operation);
+                adjust(&mut options);
+                Ok(self.request(operation, options))
+            }
             Err(error) => Err(format!("ERR too much for one atomic step: {error}, see {PAGE}").into()),
         }
     }

@@ -251,6 +251,8 @@ pub(super) struct Shared {
     pub(super) is_upgraded: bool,
     /// Reads and plain requests may be units of a chain.
     pub(super) has_mixed_chains: bool,
+    /// All leaders know the [guards](crate::procedure::program::Guard) of blocks.
+    pub(super) has_guards: bool,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
     /// The interpreter's count at the start of this turn, and the turn's other work on procedures.
@@ -294,6 +296,7 @@ impl Shared {
             events: Switches::new(config.keyspace_events),
             is_upgraded: false,
             has_mixed_chains: false,
+            has_guards: false,
             session_reads: 0,
             counters: Counters::default(),
             instructions: 0,

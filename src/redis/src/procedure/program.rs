@@ -10,6 +10,7 @@
 //!          0 transaction  its body, as in the native protocol
 //!          1 command      one item
 //!          2 block        u8 database of the watches, string of watches (key as a string, u64 version), items
+//!                         From format 8 on that byte may have a [`Guard`]: 64 a probe, or 128 a term, whose u64 follows it.
 //!          3 load         its body, as in the native protocol
 //!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
 //!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
@@ -67,6 +68,9 @@ const WANTS_EVENTS: u8 = 16;
 const NEEDS_COUNTS: u8 = 32;
 const HAS_COUNTS: u8 = 64;
 
+const GUARD_PROBE: u8 = 64;
+const GUARD_TERM: u8 = 128;
+
 const ITEM_COMMAND: u8 = 0;
 const ITEM_SELECT: u8 = 1;
 const ITEM_REPLY: u8 = 2;
@@ -85,6 +89,17 @@ const VERBS: [Verb; 6] = [
 
 /// A key, and the version that `WATCH` saw.
 pub(crate) type Watch = (Vec<u8>, u64);
+
+/// How a block's watches were read, and what it means if they do not hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Guard {
+    #[default]
+    None,
+    /// The block is the probe of a blocking command. That its watches do not hold is only a hint.
+    Probe,
+    /// A leader has read them unconfirmed, so they hold only in its term, which this names.
+    Term(u64),
+}
 
 /// What a procedure asks of its leader beside running its units.
 #[derive(Debug, Clone, Copy, Default)]
@@ -186,8 +201,19 @@ impl Unit {
     }
 
     pub(crate) fn block(database: u8, watched_database: u8, watches: &[Watch]) -> Self {
+        Self::guarded_block(database, watched_database, watches, Guard::None)
+    }
+
+    pub(crate) fn guarded_block(database: u8, watched_database: u8, watches: &[Watch], guard: Guard) -> Self {
         let mut unit = Self::new(BLOCK, database, 256);
-        unit.bytes.push(watched_database);
+        match guard {
+            Guard::None => unit.bytes.push(watched_database),
+            Guard::Probe => unit.bytes.push(watched_database | GUARD_PROBE),
+            Guard::Term(term_id) => {
+                unit.bytes.push(watched_database | GUARD_TERM);
+                unit.bytes.extend(term_id.to_le_bytes());
+            }
+        }
         unit.databases |= u16::from(!watches.is_empty()) << watched_database;
         let start = begin_string(&mut unit.bytes);
         for (key, version) in watches {
@@ -541,7 +567,23 @@ pub(crate) enum Kind<'a> {
 #[derive(Debug)]
 pub(crate) struct Watches<'a> {
     pub(crate) database: u8,
+    pub(crate) guard: Guard,
     rest: &'a [u8],
+}
+
+impl<'a> Watches<'a> {
+    fn take(rest: &mut &'a [u8]) -> Option<Self> {
+        let head = *rest.split_off_first()?;
+        let database = head % generation_proto::keyspace::DATABASES;
+        let guard = match head - database {
+            0 => Guard::None,
+            GUARD_PROBE => Guard::Probe,
+            GUARD_TERM => Guard::Term(u64::from_le_bytes(generation_proto::wire::take_array(rest)?)),
+            _ => return None,
+        };
+        let rest = take_string(rest)?;
+        Some(Self { database, guard, rest })
+    }
 }
 
 impl<'a> Parsed<'a> {
@@ -552,10 +594,7 @@ impl<'a> Parsed<'a> {
             TRANSACTION => Kind::Transaction,
             COMMAND => Kind::Command,
             LOAD => Kind::Load,
-            BLOCK => Kind::Block(Watches {
-                database: take_database(&mut rest)?,
-                rest: take_string(&mut rest)?,
-            }),
+            BLOCK => Kind::Block(Watches::take(&mut rest)?),
             _ => return None,
         };
         Some(Self {

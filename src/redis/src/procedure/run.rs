@@ -18,7 +18,7 @@ use siphasher::sip128::SipHasher13;
 use super::calls::pieces::Origin;
 use super::calls::{Calls, Halt, Pending, ScriptCalls};
 use super::parcels::{Parcels, Piece, Receipt};
-use super::program::{Item, Kind, Parsed, Program, UnitResult, Watches, take_string};
+use super::program::{Guard, Item, Kind, Parsed, Program, UnitResult, Watches, take_string};
 use super::{Draft, stopped};
 use crate::collections::fiber::SpareStack;
 use crate::command::{self, Command, counted_keys};
@@ -143,6 +143,15 @@ pub struct Finished {
     pub units: u16,
     /// Their results, for the gateway.
     pub results: Vec<u8>,
+    /// How many of those units are probes that have found a key.
+    hints: u16,
+}
+
+impl Finished {
+    /// Whether its results only tell a gateway where to attempt a blocking command. They do no harm if they are stale or uncommitted.
+    pub const fn is_hint(&self) -> bool {
+        self.hints > 0 && self.hints == self.units
+    }
 }
 
 impl Runner {
@@ -459,7 +468,9 @@ impl<'a> Slice<'a> {
                 return Ok(false);
             }
             Kind::Block(watches) => {
+                let is_probe = watches.guard == Guard::Probe;
                 if !self.is_unchanged(watches)? {
+                    self.run.finished.hints += u16::from(is_probe);
                     return self.answer(&Value::NilArray);
                 }
                 true
@@ -485,6 +496,9 @@ impl<'a> Slice<'a> {
     }
 
     fn is_unchanged(&mut self, watches: Watches<'_>) -> Result<bool, Halt> {
+        if matches!(watches.guard, Guard::Term(term_id) if !self.calls.draft.is_in_term(term_id)) {
+            return Ok(false);
+        }
         self.calls.database = watches.database;
         for (key, version) in watches {
             if self.calls.version(key)? != version {

@@ -39,6 +39,7 @@ mod sessions;
 mod shares;
 mod splits;
 mod transactions;
+mod unconfirmed;
 mod watches;
 
 #[global_allocator]

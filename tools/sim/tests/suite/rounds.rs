@@ -110,7 +110,7 @@ const PATTERNS: &[Pattern] = &[
         stage.prepare(UNSHARDED, "DEL x q");
         stage.call(Near, "MULTI; INCR x; LPUSH q job; EXEC", "[1 1]");
     }),
-    ("WATCH, GET, MULTI SET EXEC", (3.0, 1.0), |stage| {
+    ("WATCH, GET, MULTI SET EXEC", (2.0, 1.0), |stage| {
         stage.prepare(UNSHARDED, "SET x 1").call(Near, "WATCH x", "OK");
         stage
             .call(Near, "GET x", "1")
@@ -120,14 +120,26 @@ const PATTERNS: &[Pattern] = &[
     ("the same, blocked at a follower", (2.5, 1.0), |stage| {
         stage.hand_off(Far);
     }),
-    ("BRPOP finds a job after a wait", (2.0, 1.0), |stage| {
+    ("BRPOP finds a job after a wait", (1.0, 1.0), |stage| {
         stage.prepare(UNSHARDED, "DEL q; BRPOP q 0.01; LPUSH q job");
         stage.call(Near, "BRPOP q 1", "[q job]");
+    }),
+    ("BLMOVE finds a job after a wait", (1.0, 1.0), |stage| {
+        stage.prepare(UNSHARDED, "DEL q; BRPOP q 0.01; LPUSH q job");
+        stage.call(Near, "BLMOVE q taken RIGHT LEFT 1", "job");
+    }),
+    ("BZPOPMIN on 3 sets after a wait, across slots", (2.0, 1.0), |stage| {
+        stage.prepare(SHARDED, "DEL z; BZPOPMIN z 0.01; ZADD z 1 job");
+        stage.call(Near, "BZPOPMIN high default z 1", "[z job 1]");
+    }),
+    ("WATCH of an absent key, MULTI SET EXEC", (1.0, 1.0), |stage| {
+        stage.prepare(UNSHARDED, "DEL x").call(Near, "WATCH x", "OK");
+        stage.call(Near, "MULTI; SET x 2; EXEC", "[OK]");
     }),
     ("BRPOP on 3 queues, unsharded", (1.0, 1.0), |stage| {
         stage.work_off_backlog(UNSHARDED);
     }),
-    ("BRPOP on 3 queues, across slots", (3.0, 1.0), |stage| {
+    ("BRPOP on 3 queues, across slots", (2.0, 1.0), |stage| {
         stage.work_off_backlog(SHARDED);
     }),
 ];

@@ -56,7 +56,7 @@ impl Executor<'_> {
         let mut program = None;
         let (opcode, key) = match &first.what {
             What::Entry(key) => (Opcode::Get, &key[..]),
-            What::Txn(body) => {
+            What::Txn(body) | What::UnconfirmedTxn(body, _) => {
                 let key = Program::parse(body).and_then(|program| program.keys().next());
                 (Opcode::TxnRead, key.unwrap_or_default())
             }

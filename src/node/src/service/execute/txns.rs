@@ -26,7 +26,8 @@ impl Executor<'_> {
         what: &What,
     ) -> Option<Victim> {
         match what {
-            What::Txn(body) => self.read_txn(shard, state, how, reader, body),
+            What::Txn(body) => self.read_txn(shard, state, how, reader, (body, 0)),
+            What::UnconfirmedTxn(body, term_id) => self.read_txn(shard, state, how, reader, (body, *term_id)),
             What::Query(body) => self.query(shard, state, how, reader, body),
             What::Entry(_) | What::Page { .. } | What::Executed(_) => {
                 unreachable!("invariant: they are served otherwise")
@@ -40,7 +41,7 @@ impl Executor<'_> {
         state: &mut Shard,
         (decides_alone, freshness): (bool, Freshness),
         reader: &Reader,
-        body: &[u8],
+        (body, term_id): (&[u8], u64),
     ) -> Option<Victim> {
         let program = Program::parse(body).expect("invariant: the body of a valid request is well formed");
         let (txn, now_ms) = (atomic::txn(program, self.lengths(), self.time), self.time.now_ms);
@@ -61,7 +62,8 @@ impl Executor<'_> {
             age_ms: freshness.reported(reader.consistency),
             ..ReplyOptions::default()
         };
-        let meta = self.read_meta((shard, state), freshness, reader);
+        let mut meta = self.read_meta((shard, state), freshness, reader);
+        meta.version = term_id;
         self.reply_or_defer(reader, &meta, &options, answer.body());
         None
     }

@@ -73,6 +73,8 @@ pub(super) enum Fate {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Terms {
     pub(super) shard: u16,
+    /// The [name](crate::shard::group::Group::term_id) of its leader's term.
+    pub(super) term_id: u64,
     /// Its replicas know long units, and leave it to their leader to check that a procedure fits.
     pub(super) has_long_units: bool,
     /// The bytes above which it has to ask for a larger budget.
@@ -305,6 +307,10 @@ impl Draft for ProcedureDraft<'_, '_> {
         let who = (&*self.procedure.account.name, UNKNOWN_ADDRESS);
         let verdict = self.access.admit_flush(who, ("FLUSHDB", Some(database)), self.stats);
         verdict.map_err(|reason| format!("NOPERM {reason}"))
+    }
+
+    fn is_in_term(&self, term_id: u64) -> bool {
+        self.terms.term_id == term_id || active(Mutant::WatchOutlivesTerm)
     }
 
     fn admit_to_reserve(&mut self) {

@@ -17,12 +17,12 @@ use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
 use generation_redis::procedure::{Finished, is_retry, statuses, stopped, visit_uses};
 
-use super::Queued;
 use super::draft::{FULL_KEYS, Fate, Work};
 use super::fairness::Permit;
 use super::lines::Lines;
 use super::long::{Basis, Long, Step, overtime};
 use super::running::{Running, Tools, decide};
+use super::{Queued, answer_at_once};
 use crate::service::execute::BULK_BYTES;
 use crate::shard::entry::Entry;
 use crate::shard::group::{Refused, Token};
@@ -234,8 +234,14 @@ impl Round {
                 } else {
                     &mut executor.stats.reads
                 } += 1;
-                self.result_bytes += finished.results.len();
-                self.landings.push(landing);
+                if (landing.ordinal.is_none() && finished.is_hint())
+                    || (active(Mutant::WaiterAnsweredEarly) && is_blocking_pop(running.run.program()))
+                {
+                    answer_at_once(running.procedure.origin, finished, executor.replies);
+                } else {
+                    self.result_bytes += finished.results.len();
+                    self.landings.push(landing);
+                }
             }
         }
         // One that was long has grown large.
@@ -248,6 +254,10 @@ impl Round {
 /// Whether a procedure that pauses now becomes long.
 fn may_be_long(entry: &Entry<'_>, permit: &Permit) -> bool {
     permit.is_free() && !entry.machine.shard().has_lock()
+}
+
+fn is_blocking_pop(program: &[u8]) -> bool {
+    matches!(describe(program), Some((_, Some("blpop" | "brpop"), ..)))
 }
 
 /// A procedure's first command that has a key.

@@ -45,6 +45,8 @@ pub(crate) enum What {
     Entry(Bytes),
     /// The body of a read-only transaction.
     Txn(Bytes),
+    /// The same at a leader that has not confirmed its leadership, with the [name of its term](super::Group::term_id).
+    UnconfirmedTxn(Bytes, u64),
     /// The body of a query.
     Query(Bytes),
     Page {

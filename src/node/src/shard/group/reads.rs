@@ -9,7 +9,7 @@ use generation_proto::Consistency;
 use generation_proto::placement::Routing;
 use generation_raft::runtime::current;
 
-use super::read_queue::{Outcome, Read};
+use super::read_queue::{Outcome, Read, What};
 use super::redirect::Refused;
 use super::{Group, Replica};
 use crate::shard::beat::Traffic;
@@ -44,6 +44,7 @@ impl Group {
         }
         let applied = replica.machine().applied().map_or(0, |applied| applied.index);
         match read.consistency {
+            Routing::UNCONFIRMED => return self.read_unconfirmed(now, &replica, read),
             Consistency::Session {
                 shard: Routing::NODE_SESSION,
                 index: node,
@@ -106,6 +107,31 @@ impl Group {
             Consistency::Linearizable => return self.queue(now, &replica, read),
         }
         Readiness::Later
+    }
+
+    /// Names the term in which this replica leads, among all terms of all shards. It is 0 if it does not lead.
+    pub(crate) fn term_id(&self) -> u64 {
+        self.replica().filter(Replica::leads).map_or(0, |replica| {
+            let (epoch, term) = (replica.config().machine.epoch as u16, replica.term() as u32);
+            u64::from(self.shard) << 48 | u64::from(epoch) << 32 | u64::from(term)
+        })
+    }
+
+    /// Lets a leader that has applied all of its predecessors' entries serve a transaction at once. If it commits or confirms anything
+    /// later in the same term, it had not been deposed, and the read was linearizable.
+    #[cold]
+    fn read_unconfirmed(&mut self, now: Instant, replica: &Replica, mut read: Read) -> Readiness {
+        read.consistency = Consistency::Linearizable;
+        if replica.alone().is_some() {
+            return Readiness::Now(read, 0);
+        }
+        match (&read.what, self.term_id()) {
+            (What::Txn(body), term_id @ 1..) if !self.has_unapplied_term() => {
+                (read.what, read.consistency) = (What::UnconfirmedTxn(body.clone(), term_id), Routing::UNCONFIRMED);
+                Readiness::Now(read, 0)
+            }
+            _ => self.queue(now, replica, read),
+        }
     }
 
     /// Whether [`Group::read_now`] would queue so many linearizable reads, at a replica that is not alone.

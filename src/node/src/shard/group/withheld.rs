@@ -21,7 +21,7 @@ pub(crate) fn obstacle(state: &Shard, read: &Read) -> Option<Obstacle> {
     let of_key = |key| state.obstacle(read.database, key);
     match &read.what {
         What::Entry(key) => of_key(key),
-        What::Txn(body) => Program::parse(body)?.keys().filter_map(of_key).max(),
+        What::Txn(body) | What::UnconfirmedTxn(body, _) => Program::parse(body)?.keys().filter_map(of_key).max(),
         What::Query(body) => Query::decode(body, &Limits::default())
             .ok()?
             .keys()

@@ -16,7 +16,7 @@ use crate::gateway::render::{Piece, Render, render_block};
 use crate::gateway::shared::Leaders;
 use crate::parser::Args;
 use crate::plan::{Plan, is_plain};
-use crate::procedure::program::{Unit, Watch};
+use crate::procedure::program::{Guard, Unit, Watch};
 use crate::script::Script;
 use crate::value::{Error, Value};
 
@@ -200,10 +200,12 @@ impl Dispatcher<'_> {
         }
         let steps = args.from(1).map(|key| Ok(Step::new(cx.key(key)?, Action::Get)));
         let steps = steps.collect::<Result<Vec<_>, Error>>()?;
-        let frame = self
-            .shared
-            .frames
-            .transaction(client.database, &[], &steps, &cx.limits)?;
+        let frames = &mut self.shared.frames;
+        let frame = if self.shared.has_guards {
+            frames.unconfirmed(client.database, &steps, &cx.limits)?
+        } else {
+            frames.transaction(client.database, &[], &steps, &cx.limits)?
+        };
         // The next command may be the one that needs the versions.
         client.awaits_idle = true;
         Ok(self.request(
@@ -343,6 +345,7 @@ impl Dispatcher<'_> {
         let is_in_one_database = databases.all(|other| other == database);
         if is_steps
             && is_in_one_database
+            && self.guard_of(watches) == Guard::None
             && let Some(progress) = self.transaction((slot, database), &parts, watches)
         {
             return Ok(progress);
@@ -362,11 +365,17 @@ impl Dispatcher<'_> {
         self.procedure(unit, slot)
     }
 
+    /// The guard of the block that has these watches. Only a procedure checks one.
+    fn guard_of(&self, watches: &[Watch]) -> Guard {
+        watches.first().map_or(Guard::None, |_| self.client.transaction.guard())
+    }
+
     fn unit(&self, parts: &[Part<'_>], watches: &[Watch]) -> Unit {
-        let mut unit = Unit::block(
+        let mut unit = Unit::guarded_block(
             self.client.database,
             self.client.transaction.watched_database(),
             watches,
+            self.guard_of(watches),
         );
         for part in parts {
             match part {

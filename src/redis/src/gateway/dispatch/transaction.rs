@@ -1,7 +1,10 @@
 //! What `WATCH` and `MULTI` build up until `EXEC`.
+//!
+//! A leader answers `WATCH` without confirming that it still leads. A stale version of a key that is present can only abort the block,
+//! because versions never return. Absence does return, so a block that relies on it is guarded by the term of that leader.
 
 use super::block::Block;
-use crate::procedure::program::Watch;
+use crate::procedure::program::{Guard, Watch};
 use crate::value::Value;
 
 /// See the module.
@@ -11,6 +14,8 @@ pub(in crate::gateway) struct Transaction {
     /// The watched keys, which are all in one slot of one database.
     watches: Vec<Watch>,
     watched_database: u8,
+    /// The guard of those watches.
+    guard: Guard,
     /// The entry of a block, and the database that it selects if it is executed.
     selecting: Option<(u64, u8)>,
 }
@@ -68,19 +73,26 @@ impl Transaction {
         self.watched_database
     }
 
+    pub(super) const fn guard(&self) -> Guard {
+        self.guard
+    }
+
     /// Chooses the database of the next watches. Returns `false` if keys of another one are watched.
     pub(super) const fn watch_in(&mut self, database: u8) -> bool {
         if self.watches.is_empty() {
-            self.watched_database = database;
+            (self.watched_database, self.guard) = (database, Guard::None);
         }
         self.watched_database == database
     }
 
-    /// Notes the versions of watched keys. The first `WATCH` of a key counts.
-    pub(in crate::gateway) fn watch<'k>(&mut self, versions: impl Iterator<Item = (&'k Vec<u8>, u64)>) {
+    /// Notes the versions of watched keys. The first `WATCH` of a key counts. `term_id` is 0 if they were confirmed.
+    pub(in crate::gateway) fn watch<'k>(&mut self, versions: impl Iterator<Item = (&'k Vec<u8>, u64)>, term_id: u64) {
         for (key, version) in versions {
             if self.watches.iter().all(|(watched, _)| watched != key) {
                 self.watches.push((key.clone(), version));
+                if version == 0 && term_id != 0 && self.guard == Guard::None {
+                    self.guard = Guard::Term(term_id);
+                }
             }
         }
     }
