@@ -1,7 +1,10 @@
 """Databases with their own placement, policy, quota and reads, through the Redis and HTTP listeners."""
 
+import contextlib
 import json
+import re
 import signal
+import ssl
 import threading
 import unittest
 from typing import Any, ClassVar
@@ -134,3 +137,47 @@ class Failover(unittest.TestCase):
         self.assertEqual(wire("RENAME", "a", "c"), "OK")
         cluster.restart(leader)
         wait_until("its return", lambda: cluster.connect(leader)("MGET", "a", "b", "c") == [NIL, b"2", b"1"])
+
+
+class Moves(unittest.TestCase):
+    def test_connections_move_to_their_database_and_keep_their_seats(self) -> None:
+        for backend, has_tls in [("auto", False), ("auto", True), ("epoll", True)]:
+            with self.subTest(backend=backend, has_tls=has_tls):
+                self.check_moves(backend, has_tls)
+
+    def check_moves(self, backend: str, has_tls: bool) -> None:
+        cluster = Cluster("--cores", "2", "--shards", "2", "--durability", "memory")
+        self.addCleanup(cluster.stop)
+        path = cluster.data / "node-1.toml"
+        path.write_text(f'io_backend = "{backend}"\n{path.read_text()}\n[[databases]]\nnumber = 1\nunsharded = true\n')
+        cluster.restart(1, tls=has_tls, max_connections=16)
+        context = ssl.create_default_context(cafile=cluster.data / "certs" / "ca.pem")
+
+        def connect_all() -> list[Wire]:
+            wires = []
+            for _ in range(80):
+                with contextlib.suppress(OSError, EOFError):
+                    stream = cluster.dial()
+                    wire = Wire(context.wrap_socket(stream, server_hostname="127.0.0.1") if has_tls else stream)
+                    if wire.pipeline([["AUTH", cluster.token], ["SELECT", 1]]) == ["OK", "OK"]:
+                        wires.append(wire)
+            return wires
+
+        def by_core() -> list[int]:
+            lines = [line.split() for line in cluster.run("stats", "--node", "1").splitlines()]
+            return sorted(int(line[-1]) for line in lines if re.search(r"core\.\d\.clients\.redis$", line[0]))
+
+        wires = connect_all()
+        ids, seats = [wire("CLIENT", "ID") for wire in wires], len(wires)
+        self.assertNotIn(0, by_core())
+
+        def have_moved() -> bool:
+            for wire in wires:
+                self.assertEqual(wire.pipeline([["SET", "n", 1], *[["GET", "n"]] * 50])[-1], b"1")
+            return by_core() == [0, seats]
+
+        wait_until("the moves", have_moved)
+        self.assertEqual(([wire("CLIENT", "ID") for wire in wires], connect_all()), (ids, []))
+        self.assertEqual(wires[0]("CLIENT", "KILL", "TYPE", "normal"), seats - 1)
+        wires.clear()
+        wait_until("the seats to be free", lambda: len(connect_all()) == seats)

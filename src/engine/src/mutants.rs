@@ -290,6 +290,8 @@ mutants! {
     WaiterAnsweredEarly = "waiter-answered-early",
     /// `EXEC` succeeds under another leader than the one that answered its `WATCH` unconfirmed.
     WatchOutlivesTerm = "watch-outlives-term",
+    /// A core answers `CLIENT LIST` and `CLIENT KILL` while a connection is on its way to it.
+    VisitMissesMove = "visit-misses-move",
     /// The child of a split serves once it has replayed a seal, whatever the parent decides.
     ChildServesEarly = "child-serves-early",
     /// The slots of a shard are checked when a write arrives, and not when it is applied.

@@ -106,6 +106,11 @@ pub trait Environment: 'static {
         0
     }
 
+    /// For how long this core has waited for work since its start; `None` where that is not measured.
+    fn idle_time(&self) -> Option<std::time::Duration> {
+        None
+    }
+
     /// How to ask the allocator whether a block had better move; `None` where it cannot tell.
     fn is_sparse(&self) -> Option<generation_engine::IsSparse> {
         None

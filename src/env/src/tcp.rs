@@ -1,5 +1,6 @@
 //! The TCP listeners of one core, and their connections. Operations are queued, start at a flush, and are reported as events.
 
+use std::any::Any;
 use std::net::SocketAddr;
 
 /// Identifies an open socket. It may be reused after the socket is closed.
@@ -18,7 +19,13 @@ pub enum Event<'a> {
     Ended,
     /// It can neither receive nor send.
     Broken,
+    /// The receive that kept it from being [detached](Tcp::detach) has ended without bytes. Nothing is asked for any more.
+    Paused,
 }
+
+/// An open socket that belongs to no core. Dropping it closes the socket.
+#[derive(Debug)]
+pub struct Detached(pub Box<dyn Any + Send>);
 
 /// See the module. An event ends [`super::Env::park`]. No method blocks.
 pub trait Tcp {
@@ -33,6 +40,14 @@ pub trait Tcp {
 
     /// Closes a socket, which gets no more events. `last` is sent first, if that is possible at once.
     fn close(&self, socket: SocketId, last: &[u8]);
+
+    /// Gives up a socket whose last send is complete. What has not been reported stays in the socket.
+    ///
+    /// `None`: a receive is in the way. It is being ended, and an event follows, after which this can be called again.
+    fn detach(&self, socket: SocketId) -> Option<Detached>;
+
+    /// Takes over a socket that a core of this node has detached. `None`: that has failed, and the socket is closed.
+    fn attach(&self, socket: Detached) -> Option<SocketId>;
 
     /// Starts the queued operations. Returns whether there are events.
     fn flush(&self) -> bool;

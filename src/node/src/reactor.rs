@@ -325,6 +325,11 @@ impl Core {
                         redis.receive(&mut self.service, core, mail);
                     }
                 }
+                Some(MeshMessage::Connection(mail)) => {
+                    if let Some(redis) = &mut self.redis {
+                        redis.receive_connection(mail);
+                    }
+                }
                 Some(message) => {
                     if let Some(control) = &self.control {
                         agreed = control.receive(&mut self.service, core, message).or(agreed);

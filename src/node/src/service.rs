@@ -94,6 +94,7 @@ pub(crate) use self::forward::Mailbox;
 use self::inbox::Inbox;
 pub(crate) use self::inbox::{Intake, Moment};
 pub(crate) use self::listener::Listener;
+pub(crate) use self::principal::Passport;
 use generation_env::types::config::{CoreConfig, NodeLimits};
 use generation_env::types::gossip::LeaderHint;
 use generation_env::types::identity::Credentials;
@@ -201,6 +202,21 @@ impl Service {
         let principal = self.access.connect(credentials, remote, &mut self.counters.stats)?;
         self.clients.accounts.follow(self.access.policy());
         Ok(self.clients.connect(frontend, principal, remote))
+    }
+
+    /// What another core needs to [adopt](Self::adopt) a client. `None`: its credentials have ended.
+    pub(crate) fn passport(&self, client: ClientId) -> Option<Passport> {
+        self.clients.get(client)?.principal.passport()
+    }
+
+    /// Connects a Redis client that another core has authenticated. The error is the reason for refusing it.
+    pub(crate) fn adopt(&mut self, passport: &Passport, remote: SocketAddr) -> Result<ClientId, String> {
+        self.access.adopt(passport, remote, &mut self.clients)
+    }
+
+    /// The core that has a shard on this node.
+    pub(crate) fn core_of(&self, shard: u16) -> CoreId {
+        self.router.core_of(shard)
     }
 
     /// Notes that a client finds the shards' leaders itself, as one of Redis Cluster does.

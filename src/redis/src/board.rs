@@ -1,5 +1,7 @@
 //! What the gateways of a node's cores tell each other through memory. A command of the usual kind touches none of it.
 
+mod traffic;
+
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU16, AtomicU64};
@@ -8,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use generation_proto::keyspace::{DATABASES, databases_in};
 
+pub use self::traffic::{Departure, Traffic};
 use crate::notifications::KeyspaceEvents;
 use crate::usage::Usage;
 
@@ -36,9 +39,15 @@ struct Inner {
     keyspace_events: Mutex<Option<KeyspaceEvents>>,
     /// When `SLOWLOG RESET` was sent last, in milliseconds since the Unix epoch.
     slowlog_reset_ms: AtomicU64,
+    traffic: Traffic,
 }
 
 impl Board {
+    /// The connections that change cores.
+    pub fn traffic(&self) -> &Traffic {
+        &self.0.traffic
+    }
+
     /// Whether a core has to be given published messages.
     pub fn has_subscribers(&self, core: u16) -> bool {
         self.0.subscribed[usize::from(core / 64)].load(SeqCst) >> (core % 64) & 1 == 1

@@ -32,6 +32,8 @@ mod invalidations;
 mod legacy;
 mod listing;
 mod long;
+mod mobility;
+mod moves;
 mod outbox;
 mod overtakers;
 mod parts;
@@ -69,6 +71,8 @@ use self::changes::Blindness;
 use self::connection::Connection;
 use self::delivery::Deliveries;
 use self::legacy::Rounds;
+use self::mobility::Mobility;
+pub use self::moves::MovedClient;
 pub use self::outbox::{Broadcast, Scope};
 pub use self::pressure::Memory;
 use self::registry::Topic;
@@ -139,6 +143,9 @@ pub struct Gateway {
     changed: Vec<ConnectionId>,
     /// Connections that a tick must visit. One leaves when it is idle, and comes back with its next change.
     ticked: BTreeSet<ConnectionId>,
+    /// Connections whose core is to be reviewed, and the number of those that have come from other cores.
+    candidates: Vec<ConnectionId>,
+    imported: usize,
     /// Commands that this turn has started.
     commands: usize,
     /// The sum of what the connections last reported to hold, in bytes.
@@ -159,6 +166,8 @@ impl Gateway {
             runnable: VecDeque::new(),
             changed: Vec::new(),
             ticked: BTreeSet::new(),
+            candidates: Vec::new(),
+            imported: 0,
             commands: 0,
             buffered: 0,
         };
@@ -183,7 +192,7 @@ impl Gateway {
         let Shared {
             config, node, counters, ..
         } = &mut self.shared;
-        if self.connections.len() >= config.max_connections.div_ceil(node.cores.into()) {
+        if self.connections.len() - self.imported >= config.max_connections.div_ceil(node.cores.into()) {
             counters.refused += 1;
             return None;
         }
@@ -192,7 +201,9 @@ impl Gateway {
         counters.accepted += 1;
         let entry = self.connections.vacant_entry();
         let id = entry.key();
-        entry.insert(Connection::new(id, number, remote, self.shared.now));
+        entry
+            .insert(Connection::new(id, number, remote, self.shared.now))
+            .mobility = Mobility::new(node.cores);
         self.numbers.insert(number, id);
         self.touch(id);
         Some(id)
@@ -317,6 +328,9 @@ impl Gateway {
         connection.sent(left, self.shared.now);
         if connection.is_at_rest() {
             connection.account(&mut self.buffered);
+            if connection.mobility.is_due(connection.next_seq()) {
+                self.review_core(id);
+            }
         } else {
             self.touch(id);
         }
@@ -472,6 +486,7 @@ impl Gateway {
     /// Forgets a connection that is [`State::Closed`].
     pub fn release(&mut self, id: ConnectionId) {
         let connection = self.connections.remove(id);
+        self.imported -= usize::from(connection.mobility.has_moved());
         self.ticked.remove(&id);
         self.shared.long_turn.take_if(|holder| *holder == id);
         self.numbers.remove(&connection.client.number);

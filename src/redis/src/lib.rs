@@ -39,14 +39,14 @@ mod usage;
 mod value;
 mod word;
 
-pub use board::Board;
+pub use board::{Board, Departure, Traffic};
 pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::written_keys;
 pub use config::{Config, Node};
 pub use gateway::{
     Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, Scope, State,
 };
-pub use gateway::{Wait, WaitedKey, Wake};
+pub use gateway::{MovedClient, Wait, WaitedKey, Wake};
 pub use generation_proto::submission::{Chunks, Plain, Submission};
 pub use notifications::{ChangeNote, KeyspaceEvents};
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};

@@ -58,6 +58,12 @@ impl RespConnection {
         sim.world.borrow().tcp.all[self.number].is_closed
     }
 
+    /// The core that has its socket, unless that is on its way to another one.
+    pub fn core(self, sim: &Sim) -> Option<CoreId> {
+        let connection = &sim.world.borrow().tcp.all[self.number];
+        connection.detached.is_none().then_some(connection.core)
+    }
+
     pub(crate) fn write(self, sim: &mut Sim, bytes: Vec<u8>) {
         self.transmit(sim, Segment::Data(bytes));
     }

@@ -38,6 +38,8 @@ pub(crate) struct Connection {
     pub(crate) port: usize,
     /// By direction.
     pub(crate) in_flight: [VecDeque<Flight>; 2],
+    /// The node's end while it belongs to no core, and the segments that have arrived meanwhile.
+    pub(crate) detached: Option<(Socket, Vec<Segment>)>,
     /// Bytes that the client has not read.
     pub(crate) unread: Vec<u8>,
     /// The client knows that nothing more arrives.
@@ -92,11 +94,7 @@ impl Listener {
     /// Takes a segment. Returns `false` if it belongs to no socket.
     pub(crate) fn take(&mut self, connection: usize, (client, port): (usize, usize), segment: Segment) -> bool {
         if segment == Segment::Syn && self.is_accepting {
-            let id = self.sockets.iter().position(Option::is_none).unwrap_or_else(|| {
-                self.sockets.push(None);
-                self.sockets.len() - 1
-            });
-            self.sockets[id] = Some(Socket {
+            let id = self.add(Socket {
                 connection,
                 ..Socket::default()
             });
@@ -113,6 +111,15 @@ impl Listener {
         }
         self.complete_receive(id);
         true
+    }
+
+    pub(crate) fn add(&mut self, socket: Socket) -> SocketId {
+        let id = self.sockets.iter().position(Option::is_none).unwrap_or_else(|| {
+            self.sockets.push(None);
+            self.sockets.len() - 1
+        });
+        self.sockets[id] = Some(socket);
+        id
     }
 
     pub(crate) fn socket(&mut self, id: SocketId) -> &mut Socket {

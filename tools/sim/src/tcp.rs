@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use generation_node::env::CoreId;
-use generation_node::env::tcp::{Event, SocketId, Tcp};
+use generation_node::env::tcp::{Detached, Event, SocketId, Tcp};
 
 use crate::env::SimEnv;
 use crate::network::Host;
@@ -28,6 +28,7 @@ impl World {
             core,
             port,
             in_flight: Default::default(),
+            detached: None,
             unread: Vec::new(),
             is_closed: false,
         });
@@ -53,7 +54,10 @@ impl World {
     pub(crate) fn reset_sockets(&mut self, node: usize) {
         let cores = self.nodes[node].cores.iter();
         let sockets = cores.flat_map(|inbox| inbox.listener.sockets.iter().flatten());
-        for number in sockets.map(|socket| socket.connection).collect::<Vec<_>>() {
+        let mut numbers: Vec<_> = sockets.map(|socket| socket.connection).collect();
+        let of_node = self.tcp.all.iter_mut().filter(|connection| connection.node == node);
+        numbers.extend(of_node.filter_map(|connection| Some(connection.detached.take()?.0.connection)));
+        for number in numbers {
             self.send_segment(number, Direction::ToClient, Segment::Reset);
         }
     }
@@ -95,6 +99,9 @@ impl World {
             (Direction::ToClient, Segment::Data(bytes)) => connection.unread.extend(bytes),
             (Direction::ToClient, _) => connection.is_closed = true,
             (Direction::ToNode, segment) => {
+                if let Some((_, arrived)) = &mut connection.detached {
+                    return arrived.push(segment);
+                }
                 let node = &mut self.nodes[connection.node];
                 let inbox = &mut node.cores[usize::from(connection.core)];
                 if inbox
@@ -176,6 +183,29 @@ impl Tcp for SimTcp {
         let mut listener = self.listener();
         listener.sockets[socket] = None;
         listener.completions.retain(|(of, _)| *of != socket);
+    }
+
+    fn detach(&self, socket: SocketId) -> Option<Detached> {
+        if self.listener().completions.iter().any(|(of, _)| *of == socket) {
+            return None;
+        }
+        let mut socket = self.listener().sockets[socket].take()?;
+        let number = socket.connection;
+        socket.is_receiving = false;
+        self.world.borrow_mut().tcp.all[number].detached = Some((socket, Vec::new()));
+        Some(Detached(Box::new(number)))
+    }
+
+    fn attach(&self, socket: Detached) -> Option<SocketId> {
+        let number: usize = *socket.0.downcast().ok()?;
+        let (socket, arrived) = self.world.borrow_mut().tcp.all[number].detached.take()?;
+        let id = self.listener().add(socket);
+        let mut world = self.world.borrow_mut();
+        world.tcp.all[number].core = self.core;
+        for segment in arrived {
+            world.deliver_segment(number, Direction::ToNode, segment);
+        }
+        Some(id)
     }
 
     fn flush(&self) -> bool {

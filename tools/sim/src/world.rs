@@ -312,6 +312,7 @@ impl World {
             MeshMessage::Spent(_, spent) => (30, spent.operations as usize),
             MeshMessage::Budget(_) => (20, 0),
             MeshMessage::Broadcast(_) => (38, 0),
+            MeshMessage::Connection(_) => (39, 0),
             MeshMessage::Split(..) => (42, 0),
             MeshMessage::StickyRequests(counts) => (44, counts.len()),
         };

@@ -84,7 +84,13 @@ pub enum MeshMessage {
     Removed(bool),
     /// Between the Redis front ends.
     Broadcast(BroadcastMail),
+    /// About a Redis connection that changes cores.
+    Connection(ConnectionMail),
 }
+
+/// A Redis connection on its way to another core, or news of one that has moved. Only the Redis front end knows its content.
+#[derive(Debug)]
+pub struct ConnectionMail(pub Box<dyn Any + Send>);
 
 /// A Redis gateway's request to the gateway of another core, or the answer.
 #[derive(Debug)]

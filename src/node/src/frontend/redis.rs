@@ -7,11 +7,14 @@ mod envelope;
 pub(crate) mod farewell;
 mod feeds;
 mod listener;
+mod load;
+mod mover;
+mod peers;
 mod sharing;
 mod socket;
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,11 +26,11 @@ use generation_env::tcp::{Event, SocketId, Tcp};
 use generation_env::types::config::{CoreConfig, Durability};
 use generation_env::types::identity::Credentials;
 use generation_env::types::memory::Room;
-use generation_env::types::mesh::BroadcastMail;
+use generation_env::types::mesh::{BroadcastMail, ConnectionMail};
 use generation_env::types::origin::ChannelRef;
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
-use generation_proto::shares::{Holder, Shares};
+use generation_proto::shares::Holder;
 use generation_redis::{
     Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Memory, Node, Port, Sharing, State,
 };
@@ -36,9 +39,11 @@ use rustls::{ServerConfig, ServerConnection};
 use self::broadcast::{Arrivals, Broadcasts};
 use self::directory::Directory;
 use self::feeds::Feeds;
+use self::mover::Mover;
+use self::peers::{Peers, Seat};
 use self::sharing::Exchanges;
 use self::socket::Socket;
-use crate::service::{ClientId, Frontend, Intake, Listener, Moment, Service};
+use crate::service::{Frontend, Intake, Listener, Moment, Service};
 use crate::shard::group::GroupContext;
 
 /// For how long the verdict on being cut off is reused.
@@ -61,30 +66,18 @@ pub struct RedisListener {
     pub config: Config,
 }
 
-#[derive(Default)]
-struct Peer {
-    /// `None` once it is closed.
-    socket: Option<Socket>,
-    /// `None` until it has authenticated.
-    client: Option<(ClientId, ChannelRef)>,
-    /// Whom it counts for: its address, until it has authenticated.
-    holder: Option<Holder>,
-    port: Port,
-}
-
-struct Peers {
-    /// This core's part of the listener's connections.
-    seats: Shares,
-    most_seats: usize,
-    /// How many more the Sentinel's port takes. Its clients may stay without an identity, so they get half.
-    sentinel_seats: usize,
-    /// By listener.
-    ports: Vec<Port>,
-    /// Connections to close, because their identities have their shares.
-    crowded: Vec<ConnectionId>,
-    connections: Vec<Peer>,
-    by_socket: Vec<Option<ConnectionId>>,
-    by_client: BTreeMap<ClientId, ConnectionId>,
+/// Borrows what a move works with, and leaves the mover free.
+macro_rules! mover_context {
+    ($frontend:ident, $gateway:expr, $service:expr) => {
+        &mut mover::Context {
+            gateway: $gateway,
+            service: $service,
+            peers: &mut $frontend.peers,
+            tcp: &*$frontend.tcp,
+            now: $frontend.cluster.now,
+            is_stopping: $frontend.cluster.is_stopping,
+        }
+    };
 }
 
 /// What the gateway asks about other nodes.
@@ -108,6 +101,7 @@ pub(crate) struct RedisFrontend {
     peers: Peers,
     cluster: Cluster,
     broadcasts: Broadcasts,
+    mover: Mover,
     /// Channels with deferred requests.
     stalled: Vec<ChannelRef>,
     touched: Vec<ChannelRef>,
@@ -151,10 +145,12 @@ impl RedisFrontend {
         let connections = listener.config.max_connections.div_ceil(env.cores().into());
         let ports = listener.config.endpoints.ports();
         let (board, cores) = (listener.config.board.clone(), (env.core(), env.cores()));
+        let mover = Mover::new(env.clone(), board.clone());
         let broadcasts = Broadcasts::new(nodes.clone(), arrivals, board, cores, node.seed as u64);
         let env = env.clone();
         Self {
             broadcasts,
+            mover,
             gateway: Rc::new(RefCell::new(Gateway::new(
                 listener.config,
                 node,
@@ -163,16 +159,7 @@ impl RedisFrontend {
             ))),
             tcp: listener.tcp,
             tls: listener.tls,
-            peers: Peers {
-                seats: Shares::new(connections),
-                most_seats: connections,
-                sentinel_seats: connections.div_ceil(2),
-                ports,
-                crowded: Vec::new(),
-                connections: Vec::new(),
-                by_socket: Vec::new(),
-                by_client: BTreeMap::new(),
-            },
+            peers: Peers::new(cores.0, connections, ports),
             cluster: Cluster {
                 directory: Directory::new(nodes.clone()),
                 feeds: Feeds::new(config.node),
@@ -223,6 +210,11 @@ impl RedisFrontend {
         if moment.stopping && !std::mem::replace(&mut self.cluster.is_stopping, true) {
             self.tcp.stop_accepting();
         }
+        if self.mover.has_arrivals() {
+            service.set_listener(Rc::clone(&self.gateway) as Rc<dyn Listener>);
+            self.mover.adopt(mover_context!(self, gateway, service));
+            self.broadcasts.resume_visits(gateway, service);
+        }
         if self.broadcasts.has_work() {
             self.exchange(gateway, service);
         }
@@ -270,6 +262,11 @@ impl RedisFrontend {
             .receive(from, mail, &mut self.gateway.borrow_mut(), service, self.cluster.now);
     }
 
+    /// Takes a connection of another core, or news of one that has moved there.
+    pub(crate) fn receive_connection(&mut self, mail: ConnectionMail) {
+        self.mover.receive(mail, &mut self.peers);
+    }
+
     /// Once no client is left that could publish, and all messages are out: the nodes that have missed some.
     pub(crate) fn after_last_message(&self) -> Option<&BTreeSet<u64>> {
         let is_done =
@@ -310,6 +307,10 @@ impl RedisFrontend {
         if self.tcp.flush() {
             self.poll(gateway, service);
             self.update_sockets(gateway, service);
+            self.tcp.flush();
+        }
+        if gateway.has_candidates() {
+            self.mover.review(mover_context!(self, gateway, service));
             self.tcp.flush();
         }
     }
@@ -369,6 +370,7 @@ impl RedisFrontend {
             }
         }
         gateway.tick();
+        self.mover.tick(mover_context!(self, gateway, service));
         self.tcp.resume();
     }
 
@@ -429,10 +431,8 @@ impl RedisFrontend {
         };
         gateway.set_port(connection, port);
         self.peers.sentinel_seats -= usize::from(port == Port::Sentinel);
-        place(&mut self.peers.connections, connection).holder = Some(holder);
-        self.peers.connections[connection].port = port;
-        *place(&mut self.peers.by_socket, socket) = Some(connection);
-        place(&mut self.peers.connections, connection).socket = Some(Socket::new(socket, remote, tls));
+        let (socket, core) = (Socket::new(socket, remote, tls), self.peers.core);
+        self.peers.insert(connection, socket, Seat { core, holder }, port);
         Some(())
     }
 
@@ -477,6 +477,7 @@ impl RedisFrontend {
             }
             Event::Ended => gateway.ended(connection, false),
             Event::Broken => gateway.ended(connection, true),
+            Event::Paused => gateway.propose_move(connection),
         }
     }
 
@@ -524,45 +525,12 @@ impl RedisFrontend {
             }
             if state == State::Closed {
                 self.peers.disconnect(service, connection);
-                if let Some(holder) = self.peers.connections[connection].holder.take() {
-                    self.peers.seats.give_back(&holder, 1);
+                if let Some(seat) = self.peers.take_seat(connection) {
+                    self.peers.free(service, seat);
                 }
                 self.peers.sentinel_seats += usize::from(self.peers.connections[connection].port == Port::Sentinel);
                 gateway.release(connection);
             }
-        }
-    }
-}
-
-impl Peers {
-    fn client(&self, connection: ConnectionId) -> ClientId {
-        let (client, _) = self.connections[connection]
-            .client
-            .expect("invariant: it has authenticated");
-        client
-    }
-
-    /// Counts a connection for the identity of `client`, if that has room. Otherwise the connection is to be closed.
-    fn seat(&mut self, service: &Service, connection: ConnectionId, client: ClientId) -> bool {
-        let identity = Holder::Identity(Arc::clone(&service.account(client).name));
-        let holder = &mut self.connections[connection].holder;
-        let has_room = holder.as_ref() == Some(&identity)
-            || self
-                .seats
-                .transfer(holder.as_ref(), &identity, service.has_reserve(client));
-        if has_room {
-            *holder = Some(identity);
-        } else {
-            self.crowded.push(connection);
-        }
-        has_room
-    }
-
-    fn disconnect(&mut self, service: &mut Service, connection: ConnectionId) {
-        if let Some((client, channel)) = self.connections[connection].client.take() {
-            self.by_client.remove(&client);
-            service.close(channel);
-            service.disconnect(client);
         }
     }
 }
@@ -586,12 +554,7 @@ impl Host for NodeHost<'_> {
             self.service.disconnect(client);
             return Err(CROWDED.to_owned());
         }
-        self.peers.disconnect(self.service, connection);
-        self.peers.connections[connection].client = Some((client, self.service.open_direct(client)));
-        self.peers.by_client.insert(client, connection);
-        if self.peers.connections[connection].port == Port::Cluster {
-            self.service.set_follows_leaders(client);
-        }
+        self.peers.connect(self.service, connection, client);
         Ok(self.service.identity(client).unwrap_or_default().to_owned())
     }
 
@@ -711,12 +674,4 @@ pub(crate) fn draw_seed(env: &Env) -> u128 {
     let mut seed = [0; 16];
     env.fill_random(&mut seed);
     u128::from_le_bytes(seed)
-}
-
-/// An element of a table that grows on demand.
-fn place<T: Default>(table: &mut Vec<T>, index: usize) -> &mut T {
-    if table.len() <= index {
-        table.resize_with(index + 1, T::default);
-    }
-    &mut table[index]
 }

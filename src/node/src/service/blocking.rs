@@ -374,8 +374,14 @@ impl Blocking {
         let (number, is_crowded) = (items.try_get_u64_le().ok()?, items.try_get_u8().ok()? == 1);
         if let Some(client) = self.clients.get_mut(&number) {
             client.is_attempting = true;
-            self.woken
-                .push((number, if is_crowded { Wake::Crowded } else { Wake::Ready { shard } }));
+            self.woken.push((
+                number,
+                if is_crowded {
+                    Wake::Crowded
+                } else {
+                    Wake::Ready { shard }
+                },
+            ));
         }
         Some(())
     }

@@ -46,7 +46,15 @@ pub(crate) struct Principal {
     pub(super) ended: Option<String>,
 }
 
+/// What another core needs to serve an authenticated client. It has no grants: each core has those of its own policy.
 #[derive(Debug)]
+pub(crate) struct Passport {
+    pub(super) name: String,
+    pub(super) proof: Proof,
+    pub(super) expires_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone)]
 pub(super) enum Proof {
     Certificate {
         chain: Vec<CertificateDer<'static>>,
@@ -83,6 +91,15 @@ impl Principal {
     /// Such as `client/web`.
     pub(super) fn name(&self) -> &str {
         &self.name
+    }
+
+    /// `None` if its credentials have ended.
+    pub(super) fn passport(&self) -> Option<Passport> {
+        self.ended.is_none().then(|| Passport {
+            name: self.name.clone(),
+            proof: self.proof.clone(),
+            expires_ms: self.expires_ms,
+        })
     }
 
     /// Its grants, unless it may read and write every key.

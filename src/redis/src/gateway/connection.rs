@@ -6,6 +6,7 @@ mod long;
 mod memory;
 mod messages;
 mod reads;
+mod moving;
 mod waits;
 
 use std::net::SocketAddr;
@@ -26,6 +27,7 @@ use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::intake::Intake;
 use super::long::has_met_long_value;
 use super::overtakers::Overtakers;
+use super::mobility::Mobility;
 use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::pressure::LONG_REPLY_BYTES;
@@ -99,6 +101,7 @@ pub(super) struct Connection {
     pub(super) is_scheduled: bool,
     pub(super) is_changed: bool,
     pub(super) is_ticked: bool,
+    pub(super) mobility: Mobility,
 }
 
 impl Connection {
@@ -125,6 +128,7 @@ impl Connection {
             is_scheduled: false,
             is_changed: false,
             is_ticked: false,
+            mobility: Mobility::new(1),
         }
     }
 

@@ -22,7 +22,7 @@ mod transaction;
 use generation_proto::placement::Placement;
 use generation_proto::txn::{Compare, Test};
 
-pub(super) use self::client::Client;
+pub(super) use self::client::{Client, Settings};
 use generation_proto::submission::Submission;
 
 use super::barrier::Barrier;

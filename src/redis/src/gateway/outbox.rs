@@ -83,6 +83,11 @@ impl Broadcast {
     pub fn script_kill(request: &[u8]) -> Option<&[u8]> {
         request.strip_prefix(&[KILL])
     }
+
+    /// Whether a request looks for connections on all cores, so that it is a [visit](crate::Traffic).
+    pub const fn is_visit(request: &[u8]) -> bool {
+        matches!(request, [CLIENTS | REDIRECT, ..])
+    }
 }
 
 /// The messages of one command, block or script.

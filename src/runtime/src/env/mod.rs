@@ -162,6 +162,8 @@ struct Core {
     is_behind: Cell<bool>,
     /// Arrivals since the last park.
     arrivals: Cell<usize>,
+    /// The time that it has spun or slept. It is measured only where other cores could take some of its work.
+    idle_time: Cell<Duration>,
     socket_state: Cell<SocketState>,
     /// `None`: it never spins.
     spin: RefCell<Option<Spin>>,
@@ -199,6 +201,7 @@ impl CoreEnv {
                 woken: Cell::new(false),
                 is_behind: Cell::new(false),
                 arrivals: Cell::new(0),
+                idle_time: Cell::default(),
                 socket_state: Cell::new(SocketState::Unknown),
                 collector: purge::Collector::default(),
                 spin: RefCell::new(Some(Spin::default())),
@@ -353,6 +356,10 @@ impl Environment for CoreEnv {
         crate::allocator::allocations()
     }
 
+    fn idle_time(&self) -> Option<Duration> {
+        (self.cores() > 1).then(|| self.core.idle_time.get())
+    }
+
     fn is_sparse(&self) -> Option<fn(usize) -> bool> {
         Some(purge::is_sparse)
     }
@@ -483,6 +490,9 @@ impl Core {
             self.note_socket(!ready.socket);
             ready.socket || ready.bell || ready.tcp
         };
+        if self.shared.bells.len() > 1 {
+            self.idle_time.update(|idle| idle + now.elapsed());
+        }
         if let Some(spin) = spin.filter(|_| has_arrived) {
             spin.record(now.elapsed(), self.arrivals.take());
         }

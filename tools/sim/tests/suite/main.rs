@@ -25,6 +25,7 @@ mod leaders;
 mod links;
 mod managed;
 mod mistakes;
+mod moving;
 mod peers;
 mod raft;
 mod redis;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use generation_sim::{Host, NodeSetup, Resp, RespConnection, Sim};
 
-
 use crate::common::{Cluster, Mutant, guards_against, replication};
 
 /// Three nodes with one shard, and the one that leads it.

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
 use generation_engine::format::Feature;
+use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::mesh::{BroadcastMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
@@ -64,6 +65,8 @@ struct Round {
     /// Those that have not answered.
     cores: usize,
     nodes: Vec<u64>,
+    /// It keeps the node's connections on their cores.
+    is_visit: bool,
 }
 
 /// The broadcasts of one core.
@@ -84,6 +87,8 @@ pub(super) struct Broadcasts {
     /// By ticket: the core and the round of a request that the gateway has yet to answer.
     tickets: BTreeMap<u64, (CoreId, u64)>,
     last_ticket: u64,
+    /// The visits that wait for a connection which is on its way to this core, each with its core and round.
+    deferred: Vec<((CoreId, u64), Bytes)>,
     /// By sender: its run, and its last batch. One that has timed out can arrive after its successor.
     batches: BTreeMap<PeerId, (u64, u64)>,
     ended: Vec<(u64, Vec<u8>)>,
@@ -111,6 +116,7 @@ impl Broadcasts {
             departures: Departures::default(),
             tickets: BTreeMap::new(),
             last_ticket: 0,
+            deferred: Vec::new(),
             batches: BTreeMap::new(),
             ended: Vec::new(),
         }
@@ -198,6 +204,15 @@ impl Broadcasts {
         }
     }
 
+    /// Answers the visits that have waited for connections to arrive.
+    pub(super) fn resume_visits(&mut self, gateway: &mut Gateway, service: &mut Service) {
+        for (asker, request) in std::mem::take(&mut self.deferred) {
+            if let Some(answer) = self.execute(asker, false, &request, (gateway, service)) {
+                self.hand_back(asker, answer, service);
+            }
+        }
+    }
+
     /// Gives the gateway the request of a core's round. Returns its answer, unless that comes later.
     fn execute(
         &mut self,
@@ -211,6 +226,13 @@ impl Broadcasts {
         }
         if has_gap {
             gateway.messages_missed();
+        }
+        if Broadcast::is_visit(request)
+            && !active(Mutant::VisitMissesMove)
+            && (!self.deferred.is_empty() || self.board.traffic().is_expecting(self.core))
+        {
+            self.deferred.push((asker, request.clone()));
+            return None;
         }
         self.last_ticket += 1;
         let answer = gateway.answer(self.last_ticket, request);
@@ -263,7 +285,11 @@ impl Broadcasts {
             answers: Vec::new(),
             cores: 1,
             nodes: Vec::new(),
+            is_visit: Broadcast::is_visit(request),
         };
+        if round.is_visit {
+            self.board.traffic().begin_visit();
+        }
         let is_asked = |core: &CoreId| {
             *core != self.core && (matches!(scope, Scope::Node | Scope::Cluster) || self.board.has_subscribers(*core))
         };
@@ -390,6 +416,9 @@ impl Broadcasts {
         if self.rounds.get(&number).is_some_and(is_whole)
             && let Some(round) = self.rounds.remove(&number)
         {
+            if round.is_visit {
+                self.board.traffic().end_visit();
+            }
             match round.asker {
                 Asker::Gateway { id, .. } => self.ended.push((id, round.answers)),
                 Asker::Peer(answer) => answer.reply(round.answers.into()),

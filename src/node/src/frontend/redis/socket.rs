@@ -30,6 +30,11 @@ impl Socket {
         }
     }
 
+    /// The same under the id that another core has given it.
+    pub(super) fn renumbered(self, id: SocketId) -> Self {
+        Self { id, ..self }
+    }
+
     /// Whether its bytes are RESP as they arrive.
     pub(super) const fn is_plaintext(&self) -> bool {
         self.tls.is_none()

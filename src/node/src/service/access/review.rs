@@ -1,14 +1,15 @@
 //! Checks connected clients again when the policy or the members change, when credentials expire, and when an authority is removed.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
 
 use generation_env::types::stats::NodeStats;
 use generation_proto::close_code;
 
 use super::{Access, Proof};
-use crate::service::clients::{ClientId, Clients};
-use crate::service::principal::Watched;
+use crate::service::clients::{ClientId, Clients, Frontend};
+use crate::service::principal::{Passport, Principal, Watched};
 
 /// Different certificate chains that are verified in one tick. Each takes a signature check or more.
 const VERIFIED_PER_TICK: usize = 256;
@@ -53,6 +54,29 @@ impl Access {
                 }
             }
         }
+    }
+
+    /// Connects a Redis client that another core has authenticated, if its credentials are valid by this core's policy.
+    pub(in crate::service) fn adopt(
+        &mut self,
+        passport: &Passport,
+        remote: SocketAddr,
+        clients: &mut Clients,
+    ) -> Result<ClientId, String> {
+        let mut principal = Principal::new(
+            passport.name.clone(),
+            passport.proof.clone(),
+            Rc::clone(&self.no_grants),
+        );
+        principal.expires_ms = passport.expires_ms;
+        self.renew(&mut principal)?;
+        clients.accounts.follow(&self.policy);
+        let client = clients.connect(Frontend::Redis, principal, remote);
+        // Its last core may not have got to it.
+        if self.reverification.removals > 0 {
+            self.reverification.pending.push(client);
+        }
+        Ok(client)
     }
 
     fn reverify(&mut self, clients: &mut Clients, stats: &mut NodeStats) {

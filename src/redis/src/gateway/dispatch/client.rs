@@ -17,7 +17,7 @@ use crate::gateway::gather::Gathers;
 use crate::gateway::subscriber::{Publications, Subscriptions};
 use crate::topology::Port;
 
-/// See the module.
+/// See the module. What outlasts a command is in its [`Settings`], or [keeps it on its core](Client::has_only_settings).
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(in crate::gateway) struct Client {
@@ -60,6 +60,23 @@ pub(in crate::gateway) struct Client {
     pub(super) labels: [String; 3],
 }
 
+/// What a client takes along to another core.
+#[derive(Debug)]
+pub(in crate::gateway) struct Settings {
+    pub(in crate::gateway) number: u64,
+    pub(in crate::gateway) remote: SocketAddr,
+    since: Instant,
+    port: Port,
+    identity: Option<Box<str>>,
+    has_asked_sentinel: bool,
+    streak: Streak,
+    database: u8,
+    reads_anywhere: bool,
+    asked_role: Role,
+    last_command: Option<Command>,
+    labels: [String; 3],
+}
+
 impl Client {
     pub(in crate::gateway) fn new(id: ConnectionId, number: u64, remote: SocketAddr, now: Instant) -> Self {
         Self {
@@ -89,6 +106,45 @@ impl Client {
             last_command: None,
             labels: Default::default(),
         }
+    }
+
+    /// Whether it has authenticated, and its [settings](Self::settings) are all the state that it has between commands.
+    pub(in crate::gateway) fn has_only_settings(&self) -> bool {
+        self.identity.is_some()
+            && !(self.modes.any() || self.subscriptions.any() || self.is_throttled)
+            && self.publications.is_empty()
+            && self.gathers.is_empty()
+            && self.transaction.block().is_none()
+            && self.transaction.watches().is_empty()
+    }
+
+    pub(in crate::gateway) fn settings(&self) -> Settings {
+        Settings {
+            number: self.number,
+            remote: self.remote,
+            since: self.since,
+            port: self.modes.port(),
+            identity: self.identity.as_deref().map(Box::from),
+            has_asked_sentinel: self.subscriptions.has_asked_sentinel(),
+            streak: self.streak,
+            database: self.database,
+            reads_anywhere: self.reads_anywhere,
+            asked_role: self.asked_role,
+            last_command: self.last_command,
+            labels: self.labels.clone(),
+        }
+    }
+
+    /// Gives a new client the settings that it had on another core.
+    pub(in crate::gateway) fn restore(&mut self, settings: Settings) {
+        self.modes.set_port(settings.port);
+        if settings.has_asked_sentinel {
+            self.subscriptions.note_sentinel_command();
+        }
+        (self.since, self.identity) = (settings.since, settings.identity.map(Rc::from));
+        (self.streak, self.database) = (settings.streak, settings.database);
+        (self.reads_anywhere, self.asked_role) = (settings.reads_anywhere, settings.asked_role);
+        (self.last_command, self.labels) = (settings.last_command, settings.labels);
     }
 
     /// Whether it is connected to the Redis Cluster port.

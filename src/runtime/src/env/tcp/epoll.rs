@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
-use generation_node::env::tcp::{Event, SocketId, Tcp};
+use generation_node::env::tcp::{Detached, Event, SocketId, Tcp};
 use rustix::buffer::spare_capacity;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -36,6 +36,12 @@ const IRREGULAR: EventFlags = EventFlags::RDHUP
     .union(EventFlags::HUP)
     .union(EventFlags::ERR)
     .union(EventFlags::PRI);
+
+/// The events of a connection.
+const INTEREST: EventFlags = IRREGULAR
+    .union(EventFlags::IN)
+    .union(EventFlags::OUT)
+    .union(EventFlags::ET);
 
 /// What is known of a listener's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,6 +209,22 @@ impl Tcp for TcpEpoll {
         shut_down(&connection.socket, last, connection.sending != Sending::No);
     }
 
+    fn detach(&self, socket: SocketId) -> Option<Detached> {
+        let connection = self.inner.borrow_mut().connections.remove(socket);
+        assert!(connection.sending == Sending::No, "the last send is not complete");
+        // If it stayed in the set, its events would only be hints.
+        let _ = epoll::delete(&self.epoll, &connection.socket);
+        Some(Detached(Box::new(connection.socket)))
+    }
+
+    fn attach(&self, socket: Detached) -> Option<SocketId> {
+        let (socket, inner): (Socket, _) = (*socket.0.downcast().ok()?, &mut *self.inner.borrow_mut());
+        // The kernel reports what has arrived already as an event.
+        let data = EventData::new_u64(inner.connections.vacant_key() as u64);
+        epoll::add(&self.epoll, &socket, data, INTEREST).ok()?;
+        Some(inner.connections.insert(Connection::new(socket)))
+    }
+
     fn flush(&self) -> bool {
         let inner = &mut *self.inner.borrow_mut();
         inner.unsent.retain(|&id| {
@@ -271,8 +293,7 @@ impl Inner {
         };
         let entry = self.connections.vacant_entry();
         let accepted = socket.accept().and_then(|(socket, _)| {
-            let interest = EventFlags::IN | EventFlags::OUT | IRREGULAR | EventFlags::ET;
-            epoll::add(epoll, &socket, EventData::new_u64(entry.key() as u64), interest)?;
+            epoll::add(epoll, &socket, EventData::new_u64(entry.key() as u64), INTEREST)?;
             Ok(socket)
         });
         match accepted {
@@ -284,21 +305,25 @@ impl Inner {
             Ok(socket) => {
                 let Some(remote) = prepare(&socket) else { return };
                 handle(entry.key(), Event::Accepted(remote, listener));
-                entry.insert(Connection {
-                    socket,
-                    input: Input::Empty,
-                    is_asked: false,
-                    output: Vec::new(),
-                    sent: 0,
-                    sending: Sending::No,
-                    unreported: None,
-                });
+                entry.insert(Connection::new(socket));
             }
         }
     }
 }
 
 impl Connection {
+    const fn new(socket: Socket) -> Self {
+        Self {
+            socket,
+            input: Input::Empty,
+            is_asked: false,
+            output: Vec::new(),
+            sent: 0,
+            sending: Sending::No,
+            unreported: None,
+        }
+    }
+
     /// Receives once, if that is asked for and something may have arrived.
     fn receive<'a>(&mut self, buffer: &'a mut [u8]) -> Option<Event<'a>> {
         if !self.is_asked || self.input == Input::Empty {

@@ -20,7 +20,7 @@ use std::io;
 use std::net::{Shutdown, TcpListener};
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 
-use generation_node::env::tcp::{Event, SocketId, Tcp};
+use generation_node::env::tcp::{Detached, Event, SocketId, Tcp};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 use socket2::Socket;
@@ -62,6 +62,7 @@ enum Arrival {
     Broken,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 struct Connection {
     socket: Socket,
     /// Empty while it receives into the pool.
@@ -71,6 +72,8 @@ struct Connection {
     receiving: Receiving,
     /// An [`Event::Received`] is asked for.
     is_asked: bool,
+    /// Its receive is being ended so that it can be detached, and is not to be started again.
+    is_pausing: bool,
     held: VecDeque<Arrival>,
     is_sending: bool,
     is_closed: bool,
@@ -177,6 +180,7 @@ impl Tcp for TcpRing {
     fn receive(&self, socket: SocketId) {
         let inner = &mut *self.inner.borrow_mut();
         let connection = &mut inner.connections[socket];
+        connection.is_pausing = false;
         if std::mem::replace(&mut connection.is_asked, true) {
             return;
         }
@@ -210,6 +214,31 @@ impl Tcp for TcpRing {
             inner.due.retain(|due| *due != socket);
         }
         inner.remove_if_done(socket);
+    }
+
+    fn detach(&self, socket: SocketId) -> Option<Detached> {
+        if !self.inner.borrow().connections[socket].held.is_empty() {
+            self.receive(socket);
+            return None;
+        }
+        let inner = &mut *self.inner.borrow_mut();
+        let connection = &mut inner.connections[socket];
+        assert!(!connection.is_sending, "the kernel still reads the last send's buffer");
+        if connection.receiving == Receiving::No {
+            return Some(Detached(Box::new(inner.connections.remove(socket).socket)));
+        }
+        (connection.is_asked, connection.is_pausing) = (true, true);
+        if connection.receiving == Receiving::Multishot {
+            connection.receiving = Receiving::Cancelled;
+        }
+        let cancel = opcode::AsyncCancel::new(((socket as u64) << 2) | RECEIVE);
+        inner.push(cancel.build().user_data(CANCEL));
+        None
+    }
+
+    fn attach(&self, socket: Detached) -> Option<SocketId> {
+        let connection = Connection::new(*socket.0.downcast().ok()?);
+        Some(self.inner.borrow_mut().connections.insert(connection))
     }
 
     fn flush(&self) -> bool {
@@ -267,17 +296,7 @@ impl Inner {
         // SAFETY: the kernel has just opened it for this operation, and nobody else knows its number.
         let socket = unsafe { Socket::from_raw_fd(result) };
         let Some(remote) = prepare(&socket) else { return };
-        let id = self.connections.insert(Connection {
-            socket,
-            input: Vec::new(),
-            output: Vec::new(),
-            sent: 0,
-            receiving: Receiving::No,
-            is_asked: false,
-            held: VecDeque::new(),
-            is_sending: false,
-            is_closed: false,
-        });
+        let id = self.connections.insert(Connection::new(socket));
         handle(id, Event::Accepted(remote, listener));
     }
 
@@ -300,6 +319,16 @@ impl Inner {
             opcode::Recv::new(socket, input.as_mut_ptr(), input.len() as u32).build()
         };
         self.push(receive.user_data(((id as u64) << 2) | RECEIVE));
+    }
+
+    /// Goes on after a receive has ended without an event.
+    fn receive_again(&mut self, id: SocketId, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
+        let connection = &mut self.connections[id];
+        if connection.is_pausing && connection.receiving == Receiving::No && connection.held.is_empty() {
+            (connection.is_asked, connection.is_pausing) = (false, false);
+            return handle(id, Event::Paused);
+        }
+        self.receive(id);
     }
 
     fn send(&mut self, id: SocketId) {
@@ -341,7 +370,7 @@ impl Inner {
             return self.remove_if_done(id);
         }
         if is_transient(result) {
-            return self.receive(id);
+            return self.receive_again(id, handle);
         }
         connection.is_asked = false;
         match usize::try_from(result) {
@@ -392,7 +421,7 @@ impl Inner {
             return self.remove_if_done(id);
         }
         match arrival {
-            None => return self.receive(id),
+            None => return self.receive_again(id, handle),
             // Nothing is held then, because the connections that were due have come first.
             Some(arrival) if std::mem::take(&mut connection.is_asked) => self.report(id, arrival, handle),
             Some(arrival) => connection.held.push_back(arrival),
@@ -466,6 +495,21 @@ impl Inner {
 }
 
 impl Connection {
+    const fn new(socket: Socket) -> Self {
+        Self {
+            socket,
+            input: Vec::new(),
+            output: Vec::new(),
+            sent: 0,
+            receiving: Receiving::No,
+            is_asked: false,
+            is_pausing: false,
+            held: VecDeque::new(),
+            is_sending: false,
+            is_closed: false,
+        }
+    }
+
     fn is_in_flight(&self) -> bool {
         self.receiving != Receiving::No || self.is_sending
     }

@@ -80,6 +80,7 @@ impl Server {
             Event::Sent(left) => self.left = Some(left),
             Event::Ended => self.is_ended = true,
             Event::Broken => self.is_broken = true,
+            Event::Paused => {}
         });
     }
 
@@ -121,6 +122,45 @@ fn bytes_and_an_end_that_arrive_unasked_wait_and_let_the_core_sleep() {
             assert!(server.received == pattern(len));
         });
     }
+}
+
+#[test]
+fn a_socket_that_is_detached_again_and_again_loses_no_byte_and_not_its_end() {
+    const LEN: usize = 1 << 20;
+    on_each_backend(|mut server| {
+        let (mut client, mut id) = server.connect();
+        let reattach = |server: &mut Server, id| loop {
+            if let Some(detached) = server.tcp.detach(id) {
+                return server.tcp.attach(detached).unwrap();
+            }
+            server.tcp.flush();
+            assert!(server.wakes(60), "no event follows");
+            server.poll();
+        };
+        server.tcp.receive(id);
+        server.settle();
+        id = reattach(&mut server, id);
+        let writer = std::thread::spawn(move || {
+            let (bytes, lens) = (pattern(LEN), [7, 300, 50_000]);
+            let mut rest = &bytes[..];
+            for len in lens.into_iter().cycle() {
+                let Some(part) = rest.split_off(..len) else { break };
+                client.write_all(part).unwrap();
+                std::thread::yield_now();
+            }
+            client.write_all(rest).unwrap();
+        });
+        while !server.is_ended {
+            let len = server.received.len();
+            server.until(Some(id), |server| server.received.len() > len || server.is_ended);
+            if !server.is_ended {
+                server.tcp.receive(id);
+                id = reattach(&mut server, id);
+            }
+        }
+        writer.join().unwrap();
+        assert!(server.received == pattern(LEN));
+    });
 }
 
 #[test]

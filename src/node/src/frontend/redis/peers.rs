@@ -1,0 +1,151 @@
+//! What the front end keeps for each connection beside its gateway: its socket, its client in the service, and its seat.
+//!
+//! A connection keeps its seat on the core that has accepted it, also while another core serves it. So moves change no limit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use generation_env::CoreId;
+use generation_env::types::mesh::{ConnectionMail, MeshMessage};
+use generation_env::types::origin::ChannelRef;
+use generation_proto::shares::{Holder, Shares};
+use generation_redis::{ConnectionId, Port};
+
+use super::socket::Socket;
+use crate::service::{ClientId, Service};
+
+/// A connection's place among those that the listener may have.
+#[derive(Debug)]
+pub(super) struct Seat {
+    /// The core whose part of the listener's connections it counts against.
+    pub(super) core: CoreId,
+    /// Whom it counts for: its address, until it has authenticated.
+    pub(super) holder: Holder,
+}
+
+#[derive(Default)]
+pub(super) struct Peer {
+    /// `None` once it is closed.
+    pub(super) socket: Option<Socket>,
+    /// `None` until it has authenticated.
+    pub(super) client: Option<(ClientId, ChannelRef)>,
+    pub(super) seat: Option<Seat>,
+    pub(super) port: Port,
+}
+
+/// See the module.
+pub(super) struct Peers {
+    pub(super) core: CoreId,
+    /// This core's part of the listener's connections.
+    pub(super) seats: Shares,
+    pub(super) most_seats: usize,
+    /// How many more the Sentinel's port takes. Its clients may stay without an identity, so they get half.
+    pub(super) sentinel_seats: usize,
+    /// The connections whose seats are on other cores.
+    pub(super) guests: usize,
+    /// By listener.
+    pub(super) ports: Vec<Port>,
+    /// Connections to close, because their identities have their shares.
+    pub(super) crowded: Vec<ConnectionId>,
+    pub(super) connections: Vec<Peer>,
+    pub(super) by_socket: Vec<Option<ConnectionId>>,
+    pub(super) by_client: BTreeMap<ClientId, ConnectionId>,
+}
+
+impl Peers {
+    /// For a core that has so many seats.
+    pub(super) fn new(core: CoreId, seats: usize, ports: Vec<Port>) -> Self {
+        Self {
+            core,
+            seats: Shares::new(seats),
+            most_seats: seats,
+            sentinel_seats: seats.div_ceil(2),
+            guests: 0,
+            ports,
+            crowded: Vec::new(),
+            connections: Vec::new(),
+            by_socket: Vec::new(),
+            by_client: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a connection that has no client yet.
+    pub(super) fn insert(&mut self, connection: ConnectionId, socket: Socket, seat: Seat, port: Port) {
+        self.guests += usize::from(seat.core != self.core);
+        *place(&mut self.by_socket, socket.id) = Some(connection);
+        *place(&mut self.connections, connection) = Peer {
+            socket: Some(socket),
+            client: None,
+            seat: Some(seat),
+            port,
+        };
+    }
+
+    pub(super) fn client(&self, connection: ConnectionId) -> ClientId {
+        let (client, _) = self.connections[connection]
+            .client
+            .expect("invariant: it has authenticated");
+        client
+    }
+
+    /// Counts a connection for the identity of `client`, if that has room. Otherwise the connection is to be closed.
+    pub(super) fn seat(&mut self, service: &mut Service, connection: ConnectionId, client: ClientId) -> bool {
+        let holder = Holder::Identity(Arc::clone(&service.account(client).name));
+        let seat = self.connections[connection].seat.as_ref();
+        if seat.is_some_and(|seat| seat.holder == holder) {
+            return true;
+        }
+        let here = seat.filter(|seat| seat.core == self.core).map(|seat| &seat.holder);
+        if !self.seats.transfer(here, &holder, service.has_reserve(client)) {
+            self.crowded.push(connection);
+            return false;
+        }
+        if let Some(elsewhere) = self.take_seat(connection).filter(|seat| seat.core != self.core) {
+            self.free(service, elsewhere);
+        }
+        let core = self.core;
+        self.connections[connection].seat = Some(Seat { core, holder });
+        true
+    }
+
+    pub(super) fn take_seat(&mut self, connection: ConnectionId) -> Option<Seat> {
+        let seat = self.connections[connection].seat.take()?;
+        self.guests -= usize::from(seat.core != self.core);
+        Some(seat)
+    }
+
+    /// Gives a seat back to its core.
+    pub(super) fn free(&mut self, service: &mut Service, seat: Seat) {
+        if seat.core == self.core {
+            self.seats.give_back(&seat.holder, 1);
+        } else {
+            service.post(seat.core, MeshMessage::Connection(ConnectionMail(Box::new(seat))));
+        }
+    }
+
+    /// Gives a connection a channel as this client, instead of the one that it had.
+    pub(super) fn connect(&mut self, service: &mut Service, connection: ConnectionId, client: ClientId) {
+        self.disconnect(service, connection);
+        self.connections[connection].client = Some((client, service.open_direct(client)));
+        self.by_client.insert(client, connection);
+        if self.connections[connection].port == Port::Cluster {
+            service.set_follows_leaders(client);
+        }
+    }
+
+    pub(super) fn disconnect(&mut self, service: &mut Service, connection: ConnectionId) {
+        if let Some((client, channel)) = self.connections[connection].client.take() {
+            self.by_client.remove(&client);
+            service.close(channel);
+            service.disconnect(client);
+        }
+    }
+}
+
+/// An element of a table that grows on demand.
+fn place<T: Default>(table: &mut Vec<T>, index: usize) -> &mut T {
+    if table.len() <= index {
+        table.resize_with(index + 1, T::default);
+    }
+    &mut table[index]
+}

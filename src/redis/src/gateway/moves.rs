@@ -1,0 +1,102 @@
+//! The gateway's part in moving a connection to another core: which ones may move, and what they take along.
+//!
+//! # Invariant
+//! A connection moves only while nothing on its core refers to it: all its commands are answered and sent, no other has begun to arrive,
+//! and it has no block, watch, subscription or tracking.
+//!
+//! Not here: where it goes, and its socket, identity and seat. Those are the node's.
+
+use super::Gateway;
+use super::calls::ConnectionId;
+use super::connection::Connection;
+use super::dispatch::Settings;
+use super::mobility::Mobility;
+use crate::value::Protocol;
+
+/// A connection between two gateways.
+#[derive(Debug)]
+pub struct MovedClient {
+    settings: Settings,
+    protocol: Protocol,
+    mobility: Mobility,
+}
+
+impl Gateway {
+    /// Whether [`Gateway::next_candidate`] has something.
+    #[inline]
+    pub fn has_candidates(&self) -> bool {
+        !self.candidates.is_empty()
+    }
+
+    /// The next connection that is due for a review of its core. It may have ended or gone on since.
+    pub fn next_candidate(&mut self) -> Option<ConnectionId> {
+        self.candidates.pop()
+    }
+
+    /// Has a connection reviewed, whose socket has become ready for a move.
+    pub fn propose_move(&mut self, id: ConnectionId) {
+        self.candidates.push(id);
+    }
+
+    /// Whether a connection can be [exported](Self::export) now.
+    pub fn is_movable(&self, id: ConnectionId) -> bool {
+        self.connections.get(id).is_some_and(Connection::is_movable)
+    }
+
+    /// The shard of a connection's database, if that is unsharded.
+    pub fn home_shard(&self, id: ConnectionId) -> Option<u16> {
+        self.shared.home_shard(self.connections[id].client.database)
+    }
+
+    /// Whether connections wait for memory, or hold half of what they may.
+    pub fn is_short_of_memory(&self) -> bool {
+        self.shared.pressure.is_short() || self.buffered > self.shared.pressure.tolerated_bytes / 2
+    }
+
+    /// Leaves a connection on this core until its next review.
+    pub fn keep(&mut self, id: ConnectionId) {
+        let connection = &mut self.connections[id];
+        connection.mobility.postpone(connection.next_seq());
+    }
+
+    /// Releases a connection that [is movable](Self::is_movable), and returns what its next gateway needs.
+    pub fn export(&mut self, id: ConnectionId) -> MovedClient {
+        let connection = &self.connections[id];
+        let moved = MovedClient {
+            settings: connection.client.settings(),
+            protocol: connection.protocol(),
+            mobility: connection.mobility.after_move(),
+        };
+        self.release(id);
+        moved
+    }
+
+    /// Adds a connection of another core. It does not count against this core's share of connections.
+    pub fn import(&mut self, moved: MovedClient) -> ConnectionId {
+        let (id, number, remote) = (
+            self.connections.vacant_key(),
+            moved.settings.number,
+            moved.settings.remote,
+        );
+        let mut connection = Connection::new(id, number, remote, self.shared.now);
+        connection.client.restore(moved.settings);
+        connection.set_protocol(moved.protocol);
+        connection.mobility = moved.mobility;
+        self.connections.insert(connection);
+        self.numbers.insert(number, id);
+        self.imported += 1;
+        self.touch(id);
+        id
+    }
+
+    /// Considers a connection at rest whose review is due.
+    pub(super) fn review_core(&mut self, id: ConnectionId) {
+        let connection = &mut self.connections[id];
+        let placement = &self.shared.context.routing.placement;
+        if placement.home(connection.client.database).is_none() && !connection.mobility.has_moved() {
+            connection.mobility.postpone_briefly(connection.next_seq());
+        } else if connection.is_movable() {
+            self.candidates.push(id);
+        }
+    }
+}
