@@ -101,6 +101,24 @@ class Queues(Base):
         results: Any = [["SETEX", f"celery-task-meta-{number}", 900, "x" * 10_000] for number in range(150)]
         self.assertIn(wire.pipeline(results).count("OK"), range(90, 105))
 
+    def test_the_keys_of_workers_are_a_setting_of_their_database(self) -> None:
+        cluster = self.start("--nodes", "3", "--shards", "3", "--durability", "memory")
+        self.assertIn("worker keys of database 1: *_kombu.binding.*,", cluster.run(*QUEUES))
+        wire = self.in_database(2)
+        wire.pipeline([["RPUSH", "queue", "x" * 8_000]] * 150)
+
+        def fits(key: str) -> bool:
+            return bool(wire("SET", key, "x" * 20_000, "NX") == "OK")
+
+        self.assertEqual([fits("rq:worker:1"), fits("my.lock:1")], [True, False])
+        cluster.run("database", "set", "1", "--worker-keys", "my.lock:*,*:seen", "--result-keys", "none")
+        listed = self.rows("database", "list")[1]
+        self.assertEqual((listed["worker_keys"], listed["result_keys"]), (["my.lock:*", "*:seen"], []))
+        wait_until("the new patterns", lambda: fits("my.lock:2"))
+        self.assertFalse(fits("rq:worker:2"))
+        cluster.run("database", "set", "1", "--worker-keys", "default")
+        wait_until("the default patterns", lambda: fits("rq:worker:3"))
+
     def test_a_long_block_or_command_of_plain_writes_is_atomic(self) -> None:
         cluster = self.start("--nodes", "3", "--shards", "3", "--durability", "memory")
         cluster.run(*QUEUES)

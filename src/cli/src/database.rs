@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use generation_backup::databases::{self, ChangeError, Listed, Report};
 use generation_client::{Client, Error, Rejected};
-use generation_engine::databases::Setting;
+use generation_engine::databases::{KeyPatterns, KeyRole, Retention, Setting, WorkerKeys};
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
 
@@ -67,6 +67,13 @@ struct Set {
     /// through that node.
     #[arg(long, group = "settings", value_name = "linearizable|session", value_parser = setting("reads"))]
     reads: Option<Setting>,
+    /// The keys with which the workers of its queues keep their books, and which may therefore exceed a full quota. Commas separate the
+    /// patterns, and each may begin and end with `*`.
+    #[arg(long, group = "settings", value_name = "PATTERNS|default|none", value_parser = patterns(KeyRole::Bookkeeping))]
+    worker_keys: Option<KeyPatterns>,
+    /// The keys that hold the results of its jobs. They may exceed a full quota as far as workers have taken jobs.
+    #[arg(long, group = "settings", value_name = "PATTERNS|default|none", value_parser = patterns(KeyRole::Result))]
+    result_keys: Option<KeyPatterns>,
     /// How long to wait for the nodes to apply the change.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = positive_duration)]
     wait: Duration,
@@ -74,6 +81,10 @@ struct Set {
 
 fn setting(name: &'static str) -> impl Fn(&str) -> Result<Setting, String> + Clone {
     move |value| Setting::parse(name, value).map_err(|expected| format!("expected {expected}"))
+}
+
+fn patterns(role: KeyRole) -> impl Fn(&str) -> Result<KeyPatterns, String> + Clone {
+    move |value| KeyPatterns::parse(role, value).map_err(|expected| format!("expected {expected}"))
 }
 
 /// Runs `generation database`.
@@ -101,7 +112,7 @@ impl List {
         } else {
             report.in_use().collect()
         };
-        let printed = print(client, &rows, globals)?;
+        let printed = print(client, &rows, &report, globals)?;
         let missing: Vec<u64> = report
             .missing_shards(client.known_map().shards.len() as u16)
             .map(u64::from)
@@ -131,20 +142,33 @@ impl Set {
             .into_iter()
             .flatten()
             .collect();
-        let listed = databases::change(client, self.number, &settings, self.wait).await;
-        let listed = listed.map_err(|error| match error {
+        let changing = async {
+            let listed = databases::change(client, self.number, &settings, self.wait).await?;
+            let mut has_changed = !settings.is_empty();
+            for (role, patterns) in KeyRole::ALL.into_iter().zip([&self.worker_keys, &self.result_keys]) {
+                let Some(patterns) = patterns else { continue };
+                match databases::change_worker_keys(client, self.number, (role, patterns), self.wait).await {
+                    Ok(()) => has_changed = true,
+                    Err(error) if has_changed => return Err(ChangeError::InDoubt(error.to_string())),
+                    Err(error) => return Err(error),
+                }
+            }
+            let report = Report::take(client).await;
+            Ok((listed, report.map_err(|error| ChangeError::InDoubt(error.to_string()))?))
+        };
+        let (listed, report) = changing.await.map_err(|error| match error {
             ChangeError::Refused(message) => Failure::new(Exit::Rejected, message),
             ChangeError::Failed(error) => administrative(error),
             ChangeError::InDoubt(message) => {
                 Failure::new(Exit::InDoubt, message).in_doubt("see `generation database list`, or repeat the command")
             }
         })?;
-        print(client, &[(self.number, listed)], globals)
+        print(client, &[(self.number, listed)], &report, globals)
     }
 }
 
-fn print(client: &Client, rows: &[(u8, Listed)], globals: &Globals) -> Result<Exit, Failure> {
-    let (map, mut text) = (client.known_map(), String::new());
+fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Globals) -> Result<Exit, Failure> {
+    let (map, mut text, mut footnotes) = (client.known_map(), String::new(), String::new());
     let titles = [
         "database",
         "placement",
@@ -161,8 +185,17 @@ fn print(client: &Client, rows: &[(u8, Listed)], globals: &Globals) -> Result<Ex
     let mut lines = vec![titles.map(str::to_owned)];
     for (number, listed) in rows {
         let shard = listed.shard(&map);
-        // Writing to a string does not fail.
-        let _ = writeln!(text, "{}", listed.json(*number, &map));
+        let (mut json, keys) = (listed.json(*number, &map), report.worker_keys(*number));
+        let is_for_queues = listed.settings.retention == Retention::NoEvict || keys != WorkerKeys::default();
+        for role in KeyRole::ALL {
+            json[role.name()] = keys.get(role).iter().collect();
+            if is_for_queues {
+                let (name, patterns) = (role.name().replace('_', " "), keys.get(role).text());
+                // Writing to a string does not fail.
+                let _ = writeln!(footnotes, "{name} of database {number}: {patterns}");
+            }
+        }
+        let _ = writeln!(text, "{json}");
         let [placement, policy, quota, reads] = listed.settings.settings().map(|setting| setting.text().1);
         lines.push([
             number.to_string(),
@@ -180,7 +213,10 @@ fn print(client: &Client, rows: &[(u8, Listed)], globals: &Globals) -> Result<Ex
             listed.evictions.to_string(),
         ]);
     }
-    serve::print(&if globals.json { text } else { table(&lines) })
+    if !globals.json {
+        text = table(&lines) + if footnotes.is_empty() { "" } else { "\n" } + &footnotes;
+    }
+    serve::print(&text)
 }
 
 fn table<const N: usize>(lines: &[[String; N]]) -> String {

@@ -23,9 +23,11 @@
 
 mod room;
 mod shortage;
+mod workers;
 
 pub use room::{AT_QUOTA_PERMILLE, NEAR_QUOTA_PERMILLE, SHARD_REMEDY};
 pub use shortage::Shortage;
+pub use workers::{KeyPatterns, KeyRole, WorkerKeys};
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};

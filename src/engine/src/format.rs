@@ -114,6 +114,8 @@ pub enum Feature {
     LongValues,
     /// The probes of blocking commands, and blocks that run only in the term in which their keys were watched.
     BlockGuards,
+    /// The key patterns of a database's workers, and the connection in a procedure's caller.
+    WorkerCredit,
 }
 
 impl Feature {
@@ -152,7 +154,12 @@ impl Feature {
             | Self::DatabaseSplits
             | Self::VolatileRetention
             | Self::Denials => QUEUES,
-            Self::Flushes | Self::MixedChains | Self::ReadReports | Self::LongValues | Self::BlockGuards => PAGES,
+            Self::Flushes
+            | Self::MixedChains
+            | Self::ReadReports
+            | Self::LongValues
+            | Self::BlockGuards
+            | Self::WorkerCredit => PAGES,
         }
     }
 }

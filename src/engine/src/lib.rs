@@ -68,9 +68,9 @@ pub use databases::Rule;
 pub use progress::Progress;
 pub use repack::{IsSparse, Repack};
 pub use shard::{
-    Admission, ByDatabase, Change, ChangeKind, Claim, Cursor, EntryRef, Held, LongImage, LongImageError, LongLoader,
-    Mark, Met, Misfit, Need, Obstacle, Opened, Prior, Restore, RestoreError, Shard, Surveyed, Tell, Unit, UnitLimit,
-    Weight, Weights,
+    Admission, ByDatabase, Change, ChangeKind, Claim, Claimant, Cursor, EntryRef, Held, LongImage, LongImageError,
+    LongLoader, Mark, Met, Misfit, Need, Obstacle, Opened, Prior, Restore, RestoreError, Shard, Surveyed, Tell, Unit,
+    UnitLimit, Weight, Weights,
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};

@@ -222,6 +222,10 @@ mutants! {
     ProtectedEvicted = "protected-evicted",
     /// A database grows past its quota.
     QuotaIgnored = "quota-ignored",
+    /// A producer that keeps being refused borrows the credit that workers have earned.
+    ProducerBorrows = "producer-borrows",
+    /// Writes that take no job may fill the whole reserve above a quota.
+    TakersLockedOut = "takers-locked-out",
     /// A shard that has closed a database still takes its keys.
     ClosingIgnored = "closing-ignored",
     /// A shard closes a database of which it holds keys.

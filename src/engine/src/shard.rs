@@ -56,7 +56,7 @@ pub use quota::ByDatabase;
 pub use restore::{Restore, RestoreError};
 pub use survey::Surveyed;
 pub(crate) use undo::Undo;
-pub use unit::{Admission, Claim, Mark, Met, Misfit, Unit, UnitLimit};
+pub use unit::{Admission, Claim, Claimant, Mark, Met, Misfit, Unit, UnitLimit};
 pub use weights::{Weight, Weights};
 
 /// Keys of a batch whose buckets are asked for together.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
 use generation_engine::DATABASES;
-use generation_engine::databases::{Database, Databases, Retention};
+use generation_engine::databases::{Database, Databases, KeyPatterns, KeyRole, Retention, WorkerKeys};
 use generation_proto::map::NodeState;
 use serde_json::{Value, json};
 
@@ -38,6 +38,8 @@ pub struct Listed {
 #[derive(Debug, Default)]
 pub struct Report {
     settings: Databases,
+    /// By node: the key patterns of each database's workers.
+    worker_keys: BTreeMap<u64, [WorkerKeys; DATABASES as usize]>,
     /// By node and core: the revision of each database.
     cores: BTreeMap<(u64, u64), [u64; DATABASES as usize]>,
     /// By shard and node.
@@ -78,6 +80,7 @@ impl Report {
     /// Adds the counters of one node.
     pub fn add<'a>(&mut self, node: u64, counters: impl Iterator<Item = (&'a str, u64)>) {
         let mut settings = Databases::default();
+        self.worker_keys.insert(node, Default::default());
         for (name, value) in counters {
             // Other counters are of no interest.
             let _ = self.add_counter(node, name, value, &mut settings);
@@ -96,7 +99,7 @@ impl Report {
                 .ok()
                 .filter(|number| *number < usize::from(DATABASES))
         };
-        let mut parts = name.split('.');
+        let mut parts = name.splitn(5, '.');
         match std::array::from_fn(|_| parts.next().unwrap_or_default()) {
             ["core", core, "turns", "", ""] => _ = self.cores.entry((node, core.parse().ok()?)).or_default(),
             ["core", core, "database", number, "revision"] => {
@@ -114,6 +117,10 @@ impl Report {
                     "session_reads" => settings.has_session_reads = value == 1,
                     _ => {}
                 }
+            }
+            ["node", "database", number, name, text] => {
+                let role = KeyRole::find(name)?;
+                self.worker_keys.get_mut(&node)?[database(number)?].set(role, KeyPatterns::parse(role, text).ok()?);
             }
             ["shard", shard, "index", "", ""] => self.replica(shard, node)?.index = value,
             ["shard", shard, "database", number, name] => {
@@ -153,6 +160,19 @@ impl Report {
         &self.settings
     }
 
+    /// The key patterns of a database's workers that most nodes have.
+    pub fn worker_keys(&self, number: u8) -> WorkerKeys {
+        let each = || self.worker_keys.values().map(|all| &all[usize::from(number)]);
+        let commonest = each().max_by_key(|keys| each().filter(|other| other == keys).count());
+        commonest.cloned().unwrap_or_default()
+    }
+
+    /// The first node that has other patterns than these for a role in a database.
+    pub fn node_without(&self, number: u8, role: KeyRole, patterns: &KeyPatterns) -> Option<u64> {
+        let mut nodes = self.worker_keys.iter();
+        nodes.find_map(|(node, all)| (all[usize::from(number)].get(role) != patterns).then_some(*node))
+    }
+
     /// A database's settings and figures. Those of a shard that no answering node holds are missing.
     pub fn database(&self, number: u8) -> Listed {
         let number = usize::from(number);
@@ -187,7 +207,9 @@ impl Report {
     /// Database 0, and the others that are set or used.
     pub fn in_use(&self) -> impl Iterator<Item = (u8, Listed)> {
         let all = (0..DATABASES).map(|number| (number, self.database(number)));
-        all.filter(|(number, listed)| *number == 0 || *listed != Listed::default())
+        all.filter(|(number, listed)| {
+            *number == 0 || *listed != Listed::default() || self.worker_keys(*number) != WorkerKeys::default()
+        })
     }
 
     /// The shards below `count` of which no node has reported a replica.

@@ -65,7 +65,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_access::{Permission, Policy};
-use generation_engine::databases::Retention;
+use generation_engine::databases::{KeyRole, Retention};
 use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 use generation_placement::cluster::databases as record;
@@ -364,6 +364,11 @@ impl Service {
             Retention::Evict => "lru".to_owned(),
             retention @ (Retention::NoEvict | Retention::Volatile) => retention.name().to_owned(),
         }
+    }
+
+    /// Whether a key is one with which the workers of a database's queues keep their books.
+    pub(crate) fn is_workers_key(&self, database: u8, key: &[u8]) -> bool {
+        self.databases.role_of(database, key) == Some(KeyRole::Bookkeeping)
     }
 
     /// The slots of the shards that requests are routed to.
@@ -889,6 +894,7 @@ impl Service {
         self.follow_splits(view);
         if let Some(cluster) = &view.cluster {
             self.databases.replace(&record::of(cluster), 0);
+            self.databases.worker_keys.replace(record::worker_keys(cluster));
             self.follow_databases(None);
         }
         self.access.set_view(view);

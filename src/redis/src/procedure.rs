@@ -16,7 +16,6 @@ mod run;
 #[cfg(test)]
 mod tests;
 mod uses;
-mod workers;
 
 use std::rc::Rc;
 
@@ -32,7 +31,6 @@ pub use self::run::{Finished, Run, Runner};
 pub use self::uses::{
     Use, command_of_operation, command_of_query, command_of_transaction, units_in, visit_some_uses, visit_uses,
 };
-pub use self::workers::{is_requeued, is_results_key, is_workers_key};
 pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
 pub use crate::rope::LongString;

@@ -651,7 +651,10 @@ fn core_config(
             max_value_bytes: MAX_VALUE_BYTES,
         },
         // The configuration has been validated.
-        databases: generation_node::DatabasesConfig::new(&config.database_settings().unwrap_or_default()),
+        databases: generation_node::DatabasesConfig {
+            worker_keys: config.worker_keys().unwrap_or_default(),
+            ..generation_node::DatabasesConfig::new(&config.database_settings().unwrap_or_default())
+        },
         limits: generation_proto::Limits {
             max_value_len: config.limits.max_value.as_u64() as usize,
             ..generation_proto::Limits::default()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_client::{Client, Error, NotSent};
-use generation_engine::databases::{Database, Setting};
+use generation_engine::databases::{Database, KeyPatterns, KeyRole, Setting};
 use generation_placement::cluster::databases::setting_name;
 use generation_proto::cluster::{Verb, encode_setting};
 use tokio::time::{Instant, sleep};
@@ -67,7 +67,7 @@ pub async fn change(
             .map(|report| report.database(number).settings.revision);
         let step = async {
             let revision = revision.map_err(ChangeError::Failed)?;
-            send(client, number, setting).await?;
+            send(client, number, setting.text()).await?;
             applied(client, (number, setting), revision, deadline).await
         };
         match step.await {
@@ -86,6 +86,32 @@ pub async fn change(
         },
         |report| report.database(number),
     ))
+}
+
+/// Gives a database's workers these key patterns. It returns when every node that answers has them.
+pub async fn change_worker_keys(
+    client: &Client,
+    number: u8,
+    (role, patterns): (KeyRole, &KeyPatterns),
+    patience: Duration,
+) -> Result<(), ChangeError> {
+    let (deadline, name) = (Instant::now() + patience, role.name());
+    send(client, number, (name, patterns.text())).await?;
+    let mut laggard = "the cluster".to_owned();
+    while Instant::now() < deadline {
+        match Report::take(client)
+            .await
+            .map(|report| report.node_without(number, role, patterns))
+        {
+            Ok(None) => return Ok(()),
+            Ok(Some(node)) => laggard = format!("node {node}"),
+            Err(_) => {}
+        }
+        sleep(POLL).await;
+    }
+    Err(ChangeError::InDoubt(format!(
+        "the {name} of database {number} are recorded, but {laggard} does not apply them yet"
+    )))
 }
 
 fn not_empty(number: u8) -> String {
@@ -113,8 +139,8 @@ async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
     Ok(keys)
 }
 
-async fn send(client: &Client, number: u8, setting: Setting) -> Result<(), ChangeError> {
-    let ((name, value), mut body) = (setting.text(), BytesMut::new());
+async fn send(client: &Client, number: u8, (name, value): (&str, String)) -> Result<(), ChangeError> {
+    let mut body = BytesMut::new();
     encode_setting(&setting_name(number, name), &value, &mut body);
     match client.ask_cluster(None, Verb::Configure, &body).await {
         Ok(_) => Ok(()),

@@ -9,6 +9,7 @@
 //! - Between two commands the store is whole.
 //! - A step does the same to an entry as in a logged transaction, because both run through one `Draft`.
 
+mod credits;
 mod edits;
 mod ending;
 mod reserve;
@@ -16,8 +17,9 @@ mod reserve;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+pub use self::credits::Claimant;
+pub(super) use self::credits::Credits;
 pub use self::ending::{Admission, Claim, Misfit};
-pub(super) use self::reserve::Credits;
 use super::changes::Was;
 use super::long::Saved;
 use super::opened::Opened;
@@ -100,6 +102,8 @@ pub struct Met {
     pub has_taken: bool,
     /// It has added to a list or a stream, or has written a string.
     pub has_produced: bool,
+    /// One of its commands has lengthened a list or a stream.
+    pub has_pushed: bool,
     /// One of its commands has lengthened a sorted set.
     pub has_scheduled: bool,
 }
@@ -119,6 +123,7 @@ pub struct Unit {
     /// The hashes of the keys that it has used since its last pause, in a shard that evicts.
     used: Vec<u64>,
     met: Met,
+    claimant: Claimant,
     /// In a long unit: what the current part saves, and the unit's first version.
     saved: Option<(Saved, Version)>,
     /// What its encoded writes have added.
@@ -208,16 +213,10 @@ impl Unit {
         (self.touched.len(), self.len_bytes)
     }
 
-    /// Those keys, each with its edits if it is a collection. An edit holds the elements that it adds as they are.
-    pub fn writes(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    /// Those keys, each with its database.
+    pub fn writes(&self) -> impl Iterator<Item = (u8, &[u8])> {
         let each = self.touched.iter();
-        each.map(|touched| {
-            let is_collection = matches!(touched.source, Source::Collection(_));
-            (
-                &self.names[touched.name.1.clone()],
-                if is_collection { &touched.edits[..] } else { &[] },
-            )
-        })
+        each.map(|touched| (touched.name.0, &self.names[touched.name.1.clone()]))
     }
 
     /// What it has met so far.

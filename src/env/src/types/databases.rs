@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::BytesMut;
-use generation_engine::databases::{Databases, Vote};
-use generation_engine::{DatabaseStats, Shard, Version};
+use generation_engine::databases::{Databases, KeyRole, Vote, WorkerKeys};
+use generation_engine::{DATABASES, DatabaseStats, Shard, Version};
 use generation_proto::limits::MAX_SHARDS;
 
 use crate::types::stats;
@@ -15,6 +15,8 @@ use crate::types::stats;
 pub struct DatabasesConfig {
     /// The settings in its file. They count only without a controller.
     pub file: Databases,
+    /// The key patterns of each database's workers in its file. They count only without a controller too.
+    pub worker_keys: [WorkerKeys; DATABASES as usize],
     /// Shared by all clones.
     pub answered: Answered,
 }
@@ -24,7 +26,7 @@ impl DatabasesConfig {
     pub fn new(file: &Databases) -> Self {
         Self {
             file: *file,
-            answered: Answered::default(),
+            ..Self::default()
         }
     }
 }
@@ -100,6 +102,23 @@ pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
             ("revision", rule.database.revision),
         ] {
             stats::encode_of_shard(number, &[(&format!("database.{database}.{name}"), value)], out);
+        }
+    }
+}
+
+/// Appends `node.database.N.SETTING.PATTERNS` for the key patterns of workers that are not the default ones.
+pub fn encode_worker_keys(all: &[WorkerKeys], out: &mut BytesMut) {
+    let default = WorkerKeys::default();
+    for (number, keys) in all.iter().enumerate() {
+        for role in KeyRole::ALL
+            .into_iter()
+            .filter(|role| keys.get(*role) != default.get(*role))
+        {
+            stats::encode_of_node(
+                &format!("database.{number}.{}.{}", role.name(), keys.get(role).text()),
+                1,
+                out,
+            );
         }
     }
 }

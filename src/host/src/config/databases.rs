@@ -1,7 +1,8 @@
 //! `[[databases]]`: the settings of numbered databases, for a node without a controller.
 
 use bytesize::ByteSize;
-use generation_engine::databases::{self, Databases, Setting};
+use generation_engine::DATABASES;
+use generation_engine::databases::{self, Databases, KeyPatterns, KeyRole, Setting, WorkerKeys};
 use serde::Deserialize;
 
 use super::{Config, ConfigError, wrong};
@@ -21,6 +22,10 @@ pub struct Database {
     pub quota: Option<ByteSize>,
     /// `linearizable` or `session`.
     pub reads: Option<String>,
+    /// The patterns of the keys with which its workers keep their books.
+    pub worker_keys: Option<String>,
+    /// The patterns of the keys that hold the results of its jobs.
+    pub result_keys: Option<String>,
 }
 
 impl Database {
@@ -40,6 +45,29 @@ impl Database {
 }
 
 impl Config {
+    /// The key patterns of all databases' workers by the file.
+    pub fn worker_keys(&self) -> Result<[WorkerKeys; DATABASES as usize], ConfigError> {
+        let mut all: [WorkerKeys; DATABASES as usize] = Default::default();
+        for entry in &self.databases {
+            for (role, text) in KeyRole::ALL.into_iter().zip([&entry.worker_keys, &entry.result_keys]) {
+                let Some((keys, text)) = all.get_mut(usize::from(entry.number)).zip(text.as_ref()) else {
+                    continue;
+                };
+                match KeyPatterns::parse(role, text) {
+                    Ok(patterns) => keys.set(role, patterns),
+                    Err(expected) => {
+                        let (number, name) = (entry.number, role.name());
+                        return wrong(
+                            "databases",
+                            format!("database {number}: `{name}` must be {expected}, not {text:?}"),
+                        );
+                    }
+                }
+            }
+        }
+        Ok(all)
+    }
+
     /// The settings of all databases by the file.
     pub fn database_settings(&self) -> Result<Databases, ConfigError> {
         if self.cluster.is_managed() && !self.databases.is_empty() {
@@ -79,6 +107,25 @@ mod tests {
     fn settings(text: &str) -> Result<Databases, String> {
         let config: Config = toml::from_str(text).map_err(|error| error.to_string())?;
         config.database_settings().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_keys_of_workers_are_read() {
+        let read = |line: &str| {
+            let config: Config = toml::from_str(&format!("[[databases]]\nnumber = 2\n{line}")).unwrap();
+            config.worker_keys().map_err(|error| error.to_string())
+        };
+        let all = read("result_keys = 'done:*'").unwrap();
+        assert_eq!(
+            [1, 2].map(|number| all[number].role_of(b"done:1")),
+            [None, Some(KeyRole::Result)]
+        );
+        assert_eq!(all[2].role_of(b"unacked"), Some(KeyRole::Bookkeeping));
+        assert!(
+            read("worker_keys = 'a*b'")
+                .unwrap_err()
+                .contains("database 2: `worker_keys` must be")
+        );
     }
 
     #[test]

@@ -475,7 +475,7 @@ impl Config {
         self.validate_gossip()?;
         self.http.validate()?;
         self.redis.validate()?;
-        self.database_settings()?;
+        self.database_settings().and(self.worker_keys())?;
         self.monitoring.validate()?;
         let shard_bytes = self.budget_bytes(cores) / u64::from(self.shards);
         let max_value = self.limits.max_value.as_u64();

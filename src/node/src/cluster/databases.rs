@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::databases::{self, Database, Databases, Setting, Vote};
+use generation_engine::databases::{self, Database, Databases, KeyRole, Setting, Vote, WorkerKeys};
 use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
 use generation_engine::{DATABASES, Rule, Shard};
@@ -57,6 +57,8 @@ pub(crate) struct KnownDatabases {
     partition: RefCell<Rc<Partition>>,
     pub(crate) file: Databases,
     current: RefCell<Databases>,
+    /// By database. They are the controller's, or else those of this node's file.
+    pub(crate) worker_keys: RefCell<[WorkerKeys; DATABASES as usize]>,
     /// With a fixed node list: what shard 0 is to log next.
     next: Cell<Option<(u8, Database)>>,
     ballots: Ballots,
@@ -81,6 +83,7 @@ impl KnownDatabases {
             partition: RefCell::new(Rc::new(Partition::new(shards, &[]))),
             file: config.file,
             current: RefCell::default(),
+            worker_keys: RefCell::new(config.worker_keys.clone()),
             next: Cell::new(None),
             ballots: Ballots::default(),
             answered: config.answered.clone(),
@@ -108,6 +111,11 @@ impl KnownDatabases {
 
     pub(crate) fn get(&self) -> Databases {
         *self.current.borrow()
+    }
+
+    /// The role of a key, if only workers write it.
+    pub(crate) fn role_of(&self, database: u8, key: &[u8]) -> Option<KeyRole> {
+        self.worker_keys.borrow()[usize::from(database)].role_of(key)
     }
 
     pub(crate) fn partition(&self) -> Rc<Partition> {

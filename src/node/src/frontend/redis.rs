@@ -69,7 +69,7 @@ pub struct RedisListener {
 /// Borrows what a move works with, and leaves the mover free.
 macro_rules! mover_context {
     ($frontend:ident, $gateway:expr, $service:expr) => {
-        &mut mover::Context {
+        mover::Context {
             gateway: $gateway,
             service: $service,
             peers: &mut $frontend.peers,
@@ -212,7 +212,7 @@ impl RedisFrontend {
         }
         if self.mover.has_arrivals() {
             service.set_listener(Rc::clone(&self.gateway) as Rc<dyn Listener>);
-            self.mover.adopt(mover_context!(self, gateway, service));
+            self.mover.adopt(&mut mover_context!(self, gateway, service));
             self.broadcasts.resume_visits(gateway, service);
         }
         if self.broadcasts.has_work() {
@@ -310,7 +310,7 @@ impl RedisFrontend {
             self.tcp.flush();
         }
         if gateway.has_candidates() {
-            self.mover.review(mover_context!(self, gateway, service));
+            self.mover.review(&mut mover_context!(self, gateway, service));
             self.tcp.flush();
         }
     }
@@ -370,7 +370,7 @@ impl RedisFrontend {
             }
         }
         gateway.tick();
-        self.mover.tick(mover_context!(self, gateway, service));
+        self.mover.tick(&mover_context!(self, gateway, service));
         self.tcp.resume();
     }
 
@@ -565,6 +565,10 @@ impl Host for NodeHost<'_> {
 
     fn eviction_policy(&self, database: u8) -> String {
         self.service.eviction_policy(database)
+    }
+
+    fn is_workers_key(&self, database: u8, key: &[u8]) -> bool {
+        self.service.is_workers_key(database, key)
     }
 
     fn is_cut_off(&mut self) -> bool {

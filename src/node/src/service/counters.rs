@@ -177,6 +177,9 @@ impl Counters {
             });
         }
         databases::encode_of_core(core, &self.databases.get(), out);
+        if core == 0 {
+            databases::encode_worker_keys(&*self.databases.worker_keys.borrow(), out);
+        }
         self.peers.encode_stats(core, out);
         if let Some(controller) = controller {
             controller.group.encode_stats(out);

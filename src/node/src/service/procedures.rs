@@ -35,9 +35,9 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::Need;
 use generation_engine::atomic::Scope;
 use generation_engine::session::SessionWrite;
+use generation_engine::{Claimant, Need};
 use generation_env::types::config::NodeLimits;
 use generation_env::types::memory::Room;
 use generation_env::types::origin::Origin;
@@ -69,6 +69,7 @@ pub(super) struct Queued {
     pub(super) databases: u16,
     pub(super) program: Bytes,
     pub(super) account: Rc<Account>,
+    pub(super) claimant: Claimant,
     /// `None`: it may use all keys of its databases.
     pub(super) caller: Option<Caller>,
     pub(super) session: Option<SessionWrite>,

@@ -1,6 +1,10 @@
 //! The record of the databases' settings, from format 6: a version byte, and each database as [`generation_engine::databases`] encodes it.
+//!
+//! From format 8 on, the key patterns of a database's workers have a record for each role, under the [name of the setting](setting_name).
+//! Its value is their text.
 
-use generation_engine::databases::{self, Database, Databases, Setting};
+use generation_engine::DATABASES;
+use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Setting, WorkerKeys};
 use generation_engine::format::Feature;
 
 use super::growth::{Wanted, quotas};
@@ -26,6 +30,46 @@ pub fn parse_name(name: &str) -> Option<(u8, &str)> {
 /// The recorded settings.
 pub fn of(cluster: &Cluster) -> Databases {
     cluster.databases()
+}
+
+/// The recorded key patterns of each database's workers.
+pub fn worker_keys(cluster: &Cluster) -> [WorkerKeys; DATABASES as usize] {
+    std::array::from_fn(|number| {
+        let mut keys = WorkerKeys::default();
+        for role in KeyRole::ALL {
+            let record = cluster.raw_record(setting_name(number as u8, role.name()).as_bytes());
+            let text = record.and_then(|(value, _)| str::from_utf8(value).ok());
+            if let Some(Ok(patterns)) = text.map(|text| KeyPatterns::parse(role, text)) {
+                keys.set(role, patterns);
+            }
+        }
+        keys
+    })
+}
+
+/// Changes the key patterns of a database's workers. `None`: it has those already.
+pub fn set_worker_keys(cluster: &Cluster, number: u8, role: KeyRole, value: &str) -> Result<Option<Step>, String> {
+    let name = role.name();
+    if !cluster
+        .config()
+        .is_some_and(|config| config.supports(Feature::WorkerCredit))
+    {
+        return Err(format!(
+            "{name} can be set once every node runs this release: finish the upgrade first"
+        ));
+    }
+    let all = worker_keys(cluster);
+    let current = all.get(usize::from(number));
+    let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
+    let patterns =
+        KeyPatterns::parse(role, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
+    let key = setting_name(number, name).into_bytes();
+    Ok((*current.get(role) != patterns).then(|| Step {
+        expected_version: cluster.raw_record(&key).map_or(0, |(_, version)| version),
+        key,
+        value: value.into(),
+        text: format!("{name} of database {number} set to {value}"),
+    }))
 }
 
 /// The step that gives a database these settings.

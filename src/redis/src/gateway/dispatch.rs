@@ -36,9 +36,9 @@ use super::tasks::Task;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
 use crate::parser::Args;
 use crate::plan::Plan;
+use crate::procedure::NEEDS_UPGRADE;
 use crate::procedure::program::Unit;
 use crate::procedure::query::without_keys;
-use crate::procedure::{NEEDS_UPGRADE, is_workers_key};
 use crate::value::{Error, Value};
 
 /// Arguments of one command, and of all commands of a block.
@@ -283,7 +283,7 @@ impl Dispatcher<'_> {
                     return Err(Error::CROSS_SLOT);
                 }
                 // Only a procedure may use the reserve of a full database, and a worker that cannot take its lock exits.
-                if step.condition == Test::Absent && is_workers_key(step.key) {
+                if step.condition == Test::Absent && self.host.is_workers_key(database, step.key) {
                     return self.command_procedure(command, args, slot);
                 }
                 let steps = std::slice::from_ref(&step);

@@ -42,6 +42,11 @@ pub trait Host {
     /// A database's eviction policy, as the configuration names it.
     fn eviction_policy(&self, database: u8) -> String;
 
+    /// Whether a key is one with which the workers of a database's queues keep their books.
+    fn is_workers_key(&self, _database: u8, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Whether this node cannot reach a majority of most shards.
     fn is_cut_off(&mut self) -> bool;
 

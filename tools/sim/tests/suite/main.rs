@@ -32,6 +32,7 @@ mod redis;
 mod regressions;
 mod relocation;
 mod replicated;
+mod reserve;
 mod rounds;
 mod runner;
 mod runs;

@@ -332,7 +332,8 @@ impl Unit {
             edited.collection.elements().size().count,
         );
         self.met.has_taken |= matches!(kind, LIST | ZSET) && count < edited.count;
-        self.met.has_produced |= matches!(kind, LIST | STREAM) && count > edited.count;
+        self.met.has_pushed |= matches!(kind, LIST | STREAM) && count > edited.count;
+        self.met.has_produced |= self.met.has_pushed;
         self.met.has_scheduled |= kind == ZSET && count > edited.count;
         if count == 0 {
             key.stored

@@ -41,8 +41,10 @@ pub enum Claim {
     None,
     /// It stores a job's result, which may be in another database than the job.
     Result,
-    /// It is a worker's, such as one whose commands take jobs out of a queue, whether or not they have found any.
+    /// It writes a key with which workers keep their books. What it takes is no job, and earns no credit.
     Worker,
+    /// Its commands take jobs out of a queue, whether or not they have found any.
+    Taking,
 }
 
 /// Why a unit's writes cannot stay.
@@ -111,6 +113,13 @@ impl Unit {
         }
         self.restart(shard);
         Ok(())
+    }
+
+    /// Notes that the unit which has just failed to stay gets an error, and does not run again.
+    pub fn refuse(&self, shard: &mut Shard, admission: Admission, misfit: &Misfit) {
+        if matches!(misfit, Misfit::Room(_)) {
+            self.note_refusal(shard, admission);
+        }
     }
 
     /// Encodes its unlogged writes as a part of a long unit. If that fits the log, [`Unit::keep_part`] must follow.

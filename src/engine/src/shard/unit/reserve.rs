@@ -1,12 +1,19 @@
 //! The reserve above a quota or a budget that evicts nothing, which lets a full queue be drained. Only a leader knows of it.
 //!
-//! - A unit that takes a job, or that its caller knows to be a worker's, may use all of it.
-//! - Some libraries then put the job into a sorted set with another unit, to mark it as taken or to retry it, or store its result. Such a
-//!   unit may use half of the reserve, as far as the jobs that were taken from its full database have left it credit.
-//! - No other write may use it.
+//! It is granted by what a unit does and what its client has done, and never by the contents of a value:
+//!
+//! | a unit that | may fill it up to |
+//! |---|---|
+//! | takes a job | all of it, so nothing else can lock the workers out |
+//! | writes a worker's key, or puts back a job with the [credit](super::credits) of its own connection | 15/16 |
+//! | puts back a job with the credit of its identity | 3/4 |
+//! | schedules a job or stores a result with the credit of its database | 1/2 |
+//!
+//! No other write may use it.
 
+use super::credits::{Addition, Claimant, Payer};
 use super::{Admission, Claim, Unit};
-use crate::config::DATABASES;
+use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::rules::Delta;
 
@@ -21,8 +28,11 @@ const MAX_BYTES: u64 = 4 << 20;
 /// What a job may grow by beyond twice its size, as with the text of an error.
 const CREDIT_BYTES: u64 = 4 << 10;
 
-/// By database: the bytes that may be added to sorted sets above a limit.
-pub(in crate::shard) type Credits = [u64; DATABASES as usize];
+/// The parts of the reserve, and how many of them each kind of unit may fill.
+const PARTS: u64 = 16;
+const WORKER_PARTS: u64 = 15;
+const IDENTITY_PARTS: u64 = 12;
+const DATABASE_PARTS: u64 = 8;
 
 fn margin_of(limit: u64) -> u64 {
     MAX_BYTES.min(limit / SHARE)
@@ -38,7 +48,20 @@ fn limits(shard: &Shard, database: u8) -> [(u64, u64); 2] {
     [quota, budget]
 }
 
+impl Shard {
+    /// Whether a database has been about full, so that it matters to whom a unit's jobs are credited.
+    #[inline]
+    pub const fn has_credits(&self) -> bool {
+        !self.credits.is_empty()
+    }
+}
+
 impl Unit {
+    /// Says who has sent the units from here on.
+    pub const fn set_claimant(&mut self, claimant: Claimant) {
+        self.claimant = claimant;
+    }
+
     /// Whether what it has added above a limit may stay.
     pub(super) fn is_in_reserve(&self, shard: &Shard, admission: Admission) -> bool {
         let mut grown = self.growth.each().filter(|(_, delta)| delta.bytes > 0);
@@ -47,11 +70,10 @@ impl Unit {
 
     /// Whether what it has added to a database may use, and fits, the reserve above its quota and that above the budget.
     pub(super) fn fits_reserves(&self, shard: &Shard, admission: Admission, (number, delta): (u8, Delta)) -> [bool; 2] {
-        let takes = self.takes(admission);
-        let has_credit = self.spends(admission) && delta.bytes.unsigned_abs() <= shard.credits[usize::from(number)];
-        let may_use = !admission.is_checked && !shard.is_evictable(number) && (takes || has_credit);
+        let parts = self.parts(shard, admission, (number, delta));
+        let may_use = !admission.is_checked && !shard.is_evictable(number) && parts > 0;
         let fits = |(limit, used): (u64, u64), reserve: u64| {
-            may_use && (limit == 0 || used.saturating_sub(limit) <= reserve / if takes { 1 } else { 2 })
+            may_use && (limit == 0 || used.saturating_sub(limit) <= reserve / PARTS * parts)
         };
         let [quota, budget] = limits(shard, number);
         [
@@ -63,27 +85,78 @@ impl Unit {
     /// Counts what a unit that stays has taken from, or put back into, a database that is about full.
     #[inline]
     pub(super) fn settle_credit(&self, shard: &mut Shard, admission: Admission) {
-        let takes = self.takes(admission);
-        for (number, delta) in self.growth.each().filter(|_| takes || self.spends(admission)) {
-            let is_full = |(limit, used): &(u64, u64)| *limit > 0 && used + margin_of(*limit) > *limit;
-            let full = limits(shard, number).into_iter().find(is_full);
-            let credit = &mut shard.credits[usize::from(number)];
-            *credit = match full {
-                None => 0,
-                Some((limit, _)) if takes => {
-                    margin_of(limit).min(*credit + CREDIT_BYTES + 2 * delta.bytes.min(0).unsigned_abs())
+        if self.takes(admission) || shard.has_credits() {
+            self.settle_each(shard, admission);
+        }
+    }
+
+    /// Notes that a job has found no room in its database.
+    #[cold]
+    pub(super) fn note_refusal(&self, shard: &mut Shard, admission: Admission) {
+        let is_job = matches!(self.addition(admission), Some(Addition::Push | Addition::Schedule));
+        for (number, delta) in self.growth.each().filter(|(_, delta)| is_job && delta.bytes > 0) {
+            let is_refused = self.parts(shard, admission, (number, delta)) == 0 && !shard.is_evictable(number);
+            if is_refused && limits(shard, number).iter().any(is_exceeded) {
+                shard.credits.note_refusal(number, self.claimant);
+            }
+        }
+    }
+
+    fn settle_each(&self, shard: &mut Shard, admission: Admission) {
+        for (number, delta) in self.growth.each() {
+            let (limits, freed) = (limits(shard, number), delta.bytes.min(0).unsigned_abs());
+            if limits
+                .iter()
+                .all(|(limit, used)| *limit == 0 || used + freed < limit / 2)
+            {
+                shard.credits.close(number);
+            } else if let Some(addition) = self.addition(admission) {
+                let (bytes, has_fitted) = (delta.bytes.max(0).unsigned_abs(), !limits.iter().any(is_exceeded));
+                shard.credits.spend(number, self.claimant, addition, bytes, has_fitted);
+            } else if self.takes(admission) && admission.claim != Claim::Worker && !shard.is_evictable(number) {
+                let was_full = |(limit, used): &(u64, u64)| *limit > 0 && used + freed + margin_of(*limit) > *limit;
+                if let Some((limit, _)) = limits.into_iter().find(was_full) {
+                    let bytes = CREDIT_BYTES + 2 * freed;
+                    shard.credits.earn(number, self.claimant, bytes, margin_of(limit));
                 }
-                Some(_) => credit.saturating_sub(delta.bytes.max(0).unsigned_abs()),
-            };
+            }
+        }
+    }
+
+    /// How many parts of a database's reserve it may fill.
+    fn parts(&self, shard: &Shard, admission: Admission, (number, delta): (u8, Delta)) -> u64 {
+        let payer = |addition| {
+            shard
+                .credits
+                .payer(number, self.claimant, addition, delta.bytes.unsigned_abs())
+        };
+        match self.addition(admission).and_then(payer) {
+            _ if self.takes(admission) => PARTS,
+            _ if admission.claim == Claim::Worker && active(Mutant::TakersLockedOut) => PARTS,
+            _ if admission.claim == Claim::Worker => WORKER_PARTS,
+            Some(Payer::Connection) => WORKER_PARTS,
+            Some(Payer::Identity) => IDENTITY_PARTS,
+            Some(Payer::Database) => DATABASE_PARTS,
+            None => 0,
         }
     }
 
     fn takes(&self, admission: Admission) -> bool {
-        admission.claim == Claim::Worker || self.met.has_taken
+        admission.claim == Claim::Taking || self.met.has_taken
     }
 
-    /// Whether it is of the kind that credit pays for.
-    fn spends(&self, admission: Admission) -> bool {
-        admission.claim == Claim::Result || (self.met.has_scheduled && !self.met.has_produced)
+    /// What it adds, if it is of a kind that credit pays for.
+    fn addition(&self, admission: Admission) -> Option<Addition> {
+        match admission.claim {
+            Claim::Taking | Claim::Worker => None,
+            _ if self.met.has_taken => None,
+            Claim::Result => Some(Addition::Result),
+            Claim::None if self.met.has_pushed => Some(Addition::Push),
+            Claim::None => (self.met.has_scheduled && !self.met.has_produced).then_some(Addition::Schedule),
+        }
     }
+}
+
+const fn is_exceeded(&(limit, used): &(u64, u64)) -> bool {
+    limit > 0 && used > limit
 }

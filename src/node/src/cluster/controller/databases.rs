@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use generation_engine::databases::KeyRole;
 use generation_env::types::view::Views;
 use generation_placement::cluster::{Cluster, Step, databases};
 use generation_proto::Status;
@@ -20,7 +21,10 @@ pub(super) fn set(
     value: &str,
 ) -> Option<Result<Vec<Step>, (Status, String)>> {
     let (number, name) = databases::parse_name(name)?;
-    let step = databases::set(cluster, number, (name, value), views.unix_ms().unwrap_or(0));
+    let step = match KeyRole::find(name) {
+        Some(role) => databases::set_worker_keys(cluster, number, role, value),
+        None => databases::set(cluster, number, (name, value), views.unix_ms().unwrap_or(0)),
+    };
     Some(step.map(Vec::from_iter).map_err(refused))
 }
 

@@ -3,19 +3,24 @@
 //! # Format
 //! A *string* is a little-endian u16 length and as many bytes.
 //! ```text
+//! from format 8 on: u16 0xffff, and a u64 hash of the client's address, which stands for its connection
 //! the identity as a string, and nothing more if it may use all keys of the procedure's databases
 //! its address as a string; then in ascending order: u8 database * 2, plus 1 for writing, and a prefix as a string
 //! ```
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use generation_access::Permission;
+use generation_engine::Claimant;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::{Step, Txn};
 use generation_redis::procedure::Access;
 
 use super::{Principal, rules};
+
+/// Stands where the length of the identity would, and says that the connection comes first.
+const CONNECTION: [u8; 2] = [0xff; 2];
 
 /// Who has sent a procedure, and which keys they may use.
 #[derive(Debug)]
@@ -28,9 +33,22 @@ pub(in crate::service) struct Caller {
 
 impl Caller {
     /// What to append to a procedure on these databases.
-    pub(in crate::service) fn encode(principal: &Principal, remote: SocketAddr, databases: u16) -> Vec<u8> {
+    pub(in crate::service) fn encode(
+        principal: &Principal,
+        remote: SocketAddr,
+        databases: u16,
+        names_connection: bool,
+    ) -> Vec<u8> {
         let grants = || databases_in(databases).map(|database| principal.grants.in_database(database));
-        let mut out = Vec::with_capacity(2 + principal.name.len());
+        let mut out = Vec::with_capacity(12 + principal.name.len());
+        if names_connection {
+            let hash = match remote.ip() {
+                IpAddr::V4(ip) => mix(remote.port().into(), &ip.octets()),
+                IpAddr::V6(ip) => mix(remote.port().into(), &ip.octets()),
+            };
+            out.put_slice(&CONNECTION);
+            out.put_u64_le(hash);
+        }
         put_string(&mut out, principal.name.as_bytes());
         if grants().all(generation_access::Grants::is_unrestricted) {
             return out;
@@ -45,6 +63,24 @@ impl Caller {
             }
         }
         out
+    }
+
+    /// Removes the connection from what was appended to a procedure. Before format 8, all connections are 0.
+    pub(in crate::service) fn take_connection(bytes: &mut Bytes) -> u64 {
+        if !bytes.starts_with(&CONNECTION) {
+            return 0;
+        }
+        bytes.advance(CONNECTION.len());
+        bytes.try_get_u64_le().unwrap_or(0)
+    }
+
+    /// Whom the jobs are credited to that a connection of an identity takes.
+    pub(in crate::service) fn claimant(name: &str, connection: u64) -> Claimant {
+        let identity = mix(0, name.as_bytes());
+        Claimant {
+            identity,
+            connection: identity ^ connection,
+        }
     }
 
     /// The identity in what was appended to a procedure, and whether grants follow it. A procedure without either belongs to nobody.
@@ -121,6 +157,13 @@ impl Caller {
     }
 }
 
+/// FNV-1a of some bytes, after a number.
+fn mix(number: u64, bytes: &[u8]) -> u64 {
+    let step = |hash: u64, part: u64| (hash ^ part).wrapping_mul(0x100_0000_01b3);
+    let start = step(0xcbf2_9ce4_8422_2325, number);
+    bytes.iter().fold(start, |hash, byte| step(hash, (*byte).into()))
+}
+
 fn kind(database: u8, permission: Permission) -> u8 {
     database * 2 + u8::from(permission == Permission::Write)
 }
@@ -152,7 +195,7 @@ mod tests {
         let grants =
             ["read:a/", "read,write:a/b", "write:c", "read@1:c", "read,write@2"].map(|text| text.parse().unwrap());
         let principal = Principal::new("token/t".to_owned(), Proof::Local, Rc::new(Grants::new(&grants)));
-        let encode = |databases| Caller::encode(&principal, ([127, 0, 0, 1], 1).into(), databases);
+        let encode = |databases| Caller::encode(&principal, ([127, 0, 0, 1], 1).into(), databases, false);
         assert_eq!(Caller::identity(&encode(0b100)), Some(("token/t", false)));
         let caller = Caller::decode(encode(0b111).into()).unwrap();
         for database in 0..3 {

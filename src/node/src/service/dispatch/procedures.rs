@@ -1,6 +1,7 @@
 //! Takes a procedure to its shard's leader. It is the one request that admission changes: its caller's identity and grants are appended.
 
 use bytes::Bytes;
+use generation_engine::Claimant;
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
@@ -44,7 +45,8 @@ impl Dispatcher<'_, '_> {
             active(Mutant::ChainRepeated) && is_retry(procedure.program) && units_in(procedure.program) > 1;
         let session = admitted.request.options.session.filter(|_| !runs_twice);
         let session = session.map(|session| self.numbered(origin, session, admitted.request.options.idempotency));
-        let caller = own.unwrap_or_else(|| payload.slice_ref(procedure.caller));
+        let mut caller = own.unwrap_or_else(|| payload.slice_ref(procedure.caller));
+        let connection = Caller::take_connection(&mut caller);
         let read = Caller::identity(&caller).and_then(|(name, is_restricted)| {
             let grants = if is_restricted {
                 Some(Caller::decode(caller.clone())?)
@@ -62,6 +64,7 @@ impl Dispatcher<'_, '_> {
                 slot: procedure.slot,
                 databases: procedure.databases,
                 program: payload.slice_ref(procedure.program),
+                claimant: Caller::claimant(&account.name, connection),
                 account,
                 caller,
                 session: session.flatten(),
@@ -102,6 +105,7 @@ impl Dispatcher<'_, '_> {
                 databases: 1 << options.database,
                 program,
                 account: account.unwrap_or_else(|| self.clients.accounts.of("")),
+                claimant: Claimant::default(),
                 caller: None,
                 session: session.flatten(),
                 arrival: self.moment.now,
@@ -138,8 +142,10 @@ impl Dispatcher<'_, '_> {
             return None;
         };
         let client = self.clients.get(self.replies.channels().get(channel)?.client())?;
+        let context = self.shards.context();
+        let names_connection = context.is_none_or(|context| context.agreement.get().supports(Feature::WorkerCredit));
         let grants = (client.frontend != Frontend::Forwarder)
-            .then(|| Caller::encode(&client.principal, client.remote, databases));
+            .then(|| Caller::encode(&client.principal, client.remote, databases, names_connection));
         grants.map(Bytes::from)
     }
 

@@ -4,16 +4,14 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
+use generation_engine::databases::KeyRole;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Claim, Cursor, DATABASES, Held, Misfit, Need, Pages, Shard, Unit};
 use generation_env::types::stats::NodeStats;
 use generation_env::types::time::ShardTime;
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
-use generation_redis::procedure::{
-    Access as KeyAccess, Draft, Keyspace, Listing, LongString, is_requeued, is_results_key, is_workers_key,
-    out_of_memory, stopped,
-};
+use generation_redis::procedure::{Access as KeyAccess, Draft, Keyspace, Listing, LongString, out_of_memory, stopped};
 
 use super::Queued;
 use crate::cluster::databases::KnownDatabases;
@@ -187,15 +185,16 @@ fn may_fit(shard: &Shard, need: &Need) -> bool {
     !need.expired.is_empty() || !(0..DATABASES).any(is_over_quota)
 }
 
-/// The claim of a unit that has written a key, with these edits if it is a collection.
-fn claim_of((key, edits): (&[u8], &[u8])) -> Claim {
-    if is_workers_key(key) || is_requeued(edits) {
-        Claim::Worker
-    } else if is_results_key(key) {
-        Claim::Result
-    } else {
-        Claim::None
-    }
+/// The claim that a unit has by the names of the keys that it has written.
+fn claim_of(unit: &Unit, databases: &KnownDatabases) -> Claim {
+    let claims = unit
+        .writes()
+        .map(|(database, key)| match databases.role_of(database, key) {
+            Some(KeyRole::Bookkeeping) => Claim::Worker,
+            Some(KeyRole::Result) => Claim::Result,
+            None => Claim::None,
+        });
+    claims.max().unwrap_or_default()
 }
 
 impl Draft for ProcedureDraft<'_, '_> {
@@ -314,7 +313,7 @@ impl Draft for ProcedureDraft<'_, '_> {
     }
 
     fn admit_to_reserve(&mut self) {
-        self.work.claim = Claim::Worker;
+        self.work.claim = Claim::Taking;
     }
 
     fn keep(&mut self) -> Result<(), String> {
@@ -340,6 +339,13 @@ impl Draft for ProcedureDraft<'_, '_> {
             max_bytes = max_bytes.min(most_bytes);
         }
         let max_bytes = if work.unit.has_written() { max_bytes } else { usize::MAX };
+        let met = work.unit.met();
+        if entry.shard().has_credits() && (met.has_taken || (met.has_scheduled && work.claim == Claim::None)) {
+            // Marking a job as in progress, and removing that mark, neither spends credit nor earns any.
+            if claim_of(&work.unit, self.databases) == Claim::Worker {
+                work.claim = Claim::Worker;
+            }
+        }
         let kept = loop {
             let admission = self.terms.admission(self.procedure, work, max_bytes);
             let kept =
@@ -347,7 +353,7 @@ impl Draft for ProcedureDraft<'_, '_> {
             if work.claim != Claim::None || !matches!(kept, Err(Misfit::Room(_))) {
                 break kept;
             }
-            work.claim = work.unit.writes().map(claim_of).max().unwrap_or_default();
+            work.claim = claim_of(&work.unit, self.databases);
             if work.claim == Claim::None {
                 break kept;
             }
@@ -367,6 +373,8 @@ impl Draft for ProcedureDraft<'_, '_> {
             Misfit::Room(need) if may_wait(&need, entry.shard()) => Fate::PutOff(need),
             Misfit::Length if !is_first || entry.extent().1 > 0 => Fate::PutOff(Box::default()),
             misfit => {
+                let admission = self.terms.admission(self.procedure, work, max_bytes);
+                work.unit.refuse(entry.shard(), admission, &misfit);
                 work.unit.discard(entry.shard());
                 return Err(self.terms.error(entry.shard(), self.procedure, &misfit));
             }

@@ -59,6 +59,7 @@ impl Running {
         let executor = &*tools.executor;
         let (mut time, mut start) = (executor.time, Mark::default());
         work.effects.clear();
+        work.unit.set_claimant(procedure.claimant);
         (work.fate, work.has_met_expiry, work.claim) = Default::default();
         if let Some(entry) = entry {
             work.unit.begin(entry.shard());
