@@ -118,7 +118,7 @@ impl Splitter {
         self.source.borrow_mut().release_unless(pending);
         if let Some(pending) = pending.filter(|pending| self.founds(pending)) {
             let pending = pending.clone();
-            self.work(pending.child, async move |this| this.found(&pending).await);
+            self.work(pending.child, async move |this| Box::pin(this.found(&pending)).await);
         }
         for (shard, replica) in self.parts.shards.replicas() {
             let ownership = replica.ownership();
