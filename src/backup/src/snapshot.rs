@@ -1,13 +1,14 @@
 //! Turns the bytes of a snapshot, from a node or from a file, into entries. Every chunk is checked before it is used.
+//! A script or block that was under way when it began is left out as a whole.
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::SnapshotEntry;
 use generation_engine::collection::STRING;
 use generation_engine::databases::Databases;
-use generation_engine::machine::{Head, HeadError};
+use generation_engine::machine::Head;
 use generation_engine::slots::{Slots, slot_of};
-use generation_engine::snapshot_file::payload::{Fragments, decode_entry, decode_state};
-use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, ChunkKind, Decoder, SnapshotHeader, chunk_len};
+use generation_engine::snapshot_file::payload::Fragments;
+use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Contents, ReadFault, Reader, SnapshotHeader, chunk_len};
 use generation_engine::split::Ownership;
 use generation_proto::collection::Kind;
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
@@ -21,7 +22,7 @@ pub(crate) struct Parser {
     /// What errors call it.
     part: String,
     buffer: BytesMut,
-    decoder: Decoder,
+    reader: Reader,
     head: Option<Head>,
     /// The databases' settings, once the head has come.
     pub(crate) databases: Databases,
@@ -29,8 +30,6 @@ pub(crate) struct Parser {
     pub(crate) ownership: Ownership,
     /// The slots whose entries come from other snapshots, on the other side of a split.
     pub(crate) taken: Vec<Slots>,
-    /// The entries that the state announces and that have not come yet.
-    outstanding: u64,
     sequence: Sequence,
     /// What has come of a long element, and of a long string.
     fragments: Fragments,
@@ -45,12 +44,11 @@ impl Parser {
         Self {
             part,
             buffer: BytesMut::new(),
-            decoder: Decoder::new(),
+            reader: Reader::settled(),
             head: None,
             databases: Databases::default(),
             ownership: Ownership::default(),
             taken: Vec::new(),
-            outstanding: 0,
             sequence: Sequence::default(),
             fragments: Fragments::default(),
             string: Vec::new(),
@@ -61,7 +59,7 @@ impl Parser {
 
     /// What the snapshot is of, once its first two chunks have come.
     pub(crate) fn heads(&self) -> Option<(&SnapshotHeader, &Head)> {
-        self.decoder.header().zip(self.head.as_ref())
+        self.reader.decoder().header().zip(self.head.as_ref())
     }
 
     /// Whether the footer has come.
@@ -79,28 +77,23 @@ impl Parser {
         self.buffer.extend_from_slice(bytes);
         let mut entries = Vec::new();
         while self.buffer.len() >= CHUNK_HEADER_BYTES {
-            let len = chunk_len(&self.buffer).map_err(|fault| self.fault(fault))?;
+            let offset = self.reader.decoder().resume().map_or(0, |resume| resume.offset);
+            let len = chunk_len(&self.buffer).map_err(|fault| self.fault(fault.into(), offset))?;
             if self.buffer.len() < len {
                 break;
             }
             let chunk = self.buffer.split_to(len).freeze();
-            let (kind, mut payload) = self.decoder.chunk(&chunk).map_err(|fault| self.fault(fault))?;
-            match (kind, self.head) {
-                (ChunkKind::State, None) => {
-                    let (state, head) = decode_state(payload).map_err(|error| match error {
-                        HeadError::UnsupportedVersion { .. } => self.newer(&error),
-                        HeadError::Malformed => self.corrupt(&error.to_string()),
-                    })?;
-                    (self.head, self.outstanding) = (Some(head), state.records);
+            let contents = self.reader.chunk(&chunk).map_err(|fault| self.fault(fault, offset))?;
+            match (contents, self.head) {
+                (Contents::State(heads), _) => {
+                    let (state, head) = *heads;
+                    self.head = Some(head);
                     self.databases = state.rules.map(|rule| rule.database);
                     self.ownership = state.ownership;
                 }
-                (ChunkKind::Entries, Some(head)) => {
+                (Contents::Entries(found), Some(head)) => {
                     let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms.cast_signed());
-                    while !payload.is_empty() {
-                        let decoded = decode_entry(payload).filter(|_| self.outstanding > 0);
-                        let (entry, rest) = decoded.ok_or_else(|| self.corrupt("its entries are malformed"))?;
-                        payload = rest;
+                    for entry in found {
                         let entry = entry.plain();
                         if self.fragments.absorb(&entry) || self.absorb_string(&entry) {
                             continue;
@@ -120,9 +113,11 @@ impl Parser {
                         }
                     }
                 }
-                (ChunkKind::Footer, Some(_)) if self.outstanding == 0 => self.is_complete = true,
-                (ChunkKind::Header | ChunkKind::Sessions | ChunkKind::Keys, _) => {}
-                _ => return Err(self.corrupt("its chunks do not match its state")),
+                (Contents::Frame, _) => self.is_complete = self.reader.decoder().summary().is_some(),
+                (Contents::Sessions(_) | Contents::Keys(_), _) => {}
+                (Contents::Long(_), _) | (Contents::Entries(_), None) => {
+                    unreachable!("invariant: the reader gives the state first, and settles a long unit")
+                }
             }
         }
         Ok(entries)
@@ -142,7 +137,7 @@ impl Parser {
         is_due && !part.is_last
     }
 
-    /// Counts an entry of `chunk`, and converts it but for its expiry. `None`: it is a part that is damaged or out of its place.
+    /// Converts an entry of `chunk`, but for its expiry. `None`: it is a part that is damaged or out of its place.
     fn take(&mut self, entry: &SnapshotEntry<'_>, chunk: &Bytes) -> Option<Entry> {
         let mut taken = Entry {
             key: chunk.slice_ref(entry.key),
@@ -165,7 +160,6 @@ impl Parser {
             };
             (taken.value, taken.database, taken.is_pinned) = (part.encode(), entry.database | Entry::PART, false);
         }
-        self.outstanding -= u64::from(entry.part.is_none_or(|part| part.is_last));
         (self.sequence.admits(&taken) && taken.is_readable()).then_some(taken)
     }
 
@@ -179,16 +173,11 @@ impl Parser {
         self.ownership.has(slot) && !self.taken.iter().any(|slots| slots.contains(slot))
     }
 
-    fn fault(&self, fault: ChunkFault) -> Error {
-        let offset = self.decoder.resume().map_or(0, |resume| resume.offset);
-        match fault {
-            ChunkFault::UnsupportedVersion(_) => self.newer(&fault),
-            _ => self.corrupt(&format!("{fault} at offset {offset}")),
+    fn fault(&self, fault: ReadFault, offset: u64) -> Error {
+        if fault.is_of_newer_release() {
+            return Error::Usage(format!("{}: {fault}; use a newer release", self.part));
         }
-    }
-
-    fn newer(&self, error: &dyn std::fmt::Display) -> Error {
-        Error::Usage(format!("{}: {error}; use a newer release", self.part))
+        self.corrupt(&format!("{fault} at offset {offset}"))
     }
 
     fn corrupt(&self, problem: &str) -> Error {

@@ -9,7 +9,7 @@ use bytesize::ByteSize;
 use futures_util::future::join_all;
 use generation_backup::DataDirectory;
 use generation_client::Client;
-use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, Decoder, Summary, VerifyError, chunk_len};
+use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, ReadFault, Reader, Summary, chunk_len};
 use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use serde_json::{Value, json};
 
@@ -91,7 +91,9 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
                     format!("{}\n", snapshot.text(file))
                 })?;
             }
-            Err(ReadError::Damaged(error)) => damaged.push(format!("{}: {error}", file.display())),
+            Err(ReadError::Damaged { fault, offset }) => {
+                damaged.push(format!("{}: {fault} at offset {offset}", file.display()));
+            }
             Err(ReadError::Io(error)) => {
                 return Err(Failure::new(Exit::Rejected, format!("{}: {error}", file.display())));
             }
@@ -199,7 +201,7 @@ fn find(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
 
 /// What was read of a snapshot.
 struct Snapshot {
-    decoder: Decoder,
+    reader: Reader,
     len_bytes: u64,
 }
 
@@ -207,7 +209,7 @@ struct Snapshot {
 #[derive(Debug)]
 enum ReadError {
     Io(io::Error),
-    Damaged(VerifyError),
+    Damaged { fault: ReadFault, offset: u64 },
 }
 
 impl From<io::Error> for ReadError {
@@ -216,46 +218,46 @@ impl From<io::Error> for ReadError {
     }
 }
 
-/// Reads a snapshot chunk by chunk: the first one, or all.
+/// Reads a snapshot chunk by chunk, as a restore does: the first one, or all.
 fn read(path: &Path, whole: bool) -> Result<Snapshot, ReadError> {
     let mut file = File::open(path)?;
     let len_bytes = file.metadata()?.len();
-    let mut decoder = Decoder::new();
+    let mut reader = Reader::settled();
     let mut offset = 0;
     let mut chunk = Vec::new();
     loop {
-        let damaged = |fault| ReadError::Damaged(VerifyError { offset, fault });
+        let damaged = |fault| ReadError::Damaged { fault, offset };
         let left = len_bytes.saturating_sub(offset);
         chunk.resize(CHUNK_HEADER_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX)), 0);
         file.read_exact(&mut chunk)?;
         // Bounded before anything is allocated for it.
-        let len = chunk_len(&chunk).map_err(damaged)?;
+        let len = chunk_len(&chunk).map_err(|fault| damaged(fault.into()))?;
         if len as u64 > left {
-            return Err(damaged(ChunkFault::Length));
+            return Err(damaged(ChunkFault::Length.into()));
         }
         file.seek(SeekFrom::Start(offset))?;
         chunk.resize(len, 0);
         file.read_exact(&mut chunk)?;
-        decoder.chunk(&chunk).map_err(damaged)?;
+        reader.chunk(&chunk).map_err(damaged)?;
         offset += len as u64;
-        let complete = decoder.summary().is_some();
+        let complete = reader.decoder().summary().is_some();
         if complete && offset < len_bytes {
-            let fault = ChunkFault::Length;
-            return Err(ReadError::Damaged(VerifyError { offset, fault }));
+            let fault = ChunkFault::Length.into();
+            return Err(ReadError::Damaged { fault, offset });
         }
         if complete || !whole {
-            return Ok(Snapshot { decoder, len_bytes });
+            return Ok(Snapshot { reader, len_bytes });
         }
     }
 }
 
 impl Snapshot {
     fn summary(&self) -> Option<Summary> {
-        self.decoder.summary()
+        self.reader.decoder().summary()
     }
 
     fn json(&self, path: &Path) -> Value {
-        let header = self.decoder.header();
+        let header = self.reader.decoder().header();
         let last = header.and_then(|header| header.last_log_id);
         let summary = self.summary();
         json!({
@@ -272,7 +274,7 @@ impl Snapshot {
     }
 
     fn text(&self, path: &Path) -> String {
-        let header = self.decoder.header();
+        let header = self.reader.decoder().header();
         let last = header.and_then(|header| header.last_log_id);
         let mut text = format!(
             "{}: shard {}, index {}, term {}, {}",
@@ -297,6 +299,10 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
+    use generation_engine::ShardConfig;
+    use generation_engine::machine::Machine;
+    use generation_engine::session::SessionLimits;
+    use generation_engine::snapshot_file::payload::encode_state;
     use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 
     use super::*;
@@ -311,13 +317,12 @@ mod tests {
         };
         let mut bytes = Vec::new();
         let mut encoder = Encoder::begin(9, &header, &mut bytes).unwrap();
-        for part in [&[1; 5000][..], &[2; 10]] {
-            encoder
-                .chunk(ChunkKind::Entries, &mut bytes, |payload| {
-                    payload.extend_from_slice(part);
-                })
-                .unwrap();
-        }
+        let mut machine = Machine::new(ShardConfig::default(), SessionLimits::default(), 2);
+        let entries = machine.shard_mut().snapshot_begin().unwrap();
+        let state = |payload: &mut Vec<u8>| encode_state(&entries, &machine.head(), payload);
+        encoder.chunk(ChunkKind::State, &mut bytes, state).unwrap();
+        let sessions = |payload: &mut Vec<u8>| payload.extend([1; 5000]);
+        encoder.chunk(ChunkKind::Sessions, &mut bytes, sessions).unwrap();
         encoder.finish(0xabc, &mut bytes);
         bytes
     }
@@ -354,13 +359,16 @@ mod tests {
             let mut bad = good.clone();
             bad[at] ^= 1;
             fs::write(&path, bad).unwrap();
-            assert!(matches!(read(&path, true), Err(ReadError::Damaged(_))), "byte {at}");
+            assert!(matches!(read(&path, true), Err(ReadError::Damaged { .. })), "byte {at}");
             fs::write(&path, &good[..at]).unwrap();
-            assert!(matches!(read(&path, true), Err(ReadError::Damaged(_))), "cut at {at}");
+            assert!(
+                matches!(read(&path, true), Err(ReadError::Damaged { .. })),
+                "cut at {at}"
+            );
         }
         fs::write(&path, [&good[..], &[0; 4096]].concat()).unwrap();
         assert!(
-            matches!(read(&path, true), Err(ReadError::Damaged(_))),
+            matches!(read(&path, true), Err(ReadError::Damaged { .. })),
             "more behind it"
         );
     }

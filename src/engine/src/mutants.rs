@@ -206,6 +206,32 @@ mutants! {
     UnitNotInSnapshot = "unit-not-in-snapshot",
     /// A new leader does not abort its predecessor's long unit.
     AbortForgotten = "abort-forgotten",
+    /// A reader of a snapshot that was taken inside a long unit keeps the writes of that unit.
+    UnitRestored = "unit-restored",
+    /// The counts of keys include the writes of an open long unit.
+    UnitCounted = "unit-counted",
+    /// A replica without a leader serves the writes of an open long unit.
+    UnitReadInOutage = "unit-read-in-outage",
+    /// Keys of a long unit's slot are evicted while it runs.
+    EvictedUnderUnit = "evicted-under-unit",
+    /// The time of a long unit goes on until its first write.
+    UnitTimeRuns = "unit-time-runs",
+    /// Readers see keys expire that a long unit may still extend.
+    ExpiryUnderUnit = "expiry-under-unit",
+    /// Each part of a long unit has to fit the quota.
+    PartsFitQuota = "parts-fit-quota",
+    /// A long unit fails if its session has no room for its reply.
+    EndNeedsRoom = "end-needs-room",
+    /// Watchers of other databases wait for the end of a long unit.
+    WatchersAwaitUnit = "watchers-await-unit",
+    /// A large block waits for another slot's long unit.
+    BlockAwaitsUnit = "block-awaits-unit",
+    /// A write to a locked slot holds up the writes that were forwarded with it.
+    BundleAwaitsUnit = "bundle-awaits-unit",
+    /// A shard whose disk is full runs no procedure.
+    FullDiskRefusesReads = "full-disk-refuses-reads",
+    /// A split begins another incarnation of the cluster for its backups.
+    SplitEndsIncarnation = "split-ends-incarnation",
     /// A procedure is logged without its session, so a retry is executed again.
     JobSessionless = "job-sessionless",
     /// The retry of a pipeline's chain is taken for a new request, so the chain runs twice.

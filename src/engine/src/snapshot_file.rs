@@ -41,15 +41,17 @@
 //! - Decoding holds one chunk at a time, and its length is bounded by [`MAX_CHUNK_BYTES`] before anything is allocated for it.
 //! - Bytes that are no snapshot are a typed error with the offset, and never a panic.
 //!
-//! Not here: what the payloads of state, sessions and entries mean ([`payload`], [`crate::session`]),
+//! Not here: what the payloads of state, sessions and entries mean ([`Reader`], [`payload`], [`crate::session`]),
 //! files, renaming, syncing, and which of two snapshots is the newer.
 
 mod decode;
 pub mod payload;
+mod reader;
 #[cfg(test)]
 mod tests;
 
 pub use decode::{ChunkFault, Decoder, Resume, Summary, VerifyError, chunk_len, verify};
+pub use reader::{Contents, ReadFault, Reader};
 
 use crate::codec::put_at;
 use crate::journal::{BLOCK_BYTES, LogId};

@@ -461,7 +461,7 @@ impl Service {
         let router = Router::new(databases.partition(), core, cores, assignment);
         let mut service = Self {
             budgets: Budgets::new(config, core, peers.clone(), shared),
-            procedures: Procedures::new(runner.unbounded()),
+            procedures: Procedures::new(runner.unbounded().slicing(config.node_limits.script_slice)),
             blocking: Blocking::new((config.node, core), peers.clone(), mailbox),
             limits: config.limits,
             node_limits: NodeLimits {

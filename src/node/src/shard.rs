@@ -4,6 +4,7 @@ pub(crate) mod allotment;
 pub(crate) mod assignment;
 pub(crate) mod balancer;
 pub mod beat;
+pub(crate) mod bundled;
 pub(crate) mod confirmer;
 pub(crate) mod entry;
 pub(crate) mod group;

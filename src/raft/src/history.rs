@@ -6,6 +6,7 @@
 //! # Invariants
 //! - A history knows the version since which it is complete, and returns nothing older.
 //! - A change is held until its entry is committed and no long unit is open, because such a unit tells its changes only at its end.
+//!   Watchers of other databases than the unit's get the committed ones meanwhile.
 //! - The histories of a core share a byte limit ([`Histories`]). One that exceeds it drops its own oldest changes, so no shard is ever
 //!   slowed.
 //!
@@ -17,6 +18,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use generation_engine::machine::Machine;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Change, ChangeKind, Pages, Prior, Text, Version};
 use generation_env::types::queue::TakeFront as _;
@@ -187,6 +189,8 @@ pub struct History {
     held: VecDeque<(u64, Remembered)>,
     /// The last such entry of which a change is missing.
     lost: Option<u64>,
+    /// While a long unit is open: the last committed entry, and the unit's databases, a bit for each.
+    beside: Option<(u64, u16)>,
     is_news: bool,
     backfill: Backfill,
 }
@@ -219,6 +223,7 @@ impl History {
             shown: applied,
             held: VecDeque::new(),
             lost: None,
+            beside: None,
             is_news: false,
             backfill: Backfill::default(),
         }
@@ -234,6 +239,23 @@ impl History {
             first = first.saturating_sub(1);
         }
         Some(self.changes.range(first..))
+    }
+
+    /// The last log entry whose changes to a database are final, if that is later than the one [shown](Self::shown) to
+    /// all.
+    pub fn final_in(&self, database: u8) -> Option<u64> {
+        let (index, locked) = self.beside.filter(|_| !active(Mutant::WatchersAwaitUnit))?;
+        (locked >> database & 1 == 0 && self.lost.is_none() && index > self.shown).then_some(index)
+    }
+
+    /// [`History::after`], with the changes that are held up to the entry at `index`, which [`History::final_in`] has
+    /// given.
+    pub fn between(&self, version: u64, index: u64) -> Option<impl Iterator<Item = &Remembered> + Clone> {
+        // No long unit has ended in those entries, so their changes are in order.
+        let end = self.held.partition_point(|(told, _)| *told <= index);
+        let is_sent = |(told, change): &(u64, Remembered)| *told <= index && change.version <= version;
+        let held = self.held.range(self.held.partition_point(is_sent)..end);
+        Some(self.after(version)?.chain(held.map(|(_, change)| change)))
     }
 
     /// The last log entry whose changes it has.
@@ -261,6 +283,16 @@ impl History {
         {
             self.count(0, change.cost());
             self.held.pop_back();
+        }
+    }
+
+    /// Lets watchers have what is final in a state, after an entry has been committed.
+    pub fn follow(&mut self, machine: &Machine) {
+        self.show(machine.told_index());
+        let locked = machine.locked_databases();
+        self.beside = locked.map(|databases| (machine.shard().applied_index(), databases));
+        if locked.is_some() && !self.held.is_empty() {
+            self.wake();
         }
     }
 
@@ -313,7 +345,7 @@ impl History {
             self.restart(applied);
             self.backfill.is_trimmed = false;
         }
-        (self.shown, self.lost) = (applied, None);
+        (self.shown, self.lost, self.beside) = (applied, None, None);
         self.wake();
     }
 

@@ -571,7 +571,7 @@ impl StateMachine {
         match &mut state.history {
             // The changes that a child replays are the parent's to tell.
             Some(history) if follows => history.replaced(state.machine.shard().applied_index()),
-            Some(history) => history.show(state.machine.told_index()),
+            Some(history) => history.follow(&state.machine),
             None => {}
         }
         state.entries += 1;

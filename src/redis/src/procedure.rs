@@ -29,7 +29,8 @@ pub use self::query::{Answered, Unanswered, answer};
 pub(crate) use self::run::BRIEF_REPLY_BYTES;
 pub use self::run::{Finished, Run, Runner};
 pub use self::uses::{
-    Use, command_of_operation, command_of_query, command_of_transaction, units_in, visit_some_uses, visit_uses,
+    Use, command_of_operation, command_of_query, command_of_transaction, may_write, units_in, visit_some_uses,
+    visit_uses,
 };
 pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};

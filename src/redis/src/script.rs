@@ -18,7 +18,7 @@ pub use generation_lua::Clock;
 pub(crate) use generation_lua::MEMORY_BYTES;
 use generation_lua::{Event, Machine};
 
-pub(crate) use self::cache::{CACHE_BYTES, ScriptOwner};
+pub(crate) use self::cache::{CACHE_BYTES, ScriptOwner, Tenure};
 pub use self::cache::{ScriptCache, Sharing};
 pub(crate) use self::source::{Digest, Script};
 use self::task::Host;

@@ -707,6 +707,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         drain: config.limits.drain,
         max_long_len: config.limits.max_long_len(),
         script_time: config.limits.script_time,
+        script_slice: config.limits.script_slice,
         connections_per_address: config.limits.connections_per_address,
         watch_history_bytes: usize::try_from(config.limits.watch_history.as_u64()).unwrap_or(usize::MAX),
         session_window: config.sessions.window,

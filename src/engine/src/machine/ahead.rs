@@ -89,6 +89,12 @@ impl Machine {
         since.map_or_else(|| self.shard.applied_index(), |index| index - 1)
     }
 
+    /// The databases of the long unit that is open in the committed state, a bit for each, if there is one.
+    pub fn locked_databases(&self) -> Option<u16> {
+        let front = self.ahead.entries.front();
+        front.map_or_else(|| self.shard.long_databases(), |entry| entry.before.long_databases())
+    }
+
     /// Whether a long unit is open in the committed state.
     pub fn has_committed_parts(&self) -> bool {
         self.told_index() < self.shard.applied_index()

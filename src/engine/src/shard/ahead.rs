@@ -104,6 +104,11 @@ impl Before {
     pub(crate) fn long_since(&self) -> Option<u64> {
         self.long.as_ref().map(Long::first_index)
     }
+
+    /// The databases of the long unit that was open, if one was.
+    pub(crate) fn long_databases(&self) -> Option<u16> {
+        self.long.as_ref().map(|long| long.scope.databases)
+    }
 }
 
 impl Shard {
@@ -130,7 +135,13 @@ impl Shard {
         (is_changed || self.ahead.long_ended > index).then_some(Obstacle::Uncommitted)
     }
 
-    /// What keeps the keys of some databases, a bit for each, from being listed or counted.
+    /// The databases of the open long unit, a bit for each, if there is one.
+    pub(crate) fn long_databases(&self) -> Option<u16> {
+        self.long.as_ref().map(|long| long.scope.databases)
+    }
+
+    /// What keeps the keys of some databases, a bit for each, from being listed. Without any, what keeps keys from
+    /// being [counted](Shard::settled_count).
     pub fn listing_obstacle(&self, databases: u16) -> Option<Obstacle> {
         if self
             .long

@@ -42,11 +42,11 @@ impl Shard {
             }
             Stage::First(scope) | Stage::Part(scope) => {
                 let first = self.open_long(scope, matches!(effects.stage, Stage::First(_)))?;
-                let mut saved = Saved::staging(effects.reply.unwrap_or_default());
+                let (mut saved, counts) = (Saved::staging(effects.reply.unwrap_or_default()), *self.key_counts());
                 for unit in effects.units() {
                     self.apply_unit(unit, effects.has_copies, Some((&mut saved, first)), None);
                 }
-                self.add_part(saved);
+                self.add_part(saved, &counts);
                 return Some((Answer::of_procedure(version, applied, None, None), true));
             }
             Stage::End => (version, applied) = (self.end_long(tell)?, 1),

@@ -11,14 +11,20 @@
 //! - What is saved is replicated state, and part of a [snapshot](image).
 //! - An element that is too long for a log entry is *staged* by earlier parts than its edit. Those bytes are replicated state too.
 //! - Watchers are told of each key once, at the end.
+//! - Counts of keys, and reads that cannot wait, get the state [`before`] it.
 
 mod assembly;
+mod before;
 mod image;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use self::assembly::Assembly;
+use self::before::Added;
+pub(super) use self::before::Counts;
 pub use self::image::{LongImage, LongImageError, LongLoader};
 use super::Shard;
 use super::changes::{Tell, Was, Written};
@@ -30,6 +36,7 @@ use crate::collection::element::MAX_ELEMENT_BYTES;
 use crate::collection::{LongElement, PACKED_BYTES, Scrap};
 use crate::digest;
 use crate::entry::Form;
+use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// The most keys of a unit that watchers are told of one by one.
@@ -80,9 +87,25 @@ pub(super) struct Long {
     parts: Vec<Arc<Saved>>,
     is_aborting: bool,
     assembly: Assembly,
+    added: Added,
 }
 
 impl Long {
+    fn new(scope: Scope, first: Version) -> Self {
+        Self {
+            scope,
+            first,
+            parts: Vec::new(),
+            is_aborting: false,
+            assembly: Assembly::default(),
+            added: Added::default(),
+        }
+    }
+
+    fn saved_keys(&self) -> usize {
+        self.parts.iter().map(|part| part.versions.len()).sum()
+    }
+
     pub(super) const fn first_index(&self) -> u64 {
         self.first.index()
     }
@@ -103,6 +126,10 @@ pub(super) struct Hold {
     pub(super) used: BTreeSet<u64>,
     /// [`Scrap::shared_bytes`] when it began.
     shared_bytes: u64,
+    /// No key of its slot is evicted, whether it has used it or not.
+    spares_slot: bool,
+    /// It has taken the shard above its budget, so the writes of all slots wait.
+    is_overdrawn: bool,
 }
 
 impl Shard {
@@ -125,7 +152,53 @@ impl Shard {
             scope,
             used: BTreeSet::new(),
             shared_bytes,
+            spares_slot: true,
+            is_overdrawn: false,
         });
+    }
+
+    /// Says whether evictions pass over all of the held slot, as at first, or only over the keys that its procedure has
+    /// used.
+    pub const fn spare_slot(&mut self, is_spared: bool) {
+        if let Some(hold) = &mut self.hold {
+            hold.spares_slot = is_spared;
+        }
+    }
+
+    /// Has all writes wait until the held slot is free. They would be refused for room that its unit may give back.
+    pub const fn overdraw(&mut self) {
+        if let Some(hold) = &mut self.hold {
+            hold.is_overdrawn = true;
+        }
+    }
+
+    /// Whether [`Shard::overdraw`] is in force.
+    pub fn is_overdrawn(&self) -> bool {
+        self.hold.as_ref().is_some_and(|hold| hold.is_overdrawn)
+    }
+
+    /// Whether any key of a scope may have an expiry.
+    pub fn may_expire(&self, scope: Scope) -> bool {
+        numbers(scope.databases)
+            .any(|number| self.key_counts()[usize::from(number)].expiring > 0 && self.covers(scope, 1 << number))
+    }
+
+    /// Whether evictions pass over a key because of its slot.
+    pub(super) fn is_spared(&self, database: u8, key: &[u8]) -> bool {
+        self.spared_scope()
+            .is_some_and(|scope| self.has_key(scope, database, key))
+    }
+
+    /// Whether that holds for all keys of a database.
+    pub(super) fn is_database_spared(&self, database: u8) -> bool {
+        let home = self.rules.each[usize::from(database)].database.home();
+        self.spared_scope()
+            .is_some_and(|scope| scope.databases >> database & 1 == 1 && home == Some(scope.slot))
+    }
+
+    fn spared_scope(&self) -> Option<Scope> {
+        let hold = self.hold.as_ref().filter(|_| !active(Mutant::EvictedUnderUnit))?;
+        hold.spares_slot.then_some(hold.scope)
     }
 
     /// About the memory that only an abort of this replica's long unit would need: copies, and the old pages of collections.
@@ -153,13 +226,13 @@ impl Shard {
 
     /// Whether a procedure on this slot and these databases has to wait.
     pub fn is_scope_locked(&self, scope: Scope) -> bool {
-        self.locks()
-            .any(|lock| lock.slot == scope.slot && lock.databases & scope.databases != 0)
+        let overlaps = |lock: Scope| lock.slot == scope.slot && lock.databases & scope.databases != 0;
+        self.is_overdrawn() || self.locks().any(overlaps)
     }
 
     /// Whether a write to a key has to wait.
     pub fn is_locked(&self, database: u8, key: &[u8]) -> bool {
-        self.locks().any(|lock| self.has_key(lock, database, key))
+        self.is_overdrawn() || self.locks().any(|lock| self.has_key(lock, database, key))
     }
 
     /// Whether a write to any keys of a database has to wait.
@@ -194,8 +267,7 @@ impl Shard {
     pub(crate) fn long_digest(&self) -> u128 {
         self.long.as_ref().map_or(0, |long| {
             let scope = u64::from(long.scope.slot) << 17 | u64::from(long.scope.databases) << 1;
-            let keys: usize = long.parts.iter().map(|part| part.versions.len()).sum();
-            let counts = (long.parts.len() as u64) << 32 | keys as u64;
+            let counts = (long.parts.len() as u64) << 32 | long.saved_keys() as u64;
             digest::entry(scope | u64::from(long.is_aborting), &[], long.first.get(), counts)
         })
     }
@@ -204,21 +276,16 @@ impl Shard {
     pub(super) fn open_long(&mut self, scope: Scope, is_first: bool) -> Option<Version> {
         if is_first && self.long.is_none() {
             let first = Version::new(self.index, self.position as u16);
-            self.long = Some(Long {
-                scope,
-                first,
-                parts: Vec::new(),
-                is_aborting: false,
-                assembly: Assembly::default(),
-            });
+            self.long = Some(Long::new(scope, first));
             return Some(first);
         }
         let long = self.long.as_ref().filter(|long| !is_first && !long.is_aborting)?;
         (long.scope == scope).then_some(long.first)
     }
 
-    /// Keeps what a part of the open unit has saved.
-    pub(super) fn add_part(&mut self, saved: Saved) {
+    /// Keeps what a part of the open unit has saved, given the counts of keys before that part.
+    pub(super) fn add_part(&mut self, saved: Saved, before: &Counts) {
+        self.count_part(before);
         if let Some(long) = self
             .long
             .as_mut()
@@ -226,6 +293,13 @@ impl Shard {
         {
             long.parts.push(Arc::new(saved));
             long.assembly.follow(&long.parts);
+        }
+    }
+
+    fn count_part(&mut self, before: &Counts) {
+        let after = *self.key_counts();
+        if let Some(long) = &mut self.long {
+            long.added.add(before, &after);
         }
     }
 
@@ -258,6 +332,7 @@ impl Shard {
             (self.long, self.ahead.long_ended) = (None, self.index);
         }
         let Some(part) = part else { return };
+        let before = *self.key_counts();
         for place in (0..part.undo.len()).rev() {
             let earlier = part.undo.get(place);
             self.in_database(earlier.database, |shard| {
@@ -265,6 +340,7 @@ impl Shard {
             });
             self.reinstate(earlier);
         }
+        self.count_part(&before);
         if let Some(mut part) = Arc::into_inner(part) {
             part.undo.truncate(0, self.store.scrap());
         }
@@ -294,7 +370,7 @@ impl Shard {
     }
 
     fn tell_long(&mut self, long: &Long, tell: &mut dyn FnMut(super::Change<'_>)) {
-        if long.parts.iter().map(|part| part.versions.len()).sum::<usize>() > MAX_TOLD {
+        if long.saved_keys() > MAX_TOLD {
             self.has_untold = true;
             return;
         }

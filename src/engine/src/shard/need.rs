@@ -1,4 +1,5 @@
-//! Makes room for one write whose growth is known exactly, without evicting a key that it, or a paused procedure, uses.
+//! Makes room for one write whose growth is known exactly, without evicting a key that it uses, or one of a paused
+//! procedure's slot.
 
 use super::rules::numbers;
 use super::txn::draft::Draft;
@@ -30,7 +31,10 @@ impl Shard {
     /// Whether anything may have to be evicted for writes that add at most so many bytes and entries.
     #[inline]
     pub fn may_need_room(&self, (bytes, records): (u64, u64)) -> bool {
-        let is_crowded = |number: u8| self.store.census().usage[usize::from(number)].bytes + bytes > self.quota(number);
+        let is_crowded = |number: u8| {
+            self.store.census().usage[usize::from(number)].bytes + bytes > self.quota(number)
+                && !(self.is_held() && self.is_database_spared(number))
+        };
         self.evicts()
             && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.bounded).any(is_crowded)))
     }
@@ -104,6 +108,13 @@ impl Shard {
         for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
             let (place, before) = (usize::from(number), choice.freed.0);
             let (added, held) = (need.by_database[place], self.store.census().usage[place].bytes);
+            // What a paused procedure has added is for that to make room for.
+            if self.is_held()
+                && (self.is_database_spared(number)
+                    || (added == 0 && !need.spared.is_empty() && self.is_database_locked(number)))
+            {
+                continue;
+            }
             while held + added - (choice.freed.0 - before) > self.quota(number)
                 && choice.goes_on(choice.freed.0 - before < added)
                 && let Some((hash, version, _)) = self.store.give_up_in(number, |_| false)
@@ -150,10 +161,14 @@ impl Choice<'_> {
     fn take(&mut self, shard: &Shard, victim: Victim) {
         let entry = shard.store.find_version(victim.hash, victim.version);
         let entry = entry.expect("invariant: it was offered just now");
-        let is_used = shard.hold.as_ref().is_some_and(|hold| hold.used.contains(&victim.hash));
+        let name = || (shard.store.database_of(entry), shard.store.key(entry));
+        let is_used = shard.hold.as_ref().is_some_and(|hold| {
+            let (database, key) = name();
+            shard.is_spared(database, key) || hold.used.contains(&victim.hash)
+        });
         // What an abort is going to put back must be there to be replaced.
         let is_written = shard.long.as_ref().is_some_and(|long| {
-            let (database, key) = (shard.store.database_of(entry), shard.store.key(entry));
+            let (database, key) = name();
             (victim.version >= long.first || shard.hold.is_none()) && shard.is_in_long_unit(database, key)
         });
         if is_used || is_written || self.named.binary_search(&victim.hash).is_ok() {

@@ -22,12 +22,15 @@ impl Shard {
         self.is_governed() && (1..bytes).contains(&self.quota_ceiling(self.store.database))
     }
 
-    /// A database that holds more than its quota, and has entries left to offer.
+    /// A database that holds more than its quota, and has entries left to offer. One with a locked slot may do so until
+    /// that is free.
     pub fn exceeded_quota(&self) -> Option<u8> {
         numbers(self.rules.bounded).find(|&number| {
             let usage = self.store.census().usage[usize::from(number)];
             let limit = self.quota(number).max(self.unevictable_bytes(number));
-            usage.bytes > limit && usage.bytes - self.store.offered_in(number) > limit
+            usage.bytes > limit
+                && usage.bytes - self.store.offered_in(number) > limit
+                && !self.is_database_locked(number)
         })
     }
 

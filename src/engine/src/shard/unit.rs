@@ -21,7 +21,7 @@ pub use self::credits::Claimant;
 pub(super) use self::credits::Credits;
 pub use self::ending::{Admission, Claim, Misfit};
 use super::changes::Was;
-use super::long::Saved;
+use super::long::{Counts, Saved};
 use super::opened::Opened;
 use super::{Cursor, Shard};
 use crate::arena::Ref;
@@ -96,8 +96,10 @@ struct Touched {
 pub struct Met {
     /// It has taken an entry for absent because of its expiry, so the entry's time has to be logged.
     pub has_expired: bool,
-    /// The earliest expiry of the entries that it has found.
-    pub earliest_ms: Option<u64>,
+    /// It has listed keys, so it depends on some that it has not used.
+    pub has_listed: bool,
+    /// Its listing may have passed over an entry because of its expiry.
+    pub has_listed_expiring: bool,
     /// One of its commands has shortened a list or a sorted set.
     pub has_taken: bool,
     /// It has added to a list or a stream, or has written a string.
@@ -126,6 +128,8 @@ pub struct Unit {
     claimant: Claimant,
     /// In a long unit: what the current part saves, and the unit's first version.
     saved: Option<(Saved, Version)>,
+    /// In a long unit: the counts of keys before the current part.
+    counts: Counts,
     /// What its encoded writes have added.
     growth: ending::Growth,
     buffers: Vec<Vec<u8>>,
@@ -172,6 +176,9 @@ impl Unit {
     /// Goes on with a unit that has no unlogged writes, in a later log entry.
     pub fn resume(&mut self, shard: &Shard) {
         self.start = shard.mark();
+        if self.is_long() {
+            self.counts = *shard.key_counts();
+        }
     }
 
     /// Whether it has writes that are not logged.
@@ -259,9 +266,8 @@ impl Unit {
         (limit, max_work): (usize, usize),
         mut visit: impl FnMut(&[u8], u8),
     ) -> Option<Cursor> {
-        if shard.key_counts()[usize::from(database)].expiring > 0 {
-            (self.met.has_expired, self.met.earliest_ms) = (true, Some(shard.time_ms));
-        }
+        self.met.has_listed = true;
+        self.met.has_listed_expiring |= shard.key_counts()[usize::from(database)].expiring > 0;
         shard.in_database(database, |shard| {
             let limits = (limit, usize::MAX, max_work);
             shard.scan_coarsely(Cursor::COARSE_BITS, cursor, &[], limits, |key, entry| {
@@ -275,12 +281,7 @@ impl Unit {
         if shard.evicts() && self.used.last() != Some(&hash) {
             self.used.push(hash);
         }
-        if let Some(expires_at_ms @ 1..) = stored.map(|entry| shard.store.expires_at_ms(entry)) {
-            self.met.has_expired |= !is_live;
-            if is_live {
-                self.met.earliest_ms = Some(self.met.earliest_ms.unwrap_or(u64::MAX).min(expires_at_ms));
-            }
-        }
+        self.met.has_expired |= stored.is_some() && !is_live;
     }
 
     /// Forgets its unlogged writes.

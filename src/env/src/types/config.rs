@@ -91,6 +91,8 @@ pub struct NodeLimits {
     pub max_long_len: usize,
     /// For how long one script, block or command may run.
     pub script_time: Duration,
+    /// About the time that the commands of a script or block take before it pauses.
+    pub script_slice: Duration,
     /// Client connections from one address to one core. An IPv6 /64 network counts as one address.
     pub connections_per_address: u32,
     /// Maximum distance from a session's oldest unanswered write to its newest, and so the number of replies retained. At most
@@ -157,6 +159,7 @@ impl Default for NodeLimits {
             sweep_steps: 100,
             max_long_len: 0,
             script_time: Duration::from_secs(5),
+            script_slice: Duration::from_millis(4),
             connections_per_address: 4096,
             watch_history_bytes: 32 << 20,
             watch_linger: Duration::from_mins(1),

@@ -67,6 +67,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "log",
             "buffers",
             "script_time",
+            "script_slice",
             "idle_timeout",
             "drain",
         ],

@@ -197,6 +197,9 @@ pub struct Limits {
     /// For how long one script, block or command may run.
     #[serde(deserialize_with = "duration")]
     pub script_time: Duration,
+    /// About the time that the commands of a script or block take before it pauses.
+    #[serde(deserialize_with = "duration")]
+    pub script_slice: Duration,
     /// Silence after which a connection is given up.
     #[serde(deserialize_with = "duration")]
     pub idle_timeout: Duration,
@@ -298,6 +301,15 @@ impl Default for Sessions {
 }
 
 impl Limits {
+    /// A limit of scripts that is out of its range, with that range.
+    fn misfit_of_scripts(&self) -> Option<(&'static str, &'static str)> {
+        if !(Duration::from_millis(10)..=Duration::from_mins(1)).contains(&self.script_time) {
+            return Some(("limits.script_time", "must be from 10ms to 1m"));
+        }
+        let is_slice = (Duration::from_micros(1)..=Duration::from_millis(4)).contains(&self.script_slice);
+        (!is_slice).then_some(("limits.script_slice", "must be from 1us to 4ms"))
+    }
+
     /// The longest string or element of a Redis client, if that is more than `max_value`; otherwise 0.
     pub const fn max_long_len(&self) -> usize {
         if self.is_max_value_set {
@@ -316,6 +328,7 @@ impl Default for Limits {
             connections_per_core: 16_384,
             connections_per_address: 4_096,
             script_time: Duration::from_secs(5),
+            script_slice: Duration::from_millis(4),
             watch_history: ByteSize::mib(32),
             log: None,
             buffers: None,
@@ -513,8 +526,8 @@ impl Config {
         if self.limits.connections_per_core == 0 {
             return wrong("limits.connections_per_core", "must be at least 1");
         }
-        if !(Duration::from_millis(10)..=Duration::from_mins(1)).contains(&self.limits.script_time) {
-            return wrong("limits.script_time", "must be from 10ms to 1m");
+        if let Some((key, range)) = self.limits.misfit_of_scripts() {
+            return wrong(key, range);
         }
         if self.limits.connections_per_address == 0 {
             return wrong("limits.connections_per_address", "must be at least 1");
@@ -699,6 +712,7 @@ mod tests {
             ("limits.max_value = 0", "limits.max_value"),
             ("limits.connections_per_core = 0", "limits.connections_per_core"),
             ("limits.script_time = \"2m\"", "limits.script_time"),
+            ("limits.script_slice = \"5ms\"", "limits.script_slice"),
             ("limits.connections_per_address = 0", "limits.connections_per_address"),
             ("limits.idle_timeout = \"1ms\"", "limits.idle_timeout"),
             ("limits.drain = \"1h\"", "limits.drain"),

@@ -35,6 +35,7 @@ use crate::frontend::redis::SharedListener;
 use crate::service::Mailbox;
 use crate::shard::assignment::{Assignment, exchange};
 use crate::shard::beat::Beat;
+use crate::shard::bundled::Bundled;
 use crate::shard::confirmer::Confirmer;
 use crate::shard::group::{GroupContext, ReadySet};
 use crate::shard::redistribution::{self, redistribute};
@@ -265,6 +266,7 @@ pub(super) async fn open_groups(
         relocator,
         splitter,
         agreement,
+        bundled: Bundled::default(),
     };
     Ok(Groups {
         context: Rc::new(context),

@@ -18,7 +18,7 @@ use generation_engine::atomic::{Atomic, Request as AtomicRequest};
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::{self, SessionWrite};
-use generation_engine::{Command, Condition, Version, batch};
+use generation_engine::{Command, Condition, DATABASES, Version, batch};
 use generation_env::types::ids::CoreId;
 use generation_env::types::mesh::{MeshMessage, WatchRequest};
 use generation_env::types::origin::Origin;
@@ -384,6 +384,10 @@ impl<'t> Dispatcher<'_, 't> {
         let request = Forward {
             origin: admitted.origin,
             shard,
+            database: match admitted.request.operation {
+                Operation::Job(procedure) => procedure.databases.trailing_zeros() as u8,
+                _ => admitted.request.options.database,
+            } % DATABASES,
             frame: admitted.incoming.request.to_frame(self.chunks),
             deadline: admitted.deadline,
         };
@@ -440,6 +444,7 @@ impl<'t> Dispatcher<'_, 't> {
                 let request = Forward {
                     origin,
                     shard,
+                    database: part.options.database,
                     frame: self.frame_of(part, trace),
                     deadline,
                 };

@@ -12,12 +12,15 @@
 //!   and has no answer, it is in doubt.
 //! - The deadline travels with the request, and no attempt starts after it.
 //! - Forwarded traffic takes a bounded share of a peer link, so that replication keeps its room.
+//! - A request that waits for a long script holds up no other database's ([`link`]). One that shares its call is
+//!   refused, and sent alone.
 //!
 //! # Peer message
 //! [`Kind::Forward`], with [`Feature::Forwarding`]: one request as in [`wire`], or several as a [`bundle`].
 
 mod bundle;
 mod calls;
+mod link;
 mod wire;
 
 use std::cell::RefCell;
@@ -38,23 +41,21 @@ use slab::Slab;
 
 use self::bundle::Bundle;
 use self::calls::Calls;
+use self::link::Link;
 use super::accounts::{Claim, Load};
 use super::clients::Frontend;
 use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
 use super::observe::Observer;
 use super::procedures::{WAIT_FACTOR, time_for};
+use super::refusals::OUTDATED;
 use super::replies::Replies;
+use crate::shard::bundled::Bundled;
 use crate::shard::group::{GroupContext, Refused};
 
 /// Tickets of a core, and the bytes of their requests. More are answered `Busy`. Those of other cores' clients count there instead.
 const MAX_TICKETS: usize = 1 << 17;
 const MAX_TICKET_BYTES: usize = 256 << 20;
-
-/// Calls to one node that are in flight, the requests in them, and the bytes at which no more are added. Other tickets wait.
-const CALLS_PER_NODE: usize = 1_024;
-const REQUESTS_PER_NODE: usize = 16_384;
-const CALL_BYTES_PER_NODE: usize = 4 << 20;
 
 /// Bytes queued on a peer link at which the replies to its reads become `Busy`.
 const REPLY_BYTES_PER_LINK: u64 = 16 << 20;
@@ -117,6 +118,7 @@ pub(super) const fn needs_atomic_format(opcode: Opcode) -> bool {
 pub(super) struct Forward {
     pub(super) origin: Origin,
     pub(super) shard: u16,
+    pub(super) database: u8,
     pub(super) frame: Frame,
     pub(super) deadline: Option<Instant>,
 }
@@ -134,6 +136,7 @@ enum Recipient {
 struct Ticket {
     recipient: Recipient,
     shard: u16,
+    database: u8,
     frame: Frame,
     deadline: Option<Instant>,
     /// When it was submitted.
@@ -147,12 +150,22 @@ struct Ticket {
     is_calling: bool,
     /// It is the first ticket of that call, and stands for it in the link's count.
     is_first: bool,
+    /// Whether it may share a call, and does.
+    sharing: Sharing,
     /// The ticket that starts when this one ends.
     successor: Option<usize>,
     /// Its part of its identity's share.
     claim: Option<Claim>,
     /// The count of shards on the node that sent it, if it said.
     known_shards: Option<u16>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sharing {
+    Allowed,
+    Bundled,
+    /// It has met a locked slot.
+    Never,
 }
 
 impl Ticket {
@@ -179,6 +192,12 @@ impl Attempted {
         self.0[usize::from(self.1)] = node;
         self.1 += 1;
     }
+
+    /// Forgets the current one, and returns it.
+    fn pop(&mut self) -> u64 {
+        self.1 -= 1;
+        self.0[usize::from(self.1)]
+    }
 }
 
 impl std::ops::Deref for Attempted {
@@ -187,15 +206,6 @@ impl std::ops::Deref for Attempted {
     fn deref(&self) -> &[u64] {
         &self.0[..self.1.into()]
     }
-}
-
-/// The calls to one node.
-#[derive(Debug, Default)]
-struct Link {
-    calls: usize,
-    requests: usize,
-    bytes: usize,
-    waiting: VecDeque<usize>,
 }
 
 /// The tickets of one call, and their bytes in a bundle.
@@ -256,6 +266,7 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     pub(super) fn new(context: Rc<GroupContext>, peers: Peers, channel: ChannelRef, mailbox: Rc<Mailbox>) -> Self {
+        context.bundled.arrive_on(channel);
         Self {
             context,
             peers,
@@ -275,7 +286,7 @@ impl Forwarder {
     }
 
     pub(super) fn follow_pool(&mut self, room: &Room) {
-        self.limit_bytes = room.admits(self.used.bytes, CALL_BYTES_PER_NODE, MAX_TICKET_BYTES);
+        self.limit_bytes = room.admits(self.used.bytes, link::LIMIT.bytes, MAX_TICKET_BYTES);
     }
 
     /// Takes a request and returns its ticket, or refuses it. It starts only when the ticket `after`, of this turn, has ended.
@@ -301,7 +312,8 @@ impl Forwarder {
         }
         let recipient = Recipient::Client(request.origin);
         let key = self.insert(recipient, request.shard, request.frame, request.deadline, now);
-        self.tickets[key].claim = claim;
+        let ticket = &mut self.tickets[key];
+        (ticket.claim, ticket.database) = (claim, request.database);
         match after {
             Some(before) => self.tickets[before].successor = Some(key),
             None => self.fresh.push_back(key),
@@ -345,8 +357,7 @@ impl Forwarder {
 
     /// Gives up the calls to nodes that are down, and the tickets that have waited too long.
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
-        self.links
-            .retain(|_, link| link.requests > 0 || !link.waiting.is_empty());
+        self.links.retain(|_, link| !link.is_idle());
         if self.links.is_empty() {
             return;
         }
@@ -370,6 +381,7 @@ impl Forwarder {
         let ticket = Ticket {
             recipient,
             shard,
+            database: 0,
             frame,
             deadline,
             since: now,
@@ -378,6 +390,7 @@ impl Forwarder {
             nodes: Attempted::default(),
             is_calling: false,
             is_first: false,
+            sharing: Sharing::Allowed,
             successor: None,
             claim: None,
             known_shards: None,
@@ -460,14 +473,15 @@ impl Forwarder {
                 replies.fail(shard, origin, Status::Busy, message);
             });
         } else {
-            self.links.entry(node).or_default().waiting.push_back(key);
+            let database = ticket.database.into();
+            self.links.entry(node).or_default().waiting(database).push_back(key);
         }
     }
 
     fn execute_here(&mut self, cx: &mut Context<'_>, key: usize) {
         let ticket = &self.tickets[key];
         let frame = Frame {
-            request_id: key as u64,
+            request_id: key as u64 | (u64::from(matches!(ticket.recipient, Recipient::Bundle(..))) * Bundled::MARK),
             ..ticket.frame.clone()
         };
         if let Some(channel) = cx.replies.channels_mut().get_mut(self.channel) {
@@ -485,7 +499,7 @@ impl Forwarder {
         self.is_retrying =
             channels.written(self.channel) && matches!(cx.inbox.intake(channels, self.channel), Intake::Retrying);
         while let Ok(Some(frame)) = decoder.next_frame() {
-            self.replied(cx, frame.request_id as usize, &frame);
+            self.replied(cx, (frame.request_id & !Bundled::MARK) as usize, &frame);
         }
     }
 
@@ -493,34 +507,33 @@ impl Forwarder {
         let (mut departures, mut expired) = (Vec::<Departure>::new(), Vec::new());
         let limits = bundle::Limits::of(self.context.agreement.get().format);
         for (&node, link) in &mut self.links {
-            // By shard: the place of the bundle that takes more writes.
-            let mut open = BTreeMap::new();
-            while let Some(&key) = link.waiting.front() {
-                let ticket = &self.tickets[key];
-                if ticket.queued + QUEUE_TIMEOUT <= cx.now || ticket.deadline.is_some_and(|at| at <= cx.now) {
-                    expired.extend(link.waiting.pop_front());
-                    continue;
+            for database in link.databases() {
+                // By shard: the place of the bundle that takes more writes.
+                let mut open = BTreeMap::new();
+                while let Some(&key) = link.waiting(database).front() {
+                    let ticket = &self.tickets[key];
+                    if ticket.queued + QUEUE_TIMEOUT <= cx.now || ticket.deadline.is_some_and(|at| at <= cx.now) {
+                        expired.extend(link.waiting(database).pop_front());
+                        continue;
+                    }
+                    let limits =
+                        limits.filter(|limits| limits.accepts(&ticket.frame) && ticket.sharing != Sharing::Never);
+                    let joined = limits.and_then(|limits| {
+                        let place: usize = *open.get(&ticket.shard)?;
+                        limits.has_room(departures[place].bytes, &ticket.frame).then_some(place)
+                    });
+                    if !link.start(database, joined.is_none(), ticket.frame.payload.len()) {
+                        break;
+                    }
+                    let place = joined.unwrap_or_else(|| {
+                        open.extend(limits.map(|_| (ticket.shard, departures.len())));
+                        let keys = Vec::new();
+                        departures.push(Departure { node, keys, bytes: 0 });
+                        departures.len() - 1
+                    });
+                    departures[place].keys.extend(link.waiting(database).pop_front());
+                    departures[place].bytes += bundle::len(&ticket.frame);
                 }
-                let limits = limits.filter(|limits| limits.accepts(&ticket.frame));
-                let joined = limits.and_then(|limits| {
-                    let place: usize = *open.get(&ticket.shard)?;
-                    limits.has_room(departures[place].bytes, &ticket.frame).then_some(place)
-                });
-                let is_full = link.requests >= REQUESTS_PER_NODE || link.bytes >= CALL_BYTES_PER_NODE;
-                if is_full || (joined.is_none() && link.calls >= CALLS_PER_NODE) {
-                    break;
-                }
-                let place = joined.unwrap_or_else(|| {
-                    link.calls += 1;
-                    open.extend(limits.map(|_| (ticket.shard, departures.len())));
-                    let keys = Vec::new();
-                    departures.push(Departure { node, keys, bytes: 0 });
-                    departures.len() - 1
-                });
-                link.requests += 1;
-                link.bytes += ticket.frame.payload.len();
-                departures[place].keys.extend(link.waiting.pop_front());
-                departures[place].bytes += bundle::len(&ticket.frame);
             }
         }
         for departure in departures {
@@ -543,6 +556,9 @@ impl Forwarder {
         for &key in &keys {
             let ticket = &mut self.tickets[key];
             (ticket.serial, ticket.is_calling, ticket.is_first) = (serial, true, key == keys[0]);
+            if keys.len() > 1 {
+                ticket.sharing = Sharing::Bundled;
+            }
             deadline = deadline.max(ticket.deadline);
         }
         cx.stats.requests_to_other_nodes += keys.len() as u64;
@@ -591,9 +607,7 @@ impl Forwarder {
         let ticket = &mut self.tickets[key];
         (ticket.serial, ticket.is_calling) = (0, false);
         if let Some(link) = ticket.nodes.last().and_then(|node| self.links.get_mut(node)) {
-            link.calls -= usize::from(ticket.is_first);
-            link.requests -= 1;
-            link.bytes -= ticket.frame.payload.len();
+            link.end(ticket.database.into(), ticket.is_first, ticket.frame.payload.len());
         }
         match result.map(|payload| wire::read_reply(ticket.frame.opcode, payload)) {
             Ok(Some(frame)) => self.replied(cx, key, &frame),
@@ -650,6 +664,12 @@ impl Forwarder {
             self.context.splitter.note_served(shard);
         }
         match reply.meta.status() {
+            Some(Status::Busy) if ticket.sharing == Sharing::Bundled && reply.options.message == Some(OUTDATED) => {
+                let ticket = &mut self.tickets[key];
+                let node = ticket.nodes.pop();
+                ticket.sharing = Sharing::Never;
+                self.attempt(cx, key, node);
+            }
             Some(Status::Moved) => self.attempt(cx, key, reply.options.moved.map_or(0, |moved| moved.leader)),
             Some(Status::ShuttingDown) if ticket.nodes.last() != Some(&self.context.node) => self.attempt(cx, key, 0),
             _ => self.end(cx, key, |replies, _, origin| replies.relay(origin, &reply, is_write)),

@@ -12,6 +12,7 @@
 //! - A core runs one [long] procedure at a time, and a slice of it in each turn.
 //! - No procedure is answered before all that it has seen is committed. One whose entry goes astray is answered `Busy`.
 //!   The exception is a [hint](Finished::is_hint), which no client gets to see.
+//! - A shard whose disk is full still runs procedures, and refuses the units that write.
 //!
 //! | module | mechanism |
 //! |---|---|
@@ -36,6 +37,7 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::atomic::Scope;
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
 use generation_engine::{Claimant, Need};
 use generation_env::types::config::NodeLimits;
@@ -103,6 +105,8 @@ struct Queue {
     parked_under: (bool, bool),
     /// Its last round has left procedures behind.
     is_behind: bool,
+    /// The shard's disk is full.
+    is_read_only: bool,
 }
 
 impl Queue {
@@ -165,6 +169,7 @@ impl Procedures {
             long: None,
             parked_under: (false, true),
             is_behind: false,
+            is_read_only: false,
         });
         match queue.lines.push(procedure, self.queue_limit_bytes) {
             Some(refused) => replies.busy(refused.origin),
@@ -278,6 +283,7 @@ impl Procedures {
                 shard: 0,
                 term_id: 0,
                 has_long_units: false,
+                is_read_only: false,
                 loan_bytes: 0,
                 max_bytes: 0,
             },
@@ -407,6 +413,7 @@ impl Procedures {
             shard,
             term_id: member.group().map_or(0, Group::term_id),
             has_long_units: member.has_long_units(),
+            is_read_only: queue.is_read_only,
             loan_bytes: cx.budgets.loan_bytes(shard, member, now),
             max_bytes: 0,
         };
@@ -450,9 +457,10 @@ impl Procedures {
     }
 }
 
-/// Whether a shard takes writes here. If not, the procedures that have not started are refused.
+/// Whether a shard runs procedures here. If not, the procedures that have not started are refused.
 fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Executor<'_>) -> bool {
     let now = executor.moment.now;
+    queue.is_read_only &= queue.round.is_some();
     let refused = match member {
         Member::Standalone(_) => return true,
         // Its entry is open.
@@ -460,6 +468,10 @@ fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Exec
         Member::Elsewhere => Refused::Busy,
         Member::Group(group) => match group.may_propose(now) {
             Err(Refused::Busy) if group.proposer.is_full() => return true,
+            Err(Refused::ReadOnly) if !active(Mutant::FullDiskRefusesReads) => {
+                queue.is_read_only = true;
+                return true;
+            }
             Err(refused) => refused,
             Ok(replica) => {
                 let mut adjustment = Vec::from_iter(group.adjustment(&replica, &executor.moment.clock));

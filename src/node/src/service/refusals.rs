@@ -28,6 +28,13 @@ const SPLITTING: &str = "the shard is being split";
 
 pub(super) const MISPLACED: &str = "the placement of the database is changing";
 
+/// Why writes are refused while reads go on.
+pub(super) const DISK_FULL: &str =
+    "the journal is full and no snapshot can be written to free space: the disk is full or failing";
+
+/// Why a procedure, or a write that has met one, has to be sent again.
+pub(super) const OUTDATED: &str = "the shard changed while a script or block ran";
+
 impl Replies {
     /// Answers for a shard that cannot take the request.
     pub(super) fn not_executed(&mut self, shard: u16, origin: Origin, refused: Refused) {
@@ -66,10 +73,7 @@ impl Replies {
                 Status::NoQuorum,
                 "the shard has no quorum: a majority of its replicas is unreachable",
             ),
-            Refused::ReadOnly => (
-                Status::ReadOnly,
-                "the journal is full and no snapshot can be written to free space: the disk is full or failing",
-            ),
+            Refused::ReadOnly => (Status::ReadOnly, DISK_FULL),
         };
         self.fail(shard, origin, status, message);
     }
@@ -111,7 +115,7 @@ impl Replies {
 
     /// Refuses a procedure whose shard has changed since it ran.
     pub(super) fn outdated(&mut self, origin: Origin) {
-        self.refuse(origin, Status::Busy, "the shard changed while the script or block ran");
+        self.refuse(origin, Status::Busy, OUTDATED);
     }
 
     /// Refuses a request that has waited too long for a procedure, or behind too many others.

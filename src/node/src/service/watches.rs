@@ -705,7 +705,8 @@ struct Delivery<'t> {
 impl Delivery<'_> {
     /// Appends the pending notices. Returns `false` if it ran out of room or scan budget.
     fn append(&mut self, history: &mut History, reached: Reached) -> bool {
-        let end = end_of(reached.index);
+        let index = history.final_in(self.watcher.database).unwrap_or(reached.index);
+        let end = end_of(index);
         if std::mem::replace(&mut self.follower.epoch, reached.epoch) != reached.epoch {
             // No version of the other epoch is known here.
             self.follower.sent = self.follower.sent.map(|_| 0);
@@ -727,7 +728,7 @@ impl Delivery<'_> {
             // The shard has news when the backfill has ended.
             return true;
         }
-        let Some(mut changes) = history.after(sent) else {
+        let Some(mut changes) = history.between(sent, index) else {
             *self.compacted += 1;
             self.mark(NoticeKind::Compacted, end);
             return true;

@@ -143,14 +143,15 @@ impl std::fmt::Debug for Group {
 
 impl Group {
     pub(crate) fn new(shard: u16, context: &Rc<GroupContext>) -> Self {
-        let ready = Rc::clone(&context.ready);
+        let (ready, bundled) = (Rc::clone(&context.ready), context.bundled.clone());
         Self {
             shard,
             context: Rc::clone(context),
             wake: Rc::new(move || ready.mark(shard)),
             proposer: Proposer::new(WRITE_TIMEOUT, context.beat.clone())
                 .charging(context.shards.charge_batches())
-                .following(Rc::clone(&context.agreement)),
+                .following(Rc::clone(&context.agreement))
+                .bundling(move |token: &Token| token.origin().is_some_and(|origin| bundled.has(origin))),
             gate: Gate::default(),
             redirector: Redirector::new(shard, Rc::clone(context)),
             reads: ReadQueue::new(context.timeout),

@@ -38,7 +38,7 @@ pub use super::beat::PIPELINE;
 use super::beat::{Beat, Traffic};
 use super::entry::{self, expiry};
 use super::timing::Landed;
-use super::writer::{Control, Landing, Page, Writer};
+use super::writer::{Control, IsBundled, Landing, Page, Writer};
 use crate::cluster::agreement::Agreement;
 
 /// The most entries in flight, and the bytes that those of procedures may have in the log and in undo logs, or more on a long path.
@@ -168,6 +168,12 @@ impl<K> Proposer<K> {
     /// Counts the entries that a new proposer batches on `charge`.
     pub(crate) fn charging(mut self, charge: Charge) -> Self {
         self.writer.count_on(charge);
+        self
+    }
+
+    /// Refuses a write to a locked slot if `is_bundled` holds for its token, because others would wait with it.
+    pub(crate) fn bundling(mut self, is_bundled: impl Fn(&K) -> bool + 'static) -> Self {
+        self.writer.is_bundled = Some(IsBundled(Box::new(is_bundled)));
         self
     }
 

@@ -267,7 +267,7 @@ impl Standalone {
 
     fn show(&mut self) {
         if let Some(history) = &mut self.history {
-            history.show(self.machine.told_index());
+            history.follow(&self.machine);
         }
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! # Invariants
 //! - Writes are executed in the order of their arrival, except that those on a locked slot are parked until it is free.
+//!   One that would hold up others so is refused instead.
 //! - An operation that [changes the configuration](Operation::is_control) is a batch of its own, and is not executed here.
 //! - A batch holds half a megabyte, or one longer write. So does an entry, beside the effects of procedures.
 //! - The backlog holds writes as the log does, so a batch that needs no evictions between its writes becomes the entry without a copy.
@@ -31,6 +32,18 @@ pub(crate) const ENTRY_BYTES: usize = 512 << 10;
 
 /// The most bytes of writes that wait.
 const BACKLOG_BYTES: usize = 32 << 20;
+
+/// The most bytes of writes that wait for a locked slot. The rest of the backlog is for the other slots.
+const PARKED_BYTES: usize = BACKLOG_BYTES / 2;
+
+/// Tells the tokens whose replies travel with those of other writes.
+pub(super) struct IsBundled<K>(pub(super) Box<dyn Fn(&K) -> bool>);
+
+impl<K> std::fmt::Debug for IsBundled<K> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("IsBundled")
+    }
+}
 
 /// How long a request waits for a locked slot. The node that has forwarded it waits longer.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(9);
@@ -118,6 +131,7 @@ pub(crate) struct Writer<K> {
     /// The first batch found no room behind the procedures of the last entry.
     is_starved: bool,
     pub(super) may_evict: bool,
+    pub(super) is_bundled: Option<IsBundled<K>>,
     /// The largest entry that the journal accepts.
     pub(super) entry_bytes: usize,
     /// The likely size of the next batch: a little more than the last.
@@ -137,6 +151,7 @@ impl<K> Writer<K> {
             open: None,
             is_starved: false,
             may_evict: true,
+            is_bundled: None,
             entry_bytes: usize::MAX,
             expected_bytes: 0,
             timeout,
@@ -400,6 +415,9 @@ impl<K> Writer<K> {
             let (ordinal, reply) = match written {
                 Written::Done(ordinal, reply) => (Some(ordinal), reply),
                 Written::Dropped => (None, Reply::Outcome(Outcome::NotFound)),
+                Written::Locked if !may_park(&self.parked, self.is_bundled.as_ref().zip(token.as_ref())) => {
+                    (None, Reply::Outdated)
+                }
                 Written::Locked => {
                     let times = (since, now + LOCK_TIMEOUT);
                     self.len_bytes += gather(&mut self.parked, times, sizes, token, operation).unwrap_or(0);
@@ -432,6 +450,13 @@ impl<K> Gathered<K> {
             control: None,
         }
     }
+}
+
+/// Whether a write to a locked slot may wait with these.
+#[cold]
+fn may_park<K>(parked: &VecDeque<Gathered<K>>, token: Option<(&IsBundled<K>, &K)>) -> bool {
+    let len_bytes: usize = parked.iter().map(|gathered| gathered.batch.len_bytes()).sum();
+    len_bytes < PARKED_BYTES && !token.is_some_and(|(is_bundled, token)| is_bundled.0(token))
 }
 
 /// Adds a write to the last of some batches, or to a new one with these times. Returns the bytes that they have grown by.

@@ -6,8 +6,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::machine::{Head, Machine};
 use generation_engine::mutants::{Mutant, active, spoils_snapshots};
 use generation_engine::session::SessionTable;
-use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
-use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
+use generation_engine::snapshot_file::{Contents, Reader, chunk_len};
 use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
 use generation_env::disk::{File, ReadBytes};
 
@@ -53,19 +52,22 @@ pub(crate) async fn load_counting(
     let mut pace = Pace::new(&hurries);
     let file = snapshot.open().await?;
     let mut chunks = chunks(&file, file.len().await?, if eager { EAGER } else { SPARING });
-    let mut decoder = Decoder::new();
+    let mut reader = Reader::exact();
     let mut parts = None;
-    while decoder.summary().is_none() {
+    while reader.decoder().summary().is_none() {
         let offset = chunks.offset;
         let chunk = chunks.next().await?;
         let chunk = chunk.ok_or_else(|| damaged(&format!("it ends at offset {offset}, before its footer")))?;
         count(chunk.len() as u64);
-        let taken = decoder.chunk(chunk);
-        let (kind, payload) = taken.map_err(|fault| damaged(&format!("{fault} at offset {offset}")))?;
-        take(config, &mut parts, kind, payload, eager)?;
+        let taken = reader.chunk(chunk);
+        let contents = taken.map_err(|fault| damaged(&format!("{fault} at offset {offset}")))?;
+        take(config, &mut parts, contents, eager)?;
         pace.rest().await;
     }
-    let summary = decoder.summary().expect("invariant: the loop ends with the footer");
+    let summary = reader
+        .decoder()
+        .summary()
+        .expect("invariant: the loop ends with the footer");
     let machine = assemble(config, parts, summary.state_hash)?;
     Ok(Loaded {
         machine,
@@ -76,22 +78,23 @@ pub(crate) async fn load_counting(
 /// Builds a state from a snapshot that arrives in pieces, and is not stored.
 #[derive(Default)]
 pub struct Loader {
-    decoder: Option<Decoder>,
+    reader: Option<Reader>,
     parts: Option<Parts>,
 }
 
 impl Loader {
     /// Takes whole chunks. Returns the state once they have included the footer.
     pub async fn take(&mut self, config: &MachineConfig, mut piece: &[u8]) -> io::Result<Option<Box<Machine>>> {
-        let (decoder, mut pace) = (self.decoder.get_or_insert_with(Decoder::new), Pace::new(&|| false));
+        let (reader, mut pace) = (self.reader.get_or_insert_with(Reader::exact), Pace::new(&|| false));
         while !piece.is_empty() {
             let len = chunk_len(piece).map_err(|fault| damaged(&fault.to_string()))?;
             let chunk = piece.split_off(..len).ok_or_else(|| damaged("a chunk is truncated"))?;
-            let (kind, payload) = decoder.chunk(chunk).map_err(|fault| damaged(&fault.to_string()))?;
-            take(config, &mut self.parts, kind, payload, false)?;
+            let contents = reader.chunk(chunk).map_err(|fault| damaged(&fault.to_string()))?;
+            take(config, &mut self.parts, contents, false)?;
             pace.rest().await;
         }
-        let assembled = decoder
+        let assembled = reader
+            .decoder()
             .summary()
             .map(|summary| assemble(config, self.parts.take(), summary.state_hash));
         Ok(assembled.transpose()?.map(Box::new))
@@ -122,17 +125,11 @@ fn assemble(config: &MachineConfig, parts: Option<Parts>, state_hash: u128) -> i
     Ok(machine)
 }
 
-fn take(
-    config: &MachineConfig,
-    parts: &mut Option<Parts>,
-    kind: ChunkKind,
-    payload: &[u8],
-    eager: bool,
-) -> io::Result<()> {
-    match (kind, parts) {
-        (ChunkKind::Header | ChunkKind::Footer, _) => {}
-        (ChunkKind::State, parts @ None) => {
-            let (entries, head) = decode_state(payload).map_err(|error| damaged(&error.to_string()))?;
+fn take(config: &MachineConfig, parts: &mut Option<Parts>, contents: Contents<'_>, eager: bool) -> io::Result<()> {
+    match (contents, parts) {
+        (Contents::Frame, _) => {}
+        (Contents::State(state), parts) => {
+            let (entries, head) = *state;
             let shard = ShardConfig {
                 budget_bytes: head.configuration.budget_bytes,
                 max_records: head.configuration.max_records,
@@ -148,26 +145,22 @@ fn take(
                 head,
             });
         }
-        (ChunkKind::Sessions, Some(parts)) => {
+        (Contents::Sessions(payload), Some(parts)) => {
             let loaded = parts.sessions.load(payload);
             loaded.map_err(|error| damaged(&error.to_string()))?;
         }
-        (ChunkKind::Long, Some(parts)) => parts.long.push(payload).map_err(|error| damaged(&error.to_string()))?,
-        (ChunkKind::Keys, Some(parts)) => {
+        (Contents::Long(payload), Some(parts)) => {
+            parts.long.push(payload).map_err(|error| damaged(&error.to_string()))?;
+        }
+        (Contents::Keys(payload), Some(parts)) => {
             let loaded = parts.sessions.keys_mut().load(payload);
             loaded.map_err(|error| damaged(&error.to_string()))?;
         }
-        (ChunkKind::Entries, Some(parts)) => {
-            let (mut entries, mut rest) = (Vec::new(), payload);
-            while !rest.is_empty() {
-                let (entry, after) = decode_entry(rest).ok_or_else(|| damaged("an entry is truncated"))?;
-                entries.push(entry);
-                rest = after;
-            }
+        (Contents::Entries(entries), Some(parts)) => {
             let pushed = parts.restore.push(&entries);
             pushed.map_err(|error| damaged(&error.to_string()))?;
         }
-        (ChunkKind::State, Some(_)) | (_, None) => return Err(damaged("its chunks are out of order")),
+        (_, None) => unreachable!("invariant: the reader gives the state first"),
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSessi
 use slab::Slab;
 
 use super::frames::frame;
-use super::sessions::{Sessions, Ticket};
+use super::sessions::{Sessions, Ticket, Write};
 use crate::config::Node;
 use crate::procedure::program::{Asks, ProgramWriter, as_retry};
 use crate::value::{Error, Protocol};
@@ -193,10 +193,10 @@ impl Calls {
         };
         let call = self.slab.remove(key);
         if let (Some(sessions), Some((shard, ticket))) = (&mut self.sessions, call.shard.zip(call.ticket)) {
-            sessions.release(shard, ticket);
+            sessions.release(shard, ticket, now);
             // The results of a procedure that has written nothing are short, or not kept.
             if reply.opcode == Opcode::Job.code() && reply.meta.version != 0 {
-                sessions.note_kept(shard, ticket, reply.body.len());
+                sessions.note_kept(shard, ticket, reply.body.len(), now);
             }
         }
         Some((call, ending))
@@ -214,7 +214,7 @@ impl Calls {
         let ticket = self
             .sessions
             .as_mut()?
-            .acquire_if_burdened(ended.shard?, ended.ticket?)?;
+            .acquire_if_burdened(ended.shard?, ended.ticket?, now)?;
         let slot = match ended
             .request
             .decode(&generation_proto::Limits::default())
@@ -263,7 +263,15 @@ impl Calls {
         };
         let known = call.ticket.and_then(|ticket| sessions.option(shard, ticket));
         let option = known.or_else(|| {
-            call.ticket = sessions.acquire(shard);
+            let (slot, is_procedure) = (call.slot, call.request.opcode() == Opcode::Job.code());
+            call.ticket = sessions.acquire(
+                shard,
+                Write {
+                    slot,
+                    is_procedure,
+                    now,
+                },
+            );
             sessions.option(shard, call.ticket?)
         });
         let instead = match option {
@@ -295,12 +303,21 @@ impl Calls {
                 self.attempt(key, now);
                 return None;
             }
+            // A full disk takes no session's entries. The procedure may only read, which needs none.
+            (Status::ReadOnly, Some((sessions, (shard, ticket))))
+                if call.request.opcode() == Opcode::Job.code() && !call.is_in_doubt && call.owner != Owner::Nobody =>
+            {
+                sessions.release(shard, ticket, now);
+                (call.shard, call.ticket) = (None, None);
+                self.attempt(key, now);
+                return None;
+            }
             // The slot was split off, and the child has only the sessions that were open then.
             (Status::SessionExpired, Some((sessions, (shard, ticket))))
                 if call.slot.is_some() && reply.meta.shard != shard =>
             {
                 if !call.is_in_doubt {
-                    sessions.release(shard, ticket);
+                    sessions.release(shard, ticket, now);
                     call.ticket = None;
                     let owner = |slot| self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard;
                     call.shard = call.slot.map(owner);
@@ -329,7 +346,7 @@ impl Calls {
                 && let (Some(sessions), Some((shard, ticket))) =
                     (&mut self.sessions, call.shard.zip(call.ticket.take()))
             {
-                sessions.release(shard, ticket);
+                sessions.release(shard, ticket, now);
             }
             call.attempts = call.attempts.saturating_add(1);
             self.retries += 1;

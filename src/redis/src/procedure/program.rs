@@ -138,6 +138,15 @@ struct Upload {
 }
 
 impl Unit {
+    /// Takes the answer that its procedure was not full. Unless a script's source was missing, a script has selected
+    /// another database, so it names all from now on. A long unit locks its slot in each that it names.
+    pub(crate) fn widen(&mut self, was_full: bool) {
+        let is_short = |script: &Arc<Script>| script.source().len() <= SHORT_SCRIPT_BYTES;
+        if was_full || self.scripts.iter().all(is_short) {
+            self.databases = u16::MAX;
+        }
+    }
+
     /// A unit that takes exactly one item.
     pub(crate) fn command(database: u8) -> Self {
         Self::new(COMMAND, database, 128)
@@ -380,7 +389,7 @@ impl ProgramWriter {
         self.databases |= 1 << database;
     }
 
-    /// Adds a unit and its short scripts. A *full* procedure has the long ones too, and names every database for them.
+    /// Adds a unit and its short scripts. A *full* procedure has the long ones too.
     pub(crate) fn add(&mut self, unit: &Unit, is_full: bool) {
         match &unit.upload {
             None => put_string(&mut self.units, &unit.bytes),
@@ -388,9 +397,6 @@ impl ProgramWriter {
             Some(_) => return,
         }
         self.databases |= unit.databases;
-        if is_full && !unit.scripts.is_empty() {
-            self.databases = u16::MAX;
-        }
         for script in &unit.scripts {
             let is_wanted = is_full || script.source().len() <= SHORT_SCRIPT_BYTES;
             if is_wanted && self.scripts.iter().all(|known| known.digest != script.digest) {

@@ -28,7 +28,7 @@ use crate::plan::{Context, is_too_large};
 use crate::rope::{Insert, Rope};
 use crate::script::{
     Clock, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
-    ScriptCache, ScriptOwner,
+    ScriptCache, ScriptOwner, Tenure,
 };
 use crate::value::{Protocol, Value, put_length};
 
@@ -79,6 +79,8 @@ pub struct Runner {
     /// As in [`Context`].
     max_long_len: usize,
     budget_bytes: u64,
+    /// The work between commands after which a procedure pauses.
+    slice_work: usize,
 }
 
 /// A procedure under way. Dropping it cancels it.
@@ -175,6 +177,7 @@ impl Runner {
             parcels: Rc::default(),
             max_long_len: 0,
             budget_bytes: u64::MAX,
+            slice_work: SLICE_WORK,
         }
     }
 
@@ -199,6 +202,16 @@ impl Runner {
     pub fn unbounded(self) -> Self {
         Self {
             is_bounded: false,
+            ..self
+        }
+    }
+
+    /// A runner whose procedures pause once their commands have taken about so long, if that is sooner than usual.
+    #[must_use]
+    pub fn slicing(self, slice: Duration) -> Self {
+        let work = (slice.as_micros() as usize).saturating_mul(INSTRUCTIONS_PER_MICROSECOND);
+        Self {
+            slice_work: work.clamp(1, SLICE_WORK),
             ..self
         }
     }
@@ -665,10 +678,11 @@ impl<'a> Slice<'a> {
         }
         let source = self.program.source(digest).ok_or(Halt::NeedsFullProcedure)?;
         self.calls.work += source.len() / 2;
-        Ok(self
-            .runner
-            .sources
-            .insert(Script::new(source).map_err(Halt::Failed)?, ScriptOwner::of(None)))
+        Ok(self.runner.sources.insert(
+            Script::new(source).map_err(Halt::Failed)?,
+            ScriptOwner::of(None),
+            Tenure::Passing,
+        ))
     }
 
     /// Runs one slice of a script. Returns its reply, unless it has paused.
@@ -684,7 +698,7 @@ impl<'a> Slice<'a> {
         });
         self.calls.is_in_script = true;
         let mut calls = ScriptCalls {
-            pause_at: self.calls.work + SLICE_WORK,
+            pause_at: self.calls.work + runner.slice_work,
             calls: &mut self.calls,
             is_read_only,
             halt: None,
@@ -734,7 +748,8 @@ impl<'a> Slice<'a> {
 
     /// The work after which the procedure pauses, and starts no further unit.
     fn slice_work(&self) -> usize {
-        SLICE_WORK + SLICE_WORK.min(UNIT_ALLOWANCE * usize::from(self.run.finished.units))
+        let usual = self.runner.slice_work;
+        usual + usual.min(UNIT_ALLOWANCE * usize::from(self.run.finished.units))
     }
 
     /// The procedure's work so far.

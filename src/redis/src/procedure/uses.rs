@@ -43,6 +43,20 @@ pub fn visit_some_uses(
         .try_for_each(|(place, unit)| visit_unit(place, &unit, visit));
 }
 
+/// Whether a procedure's program may write, as far as its commands tell.
+pub fn may_write(program: &[u8]) -> bool {
+    let mut stop_at_write = |used: Use<'_>| {
+        if used.is_write {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    };
+    // A piece of a parcel cannot be read.
+    units_of(program)
+        .any(|unit| Parsed::new(unit).is_none_or(|unit| visit_unit(0, &unit, &mut stop_at_write).is_break()))
+}
+
 /// How many units a procedure's program has.
 pub fn units_in(program: &[u8]) -> usize {
     units_of(program).count()
@@ -71,13 +85,7 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
         UnitKind::Load => Load::decode(unit.rest, &limits)
             .iter()
             .try_for_each(|load| visit(Use { key: load.key, ..base })),
-        UnitKind::Transaction => Txn::decode_spanning(unit.rest, &limits).iter().try_for_each(|txn| {
-            base.command = command_of_transaction(*txn);
-            txn.steps().try_for_each(|step| {
-                let (key, is_write) = (step.key, step.action != Action::Get);
-                visit(Use { key, is_write, ..base })
-            })
-        }),
+        UnitKind::Transaction => visit_steps(unit.rest, &limits, base, visit),
         UnitKind::Command | UnitKind::Block(_) => {
             while let Some(item) = Item::take(&mut items, &mut spans) {
                 let found = match item {
@@ -97,7 +105,11 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
                         })?;
                         None
                     }
-                    Item::Reply(_) | Item::Steps(..) => None,
+                    Item::Steps(_, body) => {
+                        visit_steps(body, &limits, base, visit)?;
+                        None
+                    }
+                    Item::Reply(_) => None,
                 };
                 let Some((command, args)) = found else { continue };
                 let spec = command.spec();
@@ -116,6 +128,26 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
             ControlFlow::Continue(())
         }
     }
+}
+
+fn visit_steps(
+    body: &[u8],
+    limits: &Limits,
+    base: Use<'_>,
+    visit: &mut dyn FnMut(Use<'_>) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    Txn::decode_spanning(body, limits).iter().try_for_each(|txn| {
+        let command = command_of_transaction(*txn);
+        txn.steps().try_for_each(|step| {
+            let (key, is_write) = (step.key, step.action != Action::Get);
+            visit(Use {
+                command,
+                key,
+                is_write,
+                ..base
+            })
+        })
+    })
 }
 
 /// The command of a query's program, if it has one.

@@ -1,7 +1,9 @@
 //! The scripts that a node knows by their SHA-1. Its cores share them, because a client may load a script on one connection and run it on
 //! another, and nodes exchange them for the same reason.
 //!
-//! A script belongs to the identities that have loaded it. When the cache is full, the one that has the most loses its oldest.
+//! A script belongs to the identities that have loaded it. When the cache is full, the one that has the most loses one.
+//! Scripts that have only come with `EVAL` go before loaded ones, unless they take less than a tenth of the cache, and
+//! among them those go first that were not used again.
 //!
 //! Each cache counts the flushes that it knows of, and messages carry that count. A node that has missed one thus empties its cache
 //! before it can hand a flushed script back to the others.
@@ -15,6 +17,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use siphasher::sip::SipHasher13;
@@ -24,6 +27,9 @@ use super::source::{Digest, Script};
 /// Scripts that a node keeps, and their bytes. One counts for each of its owners.
 const MAX_SCRIPTS: usize = 10_000;
 pub(crate) const CACHE_BYTES: usize = 32 << 20;
+
+/// Passing scripts keep one in so many parts of a full cache.
+const PASSING_SHARE: usize = 10;
 
 /// Scripts that one message asks for, the bytes after which an answer takes no more, and the nodes that are asked.
 const MAX_REQUESTED: usize = 64;
@@ -51,6 +57,15 @@ impl ScriptOwner {
     }
 }
 
+/// Why a script is in the cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tenure {
+    /// It has come with `EVAL`, whose sender has the text.
+    Passing,
+    /// It was loaded, or was asked for by its SHA-1.
+    Loaded,
+}
+
 /// A message for the script caches of other nodes.
 #[derive(Debug)]
 pub struct Sharing {
@@ -69,15 +84,26 @@ pub struct ScriptCache {
 
 #[derive(Debug, Default)]
 struct Scripts {
-    by_digest: BTreeMap<Digest, (Arc<Script>, BTreeSet<ScriptOwner>)>,
-    parts: BTreeMap<ScriptOwner, Part>,
+    by_digest: BTreeMap<Digest, Known>,
+    parts: BTreeMap<Holder, Part>,
     /// The sums over the parts.
     count: usize,
     bytes: usize,
     flushes: u64,
 }
 
-/// The scripts of one owner.
+/// An owner of a script, with its reason.
+type Holder = (Tenure, ScriptOwner);
+
+#[derive(Debug)]
+struct Known {
+    script: Arc<Script>,
+    holders: BTreeSet<Holder>,
+    /// It was looked up since it came, or since it was last passed over.
+    is_used: AtomicBool,
+}
+
+/// The scripts of one holder.
 #[derive(Debug, Default)]
 struct Part {
     by_age: VecDeque<Digest>,
@@ -85,21 +111,42 @@ struct Part {
 }
 
 impl Scripts {
-    /// Takes an owner's oldest script from it, and drops that unless it has others. `None` if the owner has no scripts.
-    fn drop_oldest(&mut self, owner: ScriptOwner) -> Option<()> {
-        let part = self.parts.get_mut(&owner)?;
+    /// Takes a holder's oldest script from it, and drops that unless it has others. `None` if the holder has no
+    /// scripts.
+    fn drop_oldest(&mut self, holder: Holder) -> Option<()> {
+        let part = self.parts.get_mut(&holder)?;
         let digest = part.by_age.pop_front()?;
-        let (script, owners) = self.by_digest.get_mut(&digest)?;
-        let len = script.source().len();
+        let known = self.by_digest.get_mut(&digest)?;
+        let len = known.script.source().len();
         (part.bytes, self.bytes, self.count) = (part.bytes - len, self.bytes - len, self.count - 1);
-        owners.remove(&owner);
-        if owners.is_empty() {
+        known.holders.remove(&holder);
+        if known.holders.is_empty() {
             self.by_digest.remove(&digest);
         }
         if part.by_age.is_empty() {
-            self.parts.remove(&owner);
+            self.parts.remove(&holder);
         }
         Some(())
+    }
+
+    /// Drops one script of a cache that is too large, by the count of scripts or else by their bytes. `None` if there
+    /// is none.
+    fn evict(&mut self, max_bytes: usize) -> Option<()> {
+        let is_by_count = self.count > MAX_SCRIPTS;
+        let size = |part: &Part| if is_by_count { part.by_age.len() } else { part.bytes };
+        let passing = self.parts.iter().filter(|((tenure, _), _)| *tenure == Tenure::Passing);
+        let kept = if is_by_count { MAX_SCRIPTS } else { max_bytes } / PASSING_SHARE;
+        let tenure = if passing.map(|(_, part)| size(part)).sum::<usize>() > kept {
+            Tenure::Passing
+        } else {
+            Tenure::Loaded
+        };
+        let alike = self.parts.iter_mut().filter(|((own, _), _)| *own == tenure);
+        let (&holder, part) = alike.max_by_key(|(_, part)| size(part))?;
+        let is_used = |digest: &&Digest| self.by_digest[*digest].is_used.swap(false, Ordering::Relaxed);
+        let used = part.by_age.iter().take_while(is_used).count();
+        part.by_age.rotate_left(used);
+        self.drop_oldest(holder)
     }
 }
 
@@ -204,42 +251,34 @@ impl ScriptCache {
 
     pub(crate) fn get(&self, hex: &[u8]) -> Option<Arc<Script>> {
         let scripts = self.scripts.read().unwrap_or_else(PoisonError::into_inner);
-        scripts
-            .by_digest
-            .get(&Digest::parse(hex)?)
-            .map(|(script, _)| Arc::clone(script))
+        let known = scripts.by_digest.get(&Digest::parse(hex)?)?;
+        known.is_used.store(true, Ordering::Relaxed);
+        Some(Arc::clone(&known.script))
     }
 
-    pub(crate) fn insert(&self, script: Script, owner: ScriptOwner) -> Arc<Script> {
+    pub(crate) fn insert(&self, script: Script, owner: ScriptOwner, tenure: Tenure) -> Arc<Script> {
+        let holder = (tenure, owner);
+        let is_held =
+            |known: &&Known| known.holders.contains(&holder) || known.holders.contains(&(Tenure::Loaded, owner));
         let scripts = self.scripts.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, _)) = scripts
-            .by_digest
-            .get(&script.digest)
-            .filter(|(_, owners)| owners.contains(&owner))
-        {
-            return Arc::clone(known);
+        if let Some(known) = scripts.by_digest.get(&script.digest).filter(is_held) {
+            return Arc::clone(&known.script);
         }
         drop(scripts);
         let scripts = &mut *self.scripts.write().unwrap_or_else(PoisonError::into_inner);
-        let entry = scripts.by_digest.entry(script.digest);
-        let (script, owners) = entry.or_insert_with(|| (Arc::new(script), BTreeSet::new()));
-        let (script, is_new) = (Arc::clone(script), owners.insert(owner));
-        if is_new {
-            let (part, len) = (scripts.parts.entry(owner).or_default(), script.source().len());
+        let known = scripts.by_digest.entry(script.digest).or_insert_with(|| Known {
+            script: Arc::new(script),
+            holders: BTreeSet::new(),
+            is_used: AtomicBool::new(false),
+        });
+        let script = Arc::clone(&known.script);
+        if known.holders.insert(holder) {
+            let (part, len) = (scripts.parts.entry(holder).or_default(), script.source().len());
             part.by_age.push_back(script.digest);
             (part.bytes, scripts.bytes, scripts.count) = (part.bytes + len, scripts.bytes + len, scripts.count + 1);
         }
-        while scripts.count > MAX_SCRIPTS || scripts.bytes > self.max_bytes {
-            let size = |part: &Part| {
-                if scripts.count > MAX_SCRIPTS {
-                    part.by_age.len()
-                } else {
-                    part.bytes
-                }
-            };
-            let largest = scripts.parts.iter().max_by_key(|(_, part)| size(part));
-            let Some((&largest, _)) = largest else { break };
-            scripts.drop_oldest(largest);
+        while (scripts.count > MAX_SCRIPTS || scripts.bytes > self.max_bytes) && scripts.evict(self.max_bytes).is_some()
+        {
         }
         script
     }
@@ -247,7 +286,9 @@ impl ScriptCache {
     /// Drops the scripts of this node that belong to nobody but `owner`.
     pub(crate) fn drop_part(&self, owner: ScriptOwner) {
         let mut scripts = self.scripts.write().unwrap_or_else(PoisonError::into_inner);
-        while scripts.drop_oldest(owner).is_some() {}
+        for tenure in [Tenure::Passing, Tenure::Loaded] {
+            while scripts.drop_oldest((tenure, owner)).is_some() {}
+        }
     }
 
     /// Empties this node's cache alone.
@@ -277,7 +318,7 @@ impl ScriptCache {
     /// Stores a script that another node has compiled.
     fn adopt(&self, source: &[u8], owner: ScriptOwner) {
         if let Ok(script) = Script::new(source) {
-            self.insert(script, owner);
+            self.insert(script, owner, Tenure::Loaded);
         }
     }
 }
@@ -294,7 +335,8 @@ mod tests {
         let [greedy, other] = ["token/a", "token/b"].map(|name| ScriptOwner::of(Some(name)));
         let load = |source: &str, owner| {
             far.answer(&near.announce(source.as_bytes(), owner).message);
-            near.insert(Script::new(source.as_bytes()).unwrap(), owner).digest
+            near.insert(Script::new(source.as_bytes()).unwrap(), owner, Tenure::Loaded)
+                .digest
         };
         let own = load("return 'own'", other);
         let many: Vec<_> = (0..500)
@@ -308,6 +350,28 @@ mod tests {
         assert_eq!([own, both, many[498]].map(known), [[true; 2], [true; 2], [false; 2]]);
     }
 
+    #[test]
+    fn scripts_that_run_once_push_out_neither_a_loaded_one_nor_one_in_use() {
+        let cache = ScriptCache::within(1_000);
+        let add = |source: &str, owner, tenure| {
+            let script = Script::new(source.as_bytes()).unwrap();
+            cache.insert(script, ScriptOwner::of(Some(owner)), tenure).digest
+        };
+        let is_known = |digest: Digest| cache.get(digest.as_bytes()).is_some();
+        add("return 'first sent'", "a", Tenure::Passing);
+        let mut loaded = vec![add("return 'first sent'", "a", Tenure::Loaded)];
+        loaded.extend((0..50).map(|number| add(&format!("return -{number}"), "a", Tenure::Loaded)));
+        let (used, once) = (
+            add("return 'used'", "a", Tenure::Passing),
+            add("return 'once'", "a", Tenure::Passing),
+        );
+        for number in 0..1_000 {
+            add(&format!("return {number}"), ["a", "b"][number % 2], Tenure::Passing);
+            assert!(is_known(used));
+        }
+        assert!(loaded.into_iter().all(is_known) && !is_known(once));
+    }
+
     fn fetch(asker: &ScriptCache, from: &ScriptCache, digest: Digest) -> bool {
         let request = asker.request_missing([digest.as_bytes()].into_iter()).unwrap();
         asker.learn(&from.answer(&request.message), ANYONE);
@@ -317,13 +381,17 @@ mod tests {
     #[test]
     fn a_node_that_missed_a_flush_hands_no_script_back() {
         let [first, stalled, restarted] = [(); 3].map(|()| ScriptCache::default());
-        let old = stalled.insert(Script::new(b"return 1").unwrap(), ANYONE).digest;
+        let old = stalled
+            .insert(Script::new(b"return 1").unwrap(), ANYONE, Tenure::Loaded)
+            .digest;
         assert!(fetch(&first, &stalled, old));
         first.catch_up(first.announce_flush().1);
         assert!(!fetch(&first, &stalled, old));
         assert!(stalled.get(old.as_bytes()).is_none());
 
-        let new = first.insert(Script::new(b"return 2").unwrap(), ANYONE).digest;
+        let new = first
+            .insert(Script::new(b"return 2").unwrap(), ANYONE, Tenure::Loaded)
+            .digest;
         assert!(fetch(&restarted, &first, new) && fetch(&stalled, &restarted, new));
     }
 
@@ -331,7 +399,9 @@ mod tests {
     fn a_flush_counts_whatever_its_sender_knows() {
         let [old, restarted] = [(); 2].map(|()| ScriptCache::default());
         old.catch_up(5);
-        let digest = old.insert(Script::new(b"return 1").unwrap(), ANYONE).digest;
+        let digest = old
+            .insert(Script::new(b"return 1").unwrap(), ANYONE, Tenure::Loaded)
+            .digest;
         old.answer(&restarted.announce_flush().0.message);
         assert!(old.get(digest.as_bytes()).is_none());
     }

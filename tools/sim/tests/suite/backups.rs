@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use crate::common::*;
 use generation_engine::Version;
-use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
-use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
+use generation_engine::snapshot_file::{Contents, Reader, chunk_len};
 use generation_engine::split::Ownership;
 use generation_node::{Durability, Membership, Replication, Timing};
 use generation_proto::backup::{Backup, Piece};
@@ -106,20 +105,21 @@ pub(crate) fn image_of(
         bytes.extend(next);
         between(sim);
     }
-    let (mut decoder, mut rest, mut entries) = (Decoder::new(), &bytes[..], Entries::new());
+    let (mut reader, mut rest, mut entries) = (Reader::exact(), &bytes[..], Entries::new());
     while !rest.is_empty() {
         let chunk = rest.split_off(..chunk_len(rest).unwrap()).unwrap();
-        let (kind, mut payload) = decoder.chunk(chunk).unwrap();
-        if kind == ChunkKind::State {
-            ownership = decode_state(payload).unwrap().0.ownership;
-        }
-        while kind == ChunkKind::Entries && !payload.is_empty() {
-            let (entry, after) = decode_entry(payload).unwrap();
-            assert!(entries.insert(entry.key.to_vec(), entry.value.to_vec()).is_none());
-            payload = after;
+        match reader.chunk(chunk).unwrap() {
+            Contents::State(state) => ownership = state.0.ownership,
+            Contents::Entries(found) => {
+                for entry in found {
+                    assert!(entries.insert(entry.key.to_vec(), entry.value.to_vec()).is_none());
+                }
+            }
+            Contents::Long(_) => panic!("older releases cannot read an image with a long unit"),
+            Contents::Frame | Contents::Sessions(_) | Contents::Keys(_) => {}
         }
     }
-    assert!(decoder.summary().is_some());
+    assert!(reader.decoder().summary().is_some());
     (ownership, entries)
 }
 

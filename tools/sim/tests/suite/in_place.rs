@@ -18,6 +18,11 @@ const LONG: &str = "redis.call('SET', KEYS[1], 'new')
 
 /// Three nodes with one shard, whose key `{a}` is `old`. Returns them with the leader first.
 fn cluster() -> (Cluster, [usize; 3]) {
+    cluster_with(|_| ())
+}
+
+/// The same with another setup.
+pub(crate) fn cluster_with(change: impl FnOnce(&mut NodeSetup)) -> (Cluster, [usize; 3]) {
     let mut setup = NodeSetup {
         cores: 1,
         shards: 1,
@@ -28,6 +33,7 @@ fn cluster() -> (Cluster, [usize; 3]) {
         ..NodeSetup::default()
     };
     setup.node_limits.script_time = Duration::from_secs(2);
+    change(&mut setup);
     let weather = Weather {
         distance: Duration::from_millis(2),
         ..Weather::default()
@@ -43,19 +49,19 @@ fn cluster() -> (Cluster, [usize; 3]) {
     (cluster, [0, 1, 2].map(|offset| (leader + offset) % 3))
 }
 
-fn connect(sim: &mut Sim, node: usize) -> RespConnection {
+pub(crate) fn connect(sim: &mut Sim, node: usize) -> RespConnection {
     let connection = RespConnection::open(sim, 0, node, 0);
     sim.until(|sim| connection.reply(sim));
     connection
 }
 
-fn ask(sim: &mut Sim, node: usize, words: &[&str]) -> Resp {
+pub(crate) fn ask(sim: &mut Sim, node: usize, words: &[&str]) -> Resp {
     let connection = connect(sim, node);
     connection.send(sim, words);
     sim.until(|sim| connection.reply(sim))
 }
 
-fn bulk(text: &str) -> Resp {
+pub(crate) fn bulk(text: &str) -> Resp {
     Resp::BulkString(text.into())
 }
 
@@ -67,7 +73,7 @@ fn start_long(sim: &mut Sim, node: usize, turns: &str) -> RespConnection {
     connection
 }
 
-fn applied(sim: &Sim, node: usize) -> u64 {
+pub(crate) fn applied(sim: &Sim, node: usize) -> u64 {
     let replicas = sim.replicas(node)[0].replicas();
     replicas[0].1.status().applied.map_or(0, |applied| applied.index)
 }

@@ -23,6 +23,7 @@ mod in_place;
 mod large;
 mod leaders;
 mod links;
+mod long_units;
 mod managed;
 mod mistakes;
 mod moving;

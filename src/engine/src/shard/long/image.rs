@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use super::{Long, Saved};
+use super::{Added, Long, Saved};
 use crate::atomic::Scope;
 use crate::codec::Reader;
 use crate::collection::pages::{FLAT_BYTES, Pages, StringLoader};
@@ -66,13 +66,70 @@ impl Shard {
     /// Gives a shard that was restored from a snapshot its long unit.
     pub fn load_long(&mut self, loader: LongLoader) -> Result<(), LongImageError> {
         let parts = loader.parts.into_iter().map(Arc::new).collect();
-        self.long = loader.long.map(|long| Long { parts, ..long });
+        self.long = loader.long.map(|long| Long { parts, ..long }).map(|long| Long {
+            added: Added::of(&long, self),
+            ..long
+        });
         let is_whole = loader.partial.is_none() && !loader.string.has_begun();
         is_whole.then_some(()).ok_or(LongImageError)
     }
 }
 
+/// A record of an image.
+enum Record<'a> {
+    /// It begins a part with these staged bytes.
+    Staged(&'a [u8]),
+    Saved {
+        begins_part: bool,
+        /// The version that the part gave the key.
+        written: Version,
+        entry: SnapshotEntry<'a>,
+    },
+}
+
+impl<'a> Record<'a> {
+    fn decode(reader: &mut Reader<'a>) -> Option<Self> {
+        let mark = reader.u8()?;
+        if mark == STAGED {
+            let len = reader.u32()?;
+            return Some(Self::Staged(reader.take(len as usize)?));
+        }
+        let written = reader.version()?;
+        let entry = reader.with(|rest| {
+            let (entry, after) = decode_entry(rest)?;
+            *rest = after;
+            Some(entry)
+        })?;
+        Some(Self::Saved {
+            begins_part: mark == 1,
+            written,
+            entry,
+        })
+    }
+}
+
+/// Reads what the first slice begins with.
+fn decode_head(reader: &mut Reader<'_>) -> Option<Long> {
+    let mut long = Long::new(Scope::decode(reader)?, reader.version()?);
+    long.is_aborting = reader.u8()? == 1;
+    Some(long)
+}
+
 impl LongImage {
+    /// What the keys of a slice held before the unit, as entries. That of an absent key has no version.
+    pub(crate) fn saved_entries(slice: &[u8], is_first: bool) -> Result<Vec<SnapshotEntry<'_>>, LongImageError> {
+        let (mut reader, mut entries) = (Reader::new(slice), Vec::new());
+        if is_first {
+            decode_head(&mut reader).ok_or(LongImageError)?;
+        }
+        while reader.remaining() > 0 {
+            if let Record::Saved { entry, .. } = Record::decode(&mut reader).ok_or(LongImageError)? {
+                entries.push(entry);
+            }
+        }
+        Ok(entries)
+    }
+
     /// Appends whole records, some `max_bytes` of them.
     pub fn slice(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> Progress {
         let (long, enough, mut run) = (&self.long, out.len() + max_bytes, Vec::new());
@@ -145,32 +202,21 @@ impl LongLoader {
 
     fn read(&mut self, mut reader: Reader<'_>) -> Option<()> {
         if self.long.is_none() {
-            self.long = Some(Long {
-                scope: Scope::decode(&mut reader)?,
-                first: reader.version()?,
-                parts: Vec::new(),
-                is_aborting: reader.u8()? == 1,
-                assembly: super::Assembly::default(),
-            });
+            self.long = Some(decode_head(&mut reader)?);
         }
         while reader.remaining() > 0 {
-            match reader.u8()? {
-                STAGED => {
-                    let len = reader.u32()?;
-                    self.parts.push(Saved::staging(reader.take(len as usize)?));
-                    continue;
+            match Record::decode(&mut reader)? {
+                Record::Staged(bytes) => self.parts.push(Saved::staging(bytes)),
+                Record::Saved {
+                    begins_part,
+                    written,
+                    entry,
+                } => {
+                    self.parts.extend(begins_part.then(Saved::default));
+                    if !self.fragments.absorb(&entry) {
+                        self.add(written, &entry)?;
+                    }
                 }
-                1 => self.parts.push(Saved::default()),
-                _ => {}
-            }
-            let written = reader.version()?;
-            let entry = reader.with(|rest| {
-                let (entry, after) = decode_entry(rest)?;
-                *rest = after;
-                Some(entry)
-            })?;
-            if !self.fragments.absorb(&entry) {
-                self.add(written, &entry)?;
             }
         }
         Some(())

@@ -20,6 +20,9 @@ use crate::version::Version;
 /// Edits that are longer than twice their collection and this many bytes are logged as that collection.
 const LONG_EDITS: usize = 256;
 
+/// So many times its quota may a long unit add to a database for a while, at the expense of other databases.
+const COPIED_QUOTAS: u64 = 4;
+
 /// What a unit may take.
 #[derive(Debug, Clone, Copy)]
 pub struct Admission {
@@ -137,7 +140,7 @@ impl Unit {
     pub fn keep_part(&mut self, shard: &mut Shard, scope: Scope, part: &crate::atomic::Effects<'_>) {
         if let Some((saved, _)) = &mut self.saved {
             saved.staged = part.reply.unwrap_or_default().to_vec();
-            shard.add_part(std::mem::take(saved));
+            shard.add_part(std::mem::take(saved), &self.counts);
         } else {
             // Until now nothing was saved of the keys that it has written.
             shard.return_to(self.start);
@@ -145,12 +148,22 @@ impl Unit {
             let first = shard.open_long(scope, false);
             self.saved = Some((Saved::default(), first.expect("invariant: a shard has one long unit")));
         }
+        self.counts = *shard.key_counts();
         self.restart(shard);
     }
 
     /// Checks what a long unit has added since it began.
     pub fn check_parts(&self, shard: &Shard, admission: Admission) -> Result<(), Misfit> {
         self.check(shard, admission)
+    }
+
+    /// Whether its parts have added more to a database than a copy of all that this may hold, with the reserve above
+    /// its quota.
+    pub fn is_far_above_quota(&self, shard: &Shard) -> bool {
+        self.growth.each().any(|(number, delta)| {
+            let most = shard.quota(number).saturating_mul(COPIED_QUOTAS);
+            (1..delta.bytes.max(0).cast_unsigned()).contains(&most)
+        })
     }
 
     /// By how many bytes the last unit that was encoded has grown the shard, or shrunk it.

@@ -163,9 +163,9 @@ impl Executor<'_> {
 
     fn encode_counts(&mut self, state: &Shard, databases: u16) {
         let mut counts = KeyCounts::default();
-        for database in databases_in(databases).map(usize::from) {
-            let generation_engine::KeyCount { keys, expiring } = state.key_counts()[database];
-            counts.0[database] = KeyCount { keys, expiring };
+        for database in databases_in(databases) {
+            let generation_engine::KeyCount { keys, expiring } = state.settled_count(database);
+            counts.0[usize::from(database)] = KeyCount { keys, expiring };
         }
         self.scratch.page.clear();
         counts.encode(&mut self.scratch.page);

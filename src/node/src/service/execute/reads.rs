@@ -16,7 +16,7 @@ use super::Executor;
 use super::lookups::Freshness;
 use crate::service::batcher::{Batch, Reader, recycle};
 use crate::service::inbox::{Incoming, PAGE_WORK, WORK};
-use crate::shard::group::withheld;
+use crate::shard::group::withheld::{self, Bypass};
 use crate::shard::group::{self, Executed, Group, Read, Readiness, Refused, Token, What};
 
 /// The reads that a state could not answer.
@@ -232,8 +232,9 @@ impl Executor<'_> {
         self.drop_late(&mut reads);
         self.leave_excess(group, &mut reads, freshness);
         let leads = replica.leads();
+        let mut bypass = None;
         if !replica.machine().with(|machine| machine.shard().is_settled()) {
-            self.withhold(shard, (group, &replica), &mut reads, freshness);
+            bypass = self.withhold(shard, (group, &replica), &mut reads, freshness);
         }
         let is_executed = |read: &mut Read| matches!(read.what, What::Executed(_));
         for read in reads.extract_if(.., is_executed) {
@@ -253,8 +254,12 @@ impl Executor<'_> {
         let is_cut_off = matches!(freshness, Freshness::Unconfirmed(_))
             || (reads.iter().any(is_stale) && group.is_cut_off(&replica));
         let mut left = replica.machine().with(|machine| {
-            let (state, how) = ((shard, machine.shard_mut()), (leads, is_cut_off, freshness));
-            self.look_up(state, reads, how, Some(&mut group.samples))
+            let (how, samples) = ((leads, is_cut_off, freshness), Some(&mut group.samples));
+            let look_up = |state: &mut Shard| self.look_up((shard, state), reads, how, samples);
+            match bypass {
+                None => look_up(machine.shard_mut()),
+                Some(bypass) => bypass.read(machine.shard_mut(), look_up),
+            }
         });
         group.postponed.extend(left.unserved, freshness.age_ms());
         for (read, _) in left.expired.extract_if(.., |(read, _)| is_cut_off && is_stale(read)) {
@@ -273,18 +278,29 @@ impl Executor<'_> {
     }
 
     /// Takes out the reads that would see what is not final. Only a leader keeps them: it alone learns in good time that a unit has ended.
+    /// Without a leader no unit ends, so weak reads stay, and need the state before it.
     fn withhold(
         &mut self,
         shard: u16,
         (group, replica): (&mut Group, &group::Replica),
         reads: &mut Vec<Read>,
         freshness: Freshness,
-    ) {
+    ) -> Option<Box<Bypass>> {
         let (now, leads, machine) = (self.moment.now, replica.leads(), replica.machine());
-        if !leads {
+        let is_stuck = machine.with(|machine| machine.shard().long_since().is_some())
+            && reads.iter().any(|read| read.consistency != Consistency::Linearizable)
+            && (matches!(freshness, Freshness::Unconfirmed(_))
+                || replica.leader().is_none()
+                || group.is_cut_off(replica));
+        if !leads || is_stuck {
             machine.rewind();
         }
-        let obstacle = |read: &Read| machine.with(|machine| withheld::obstacle(machine.shard(), read));
+        let obstacle = |read: &Read| {
+            machine.with(|machine| {
+                withheld::obstacle(machine.shard(), read)
+                    .filter(|_| !(is_stuck && Bypass::takes(machine.shard(), read)))
+            })
+        };
         for read in reads.extract_if(.., |read| obstacle(read).is_some() && !active(Mutant::EarlyReply)) {
             match obstacle(&read).filter(|_| leads) {
                 Some(obstacle) => {
@@ -297,6 +313,7 @@ impl Executor<'_> {
                     .not_executed(shard, read.origin, group.not_leading(now, replica)),
             }
         }
+        is_stuck.then(|| machine.with(|machine| Bypass::of(machine.shard(), reads)))?
     }
 
     fn resume_withheld(&mut self, shard: u16, group: &mut Group) {

@@ -18,7 +18,7 @@ use crate::cluster::databases::KnownDatabases;
 use crate::service::access::{Access, Caller, UNKNOWN_ADDRESS};
 use crate::service::atomic::{self, Lengths};
 use crate::service::keyspace::Keys;
-use crate::service::refusals::MISPLACED;
+use crate::service::refusals::{DISK_FULL, MISPLACED};
 use crate::shard::entry::Entry;
 use crate::shard::writer::ENTRY_BYTES;
 
@@ -30,6 +30,15 @@ const HEAD_BYTES: usize = 2 << 10;
 
 /// The keys that a procedure writes before it ends or pauses, unless one command writes more.
 pub(super) const FULL_KEYS: usize = 8_192;
+
+/// The keys and the bytes that a unit may write in one entry while it cannot be long.
+const STRETCHED_KEYS: usize = 3 * FULL_KEYS;
+const STRETCHED_BYTES: usize = 8 << 20;
+
+/// The error for a unit that writes although the disk is full.
+pub(super) fn disk_full() -> String {
+    format!("MISCONF {DISK_FULL}")
+}
 
 /// What a procedure has written so far. Its memory serves one procedure after the other.
 #[derive(Debug, Default)]
@@ -44,13 +53,26 @@ pub(super) struct Work {
     pub(super) has_met_expiry: bool,
     /// What the current unit may have of the reserve of a full database.
     pub(super) claim: Claim,
+    /// The disk has been full since it started, so it may not write.
+    pub(super) is_read_only: bool,
+    /// Its unit has paused while another was long, and goes on in its entry.
+    pub(super) is_stretched: bool,
 }
 
 impl Work {
     /// Whether the current unit has written as much as one part takes.
     pub(super) fn is_part_due(&self, terms: Terms) -> bool {
         let (keys, len_bytes) = self.unit.unlogged();
-        keys >= FULL_KEYS || len_bytes >= terms.full_bytes()
+        (keys >= FULL_KEYS || len_bytes >= terms.full_bytes()) && !(self.is_stretched && self.may_stretch(terms))
+    }
+
+    /// Whether the current unit may write more without being logged in parts.
+    pub(super) fn may_stretch(&self, terms: Terms) -> bool {
+        let (keys, len_bytes) = self.unit.unlogged();
+        keys < STRETCHED_KEYS
+            && len_bytes < STRETCHED_BYTES.min(terms.max_bytes / 2)
+            && self.unit.staging().is_none()
+            && !active(Mutant::BlockAwaitsUnit)
     }
 }
 
@@ -75,6 +97,8 @@ pub(super) struct Terms {
     pub(super) term_id: u64,
     /// Its replicas know long units, and leave it to their leader to check that a procedure fits.
     pub(super) has_long_units: bool,
+    /// Its disk is full.
+    pub(super) is_read_only: bool,
     /// The bytes above which it has to ask for a larger budget.
     pub(super) loan_bytes: u64,
     /// The longest that the entry may become.
@@ -320,7 +344,12 @@ impl Draft for ProcedureDraft<'_, '_> {
         let (Some(entry), work) = (&mut self.entry, &mut *self.work) else {
             return Ok(());
         };
-        work.has_met_expiry |= work.unit.met().has_expired;
+        let met = work.unit.met();
+        // On a full disk, each listing would take some of the room that is kept for the few entries of expiries.
+        work.has_met_expiry |= met.has_expired || (met.has_listed_expiring && !work.is_read_only);
+        if work.is_read_only && work.unit.has_written() {
+            return Err(disk_full());
+        }
         if work.unit.is_long() {
             if matches!(work.fate, Fate::Usual) {
                 work.fate = Fate::Complete;
@@ -339,7 +368,6 @@ impl Draft for ProcedureDraft<'_, '_> {
             max_bytes = max_bytes.min(most_bytes);
         }
         let max_bytes = if work.unit.has_written() { max_bytes } else { usize::MAX };
-        let met = work.unit.met();
         if entry.shard().has_credits() && (met.has_taken || (met.has_scheduled && work.claim == Claim::None)) {
             // Marking a job as in progress, and removing that mark, neither spends credit nor earns any.
             if claim_of(&work.unit, self.databases) == Claim::Worker {
@@ -371,7 +399,7 @@ impl Draft for ProcedureDraft<'_, '_> {
             |need: &Need, shard: &Shard| (!is_first || self.procedure.need.is_none()) && may_fit(shard, need);
         work.fate = match misfit {
             Misfit::Room(need) if may_wait(&need, entry.shard()) => Fate::PutOff(need),
-            Misfit::Length if !is_first || entry.extent().1 > 0 => Fate::PutOff(Box::default()),
+            Misfit::Length if !is_first || entry.extent().1 > 0 || work.is_stretched => Fate::PutOff(Box::default()),
             misfit => {
                 let admission = self.terms.admission(self.procedure, work, max_bytes);
                 work.unit.refuse(entry.shard(), admission, &misfit);

@@ -2,15 +2,21 @@
 //!
 //! ```text
 //! slice ─▶ its writes, as a part ─▶ do the parts fit? ─▶ slice ─▶ … ─▶ the end, with the reply
-//!                                    └─▶ a loan, or evictions, or the unit is aborted
+//!                                    └─▶ a loan, evictions or an overdraft, or the unit is aborted
 //! ```
 //!
 //! # Invariants
 //! - Its procedure ends with its unit, whatever has made that pause.
 //! - Between two slices it has no unlogged writes, so its entry can be closed.
-//! - While it has only read, nothing is logged, and others may read its slot. That ends once it has met an entry which could expire under
-//!   it. From its first part on, its time stands still.
-//! - What it has replaced is kept for an abort. Beyond an allowance, that has to fit its shard's budget beside the entries.
+//! - Its time stands still from its start.
+//! - While it has only read, nothing is logged, and others may read its slot. One that may write begins with a part all
+//!   the same if a key could expire under it: a reader must not miss a key that the unit still sees.
+//! - No key of its slot is evicted before it has ended. Once it has added more than an allowance, those may go that it
+//!   has neither used nor listed, which is as if they had gone before it.
+//! - Quotas count only at its end. Until then it may overdraw its shard's budget by what is left of the allowance, and
+//!   all writes wait.
+//! - What it has replaced is kept for an abort. Beyond the allowance, that has to fit its shard's budget beside the
+//!   entries.
 //! - Once its slot is no longer held, the shard's writer aborts what it has logged.
 
 use std::time::Duration;
@@ -18,11 +24,12 @@ use std::time::Duration;
 use generation_engine::Misfit;
 use generation_engine::atomic::{Effects, Scope, Stage};
 use generation_engine::machine::Reply;
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::NodeLimits;
-use generation_redis::procedure::{Finished, Runner, out_of_memory, parcel_bytes, stopped};
+use generation_redis::procedure::{Finished, Runner, may_write, out_of_memory, parcel_bytes, stopped};
 
 use super::appetite::Appetite;
-use super::draft::Fate;
+use super::draft::{FULL_KEYS, Fate, Terms, disk_full};
 use super::running::{Running, Tools, kept_results, session_of};
 use crate::shard::entry::{Entry, of_procedure};
 use crate::shard::group::Token;
@@ -80,6 +87,10 @@ pub(super) struct Long {
     /// It was asked to stop.
     pub(super) is_killed: bool,
     pub(super) appetite: Appetite,
+    /// The last entry had no room for its step, so the next is its own.
+    pub(super) is_starved: bool,
+    /// Its slot has to be locked in the log before the shard's time goes on.
+    needs_lock: bool,
     /// What it has done, once only its end has yet to be logged.
     finished: Option<Finished>,
     /// Its last part has not been found to fit, and whether a loan was asked for.
@@ -109,17 +120,24 @@ pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<Strin
 
 impl Long {
     /// Takes a procedure that has just paused in its first unit.
-    pub(super) fn new(running: Running, basis: Basis, entry: Option<&mut Entry<'_>>) -> Self {
-        let long = Self {
+    pub(super) fn new(mut running: Running, basis: Basis, entry: Option<&mut Entry<'_>>) -> Self {
+        running.work.is_stretched = false;
+        let mut long = Self {
             running,
             basis,
             is_killed: false,
             appetite: Appetite::default(),
+            is_starved: false,
+            needs_lock: false,
             finished: None,
             unchecked: None,
         };
         if let Some(entry) = entry {
             entry.shard().hold(Some(long.scope()));
+            long.needs_lock = entry.shard().may_expire(long.scope())
+                && !long.running.work.is_read_only
+                && may_write(&long.running.procedure.program)
+                && !active(Mutant::ExpiryUnderUnit);
         }
         long
     }
@@ -142,18 +160,19 @@ impl Long {
         {
             return self.fail(entry, &error);
         }
-        if self.unchecked.is_some() {
+        if self.unchecked.is_some() || self.finished.is_some() {
             return self.check(entry, tools);
         }
         let (running, now_ms) = (&mut self.running, entry.shard().shard_time_ms());
-        if !running.work.unit.is_long() {
+        running.work.is_read_only |= tools.terms.is_read_only;
+        if active(Mutant::UnitTimeRuns) {
             running.time.now_ms = now_ms;
         }
         entry.shard().set_time_aside(running.time.now_ms);
         let finished = running.advance(Some(entry), tools);
         entry.shard().set_time_aside(now_ms);
         match (finished, &running.work.fate) {
-            (Some(finished), Fate::Complete) => self.finished = Some(finished),
+            (Some(finished), Fate::Complete) => (self.finished, self.unchecked) = (Some(finished), Some(false)),
             (Some(finished), Fate::Aborted) => {
                 running.work.effects.add_empty_unit();
                 return Step::Ended(finished);
@@ -166,13 +185,13 @@ impl Long {
 
     /// Logs what the slice that has just ended has written.
     pub(super) fn pause(&mut self, entry: &mut Entry<'_>, tools: &mut Tools<'_, '_>) -> Step {
-        let (scope, limit) = (self.scope(), WAIT_FACTOR * tools.executor.node_limits.script_time);
-        let (work, now_ms) = (&mut *self.running.work, self.running.time.now_ms);
-        let (met, unit) = (work.unit.met(), &mut work.unit);
+        let (scope, work) = (self.scope(), &mut *self.running.work);
+        let unit = &mut work.unit;
         unit.pause(entry.shard());
-        let may_expire = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(now_ms)) <= 2 * limit;
-        let needs_time = met.has_expired || met.earliest_ms.is_some_and(may_expire);
-        if unit.has_written() || (needs_time && !unit.is_long()) {
+        if work.is_read_only && unit.has_written() {
+            return self.fail(entry, &disk_full());
+        }
+        if unit.has_written() || (self.needs_lock && !unit.is_long()) {
             let stage = if unit.is_long() {
                 Stage::Part(scope)
             } else {
@@ -199,43 +218,32 @@ impl Long {
 
     /// Makes room for its parts, and logs its end if that is next.
     fn check(&mut self, entry: &mut Entry<'_>, tools: &mut Tools<'_, '_>) -> Step {
-        let (running, terms) = (&mut self.running, tools.terms);
+        let unit = &self.running.work.unit;
+        let spares_slot = self.finished.is_none()
+            && (unit.met().has_listed
+                || !unit.is_long()
+                || unit.added_bytes() <= NodeLimits::SAVED_BYTES.cast_signed());
+        entry.shard().spare_slot(spares_slot);
         if let Some(has_asked) = self.unchecked {
-            let (mut admission, unit) = (
-                terms.admission(&running.procedure, &running.work, 0),
-                &running.work.unit,
-            );
-            let charged = entry.shard().saved_bytes().saturating_sub(NodeLimits::SAVED_BYTES);
-            let (excess, added) = (
-                (entry.shard().used_bytes() + charged).saturating_sub(terms.loan_bytes),
-                unit.added_bytes().max(0).unsigned_abs() + charged,
-            );
-            if excess > 0 && added > 0 && !has_asked {
-                self.unchecked = Some(true);
-                return Step::Borrows(excess + added.min(AHEAD_BYTES));
-            }
-            admission.loan_bytes = u64::MAX;
-            let mut used = u64::MAX;
-            while entry.needs_room((charged, 0)) && std::mem::replace(&mut used, entry.shard().used_bytes()) != used {
-                if !entry.trim(charged) || entry.extent().1 >= 4 * super::draft::FULL_KEYS {
-                    return Step::GoesOn;
-                }
-            }
-            if let Err(misfit) = unit.check_parts(entry.shard(), admission) {
-                let error = terms.error(entry.shard(), &running.procedure, &misfit);
-                return self.fail(entry, &error);
-            }
-            if charged > 0 && !entry.shard().has_room(charged, 0) {
-                return self.fail(entry, &out_of_memory(SAVED_TOO_MUCH));
+            if let Some(step) = self.make_room(entry, tools.terms, (has_asked, spares_slot)) {
+                return step;
             }
             self.unchecked = None;
         }
-        let Some(finished) = &self.finished else {
+        let (running, Some(finished)) = (&self.running, &self.finished) else {
             return Step::GoesOn;
         };
-        let kept = kept_results(&running.procedure, finished, true, terms.room_bytes(entry));
-        let end = Effects::empty(Stage::End, entry.shard().current_index() - 1, kept);
-        let Ok((ordinal, reply)) = entry.append(&of_procedure(end, session_of(&running.procedure))) else {
+        let end = |entry: &mut Entry<'_>, kept| {
+            let end = Effects::empty(Stage::End, entry.shard().current_index() - 1, kept);
+            entry.append(&of_procedure(end, session_of(&running.procedure)))
+        };
+        let kept = kept_results(&running.procedure, finished, true, tools.terms.room_bytes(entry));
+        let mut ended = end(entry, kept);
+        // The replies that fill the session table may be waiting for this one to be acknowledged.
+        if ended.is_ok() && kept.is_some() && entry.shard().long_since().is_some() && !active(Mutant::EndNeedsRoom) {
+            ended = end(entry, None);
+        }
+        let Ok((ordinal, reply)) = ended else {
             return Step::GoesOn;
         };
         Step::Landed(Landing {
@@ -246,6 +254,55 @@ impl Long {
                 reply => reply,
             },
         })
+    }
+
+    /// Borrows or evicts for its parts. Returns the step that this comes to, unless they may stay.
+    fn make_room(
+        &mut self,
+        entry: &mut Entry<'_>,
+        terms: Terms,
+        (has_asked, spares_slot): (bool, bool),
+    ) -> Option<Step> {
+        let Running { procedure, work, .. } = &self.running;
+        let (shard, is_last) = (entry.shard(), self.finished.is_some() || active(Mutant::PartsFitQuota));
+        let (saved, grown) = (shard.saved_bytes(), work.unit.added_bytes().max(0).unsigned_abs());
+        let charged = saved.saturating_sub(NodeLimits::SAVED_BYTES);
+        // It gets nothing but the room that is free.
+        let is_greedy = !is_last && work.unit.is_far_above_quota(shard);
+        let excess = (shard.used_bytes() + charged).saturating_sub(terms.loan_bytes);
+        if excess > 0 && grown + charged > 0 && !has_asked && !is_greedy {
+            self.unchecked = Some(true);
+            return Some(Step::Borrows(excess + (grown + charged).min(AHEAD_BYTES)));
+        }
+        let (may_evict, mut used) = (!(is_greedy || (spares_slot && shard.is_overdrawn())), u64::MAX);
+        while may_evict
+            && entry.needs_room((charged, 0))
+            && std::mem::replace(&mut used, entry.shard().used_bytes()) != used
+        {
+            if !entry.trim(charged) || entry.extent().1 >= 4 * FULL_KEYS {
+                return Some(Step::GoesOn);
+            }
+        }
+        let shard = entry.shard();
+        let overdraft = shard.used_bytes().saturating_sub(shard.config().budget_bytes);
+        let fits = if is_last {
+            let mut admission = terms.admission(procedure, work, 0);
+            admission.loan_bytes = u64::MAX;
+            work.unit.check_parts(shard, admission)
+        } else if grown == 0 || shard.has_room(0, 0) {
+            Ok(())
+        } else if !is_greedy && overdraft + saved <= NodeLimits::SAVED_BYTES {
+            shard.overdraw();
+            Ok(())
+        } else {
+            Err(Misfit::Room(Box::default()))
+        };
+        let error = match fits {
+            Err(misfit) => terms.error(shard, procedure, &misfit),
+            Ok(()) if charged > 0 && !shard.has_room(charged, 0) => out_of_memory(SAVED_TOO_MUCH),
+            Ok(()) => return None,
+        };
+        Some(self.fail(entry, &error))
     }
 
     fn objection(&self, tools: &mut Tools<'_, '_>) -> Option<String> {

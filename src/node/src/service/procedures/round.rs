@@ -2,7 +2,9 @@
 //!
 //! # Invariants
 //! - A unit that pauses behind others of its procedure is taken back, and comes again as the first of another procedure.
-//! - A first unit that pauses becomes [long](super::long). If it cannot, it is *suspended*: the entry stays open for it, for a short while.
+//! - A first unit that pauses becomes [long](super::long). If it cannot, it is *suspended*: the entry stays open for
+//!   it, for a short while, and takes more of its writes than usual. Only one that outgrows that waits until it can be
+//!   long.
 //! - Nothing follows a long unit's step in its entry, so that watchers can be told of all entries before the next one.
 
 use std::ops::ControlFlow;
@@ -88,7 +90,8 @@ impl Round {
         if let Some(suspended) = self.suspended.take() {
             self.advance(suspended, &mut page.entry, turn);
         }
-        while self.has_room(&page.entry, turn) && had_long == turn.long.is_some() {
+        let is_starved = !waits && turn.long.as_ref().is_some_and(|long| long.is_starved);
+        while !is_starved && self.has_room(&page.entry, turn) && had_long == turn.long.is_some() {
             let is_locked = |procedure: &Queued| {
                 let shard = page.entry.machine.shard();
                 (shard.has_lock() && shard.is_scope_locked(procedure.scope()))
@@ -102,6 +105,9 @@ impl Round {
             }
         }
         let has_room = page.entry.extent().0 < turn.tools.terms.full_bytes() && page.entry.extent().1 < 2 * FULL_KEYS;
+        if let Some(long) = turn.long.as_mut().filter(|_| self.suspended.is_none()) {
+            long.is_starved = had_long && !has_room;
+        }
         if let Some(mut long) = turn
             .long
             .take_if(|_| had_long && self.suspended.is_none() && has_room && !waits)
@@ -136,12 +142,10 @@ impl Round {
             replies.not_executed(terms.shard, procedure.origin, Refused::Splitting);
             return None;
         }
-        let must_log = match procedure.session.map(|session| entry.machine.standing(&session)) {
+        let standing = procedure.session.map(|session| entry.machine.standing(&session));
+        let must_log = match standing {
             None => false,
-            Some(Standing::Decided) => {
-                self.landings.push(decide(&procedure, entry));
-                return None;
-            }
+            Some(Standing::Decided) => true,
             // An earlier attempt may still be on its way, and must find its number used up.
             Some(Standing::New { acknowledged_bytes }) => {
                 !terms.has_long_units
@@ -149,6 +153,15 @@ impl Round {
                     || (is_retry(&procedure.program) && !active(Mutant::RetryUnlogged))
             }
         };
+        if terms.is_read_only && (must_log || procedure.is_load || procedure.need.is_some()) {
+            let replies = &mut *turn.tools.executor.replies;
+            replies.not_executed(terms.shard, procedure.origin, Refused::ReadOnly);
+            return None;
+        }
+        if standing == Some(Standing::Decided) {
+            self.landings.push(decide(&procedure, entry));
+            return None;
+        }
         if procedure.need.as_mut().is_some_and(|need| !entry.evict(need)) || entry.extent().1 >= 2 * FULL_KEYS {
             turn.lines.push_front(procedure, turn.tools.executor.moment.now);
             self.has_paused = true;
@@ -182,12 +195,14 @@ impl Round {
             self.has_paused = true;
             self.stepped(long, step, entry, turn);
         } else if has_long_units
-            && (running.since + SUSPENDED_TIME <= now || running.work.is_part_due(turn.tools.terms))
+            && (running.since + SUSPENDED_TIME <= now
+                || (running.work.is_part_due(turn.tools.terms) && !running.work.may_stretch(turn.tools.terms)))
         {
             running.undo(entry);
             running.procedure.is_long = true;
             turn.lines.push_front(running.procedure, now);
         } else {
+            running.work.is_stretched = has_long_units;
             (self.suspended, self.has_paused) = (Some(running), true);
         }
     }
@@ -215,7 +230,11 @@ impl Round {
             std::mem::take(&mut running.work.fate),
             turn.throttled.filter(|_| is_bulk),
         ) {
-            (Fate::PutOff(need), _) if finished.units == 0 => self.put_off.push((running.procedure, need)),
+            (Fate::PutOff(need), _) if finished.units == 0 => {
+                // Only parts are sure to fit the log.
+                running.procedure.is_long |= running.work.is_stretched && *need == Need::default();
+                self.put_off.push((running.procedure, need));
+            }
             (_, Some(refused)) => {
                 running.undo(entry);
                 executor

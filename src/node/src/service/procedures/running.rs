@@ -61,6 +61,7 @@ impl Running {
         work.effects.clear();
         work.unit.set_claimant(procedure.claimant);
         (work.fate, work.has_met_expiry, work.claim) = Default::default();
+        (work.is_read_only, work.is_stretched) = (tools.terms.is_read_only, false);
         if let Some(entry) = entry {
             work.unit.begin(entry.shard());
             (start, time.now_ms) = (entry.shard().mark(), entry.shard().shard_time_ms());

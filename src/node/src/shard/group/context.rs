@@ -18,6 +18,7 @@ use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
 use crate::shard::assignment::Assignment;
 use crate::shard::beat::Beat;
+use crate::shard::bundled::Bundled;
 use crate::shard::confirmer::Confirmer;
 use crate::shard::relocator::Relocator;
 
@@ -49,6 +50,7 @@ pub(crate) struct GroupContext {
     pub(crate) assignment: Assignment,
     pub(crate) relocator: Rc<Relocator>,
     pub(crate) splitter: Rc<Splitter>,
+    pub(crate) bundled: Bundled,
 }
 
 impl GroupContext {

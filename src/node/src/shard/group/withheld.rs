@@ -1,16 +1,17 @@
 //! Reads that may be served, and would see what is not final: an uncommitted change, or the slot of a long unit.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use generation_engine::atomic::Program;
-use generation_engine::{Obstacle, Shard};
-use generation_proto::Limits;
+use generation_engine::{DATABASES, Obstacle, Shard};
 use generation_proto::collection::Query;
+use generation_proto::{Consistency, Limits};
 
 use super::read_queue::{PageKind, Read, What};
 use crate::shard::writer::LOCK_TIMEOUT;
 
-/// The most reads of a shard that wait. More are answered `Busy`.
+/// The most reads of a shard that wait for each kind of obstacle. More are answered `Busy`.
 const MAX_READS: usize = 16_384;
 
 /// How long a read waits for a commit. Then the state is rewound for it, because its leader may be cut off.
@@ -28,11 +29,62 @@ pub(crate) fn obstacle(state: &Shard, read: &Read) -> Option<Obstacle> {
             .filter_map(of_key)
             .max(),
         What::Page {
-            kind: PageKind::Count(databases),
+            kind: PageKind::Count(_),
             ..
-        } => state.listing_obstacle(*databases),
+        } => state.listing_obstacle(0),
         What::Page { .. } => state.listing_obstacle(1 << read.database),
         What::Executed(procedure) => (procedure.index > state.applied_index()).then_some(Obstacle::Uncommitted),
+    }
+}
+
+/// The keys of reads that get the state before the open long unit, because no leader is there to end it.
+#[derive(Debug, Default)]
+pub(crate) struct Bypass {
+    keys: [BTreeSet<Vec<u8>>; DATABASES as usize],
+    /// The databases that are listed, a bit for each.
+    listed: u16,
+}
+
+impl Bypass {
+    /// Whether a read that has met a lock may be served so.
+    pub(crate) fn takes(state: &Shard, read: &Read) -> bool {
+        read.consistency != Consistency::Linearizable
+            && obstacle(state, read) == Some(Obstacle::Locked)
+            && (!matches!(read.what, What::Page { .. }) || state.may_list_before_long())
+    }
+
+    /// That for those of some reads which it [takes](Self::takes), if there are any.
+    pub(crate) fn of(state: &Shard, reads: &[Read]) -> Option<Box<Self>> {
+        let mut bypass = None::<Box<Self>>;
+        for read in reads.iter().filter(|read| Self::takes(state, read)) {
+            let Self { keys, listed } = &mut **bypass.get_or_insert_default();
+            let keys = &mut keys[usize::from(read.database)];
+            match &read.what {
+                What::Entry(key) => _ = keys.insert(key.to_vec()),
+                What::Txn(body) | What::UnconfirmedTxn(body, _) => keys.extend(
+                    Program::parse(body)
+                        .into_iter()
+                        .flat_map(|txn| txn.keys())
+                        .map(Vec::from),
+                ),
+                What::Query(body) => {
+                    if let Ok(query) = Query::decode(body, &Limits::default()) {
+                        keys.extend(query.keys().map(Vec::from));
+                    }
+                }
+                What::Page { .. } => *listed |= 1 << read.database,
+                What::Executed(_) => {}
+            }
+        }
+        bypass
+    }
+
+    /// Calls `read` with the state in which those keys are as before the unit.
+    pub(crate) fn read<T>(&self, state: &mut Shard, read: impl FnOnce(&mut Shard) -> T) -> T {
+        let is_wanted = |database: u8, key: &[u8]| {
+            self.listed >> database & 1 == 1 || self.keys[usize::from(database)].contains(key)
+        };
+        state.before_long(is_wanted, read)
     }
 }
 
@@ -72,7 +124,11 @@ impl Withheld {
 
     /// Adds a read that arrived when the state was at most `age_ms` old. It comes back if too many wait.
     pub(crate) fn push(&mut self, now: Instant, (read, obstacle): (Read, Obstacle), age_ms: u32) -> Option<Read> {
-        if self.uncommitted.len() + self.locked.len() >= MAX_READS {
+        let waiting = match obstacle {
+            Obstacle::Uncommitted => self.uncommitted.len(),
+            Obstacle::Locked => self.locked.len(),
+        };
+        if waiting >= MAX_READS {
             return Some(read);
         }
         self.age_ms = if self.is_empty() {

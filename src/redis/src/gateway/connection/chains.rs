@@ -110,6 +110,10 @@ impl Connection {
                         (Fate::Result(UnitResult::NeedsPiece(offset)), State::HeldProcedure(unit)) => {
                             unit.seek(*offset as usize)
                         }
+                        (Fate::Result(UnitResult::NeedsFullProcedure), State::HeldProcedure(unit)) => {
+                            unit.widen(entry.resends > 0);
+                            false
+                        }
                         _ => false,
                     };
                     entry.resends += u8::from(!has_advanced && (this == first || matches!(fate, Fate::Result(_))));

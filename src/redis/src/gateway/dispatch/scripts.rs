@@ -13,7 +13,7 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::broadcasts::NOT_BUSY;
 use crate::gateway::outbox::{KILL, Question, Scope};
 use crate::parser::Args;
-use crate::script::{Script, ScriptOwner, Sharing};
+use crate::script::{Script, ScriptOwner, Sharing, Tenure};
 use crate::value::{Error, Value};
 
 impl Dispatcher<'_> {
@@ -21,7 +21,7 @@ impl Dispatcher<'_> {
     pub(super) fn script(&mut self, command: Command, args: Args<'_>) -> Result<Arc<Script>, Error> {
         counted_keys(args)?;
         match command {
-            Command::Eval | Command::EvalRo => self.load_script(args.at(1)),
+            Command::Eval | Command::EvalRo => self.load_script(args.at(1), Tenure::Passing),
             _ => self
                 .shared
                 .config
@@ -85,7 +85,9 @@ impl Dispatcher<'_> {
         let scripts = &self.shared.config.scripts;
         let is_mode = |mode| matches!(Word::new(mode).as_str(), "sync" | "async");
         match (Word::new(args.at(1)).as_str(), args.len()) {
-            ("load", 3) => Ok(Value::bulk(self.load_script(args.at(2))?.digest.to_string())),
+            ("load", 3) => Ok(Value::bulk(
+                self.load_script(args.at(2), Tenure::Loaded)?.digest.to_string(),
+            )),
             ("exists", 3..) => Ok(Value::Array(
                 args.from(2)
                     .map(|hex| Value::Integer(scripts.get(hex).is_some().into()))
@@ -117,13 +119,13 @@ impl Dispatcher<'_> {
         is_sent
     }
 
-    fn load_script(&mut self, source: &[u8]) -> Result<Arc<Script>, Error> {
+    fn load_script(&mut self, source: &[u8], tenure: Tenure) -> Result<Arc<Script>, Error> {
         let script = Script::new(source)?;
         self.shared.work += source.len() / 2;
         if self.shared.config.scripts.get(script.digest.as_bytes()).is_none() {
             self.shared.interpreter.check(&script)?;
         }
-        Ok(self.shared.config.scripts.insert(script, self.owner()))
+        Ok(self.shared.config.scripts.insert(script, self.owner(), tenure))
     }
 
     fn owner(&self) -> ScriptOwner {

@@ -1,0 +1,105 @@
+//! The state before the open long unit, for readers that cannot wait for its end.
+
+use std::collections::BTreeSet;
+
+use super::{Long, MAX_TOLD};
+use crate::census::KeyCount;
+use crate::config::DATABASES;
+use crate::mutants::{Mutant, active};
+use crate::shard::Shard;
+use crate::shard::undo::{Earlier, Old, Stamp, Undo};
+
+/// The number of entries in each database.
+pub(in crate::shard) type Counts = [KeyCount; DATABASES as usize];
+
+/// What a unit has added to the counts, with wrapping arithmetic. It follows from the log, and is in no digest or
+/// snapshot.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Added(Box<Counts>);
+
+impl Added {
+    /// Counts a change that the unit has made.
+    pub(super) fn add(&mut self, before: &Counts, after: &Counts) {
+        for ((added, before), after) in self.0.iter_mut().zip(before).zip(after) {
+            *added = less(*added, less(*before, *after));
+        }
+    }
+
+    /// Works out what a unit that was loaded from a snapshot has added.
+    pub(super) fn of(long: &Long, shard: &Shard) -> Self {
+        let (mut before, mut after, mut seen) = (Counts::default(), Counts::default(), BTreeSet::new());
+        let count = |counts: &mut Counts, database: u8, expires_at_ms: u64| {
+            counts[usize::from(database)].keys += 1;
+            counts[usize::from(database)].expiring += u64::from(expires_at_ms != 0);
+        };
+        for earlier in long.records().filter(|saved| seen.insert((saved.database, saved.key))) {
+            let Earlier { database, key, .. } = earlier;
+            if !matches!(earlier.old, Old::Absent) {
+                count(&mut before, database, earlier.stamp.lifetime.expires_at_ms);
+            }
+            if let Some(entry) = shard.store.find_in(database, shard.hash_in(database, key), key) {
+                count(&mut after, database, shard.store.expires_at_ms(entry));
+            }
+        }
+        let mut added = Self::default();
+        added.add(&before, &after);
+        added
+    }
+}
+
+const fn less(count: KeyCount, other: KeyCount) -> KeyCount {
+    KeyCount {
+        keys: count.keys.wrapping_sub(other.keys),
+        expiring: count.expiring.wrapping_sub(other.expiring),
+    }
+}
+
+impl Long {
+    /// All that it has saved, the oldest first.
+    fn records(&self) -> impl DoubleEndedIterator<Item = Earlier<'_>> {
+        let parts = self.parts.iter();
+        parts.flat_map(|part| (0..part.undo.len()).map(|place| part.undo.get(place)))
+    }
+}
+
+impl Shard {
+    /// The number of entries in a database, without the writes of the open long unit.
+    pub fn settled_count(&self, database: u8) -> KeyCount {
+        let place = usize::from(database);
+        let long = self.long.as_ref().filter(|_| !active(Mutant::UnitCounted));
+        less(
+            self.key_counts()[place],
+            long.map(|long| long.added.0[place]).unwrap_or_default(),
+        )
+    }
+
+    /// Whether the open long unit has written few enough keys for all to be [set aside](Self::before_long) at once.
+    pub fn may_list_before_long(&self) -> bool {
+        self.long.as_ref().is_none_or(|long| long.saved_keys() <= MAX_TOLD)
+    }
+
+    /// Runs `read` on a state in which the keys that are `wanted`, each given with its database, hold what they held
+    /// before the open long unit. It takes time in proportion to the keys that the unit has written.
+    ///
+    /// # Panics
+    /// If the shard is ahead of its log.
+    pub fn before_long<T>(&mut self, wanted: impl Fn(u8, &[u8]) -> bool, read: impl FnOnce(&mut Self) -> T) -> T {
+        assert!(!self.ahead.is_recording(), "the shard has uncommitted entries");
+        let (long, mut undo, counts) = (self.long.take(), Undo::default(), *self.key_counts());
+        let records = long.iter().flat_map(Long::records).rev();
+        for earlier in records.filter(|saved| wanted(saved.database, saved.key) && !active(Mutant::UnitReadInOutage)) {
+            let Earlier { database, key, .. } = earlier;
+            match self.store.find_in(database, self.hash_in(database, key), key) {
+                Some(entry) => undo.push_entry(&self.store, entry),
+                None => _ = undo.push((database, key), Old::Absent, Stamp::default()),
+            }
+            self.reinstate(earlier);
+        }
+        self.long.clone_from(&long);
+        self.count_part(&counts);
+        let result = read(self);
+        self.roll_back(&mut undo, 0);
+        self.long = long;
+        result
+    }
+}
