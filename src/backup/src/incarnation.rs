@@ -1,8 +1,9 @@
 //! Which backups are of one incarnation of a cluster: one unbroken history, from a bootstrap or a recovery to the next.
 //!
 //! A cluster's name and id come from its configuration, and so survive the loss of all its data. Two things do not. Each data directory
-//! draws an id when it is created, and each recovery raises the epoch of a shard. So two backups are of one incarnation if their epochs
-//! are equal and they have a data directory in common, also by way of the backups between them. Replacing nodes one at a time keeps it.
+//! draws an id when it is created, and each recovery raises the epoch of a shard. So two backups are of one incarnation
+//! if the shards of the earlier one have kept their epochs, and they have a data directory in common, also by way of
+//! the backups between them. Splitting shards, and replacing nodes one at a time, keeps it.
 //!
 //! A backup without data directories, which an older release takes or gives, is compared by its indexes, which never fall.
 
@@ -36,6 +37,7 @@ impl<'a> Incarnation<'a> {
             found[at].backups.push(manifest);
             if origin.is_known() {
                 found[at].origin.epochs = origin.epochs;
+                found[at].origin.shard_epochs = origin.shard_epochs;
                 found[at].origin.directories.extend(origin.directories);
             }
         }
@@ -64,7 +66,8 @@ impl<'a> Incarnation<'a> {
 
     /// Whether a state of its cluster belongs to it.
     pub(crate) fn has(&self, origin: &Origin) -> bool {
-        self.origin.epochs == origin.epochs && !self.origin.directories.is_disjoint(&origin.directories)
+        self.origin.has_epochs_of(self.newest().shards.len(), origin)
+            && !self.origin.directories.is_disjoint(&origin.directories)
     }
 
     /// Whether `next` counts as its continuation although one of the two has no data directories.
@@ -73,7 +76,7 @@ impl<'a> Incarnation<'a> {
         match (self.origin.is_known(), origin.is_known()) {
             (true, true) => false,
             (false, false) => true,
-            _ => before.len() == after.len() && before.iter().zip(after).all(|(a, b)| a.index <= b.index),
+            _ => before.len() <= after.len() && before.iter().zip(after).all(|(a, b)| a.index <= b.index),
         }
     }
 }
@@ -94,6 +97,7 @@ pub(crate) mod tests {
         let id = BackupId::new(UNIX_EPOCH + Duration::from_hours(hour));
         let origin = Origin {
             epochs,
+            shard_epochs: Vec::new(),
             directories: directories.iter().copied().collect(),
             scheduled: false,
         };
@@ -134,6 +138,38 @@ pub(crate) mod tests {
             backup(6, "a", 5, &[7, 8, 9], 50),
         ];
         assert_eq!(hours(&all), [vec![1, 3, 5], vec![2], vec![4], vec![6]]);
+    }
+
+    #[test]
+    fn a_split_keeps_an_incarnation_and_a_recovery_of_any_shard_ends_it() {
+        let of_shards = |hour, shard_epochs: &[u32]| {
+            let mut listed = backup(hour, "a", 0, &[1], 10);
+            let State::Complete(manifest) = &mut listed.state else {
+                unreachable!()
+            };
+            let origin = Origin {
+                epochs: shard_epochs.iter().copied().map(u64::from).sum(),
+                shard_epochs: shard_epochs.to_vec(),
+                ..manifest.origin()
+            };
+            manifest
+                .sections
+                .insert(SECTION.to_owned(), Section::of_origin(&origin));
+            listed
+        };
+        let all = [
+            // As the last release has written it.
+            backup(1, "a", 1, &[1], 10),
+            of_shards(2, &[1, 2]),
+            of_shards(3, &[1, 2, 2, 3]),
+            of_shards(4, &[1, 2, 3, 3]),
+            of_shards(5, &[2, 2, 3, 3, 2]),
+        ];
+        assert_eq!(hours(&all), [vec![1, 2, 3], vec![4], vec![5]]);
+    }
+
+    generation_engine::planted! {
+        a_split_keeps_an_incarnation_and_a_recovery_of_any_shard_ends_it: SplitEndsIncarnation,
     }
 
     #[test]

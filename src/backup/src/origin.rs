@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use generation_engine::mutants::{Mutant, active};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Shard;
@@ -16,6 +17,8 @@ pub(crate) const SECTION: &str = "origin";
 pub(crate) struct Origin {
     /// The sum of the shards' epochs.
     pub(crate) epochs: u64,
+    /// The epoch of each shard. Older releases leave it out.
+    pub(crate) shard_epochs: Vec<u32>,
     /// The data directories of the nodes that answered.
     pub(crate) directories: BTreeSet<u64>,
     /// Whether a schedule took it.
@@ -26,9 +29,23 @@ impl Origin {
     pub(crate) fn new(shards: &[Shard], survey: &Survey, scheduled: bool) -> Self {
         Self {
             epochs: shards.iter().map(|shard| u64::from(shard.epoch)).sum(),
+            shard_epochs: shards.iter().map(|shard| shard.epoch).collect(),
             directories: survey.directories(),
             scheduled,
         }
+    }
+
+    /// Whether no shard was recovered between a backup of so many `shards` and a `later` state. The shards that splits
+    /// have added meanwhile come last, and have epochs of their own.
+    pub(crate) fn has_epochs_of(&self, shards: usize, later: &Self) -> bool {
+        if later.shard_epochs.is_empty() || active(Mutant::SplitEndsIncarnation) {
+            return self.epochs == later.epochs;
+        }
+        if !self.shard_epochs.is_empty() {
+            return later.shard_epochs.starts_with(&self.shard_epochs);
+        }
+        let sum = |epochs: &[u32]| epochs.iter().copied().map(u64::from).sum::<u64>();
+        later.shard_epochs.get(..shards).map(sum) == Some(self.epochs)
     }
 
     pub(crate) fn is_known(&self) -> bool {
