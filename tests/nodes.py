@@ -58,11 +58,12 @@ class Workspace:
 class DevCluster(Workspace):
     """A `generation dev`. Nodes are numbered from 1. Their warnings go to `log`, if there is one."""
 
-    def __init__(self, *options: str, log: IO[str] | None = None) -> None:
+    def __init__(self, *options: str, log: IO[str] | None = None, env: dict[str, str] | None = None) -> None:
         super().__init__()
         self.data = self.directory / ".generation"
         command = [GENERATION, "dev", "--json", "--port", "0", "--log", "warn" if log else "error", *options]
-        self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE, stderr=log)
+        env = {**os.environ, **(env or {})}
+        self.process = subprocess.Popen(command, cwd=self.directory, env=env, stdout=subprocess.PIPE, stderr=log)
         try:
             ready = read_ready(self.process)
         except BaseException:

@@ -16,6 +16,9 @@ from nodes import GENERATION, DevCluster
 VALKEY = Path(os.environ["VALKEY_SERVER"])
 TIMEOUT = 90
 
+# With this environment, scripts and blocks pause after each command, so nearly all span log entries.
+SLICED = {"GENERATION_LIMITS_SCRIPT_SLICE": "1us"}
+
 Word = bytes | str | int | float
 Command = Sequence[Word]
 

@@ -10,7 +10,7 @@ import unittest
 from collections.abc import Callable
 from typing import Any
 
-from harness import Cluster, Command, Error, Valkey, Wire, Word
+from harness import SLICED, Cluster, Command, Error, Valkey, Wire, Word
 
 SEED = int(os.environ.get("REDIS_SEED", "1"))
 
@@ -242,8 +242,8 @@ class Differential(unittest.TestCase):
             count -= len(batch)
             batch = generator.batch()
 
-    def check(self, count: int, *options: str, is_unsharded: bool = False) -> None:
-        cluster = Cluster("--shards", "4", *options)
+    def check(self, count: int, *options: str, is_unsharded: bool = False, is_sliced: bool = False) -> None:
+        cluster = Cluster("--shards", "4", *options, env=SLICED if is_sliced else None)
         self.addCleanup(cluster.stop)
         for database in ("0", "1", "15") if is_unsharded else ():
             cluster.run("database", "set", database, "--unsharded")
@@ -261,6 +261,10 @@ class Differential(unittest.TestCase):
 
     def test_replicated(self) -> None:
         self.check(2_000, "--durability", "memory", "--nodes", "3")
+
+    def test_long_units(self) -> None:
+        self.check(3_000, "--durability", "memory", is_sliced=True)
+        self.check(2_000, "--durability", "memory", "--nodes", "3", is_unsharded=True, is_sliced=True)
 
     def test_unsharded(self) -> None:
         self.check(3_000, "--durability", "memory", "--nodes", "3", is_unsharded=True)

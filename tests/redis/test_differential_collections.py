@@ -12,7 +12,7 @@ import unittest
 from collections import Counter
 from typing import Any
 
-from harness import Cluster, Command, Error, Valkey, Wire, Word
+from harness import SLICED, Cluster, Command, Error, Valkey, Wire, Word
 from test_differential import SEED
 
 TAG = "{t}"
@@ -440,8 +440,8 @@ class Differential(unittest.TestCase):
             batch = generator.batch()
         return succeeded
 
-    def check(self, count: int, *options: str) -> Counter[Word]:
-        cluster = Cluster("--shards", "4", "--durability", "memory", *options)
+    def check(self, count: int, *options: str, is_sliced: bool = False) -> Counter[Word]:
+        cluster = Cluster("--shards", "4", "--durability", "memory", *options, env=SLICED if is_sliced else None)
         self.addCleanup(cluster.stop)
         valkey = Valkey()
         self.addCleanup(valkey.stop)
@@ -490,6 +490,9 @@ class Differential(unittest.TestCase):
         for damaged in (b"HYLL", b"HYLL\1" + bytes(10) + b"\x80\x7f", b"HYLL\1" + bytes(10) + b"\x80\x7f\xff\0"):
             commands: Any = [["SET", "visits", damaged], ["PFCOUNT", "visits"], ["PFMERGE", "visits"]]
             self.assertEqual(wires[0].pipeline(commands), wires[1].pipeline(commands))
+
+    def test_long_units(self) -> None:
+        self.check(2_000, "--nodes", "3", is_sliced=True)
 
     def test_replicated(self) -> None:
         self.check(2_000, "--nodes", "3")

@@ -105,6 +105,7 @@ pub const SCENARIOS: &[Scenario] = &[
     redis::DOUBTS,
     redis::QUEUES,
     long::LONG,
+    long::SLICED,
     fitness::FULL_DISK,
     fitness::STALLED_DISK,
     fitness::STOPS,

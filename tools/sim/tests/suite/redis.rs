@@ -157,6 +157,11 @@ fn fixed_seeds_hold_while_scripts_span_entries() {
 }
 
 #[test]
+fn fixed_seeds_hold_while_nearly_every_script_is_long() {
+    holds("redis-sliced", 1..3);
+}
+
+#[test]
 fn lost_replies_are_only_a_delay() {
     holds("redis-doubts", 1..2);
 }
