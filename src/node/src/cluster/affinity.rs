@@ -52,11 +52,12 @@ const HISTORY: usize = 20;
 const MIN_ATTRACTING_RATE: u64 = 20;
 const MIN_RETAINING_RATE: u64 = 5;
 
-/// What a leader on its node saves a forwarded request, counted in what it saves a read. That takes one round trip at a follower too.
-const FORWARDED_GAIN: u64 = 16;
+/// What a leader on its node saves a forwarded request, which may hold a whole pipeline, counted in what it saves a read.
+/// That takes one round trip at a follower too.
+const FORWARDED_GAIN: u64 = 48;
 
 /// The gain that a node's requests must have added up to before a shard is moved for them.
-const PRICE: u64 = FORWARDED_GAIN * MIN_ATTRACTING_RATE * STEADY.as_millis() as u64 / 1_000;
+const PRICE: u64 = 10 * FORWARDED_GAIN;
 
 /// A node's sticky requests and all requests of a shard, in requests a second.
 #[derive(Debug, Clone, Copy)]
