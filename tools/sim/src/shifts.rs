@@ -63,8 +63,8 @@ pub(crate) struct Shifts {
     dice: Dice,
     /// By node.
     links: Vec<Option<Link>>,
-    /// By shard.
-    keys: Vec<String>,
+    /// By shard, one for each pair: pipelined commands on one key would be joined into one request.
+    keys: Vec<Vec<String>>,
     next_beat: Duration,
     /// By shard: its leader before the first phase, and its latest.
     placed: Vec<Option<usize>>,
@@ -79,10 +79,10 @@ pub(crate) struct Shifts {
 impl Shifts {
     pub(crate) fn new(sim: &mut Sim, phases: &[Phase], (nodes, cores, shards): (usize, u16, u16), seed: u64) -> Self {
         let slots = SlotTable::new(&Map::even_ranges(shards), shards.into()).expect("even ranges cover the slots");
-        let key_of = |shard| {
-            let mut keys = (0..u32::MAX).map(|number| format!("shifting-{number}"));
-            keys.find(|key| slots.shard_of(key.as_bytes()) == shard)
-                .expect("every shard has keys")
+        let keys_of = |shard| {
+            let keys = (0..u32::MAX).map(|number| format!("shifting-{number}"));
+            let own = keys.filter(|key| slots.shard_of(key.as_bytes()) == shard);
+            own.take(PAIRS).collect()
         };
         Self {
             phases: phases.to_vec(),
@@ -90,7 +90,7 @@ impl Shifts {
             cores,
             dice: Dice::new(seed),
             links: (0..nodes).map(|_| None).collect(),
-            keys: (0..shards).map(key_of).collect(),
+            keys: (0..shards).map(keys_of).collect(),
             next_beat: Duration::ZERO,
             placed: vec![None; shards.into()],
             leaders: vec![None; shards.into()],
@@ -148,8 +148,8 @@ impl Shifts {
             }
         };
         let pair = |key: &String| [encode(&["SET", key, "v"]), encode(&["GET", key])].concat();
-        let pipeline: Vec<u8> = self.keys.iter().flat_map(pair).collect();
-        link.connection.write(sim, pipeline.repeat(pairs));
+        let keys = self.keys.iter().flat_map(|keys| &keys[..pairs]);
+        link.connection.write(sim, keys.flat_map(pair).collect::<Vec<u8>>());
         link.unanswered += 2 * pairs * self.keys.len();
         link.sent_at = elapsed;
     }
