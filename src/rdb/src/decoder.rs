@@ -100,6 +100,7 @@ impl Encoding {
             code::ZSET_TEXT => Self::Scored { is_binary: false },
             code::ZSET_BINARY => Self::Scored { is_binary: true },
             code::MODULE => Self::Module,
+            code::HASH_ZIPMAP => Self::Packed(Kind::Hash, Packing::Zipmap),
             code::LIST_ZIPLIST => Self::Packed(Kind::List, Packing::Ziplist),
             code::SET_INTSET => Self::Packed(Kind::Set, Packing::Intset),
             code::ZSET_ZIPLIST => Self::Packed(Kind::SortedSet, Packing::Ziplist),

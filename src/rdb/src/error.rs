@@ -18,8 +18,10 @@ pub enum Problem {
     /// It does not begin as a dump.
     #[error("it is not a dump file of Redis or Valkey")]
     NotDump,
-    /// It has this version, which is not known.
-    #[error("it has version {0} of the dump format, and this release reads up to 14 (Redis 8.8) and 80 (Valkey 9.1)")]
+    /// It has this version, which is not known. A file has then also had something that no known version has.
+    #[error(
+        "it has version {0} of the dump format, and this release knows only what versions up to 14 (Redis 8.8) and 80 (Valkey 9.1) hold"
+    )]
     Version(u16),
     /// It ends early.
     #[error("it ends too early")]

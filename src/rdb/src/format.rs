@@ -38,6 +38,7 @@ pub(crate) mod code {
     pub(crate) const HASH: u8 = 4;
     pub(crate) const ZSET_BINARY: u8 = 5;
     pub(crate) const MODULE: u8 = 7;
+    pub(crate) const HASH_ZIPMAP: u8 = 9;
     pub(crate) const LIST_ZIPLIST: u8 = 10;
     pub(crate) const SET_INTSET: u8 = 11;
     pub(crate) const ZSET_ZIPLIST: u8 = 12;

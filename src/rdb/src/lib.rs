@@ -6,7 +6,8 @@
 //! payload  u8 type | value | u16 version | u64 CRC-64
 //! ```
 //!
-//! Versions up to 14 (Redis 8.8) and version 80 (Valkey 9) are read. A value is written in the oldest version that holds it.
+//! Versions up to 14 (Redis 8.8) and version 80 (Valkey 9) are read, and a file of a later one up to the first thing that those lack.
+//! A value is written in the oldest version that holds it.
 //!
 //! A value passes through as the *items* of [`generation_proto::collection`]. A string is one item without a name.
 //!

@@ -3,6 +3,7 @@
 //! ```text
 //! listpack  u32 bytes, u16 count (all ones: unknown), elements, 0xff        element: encoding, data, their length backwards
 //! ziplist   u32 bytes, u32 offset of the last, u16 count, elements, 0xff    element: length of the one before, encoding, data
+//! zipmap    u8 count of pairs (from 254: unknown), pairs, 0xff              pair: length, name, length, u8 spare bytes, value, those
 //! intset    u32 width, u32 count, integers
 //! ```
 
@@ -14,12 +15,16 @@ const END: u8 = 0xff;
 const LISTPACK_HEAD_LEN: usize = 6;
 const UNKNOWN_COUNT: u16 = u16::MAX;
 
+/// In a zipmap: a u32 length follows, or the count is unknown.
+const ZIPMAP_LONG: u8 = 254;
+
 /// A kind of container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Packing {
     Listpack,
     Ziplist,
     Intset,
+    Zipmap,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +48,8 @@ pub(crate) struct Elements<'a> {
     packing: Packing,
     /// The bytes of each integer of an intset.
     width: usize,
+    /// Whether a zipmap's next element is a value.
+    is_at_value: bool,
     rest: &'a [u8],
 }
 
@@ -50,8 +57,15 @@ impl<'a> Elements<'a> {
     /// `None` if the container is damaged.
     pub(crate) fn new(packing: Packing, whole: &'a [u8]) -> Option<Self> {
         let mut rest = whole;
-        let first = u32::from_le_bytes(take_array(&mut rest)?) as usize;
-        let count = if packing == Packing::Intset {
+        let first = if packing == Packing::Zipmap {
+            usize::from(*rest.split_off_first()?)
+        } else {
+            u32::from_le_bytes(take_array(&mut rest)?) as usize
+        };
+        let count = if packing == Packing::Zipmap {
+            rest = rest.strip_suffix(&[END])?;
+            (first < usize::from(ZIPMAP_LONG)).then_some(2 * first)
+        } else if packing == Packing::Intset {
             let count = u32::from_le_bytes(take_array(&mut rest)?);
             matches!(first, 2 | 4 | 8).then_some(Some(count as usize))?
         } else {
@@ -65,6 +79,7 @@ impl<'a> Elements<'a> {
         let elements = Self {
             packing,
             width: first,
+            is_at_value: false,
             rest,
         };
         let (mut walked, mut found) = (elements.clone(), 0);
@@ -92,6 +107,10 @@ impl<'a> Iterator for Elements<'a> {
             Packing::Listpack => listpack_element(&mut self.rest),
             Packing::Ziplist => ziplist_element(&mut self.rest),
             Packing::Intset => integer(&mut self.rest, self.width),
+            Packing::Zipmap => {
+                self.is_at_value = !self.is_at_value;
+                zipmap_element(&mut self.rest, !self.is_at_value)
+            }
         }
     }
 }
@@ -140,6 +159,17 @@ const fn groups_of(len: usize) -> u32 {
 pub(crate) const fn is_disputed(text_len: usize) -> bool {
     let len = text_len + 5;
     len > 0x80 && len + 1 == 1 << (7 * groups_of(len))
+}
+
+fn zipmap_element<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Element<'a>> {
+    let len = match take_array(rest)? {
+        [END] => return None,
+        [ZIPMAP_LONG] => u32::from_le_bytes(take_array(rest)?) as usize,
+        [len] => len.into(),
+    };
+    let [spare] = if is_value { take_array(rest)? } else { [0] };
+    let element = text(rest, len)?;
+    rest.split_off(..usize::from(spare)).map(|_| element)
 }
 
 fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {

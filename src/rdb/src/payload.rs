@@ -1,7 +1,9 @@
 //! One value, as `DUMP` returns it and `RESTORE` takes it.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
+
+use crc::{Digest, Table};
 
 use crate::decoder::{Decoder, Encoding, Loss, Shape, Visit};
 use crate::encoder::Head;
@@ -40,6 +42,36 @@ pub fn encode_in_steps(head: Head, body: &[u8], progress: Progress<'_>) -> Vec<u
     payload.extend(head.version.to_le_bytes());
     payload.extend(checksum(&payload, progress).to_le_bytes());
     payload
+}
+
+/// Writes the payload of a value whose body comes in pieces.
+pub struct Writer<W> {
+    out: W,
+    digest: Digest<'static, u64, Table<16>>,
+    version: u16,
+}
+
+impl<W: Write> Writer<W> {
+    /// Writes what precedes the body.
+    pub fn new(head: Head, out: W) -> io::Result<Self> {
+        let (digest, version, mut start) = (CRC.digest(), head.version, vec![head.code]);
+        head.put_count(&mut start);
+        let mut writer = Self { out, digest, version };
+        writer.add(&start).map(|()| writer)
+    }
+
+    /// Writes the next piece of the body.
+    pub fn add(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.digest.update(piece);
+        self.out.write_all(piece)
+    }
+
+    /// Writes what follows the body.
+    pub fn finish(mut self) -> io::Result<W> {
+        self.add(&self.version.to_le_bytes())?;
+        self.out.write_all(&self.digest.finalize().to_le_bytes())?;
+        Ok(self.out)
+    }
 }
 
 fn checksum(bytes: &[u8], progress: Progress<'_>) -> u64 {

@@ -27,6 +27,7 @@ pub struct Reader<R> {
     version: u16,
     database: u32,
     stream_database: u32,
+    is_log_base: bool,
     /// The value that comes next.
     unread: Option<Encoding>,
     /// The last database that had an empty key.
@@ -39,7 +40,7 @@ impl<R: Read> Reader<R> {
     pub fn new(source: R, max_string_bytes: usize, now_ms: u64) -> Result<Self, Error> {
         let mut input = Input::new(source, max_string_bytes);
         let version = version_of(&input.array::<HEADER_LEN>()?).ok_or_else(|| input.error(Problem::NotDump))?;
-        if !is_known(version) {
+        if version == 0 {
             return Err(input.error(Problem::Version(version)));
         }
         Ok(Self {
@@ -47,6 +48,7 @@ impl<R: Read> Reader<R> {
             version,
             database: 0,
             stream_database: 0,
+            is_log_base: false,
             unread: None,
             with_empty_key: None,
         })
@@ -62,6 +64,11 @@ impl<R: Read> Reader<R> {
         self.stream_database
     }
 
+    /// Whether the file was written as the start of an append-only log, whose later writes it lacks.
+    pub const fn is_log_base(&self) -> bool {
+        self.is_log_base
+    }
+
     /// Takes the counts of what was left out since the last call.
     pub fn take_losses(&mut self) -> BTreeMap<Loss, u64> {
         std::mem::take(&mut self.decoder.losses)
@@ -70,6 +77,18 @@ impl<R: Read> Reader<R> {
     /// Reads up to the next value, and puts its key into `name`. A value that was not read is passed over. `None`: the file has ended, and
     /// its checksum is right.
     pub fn next_key(&mut self, name: &mut Vec<u8>) -> Result<Option<Key>, Error> {
+        self.read_key(name).map_err(|error| self.blame_version(error))
+    }
+
+    /// What looks wrong in a file of a later version is most likely new.
+    fn blame_version(&self, mut error: Error) -> Error {
+        if !is_known(self.version) && matches!(error.problem, Problem::Unknown(_) | Problem::Damaged(_)) {
+            error.problem = Problem::Version(self.version);
+        }
+        error
+    }
+
+    fn read_key(&mut self, name: &mut Vec<u8>) -> Result<Option<Key>, Error> {
         self.value(&mut |_, _| true)?;
         let mut expires_at_ms = None;
         let code = loop {
@@ -126,16 +145,21 @@ impl<R: Read> Reader<R> {
     /// string's length, and the items are incomplete.
     pub fn value(&mut self, visit: Visit<'_>) -> Result<Option<u64>, Error> {
         if let Some(encoding) = self.unread.take() {
-            self.decoder.value(encoding, visit)?;
+            self.decoder
+                .value(encoding, visit)
+                .map_err(|error| self.blame_version(error))?;
         }
         Ok(self.decoder.input.too_long)
     }
 
     fn attribute(&mut self, buffer: &mut Vec<u8>) -> Result<(), Error> {
         self.decoder.input.string(buffer)?;
-        let is_wanted = buffer == b"repl-stream-db";
+        let names_database = buffer == b"repl-stream-db";
+        // The second name is that of servers before Redis 7.
+        let names_base = buffer == b"aof-base" || buffer == b"aof-preamble";
         self.decoder.input.string(buffer)?;
-        if is_wanted {
+        self.is_log_base |= names_base && buffer == b"1";
+        if names_database {
             let number = str::from_utf8(buffer).ok().and_then(|text| text.parse().ok());
             self.stream_database = number.unwrap_or(0);
         }

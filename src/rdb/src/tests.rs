@@ -197,8 +197,9 @@ fn both_layouts_of_a_disputed_length_are_read() {
 fn lies_and_unknown_versions_are_refused_where_they_stand() {
     let string = |value: &[u8]| unsummed("REDIS0011", &[&[0, 1, b'k'], value].concat());
     for (file, offset, part) in [
-        (unsummed("REDIS0015", &[]), 9, "version 15"),
-        (unsummed("VALKEY081", &[]), 9, "version 81"),
+        (unsummed("REDIS0000", &[]), 9, "version 0"),
+        (unsummed("REDIS0015", &[0, 1, b'k', 1, b'v', 99]), 15, "version 15"),
+        (unsummed("VALKEY081", &[0, 1, b'k', 0x82]), 13, "version 81"),
         (unsummed("{\"key\":1}", &[]), 9, "not a dump"),
         (unsummed("VALKEY080", &[24]), 10, "unknown type 24"),
         (unsummed("VALKEY080", &[243]), 10, "slot migration"),
@@ -215,6 +216,42 @@ fn lies_and_unknown_versions_are_refused_where_they_stand() {
         let error = read(&file).unwrap_err();
         assert!(error.offset == offset && error.to_string().contains(part), "{error}");
     }
+}
+
+#[test]
+fn a_later_version_is_read_as_far_as_it_holds_known_things() {
+    for version in ["REDIS0015", "VALKEY081"] {
+        let found = read(&unsummed(version, &[0, 1, b'k', 1, b'v'])).unwrap();
+        assert_eq!(found[0].1, Ok(vec![(vec![], b"v".to_vec())]));
+    }
+}
+
+#[test]
+fn a_zipmap_is_read_with_its_spare_bytes_and_long_lengths() {
+    let file = |count: u8| {
+        let zipmap = [
+            &[count, 1, b'a', 1, 2, b'x', 0, 0, 1, b'b', 254, 44, 1, 0, 0, 0][..],
+            &[b'y'; 300],
+            &[0xff],
+        ]
+        .concat();
+        let mut records = vec![9, 1, b'k'];
+        crate::format::put_string(&mut records, &zipmap);
+        read(&unsummed("REDIS0003", &records))
+    };
+    for count in [2, 254] {
+        let fields = vec![(b"a".to_vec(), b"x".to_vec()), (b"b".to_vec(), vec![b'y'; 300])];
+        assert_eq!(file(count).unwrap()[0].1, Ok(fields));
+    }
+    assert!(file(3).is_err());
+}
+
+#[test]
+fn a_payload_is_the_same_when_it_is_written_in_pieces() {
+    let (body, head) = (b"some value", Head::of_string(b"some value"));
+    let mut writer = crate::payload::Writer::new(head, Vec::new()).unwrap();
+    body.chunks(3).for_each(|piece| writer.add(piece).unwrap());
+    assert_eq!(writer.finish().unwrap(), crate::payload::encode(head, body));
 }
 
 #[test]

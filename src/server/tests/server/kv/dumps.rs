@@ -147,7 +147,7 @@ fn a_dump_is_checked_whole_before_anything_is_written() {
         (file[..1_000].to_vec(), &[][..], 7, "at byte 1000: it ends too early"),
         (changed(last, !file[last]), &[], 7, "checksum"),
         ([&file[..], b"*1\r\n"].concat(), &[], 7, "bytes follow its end"),
-        (changed(7, b'4'), &[], 2, "version 44"),
+        (b"REDIS0044\x63".to_vec(), &[], 2, "version 44"),
         (file.clone(), &["--database", "1"], 2, "databases 0, 5"),
         (file.clone(), &["--from-database", "1"], 2, "is empty"),
         (file.clone(), &["--resume-from", "2"], 2, "for NDJSON and CSV"),
