@@ -7,6 +7,7 @@ use bytesize::ByteSize;
 use generation_backup::databases::{self, ChangeError, Listed, Report};
 use generation_client::{Client, Error, Rejected};
 use generation_engine::databases::{KeyPatterns, KeyRole, Retention, Setting, WorkerKeys};
+use generation_health::following::Following;
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
 
@@ -74,6 +75,9 @@ struct Set {
     /// The keys that hold the results of its jobs. They may exceed a full quota as far as workers have taken jobs.
     #[arg(long, group = "settings", value_name = "PATTERNS|default|none", value_parser = patterns(KeyRole::Result))]
     result_keys: Option<KeyPatterns>,
+    /// Give up an import that follows a server: keys expire and are evicted again, and the import cannot be resumed.
+    #[arg(long, group = "settings", conflicts_with_all = ["unsharded", "sharded", "policy", "quota", "reads", "worker_keys", "result_keys"])]
+    unfollow: bool,
     /// How long to wait for the nodes to apply the change.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = positive_duration)]
     wait: Duration,
@@ -128,6 +132,13 @@ impl List {
 
 impl Set {
     async fn run(&self, client: &Client, globals: &Globals) -> Result<Exit, Failure> {
+        if self.unfollow {
+            databases::set_followed(client, self.number, false, self.wait)
+                .await
+                .map_err(unchanged)?;
+            let report = Report::take(client).await.map_err(administrative)?;
+            return print(client, &[(self.number, report.database(self.number))], &report, globals);
+        }
         // A node keeps trying to reach the controller after the client's timeout, so a change that it is sent would end in doubt.
         match client.ask_cluster(None, Verb::Progress, &[]).await {
             Err(Error::Rejected(Rejected::InvalidArgument(_))) => {
@@ -156,14 +167,19 @@ impl Set {
             let report = Report::take(client).await;
             Ok((listed, report.map_err(|error| ChangeError::InDoubt(error.to_string()))?))
         };
-        let (listed, report) = changing.await.map_err(|error| match error {
-            ChangeError::Refused(message) => Failure::new(Exit::Rejected, message),
-            ChangeError::Failed(error) => administrative(error),
-            ChangeError::InDoubt(message) => {
-                Failure::new(Exit::InDoubt, message).in_doubt("see `generation database list`, or repeat the command")
-            }
-        })?;
+        let (listed, report) = changing.await.map_err(unchanged)?;
         print(client, &[(self.number, listed)], &report, globals)
+    }
+}
+
+/// The failure of a change of settings.
+pub(crate) fn unchanged(error: ChangeError) -> Failure {
+    match error {
+        ChangeError::Refused(message) => Failure::new(Exit::Rejected, message),
+        ChangeError::Failed(error) => administrative(error),
+        ChangeError::InDoubt(message) => {
+            Failure::new(Exit::InDoubt, message).in_doubt("see `generation database list`, or repeat the command")
+        }
     }
 }
 
@@ -214,7 +230,11 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         ]);
     }
     if !globals.json {
+        let followed = rows
+            .iter()
+            .filter_map(|(number, listed)| Following::of(*number, listed));
         text = table(&lines) + if footnotes.is_empty() { "" } else { "\n" } + &footnotes;
+        text.extend(followed.map(|following| following.text() + "\n"));
     }
     serve::print(&text)
 }

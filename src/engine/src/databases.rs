@@ -17,7 +17,7 @@
 //!  8  u64  quota in bytes, 0: none
 //! 16  u16  slot, all ones: none
 //! 18  u8   policy: 0 default, 1 evict, 2 no-evict, 3 volatile (from format 7)
-//! 19  u8   1 unsharded + 2 changing + 4 session reads
+//! 19  u8   1 unsharded + 2 changing + 4 session reads + 8 followed (from format 8)
 //! ```
 //! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed.
 
@@ -85,6 +85,7 @@ impl Retention {
 
 /// The settings of one database. The default is one that was never set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Database {
     /// Grows with every change.
     pub revision: u64,
@@ -100,6 +101,8 @@ pub struct Database {
     pub quota_bytes: u64,
     /// Whether Redis and HTTP requests read the connected node's replica.
     pub has_session_reads: bool,
+    /// Whether an import keeps it equal to another server. Its entries are then neither evicted nor removed when they expire.
+    pub is_followed: bool,
 }
 
 /// The settings of all databases, by number.
@@ -116,10 +119,12 @@ pub enum Setting {
     Quota(u64),
     /// [`Database::has_session_reads`].
     SessionReads(bool),
+    /// [`Database::is_followed`].
+    Followed(bool),
 }
 
 impl Setting {
-    /// Reads `placement`, `policy`, `quota` or `reads` with its value. The error says what was expected.
+    /// Reads `placement`, `policy`, `quota`, `reads` or `followed` with its value. The error says what was expected.
     pub fn parse(name: &str, value: &str) -> Result<Self, &'static str> {
         match (name, value) {
             ("placement", "sharded" | "unsharded") => Ok(Self::Unsharded(value == "unsharded")),
@@ -137,6 +142,8 @@ impl Setting {
             }
             ("reads", "linearizable" | "session") => Ok(Self::SessionReads(value == "session")),
             ("reads", _) => Err("linearizable or session"),
+            ("followed", "yes" | "no") => Ok(Self::Followed(value == "yes")),
+            ("followed", _) => Err("yes or no"),
             _ => Err("placement, policy, quota or reads"),
         }
     }
@@ -151,6 +158,8 @@ impl Setting {
             Self::Quota(bytes) => ("quota", size_text(bytes)),
             Self::SessionReads(true) => ("reads", "session".to_owned()),
             Self::SessionReads(false) => ("reads", "linearizable".to_owned()),
+            Self::Followed(true) => ("followed", "yes".to_owned()),
+            Self::Followed(false) => ("followed", "no".to_owned()),
         }
     }
 }
@@ -175,7 +184,16 @@ impl Database {
         self.slot.filter(|_| self.is_unsharded)
     }
 
-    /// Its settings.
+    /// Its policy, or [`Retention::NoEvict`] while it is followed.
+    pub const fn retention_in_force(&self) -> Retention {
+        if self.is_followed {
+            Retention::NoEvict
+        } else {
+            self.retention
+        }
+    }
+
+    /// The settings that a configuration file and a backup hold. Whether it is followed is not among them.
     pub const fn settings(&self) -> [Setting; 4] {
         [
             Setting::Unsharded(self.is_unsharded),
@@ -193,6 +211,7 @@ impl Database {
             Setting::Retention(retention) => self.retention = retention,
             Setting::Quota(bytes) => self.quota_bytes = bytes,
             Setting::SessionReads(has_them) => self.has_session_reads = has_them,
+            Setting::Followed(is_followed) => self.is_followed = is_followed,
         }
         self
     }
@@ -239,8 +258,10 @@ impl Database {
         out.extend(self.revision.to_le_bytes());
         out.extend(self.quota_bytes.to_le_bytes());
         out.extend(self.slot.unwrap_or(NO_SLOT).to_le_bytes());
-        let flags =
-            u8::from(self.is_unsharded) | u8::from(self.is_changing) << 1 | u8::from(self.has_session_reads) << 2;
+        let flags = u8::from(self.is_unsharded)
+            | u8::from(self.is_changing) << 1
+            | u8::from(self.has_session_reads) << 2
+            | u8::from(self.is_followed) << 3;
         out.extend([self.retention as u8, flags]);
     }
 
@@ -249,7 +270,7 @@ impl Database {
         let mut reader = Reader::new(bytes);
         let (revision, quota_bytes, slot) = (reader.u64()?, reader.u64()?, reader.u16()?);
         let (retention, flags) = (*Retention::ALL.get(usize::from(reader.u8()?))?, reader.u8()?);
-        let is_valid = flags < 8 && (slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2));
+        let is_valid = flags < 16 && (slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2));
         (is_valid && reader.remaining() == 0).then_some(Self {
             revision,
             slot: (slot != NO_SLOT).then_some(slot),
@@ -258,6 +279,7 @@ impl Database {
             retention,
             quota_bytes,
             has_session_reads: flags & 4 != 0,
+            is_followed: flags & 8 != 0,
         })
     }
 }
@@ -408,8 +430,9 @@ mod tests {
     fn settings_are_read_as_they_are_written() {
         let database = changing()
             .with(Setting::Quota(8 << 20))
-            .with(Setting::SessionReads(true));
-        for setting in database.settings() {
+            .with(Setting::SessionReads(true))
+            .with(Setting::Followed(true));
+        for setting in database.settings().into_iter().chain([Setting::Followed(true)]) {
             let (name, value) = setting.text();
             assert_eq!(Setting::parse(name, &value), Ok(setting));
         }

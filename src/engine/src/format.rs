@@ -116,6 +116,8 @@ pub enum Feature {
     BlockGuards,
     /// The key patterns of a database's workers, and the connection in a procedure's caller.
     WorkerCredit,
+    /// Databases that follow another server.
+    FollowedDatabases,
 }
 
 impl Feature {
@@ -159,7 +161,8 @@ impl Feature {
             | Self::ReadReports
             | Self::LongValues
             | Self::BlockGuards
-            | Self::WorkerCredit => PAGES,
+            | Self::WorkerCredit
+            | Self::FollowedDatabases => PAGES,
         }
     }
 }

@@ -5,6 +5,7 @@ mod changes;
 mod collections;
 mod effects;
 mod flush;
+mod following;
 mod keyspace;
 mod long;
 mod need;
@@ -166,6 +167,7 @@ pub struct Shard {
     credits: unit::Credits,
     /// See [`Shard::set_page_edits`].
     has_page_edits: bool,
+    follower: following::Follower,
 }
 
 /// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
@@ -212,6 +214,7 @@ impl Shard {
             has_untold: false,
             credits: unit::Credits::default(),
             has_page_edits: false,
+            follower: following::Follower::default(),
         };
         shard.follow_rules();
         shard
@@ -647,7 +650,9 @@ impl Shard {
     pub fn propose_expired(&mut self, now_ms: u64, max_work: usize, expired: &mut Vec<Victim>) -> Progress {
         let done = self
             .store
-            .sweep(now_ms, max_work, |hash, version| expired.push(Victim { hash, version }));
+            .sweep((now_ms, self.rules.followed), max_work, |hash, version| {
+                expired.push(Victim { hash, version });
+            });
         if done { Progress::Done } else { Progress::More }
     }
 
@@ -1055,7 +1060,7 @@ impl Shard {
         let Some(entry) = self.store.find_version(hash, expected) else {
             return Outcome::NotFound;
         };
-        if !self.has_expired(entry) {
+        if !self.has_expired(entry) || self.is_followed(self.store.database_of(entry)) {
             return Outcome::NotFound;
         }
         self.remove_entry(hash, entry);
@@ -1182,11 +1187,18 @@ impl Shard {
     }
 
     fn expired(&self, view: &View<'_>) -> bool {
-        view.expires_at_ms != 0 && view.expires_at_ms <= self.time_ms
+        view.expires_at_ms != 0 && view.expires_at_ms <= self.time_ms && !self.follower.is_running
     }
 
+    /// Whether an entry counts as absent because of its expiry.
     #[inline]
     fn has_expired(&self, entry: Ref) -> bool {
+        self.is_past_expiry(entry) && !self.follower.is_running
+    }
+
+    /// Whether shard time has reached an entry's expiry. All replicas agree on that.
+    #[inline]
+    fn is_past_expiry(&self, entry: Ref) -> bool {
         let expires_at_ms = self.store.expires_at_ms(entry);
         expires_at_ms != 0 && expires_at_ms <= self.time_ms && !active(Mutant::ExpiredServed)
     }

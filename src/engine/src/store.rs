@@ -884,7 +884,13 @@ impl Store {
 
     /// Looks for entries whose time is at or before `now_ms`, page by page, until at least `max_work` entries (and pages passed
     /// over) have been looked at. `found` says which to offer. `true` when the end of a round was reached.
-    pub(crate) fn sweep(&mut self, now_ms: u64, max_work: usize, mut found: impl FnMut(u64, Version)) -> bool {
+    /// It passes over the `spared` databases, a bit for each.
+    pub(crate) fn sweep(
+        &mut self,
+        (now_ms, spared): (u64, u16),
+        max_work: usize,
+        mut found: impl FnMut(u64, Version),
+    ) -> bool {
         let mut work = 0;
         let mut due: Vec<Ref> = Vec::new();
         while work < max_work.max(1) {
@@ -908,7 +914,11 @@ impl Store {
                 };
                 if expires_at_ms != 0 {
                     earliest = earliest.min(coarse(expires_at_ms));
-                    if expires_at_ms <= now_ms && !entry::header(bytes).has(OFFERED) && !self.is_flushed(entry) {
+                    if expires_at_ms <= now_ms
+                        && !entry::header(bytes).has(OFFERED)
+                        && !self.is_flushed(entry)
+                        && spared >> self.entries.database(entry) & 1 == 0
+                    {
                         due.push(entry);
                     }
                 }

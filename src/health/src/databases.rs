@@ -32,6 +32,8 @@ pub struct Listed {
     pub quota_permille: u64,
     /// That shard.
     pub fullest_shard: u16,
+    /// While it is followed: when an import last used it, in Unix milliseconds; 0 if no replica knows of one.
+    pub follower_seen_at_ms: u64,
 }
 
 /// What the nodes' counters say of the databases.
@@ -58,14 +60,22 @@ impl Report {
     /// # Errors
     /// Only if no node answers.
     pub async fn take(client: &Client) -> Result<Self, Error> {
+        Self::take_within(client, None).await
+    }
+
+    /// As [`Report::take`], without the nodes that take longer than `patience`.
+    ///
+    /// # Errors
+    /// Only if no node answers.
+    pub async fn take_within(client: &Client, patience: Option<Duration>) -> Result<Self, Error> {
         let map = client.known_map();
         let answers = map.nodes.iter().map(async |node| {
             let stats = client.stats_of(node.id);
-            if node.state != NodeState::Down {
+            let Some(after) = (node.state == NodeState::Down).then_some(DOWN_TIMEOUT).or(patience) else {
                 return stats.await;
-            }
-            let late = |_| Error::from(NotSent::Timeout { after: DOWN_TIMEOUT });
-            tokio::time::timeout(DOWN_TIMEOUT, stats).await.map_err(late)?
+            };
+            let late = |_| Error::from(NotSent::Timeout { after });
+            tokio::time::timeout(after, stats).await.map_err(late)?
         });
         let (mut report, mut failure) = (Self::default(), None);
         for answer in join_all(answers).await {
@@ -115,6 +125,7 @@ impl Report {
                     "policy" => settings.retention = *Retention::ALL.get(usize::try_from(value).ok()?)?,
                     "quota_bytes" => settings.quota_bytes = value,
                     "session_reads" => settings.has_session_reads = value == 1,
+                    "followed" => settings.is_followed = value == 1,
                     _ => {}
                 }
             }
@@ -137,6 +148,7 @@ impl Report {
                     "evictions" => listed.evictions = value,
                     "quota_permille" => listed.quota_permille = value,
                     "revision" => listed.settings.revision = value,
+                    "follower_seen_at_ms" => listed.follower_seen_at_ms = value,
                     _ => {}
                 }
             }
@@ -190,6 +202,8 @@ impl Report {
             if newest.quota_permille > sum.quota_permille {
                 (sum.quota_permille, sum.fullest_shard) = (newest.quota_permille, *shard as u16);
             }
+            let seen = replicas.values().map(|replica| of(replica).follower_seen_at_ms);
+            sum.follower_seen_at_ms = seen.fold(sum.follower_seen_at_ms, u64::max);
             sum.keys += newest.keys;
             sum.used_bytes += newest.used_bytes;
             sum.hits += replicas.values().map(|replica| of(replica).hits).sum::<u64>();
@@ -245,6 +259,7 @@ impl Listed {
             "policy": policy,
             "quota_bytes": Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0),
             "reads": reads,
+            "followed": self.settings.is_followed,
             "keys": self.keys,
             "used_bytes": self.used_bytes,
             "hits": self.hits,

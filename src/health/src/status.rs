@@ -8,6 +8,7 @@ use generation_proto::map::{Map, Node};
 use serde_json::{Value, json};
 
 use crate::capacity;
+use crate::following::Following;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
@@ -22,6 +23,7 @@ pub struct Status {
     shards: Vec<Health>,
     backups: Schedules,
     quotas: Vec<FullQuota>,
+    followed: Vec<Following>,
 }
 
 impl Status {
@@ -33,9 +35,14 @@ impl Status {
         let map = client.map().await?;
         let survey = Survey::take(client, &map).await?;
         let backups = Schedules::of(client, survey.nodes()).await;
+        let databases = quotas::report(&survey);
         Ok(Self {
             shards: survey.shards(&map),
-            quotas: quotas::of(&quotas::report(&survey)),
+            quotas: quotas::of(&databases),
+            followed: databases
+                .in_use()
+                .filter_map(|(number, listed)| Following::of(number, &listed))
+                .collect(),
             map,
             survey,
             backups,
@@ -171,6 +178,7 @@ impl Status {
             "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
             "broken_links": self.broken_links(),
             "quotas": self.quotas.iter().map(FullQuota::json).collect::<Value>(),
+            "followed": self.followed.iter().map(Following::json).collect::<Value>(),
             "problems": self.problems(),
             "backup": self.backups.json(),
         })
@@ -302,6 +310,7 @@ impl Status {
         for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {
             let _ = writeln!(text, "WARNING: {}", quota.text());
         }
+        text.extend(self.followed.iter().map(|following| following.text() + "\n"));
         for problem in self.problems() {
             let _ = writeln!(text, "PROBLEM: {problem}");
         }

@@ -489,7 +489,7 @@ impl Service {
             sweeper: Sweeper::new(config.node_limits.sweep_steps),
             map: ShardMap::new(config, cores, is_managed, peers.clone()),
             watches: Watches::new(config.shards, &config.node_limits, histories),
-            admin: Admin::new(config),
+            admin: Admin::new(config, Rc::clone(&databases)),
             counters: Counters::new(config, core, peers.clone(), Rc::clone(&databases)),
             databases,
             observer: Observer::new(core, &config.node_limits),
@@ -978,6 +978,9 @@ impl Service {
 
     /// Routes by the databases' newest settings. Only with the time can a change of placement end.
     fn follow_databases(&mut self, now: Option<Instant>) {
+        if self.shards.context().is_none() && self.databases.take_requests() {
+            self.shards.set_standalone_rules(&self.databases);
+        }
         if let Some((context, standings)) = self.shards.context().zip(self.map.standings()) {
             self.databases.follow(standings, &context.agreement.get(), now);
             if self.databases.is_changing() {

@@ -127,6 +127,11 @@ pub trait Keyspace {
     /// Sets a key's expiry, in milliseconds since the Unix epoch.
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String>;
 
+    /// Whether a key's database follows another server, and so stores keys whose expiry has passed.
+    fn is_followed(&self, _key: usize) -> bool {
+        false
+    }
+
     /// Deletes a key.
     fn remove(&mut self, key: usize) -> Result<(), String>;
 

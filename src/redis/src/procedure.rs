@@ -125,6 +125,15 @@ pub trait Draft {
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.
     fn admit_to_reserve(&mut self) {}
 
+    /// Makes the current unit that of a *follower*, which repeats another server's writes. It may use only databases that are followed,
+    /// and finds their expired keys too.
+    fn act_as_follower(&mut self) {}
+
+    /// Whether the current unit is a follower's.
+    fn is_follower(&self) -> bool {
+        false
+    }
+
     /// Ends the current unit. Later ones see its writes.
     fn keep(&mut self) -> Result<(), String>;
 

@@ -3,17 +3,21 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use generation_client::{Client, Error, NotSent};
+use futures_util::future::join_all;
+use generation_client::{Client, Error, NotSent, Rejected};
 use generation_engine::databases::{Database, KeyPatterns, KeyRole, Setting};
 use generation_placement::cluster::databases::setting_name;
 use generation_proto::cluster::{Verb, encode_setting};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Listed, Report};
 use crate::cluster::most_quota_parts;
 
 /// How often the nodes are asked whether they have a change.
 const POLL: Duration = Duration::from_millis(50);
+
+/// The longest wait for one node of a cluster that may have lost it.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a database does not have the settings.
 #[derive(Debug, thiserror::Error)]
@@ -114,6 +118,62 @@ pub async fn change_worker_keys(
     )))
 }
 
+/// Makes a database followed, or ends that, also without a controller. It returns when every shard applies the change.
+pub async fn set_followed(
+    client: &Client,
+    number: u8,
+    is_followed: bool,
+    patience: Duration,
+) -> Result<(), ChangeError> {
+    let (deadline, setting) = (Instant::now() + patience, Setting::Followed(is_followed));
+    let has_controller = match client.ask_cluster(None, Verb::Progress, &[]).await {
+        Err(Error::Rejected(Rejected::InvalidArgument(_))) => false,
+        answer => answer.map(|_| true).map_err(ChangeError::Failed)?,
+    };
+    if has_controller {
+        send(client, number, setting.text()).await?;
+    }
+    while Instant::now() < deadline {
+        if !has_controller {
+            // Each request holds for one revision, and only the leader of shard 0 acts on it.
+            send_to_all(client, number, setting).await?;
+        }
+        if let Ok(report) = Report::take_within(client, Some(NODE_TIMEOUT)).await
+            && report.database(number).settings.is_followed == is_followed
+            && report.laggard(number, client.known_map().shards.len() as u16).is_none()
+        {
+            return Ok(());
+        }
+        sleep(POLL).await;
+    }
+    Err(ChangeError::InDoubt(format!(
+        "not every shard has confirmed that database {number} is {}followed: see `generation status`",
+        if is_followed { "" } else { "no longer " }
+    )))
+}
+
+/// Asks every node of a cluster without a controller. Only a refusal is an error.
+async fn send_to_all(client: &Client, number: u8, setting: Setting) -> Result<(), ChangeError> {
+    let (body, map) = (request(number, &setting.text()), client.known_map());
+    let answers = map
+        .nodes
+        .iter()
+        .map(|node| timeout(NODE_TIMEOUT, client.ask_cluster(Some(node.id), Verb::Configure, &body)));
+    let mut errors = join_all(answers)
+        .await
+        .into_iter()
+        .filter_map(|answer| answer.ok()?.err());
+    errors
+        .find(|error| matches!(error, Error::Rejected(_)))
+        .map_or(Ok(()), |error| Err(ChangeError::Failed(error)))
+}
+
+fn request(number: u8, (name, value): &(&str, String)) -> BytesMut {
+    let mut body = BytesMut::new();
+    encode_setting(&setting_name(number, name), value, &mut body);
+    body
+}
+
 fn not_empty(number: u8) -> String {
     format!(
         "database {number} has keys, and its placement changes only while it is empty: stop its writers and delete the keys, or use \
@@ -139,9 +199,8 @@ async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
     Ok(keys)
 }
 
-async fn send(client: &Client, number: u8, (name, value): (&str, String)) -> Result<(), ChangeError> {
-    let mut body = BytesMut::new();
-    encode_setting(&setting_name(number, name), &value, &mut body);
+async fn send(client: &Client, number: u8, setting: (&str, String)) -> Result<(), ChangeError> {
+    let (name, body) = (setting.0, request(number, &setting));
     match client.ask_cluster(None, Verb::Configure, &body).await {
         Ok(_) => Ok(()),
         Err(Error::InDoubt(_) | Error::NotSent(NotSent::NoQuorum { .. } | NotSent::DiskFailed { .. })) => {

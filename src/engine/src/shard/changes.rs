@@ -87,7 +87,7 @@ pub(super) enum Was {
 impl Was {
     #[inline]
     pub(super) fn of(shard: &Shard, stored: Option<Ref>) -> Self {
-        match stored.filter(|&entry| !shard.has_expired(entry)) {
+        match stored.filter(|&entry| !shard.is_past_expiry(entry)) {
             None => Self::Absent,
             Some(entry) if shard.store.is_collection(entry) => Self::Collection,
             Some(_) => Self::String,

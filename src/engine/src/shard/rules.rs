@@ -30,6 +30,7 @@ pub(super) struct Rules {
     volatile: u16,
     /// Those that evict at a quota.
     pub(super) bounded: u16,
+    pub(super) followed: u16,
     /// 0 while no database was ever set.
     pub(super) digest: u128,
 }
@@ -213,11 +214,11 @@ impl Shard {
                 .rev()
                 .fold(0, |mask, rule| mask << 1 | u16::from(holds(rule)))
         };
-        let evictable = mask(&|rule| rule.database.retention.evicts(policy));
-        let volatile = mask(&|rule| rule.database.retention == Retention::Volatile);
+        let evictable = mask(&|rule| rule.database.retention_in_force().evicts(policy));
+        let volatile = mask(&|rule| rule.database.retention_in_force() == Retention::Volatile);
         let limited = mask(&|rule| rule.database.quota_bytes > 0);
-        let governed =
-            limited | mask(&|rule| rule.database.is_unsharded || rule.database.retention != Retention::Default);
+        let governed = limited
+            | mask(&|rule| rule.database.is_unsharded || rule.database.retention_in_force() != Retention::Default);
         let mut bytes = Vec::new();
         for rule in &each {
             rule.encode(&mut bytes);
@@ -231,6 +232,7 @@ impl Shard {
             evictable,
             volatile,
             bounded: limited & evictable,
+            followed: mask(&|rule| rule.database.is_followed),
             digest: if is_set { digest::entry(0, &bytes, 0, 0) } else { 0 },
         };
         self.store.set_lists(governed, volatile, evictable);

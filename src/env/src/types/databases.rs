@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::BytesMut;
-use generation_engine::databases::{Databases, KeyRole, Vote, WorkerKeys};
+use generation_engine::databases::{Database, Databases, KeyRole, Vote, WorkerKeys};
 use generation_engine::{DATABASES, DatabaseStats, Shard, Version};
 use generation_proto::limits::MAX_SHARDS;
 
@@ -19,6 +19,8 @@ pub struct DatabasesConfig {
     pub worker_keys: [WorkerKeys; DATABASES as usize],
     /// Shared by all clones.
     pub answered: Answered,
+    /// Shared by all clones.
+    pub follow_requests: FollowRequests,
 }
 
 impl DatabasesConfig {
@@ -28,6 +30,31 @@ impl DatabasesConfig {
             file: *file,
             ..Self::default()
         }
+    }
+}
+
+/// Without a controller: by database, the last request to this node that it be followed or not. Each names the revision that is to have
+/// the change, so it cannot undo a later one.
+#[derive(Debug, Clone, Default)]
+pub struct FollowRequests(Arc<[AtomicU64; DATABASES as usize]>);
+
+impl FollowRequests {
+    /// Asks for a change of the `current` settings.
+    pub fn add(&self, number: u8, current: &Database, is_followed: bool) {
+        if current.is_followed != is_followed {
+            let request = (current.revision + 1) << 1 | u64::from(is_followed);
+            self.0[usize::from(number)].fetch_max(request, Ordering::SeqCst);
+        }
+    }
+
+    /// The settings that follow the `current` ones, if a request is open.
+    pub fn next(&self, number: u8, current: &Database) -> Option<Database> {
+        let request = self.0[usize::from(number)].load(Ordering::SeqCst);
+        (request >> 1 > current.revision).then_some(Database {
+            revision: request >> 1,
+            is_followed: request & 1 == 1,
+            ..*current
+        })
     }
 }
 
@@ -103,6 +130,10 @@ pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
         ] {
             stats::encode_of_shard(number, &[(&format!("database.{database}.{name}"), value)], out);
         }
+        if rule.database.is_followed {
+            let name = format!("database.{database}.follower_seen_at_ms");
+            stats::encode_of_shard(number, &[(&name, shard.follower_seen_at_ms(database))], out);
+        }
     }
 }
 
@@ -139,6 +170,7 @@ pub fn encode_of_core(core: u16, databases: &Databases, out: &mut BytesMut) {
             ("policy", database.retention as u64),
             ("quota_bytes", database.quota_bytes),
             ("session_reads", database.has_session_reads.into()),
+            ("followed", database.is_followed.into()),
         ];
         for (name, value) in settings.into_iter().filter(|_| core == 0) {
             stats::encode_of_node(&format!("database.{number}.{name}"), value, out);

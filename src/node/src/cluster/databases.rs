@@ -6,6 +6,8 @@
 //! | static | the log of shard 0, which follows the files of a majority | the leader of shard 0 |
 //! | managed | the controller's | the controller's leader |
 //!
+//! No file says whether a database is followed. Without a controller, that is requested of every node.
+//!
 //! Not here: the rules of a change (`generation_engine::databases`).
 
 use std::cell::{Cell, RefCell};
@@ -17,7 +19,7 @@ use generation_engine::databases::{self, Database, Databases, KeyRole, Setting, 
 use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
 use generation_engine::{DATABASES, Rule, Shard};
-use generation_env::types::databases::{Answered, DatabasesConfig, Standing};
+use generation_env::types::databases::{Answered, DatabasesConfig, FollowRequests, Standing};
 use generation_env::types::mesh::Agreed;
 use generation_env::types::splits::Partition;
 use generation_proto::placement::{Placement, Routing};
@@ -63,6 +65,7 @@ pub(crate) struct KnownDatabases {
     next: Cell<Option<(u8, Database)>>,
     ballots: Ballots,
     pub(crate) answered: Answered,
+    follow_requests: FollowRequests,
     routing: Cell<Routing>,
     /// The databases that have a revision, and those that have a slot.
     set: Cell<u16>,
@@ -87,6 +90,7 @@ impl KnownDatabases {
             next: Cell::new(None),
             ballots: Ballots::default(),
             answered: config.answered.clone(),
+            follow_requests: config.follow_requests.clone(),
             routing: Cell::new(Routing {
                 node,
                 ..Routing::default()
@@ -194,17 +198,43 @@ impl KnownDatabases {
                     let is_possible = |setting: &Setting| match setting {
                         Setting::Unsharded(_) => occupied >> number & 1 == 0,
                         Setting::Retention(retention) => retention.format() <= agreed.format,
-                        Setting::Quota(_) | Setting::SessionReads(_) => true,
+                        Setting::Quota(_) | Setting::SessionReads(_) | Setting::Followed(_) => true,
                     };
                     let set = |setting| databases::set(&current, number, setting, &ranges, 0);
                     let next = if database.is_changing {
                         self.ballots.settle((number, database), votes, now?)
                     } else {
-                        file.settings().into_iter().rev().filter(is_possible).find_map(set)
+                        let requested = || self.follow_requests.next(number, database);
+                        file.settings()
+                            .into_iter()
+                            .rev()
+                            .filter(is_possible)
+                            .find_map(set)
+                            .or_else(requested)
                     };
                     Some((number, next?))
                 }),
         );
+    }
+
+    /// Without a controller: asks that a database be followed, or no longer. With a fixed node list only the leader of shard 0 acts on it.
+    pub(crate) fn request_following(&self, number: u8, is_followed: bool) {
+        self.follow_requests
+            .add(number, &self.current.borrow()[usize::from(number)], is_followed);
+    }
+
+    /// On a standalone node: takes the changes that have been requested. Returns whether there were any.
+    pub(crate) fn take_requests(&self) -> bool {
+        let current = self.get();
+        let next: Databases = std::array::from_fn(|place| {
+            self.follow_requests
+                .next(place as u8, &current[place])
+                .unwrap_or(current[place])
+        });
+        if next != current {
+            self.replace(&next, 0);
+        }
+        next != current
     }
 
     /// Whether the files ask for a setting that the shards have yet to log.
@@ -304,6 +334,25 @@ mod tests {
             }
             between(shards);
         }
+    }
+
+    #[test]
+    fn without_a_controller_a_request_makes_a_database_followed_and_cannot_undo_a_later_one() {
+        let config = DatabasesConfig::default();
+        let (known, files) = (KnownDatabases::new(&config, (1, 2), false), Databases::default());
+        let other_node = KnownDatabases::new(&DatabasesConfig::default(), (2, 2), false);
+        let mut shards = [(); 2].map(|()| Shard::new(ShardConfig::default()));
+        known.request_following(3, true);
+        settle(&known, &mut shards, &files, |_| {});
+        assert!(shards.iter().all(|shard| shard.is_followed(3)));
+        settle(&other_node, &mut shards, &files, |_| {});
+        other_node.request_following(3, false);
+        settle(&other_node, &mut shards, &files, |_| {});
+        settle(&known, &mut shards, &files, |_| {});
+        assert!(!shards.iter().any(|shard| shard.is_followed(3)));
+
+        let standalone = KnownDatabases::new(&config, (1, 2), true);
+        assert!(standalone.take_requests() && standalone.get()[3].is_followed && !standalone.take_requests());
     }
 
     #[test]

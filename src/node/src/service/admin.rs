@@ -8,7 +8,10 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use generation_engine::format::Feature;
 use generation_engine::settings::Key;
+use generation_engine::{DATABASES, databases};
+use generation_placement::cluster::databases::{NO_FOLLOWING, parse_name};
 use generation_placement::cluster::preflight::Setting;
 use generation_proto::Status;
 use generation_proto::cluster::{Verb, decode_setting};
@@ -20,6 +23,7 @@ use generation_env::types::origin::Origin;
 
 use super::replies::Replies;
 use crate::cluster::controller::{Answer, Question};
+use crate::cluster::databases::KnownDatabases;
 use crate::shard::local::LocalShards;
 use crate::shard::relocator::RelocationError;
 
@@ -31,14 +35,16 @@ pub(super) struct Admin {
     completed: Rc<RefCell<Vec<(Origin, Answer)>>>,
     pending: usize,
     backups: Backups,
+    databases: Rc<KnownDatabases>,
 }
 
 impl Admin {
-    pub(super) fn new(config: &CoreConfig) -> Self {
+    pub(super) fn new(config: &CoreConfig, databases: Rc<KnownDatabases>) -> Self {
         Self {
             completed: Rc::default(),
             pending: 0,
             backups: Backups::new(config.backup_schedule.clone()),
+            databases,
         }
     }
 
@@ -65,6 +71,20 @@ impl Admin {
                     Ok(()) => replies.ok(origin, &[]),
                     Err(message) => replies.refuse(origin, Status::InvalidArgument, &message),
                 };
+            }
+            if matches!(question, Question::Cluster(Verb::Configure))
+                && let Some((name, value)) = decode_setting(&body)
+                && let Some((number @ 0..DATABASES, name)) = parse_name(name)
+                && let Ok(databases::Setting::Followed(is_followed)) = databases::Setting::parse(name, value)
+            {
+                if shards
+                    .context()
+                    .is_some_and(|context| !context.agreement.get().supports(Feature::FollowedDatabases))
+                {
+                    return replies.refuse(origin, Status::InvalidArgument, NO_FOLLOWING);
+                }
+                self.databases.request_following(number, is_followed);
+                return replies.ok(origin, &[]);
             }
             let message = "this node is standalone or has a static node list, so its cluster cannot be changed; for dynamic \
                  membership, set `cluster.id` without `cluster.nodes`";

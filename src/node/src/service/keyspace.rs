@@ -199,6 +199,10 @@ impl Keyspace for Keys<'_, '_> {
         self.step(key, Action::Expire { expiry, only })
     }
 
+    fn is_followed(&self, key: usize) -> bool {
+        self.shard.is_followed(self.opened[key].name().0)
+    }
+
     fn remove(&mut self, key: usize) -> Result<(), String> {
         let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
         let removed = unit.remove(self.shard, &mut self.opened[place]);

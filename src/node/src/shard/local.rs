@@ -122,11 +122,12 @@ impl LocalShards {
         self.context.as_ref()
     }
 
-    /// Gives the standalone shards the rules that follow from the file.
+    /// Gives the standalone shards the rules that follow from the databases' settings.
     pub(crate) fn set_standalone_rules(&mut self, databases: &KnownDatabases) {
         for (number, member) in (0..).zip(&mut self.members) {
             while let Member::Standalone(standalone) = member
                 && let Some((place, rule)) = databases.next_rule(number, standalone.shard())
+                && rule.database != standalone.shard().rules()[usize::from(place)].database
             {
                 standalone.shard_mut().set_rule(place, rule);
             }

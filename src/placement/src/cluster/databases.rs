@@ -16,6 +16,9 @@ use super::view::Cluster;
 /// The key of the record.
 pub const KEY: &[u8] = super::view::DATABASES_KEY;
 
+/// Why a cluster below [`Feature::FollowedDatabases`] refuses the setting `followed`.
+pub const NO_FOLLOWING: &str = "a database can be followed once every node runs this release: finish the upgrade first";
+
 /// The name under which a database's setting is configured.
 pub fn setting_name(number: u8, name: &str) -> String {
     format!("database.{number}.{name}")
@@ -101,6 +104,9 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
         return Err(format!(
             "the policy {value} needs every node to run this release: finish the upgrade first"
         ));
+    }
+    if matches!(setting, Setting::Followed(_)) && !config.supports(Feature::FollowedDatabases) {
+        return Err(NO_FOLLOWING.to_owned());
     }
     let splits = Splits::of(cluster);
     let parts = quotas::most_parts(cluster, Wanted::recorded(&splits, cluster.shard_count()));

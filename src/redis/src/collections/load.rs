@@ -18,7 +18,7 @@ pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
     if is_first && load.if_absent && !matches!(held, Held::Absent) {
         return count(0);
     }
-    let is_over = (1..=call.setting.unix_ms).contains(&load.expires_at_ms);
+    let is_over = (1..=call.setting.unix_ms).contains(&load.expires_at_ms) && !call.keys.get().is_followed(0);
     let len = match held {
         _ if is_first || is_over => 0,
         Held::Collection(kind, len) if kind == load.kind => len,

@@ -663,6 +663,9 @@ impl<'a> Slice<'a> {
         counted_keys(args).map_err(Halt::Failed)?;
         let script = self.source(args.at(1))?;
         let is_read_only = script.flags().no_writes || command == Command::EvalShaRo;
+        if script.flags().is_follower {
+            self.calls.draft.act_as_follower();
+        }
         let invocation = Invocation {
             script: &script,
             args,

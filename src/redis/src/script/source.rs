@@ -49,6 +49,8 @@ pub(crate) struct Flags {
     pub(crate) allow_stale: bool,
     pub(crate) no_cluster: bool,
     pub(crate) allow_cross_slot_keys: bool,
+    /// See [`Draft::act_as_follower`](crate::procedure::Draft::act_as_follower).
+    pub(crate) is_follower: bool,
 }
 
 impl Flags {
@@ -72,6 +74,7 @@ impl Flags {
                     b"allow-stale" => flags.allow_stale = true,
                     b"no-cluster" => flags.no_cluster = true,
                     b"allow-cross-slot-keys" => flags.allow_cross_slot_keys = true,
+                    b"follower" => flags.is_follower = true,
                     _ => return Err(format!("ERR Unexpected flag in script shebang: {}", shown(name)).into()),
                 }
             }

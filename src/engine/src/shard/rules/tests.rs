@@ -341,3 +341,51 @@ fn weighing_counts_each_entry_of_the_named_databases_once_in_its_run() {
 crate::planted! {
     only_an_empty_database_is_closed_and_then_takes_no_write: ClosingIgnored,
 }
+
+#[test]
+fn a_followed_database_keeps_what_has_expired_or_does_not_fit_until_that_ends() {
+    let mut machine = machine(Policy::Lru);
+    let followed = Database::default().with(crate::databases::Setting::Followed(true));
+    set(&mut machine, 0, followed);
+    let shard = machine.shard_mut();
+    let put = |shard: &mut Shard, key: &[u8], len| {
+        let (value, condition) = (&vec![0; len], Condition::None);
+        shard.apply(&Command::Put {
+            key,
+            value,
+            expires_at_ms: 50,
+            condition,
+        })
+    };
+    shard.begin(10, 100);
+    let Outcome::Applied { version } = put(shard, b"key", 300_000) else {
+        panic!("it fits")
+    };
+    let (mut victims, hash) = (Vec::new(), shard.hash(b"key"));
+    shard.propose_victims(300_000, 1, &mut victims);
+    shard.propose_expired(100_000, usize::MAX, &mut victims);
+    assert_eq!(victims, []);
+    assert_eq!(put(shard, b"other", 300_000), Outcome::OutOfMemory);
+    assert_eq!(shard.apply(&Command::Expire { hash, version }), Outcome::NotFound);
+
+    assert!(shard.peek(b"key").is_none());
+    assert!(!shard.enter_follower(1, 7) && shard.peek(b"key").is_none());
+    assert!(shard.enter_follower(0, 7) && shard.peek(b"key").is_some());
+    shard.leave_follower();
+    assert!(shard.peek(b"key").is_none());
+
+    let database = Database {
+        revision: 9,
+        ..Database::default()
+    };
+    shard.set_rule(
+        0,
+        Rule {
+            database,
+            ..shard.rules()[0]
+        },
+    );
+    shard.propose_expired(100_000, usize::MAX, &mut victims);
+    assert_eq!(victims, [Victim { hash, version }]);
+    shard.check();
+}

@@ -495,7 +495,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         Ok(())
     }
 
-    /// An expiry that has passed removes the entry.
+    /// An expiry that has passed removes the entry, unless its database is followed.
     fn write(&mut self, row: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
         let entry = Entry {
             value,
@@ -503,10 +503,9 @@ impl<'s, 'a> Draft<'s, 'a> {
             expires_at_ms,
             pinned: pinned && expires_at_ms != 0 && !active(Mutant::PinIgnored),
         };
-        self.set(
-            row,
-            (expires_at_ms == 0 || expires_at_ms > self.now_ms).then_some(entry),
-        );
+        let stays =
+            expires_at_ms == 0 || expires_at_ms > self.now_ms || self.shard.is_followed(self.rows[row].database);
+        self.set(row, stays.then_some(entry));
     }
 
     fn set(&mut self, row: usize, entry: Option<Entry<'a>>) {

@@ -42,6 +42,7 @@ pub(super) fn disk_full() -> String {
 
 /// What a procedure has written so far. Its memory serves one procedure after the other.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Work {
     pub(super) unit: Unit,
     /// Those of the units that have ended.
@@ -57,6 +58,8 @@ pub(super) struct Work {
     pub(super) is_read_only: bool,
     /// Its unit has paused while another was long, and goes on in its entry.
     pub(super) is_stretched: bool,
+    /// The current unit repeats the writes of a server that its database follows.
+    pub(super) is_follower: bool,
 }
 
 impl Work {
@@ -165,11 +168,11 @@ pub(super) struct ProcedureDraft<'a, 'e> {
 }
 
 impl ProcedureDraft<'_, '_> {
-    /// The state that a key of a database is in, if `check` lets the caller at it.
+    /// The state that a key of a database is in, if `check` lets the caller at it. Without a key, it is the procedure's shard.
     #[inline]
     fn admit(
         &mut self,
-        (database, key): (u8, &[u8]),
+        (database, key): (u8, Option<&[u8]>),
         check: impl FnOnce(&Caller) -> Result<(), String>,
     ) -> Result<(&mut Unit, &mut Shard), String> {
         let is_admitted = self.covers(database)?;
@@ -183,10 +186,29 @@ impl ProcedureDraft<'_, '_> {
             return Err(format!("NOPERM {reason}"));
         }
         let shard = entry.shard();
-        if !self.databases.admits((self.terms.shard, shard), database, key) {
+        if self.work.is_follower && !shard.enter_follower(database, self.time.to_wall(self.time.now_ms)) {
+            return Err(format!("NOTFOLLOWED Database {database} does not follow a server"));
+        }
+        if key.is_some_and(|key| !self.databases.admits((self.terms.shard, shard), database, key)) {
             return Err(format!("TRYAGAIN The command was not executed: {MISPLACED}"));
         }
         Ok((&mut self.work.unit, shard))
+    }
+
+    /// Hides the expired entries that a follower's unit has seen. It must precede any other use of the shard.
+    #[inline]
+    pub(super) fn pause_following(&mut self) {
+        if self.work.is_follower
+            && let Some(entry) = &mut self.entry
+        {
+            entry.shard().leave_follower();
+        }
+    }
+
+    #[inline]
+    fn end_following(&mut self) {
+        self.pause_following();
+        self.work.is_follower = false;
     }
 }
 
@@ -224,7 +246,7 @@ fn claim_of(unit: &Unit, databases: &KnownDatabases) -> Claim {
 impl Draft for ProcedureDraft<'_, '_> {
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
         let logged = atomic::txn(txn.as_body(), self.lengths, self.time);
-        let (unit, shard) = self.admit((database, txn.key()), |caller| caller.check(database, txn))?;
+        let (unit, shard) = self.admit((database, Some(txn.key())), |caller| caller.check(database, txn))?;
         let answer = unit.execute(shard, database, &logged);
         Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
     }
@@ -240,7 +262,7 @@ impl Draft for ProcedureDraft<'_, '_> {
             ..self.lengths
         };
         let (context, mut returned) = (atomic::step_context(database, lengths, self.time), None);
-        let (unit, shard) = self.admit((database, step.key), |caller| caller.check_step(database, step))?;
+        let (unit, shard) = self.admit((database, Some(step.key)), |caller| caller.check_step(database, step))?;
         let result = unit.step(shard, context, step, |value| {
             returned = value.map(<[u8]>::to_vec);
         });
@@ -251,7 +273,7 @@ impl Draft for ProcedureDraft<'_, '_> {
 
     fn continue_step(&mut self, database: u8, step: &Step<'_>) -> Result<StepResult<'static>, String> {
         let context = atomic::step_context(database, self.lengths, self.time);
-        let (unit, shard) = self.admit((database, step.key), |_| Ok(()))?;
+        let (unit, shard) = self.admit((database, Some(step.key)), |_| Ok(()))?;
         let result = unit
             .step(shard, context, step, |_| ())
             .map_err(|limit| stopped(&limit))?;
@@ -259,7 +281,7 @@ impl Draft for ProcedureDraft<'_, '_> {
     }
 
     fn share(&mut self, database: u8, key: &[u8]) -> Result<Option<Rc<dyn LongString>>, String> {
-        let (unit, shard) = self.admit((database, key), |caller| {
+        let (unit, shard) = self.admit((database, Some(key)), |caller| {
             caller.check_key(database, key, KeyAccess::Read)
         })?;
         let opened = unit.open(shard, (database, key), false);
@@ -276,14 +298,14 @@ impl Draft for ProcedureDraft<'_, '_> {
     ) -> Result<(), String> {
         let (limits, time) = (self.lengths, self.time);
         if let [(database, key, access)] = *keys {
-            let (unit, shard) = self.admit((database, key), |caller| caller.check_key(database, key, access))?;
+            let (unit, shard) = self.admit((database, Some(key)), |caller| caller.check_key(database, key, access))?;
             let mut opened = unit.open(shard, (database, key), access == KeyAccess::Read);
             Keys::new(shard, std::slice::from_mut(&mut opened), limits, time).edit(unit, run);
             return Ok(());
         }
         let mut opened = Vec::with_capacity(keys.len());
         for &(database, key, access) in keys {
-            let (unit, shard) = self.admit((database, key), |caller| caller.check_key(database, key, access))?;
+            let (unit, shard) = self.admit((database, Some(key)), |caller| caller.check_key(database, key, access))?;
             opened.push(unit.open(shard, (database, key), access == KeyAccess::Read));
         }
         if let Some(entry) = &mut self.entry {
@@ -294,7 +316,9 @@ impl Draft for ProcedureDraft<'_, '_> {
 
     fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
         let Listing { database, prefix, page } = listing;
-        let (unit, shard) = self.admit((database, prefix), |caller| caller.check_listing(database, prefix))?;
+        // A follower also lists a sharded database, shard by shard.
+        let placed = Some(prefix).filter(|_| !self.work.is_follower);
+        let (unit, shard) = self.admit((database, placed), |caller| caller.check_listing(database, prefix))?;
         let visit = |key: &[u8], kind| {
             if key.starts_with(prefix) {
                 visit(key, kind);
@@ -340,7 +364,16 @@ impl Draft for ProcedureDraft<'_, '_> {
         self.work.claim = Claim::Taking;
     }
 
+    fn act_as_follower(&mut self) {
+        self.work.is_follower = true;
+    }
+
+    fn is_follower(&self) -> bool {
+        self.work.is_follower
+    }
+
     fn keep(&mut self) -> Result<(), String> {
+        self.end_following();
         let (Some(entry), work) = (&mut self.entry, &mut *self.work) else {
             return Ok(());
         };
@@ -411,6 +444,7 @@ impl Draft for ProcedureDraft<'_, '_> {
     }
 
     fn discard(&mut self) {
+        self.end_following();
         let (Some(entry), work) = (&mut self.entry, &mut *self.work) else {
             return;
         };

@@ -60,7 +60,7 @@ impl Running {
         let (mut time, mut start) = (executor.time, Mark::default());
         work.effects.clear();
         work.unit.set_claimant(procedure.claimant);
-        (work.fate, work.has_met_expiry, work.claim) = Default::default();
+        (work.fate, work.has_met_expiry, work.claim, work.is_follower) = Default::default();
         (work.is_read_only, work.is_stretched) = (tools.terms.is_read_only, false);
         if let Some(entry) = entry {
             work.unit.begin(entry.shard());
@@ -102,6 +102,7 @@ impl Running {
         };
         let (before, began) = (tools.runner.work(), current().now());
         let finished = tools.runner.advance(&mut self.run, &mut draft);
+        draft.pause_following();
         let (work, ended) = (tools.runner.work().wrapping_sub(before), current().now());
         self.spent += ended.saturating_duration_since(began);
         self.procedure

@@ -1,5 +1,5 @@
 //! `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB` in a script or a block. They need an unsharded database, all of whose keys the
-//! procedure sees. They read it page by page, in as many slices as that takes.
+//! procedure sees. They read it page by page, in as many slices as that takes. A follower may also scan its shard's part of a sharded one.
 
 use generation_proto::glob::Glob;
 use generation_proto::txn::{Action, Step};
@@ -50,14 +50,17 @@ impl Calls<'_> {
     /// Starts a [keyspace](Command::is_keyspace) command. Its own errors are its reply.
     pub(in crate::procedure) fn keyspace(&mut self, command: Command, args: Args<'_>, protocol: Protocol) -> Started {
         let (database, name) = (self.database, command.spec().name);
-        if self.context.routing.placement.home(database).is_none() {
+        let scans_shard = command == Command::Scan && self.slot.is_some() && self.draft.is_follower();
+        if self.context.routing.placement.home(database).is_none() && !scans_shard {
             let error = format!(
                 "ERR This command is not allowed from script: '{name}' needs an unsharded database (`generation database set \
                  {database} --unsharded`), see {PAGE}"
             );
             return Ok(Some(Error::from(error).into()));
         }
-        self.check_slot(name.as_bytes())?;
+        if !scans_shard {
+            self.check_slot(name.as_bytes())?;
+        }
         let matching = |pattern| Ok(ScanArgs::of_pattern(Glob::new(pattern)?));
         let (goal, scan) = match command {
             Command::Scan => (Goal::Page, ScanArgs::new(args)),
