@@ -2,6 +2,7 @@
 //!
 //! No message made here holds the URL or its password. A server is named by host and port.
 
+mod pinned;
 mod same_cluster;
 mod tls;
 
@@ -257,6 +258,18 @@ pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
+/// Whether a reply to `INFO replication` is that of a replica without its primary.
+pub(crate) fn is_cut_off(info: &str) -> bool {
+    info_field(info, "master_link_status") == Some("down")
+}
+
+/// The failure for a source that [is cut off](is_cut_off).
+pub(crate) fn cut_off(address: &Address) -> Failure {
+    let problem = "it is a replica that has lost its primary, so it may lack writes: repair its link or name the primary, and run the \
+        command again. If the primary is gone for good, send the replica `REPLICAOF NO ONE` first";
+    refusal(Exit::Unavailable, address, problem).with_code("stale_replica")
+}
+
 /// A failure that is about the node at `address`.
 pub(crate) fn refusal(exit: Exit, (host, port): &Address, problem: &str) -> Failure {
     Failure::new(exit, format!("Redis at {}:{port}: {problem}", host.escape_debug())).with_code("redis")
@@ -358,6 +371,15 @@ impl Link {
             return Err(refusal(Exit::Unavailable, &self.address, problem));
         }
         Ok(())
+    }
+
+    /// Fails if the node is a replica without its primary. One that refuses `INFO` cannot be checked.
+    pub(crate) fn check_attached(&mut self) -> Result<(), Failure> {
+        match self.try_ask::<String>(&["INFO", "replication"]) {
+            Ok(info) if is_cut_off(&info) => Err(cut_off(&self.address)),
+            Err(error) if error.is_io_error() => Err(self.failure("INFO", &error)),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn keyspace(&mut self) -> Result<Keyspace, Failure> {

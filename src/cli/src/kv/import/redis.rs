@@ -52,6 +52,7 @@ impl Reader<'_> {
             if slots.is_some() {
                 link.check_settled()?;
             }
+            link.check_attached()?;
             let (keyspace, databases) = match (link.keyspace(), server.database) {
                 // With a database named, the user need not be allowed INFO.
                 (keyspace, Some(database)) => (keyspace.unwrap_or_default(), vec![database]),
@@ -76,7 +77,9 @@ impl Reader<'_> {
             }
         }
         for (primary, database, destination) in sources {
-            self.read_database(&mut server.connect(primary, database)?, destination)?;
+            let mut link = server.connect(primary, database)?;
+            self.read_database(&mut link, destination)?;
+            link.check_attached()?;
         }
         for primary in primaries.iter().filter(|_| slots.is_some()) {
             server.connect(primary, 0)?.check_settled()?;

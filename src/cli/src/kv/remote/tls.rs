@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use generation_client::ClientConfig;
 use redis::{ConnectionLike, Parser, RedisConnectionInfo, RedisResult, Value};
+use rustls::client::WebPkiServerVerifier;
 use rustls::{CertificateError, ClientConnection, RootCertStore, StreamOwned};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
+use super::pinned::Pinned;
 use crate::Failure;
 
 pub(super) type Stream = StreamOwned<ClientConnection, TcpStream>;
@@ -22,7 +24,7 @@ pub(super) type Stream = StreamOwned<ClientConnection, TcpStream>;
 /// The options for a `rediss://` URL.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TlsOptions {
-    /// Redis: the certificate authority of a rediss:// server [default: the system's].
+    /// Redis: the certificate authority of a rediss:// server, or its self-signed certificate [default: the system's].
     #[arg(long = "redis-ca", value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Redis: accept certificates for this name, instead of the address of each node (repeatable).
@@ -70,16 +72,25 @@ impl Tls {
     /// Reads the files. `host` is that of the URL.
     pub(super) fn new(host: &str, options: &TlsOptions) -> Result<Self, Failure> {
         let mut roots = RootCertStore::empty();
-        if let Some(path) = &options.ca {
-            roots.add_parsable_certificates(read_all(path, "certificate")?);
-        }
+        let certificates: Vec<CertificateDer<'static>> = options
+            .ca
+            .as_deref()
+            .map_or(Ok(Vec::new()), |path| read_all(path, "certificate"))?;
+        roots.add_parsable_certificates(certificates.iter().cloned());
         if options.ca.is_none() || options.also_trusts_system {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let (roots, provider) = (Arc::new(roots), Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
-            .expect("invariant: ring supports the default versions")
-            .with_root_certificates(roots);
+            .expect("invariant: ring supports the default versions");
+        let builder = match WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider).build() {
+            Ok(usual) => builder
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(Pinned { certificates, usual })),
+            // There is no authority, so every server is refused.
+            Err(_) => builder.with_root_certificates(roots),
+        };
         let config = match options.certificate.as_deref().zip(options.private_key.as_deref()) {
             Some((certificate, key)) => {
                 let chain: Vec<CertificateDer<'_>> = read_all(certificate, "certificate")?;
