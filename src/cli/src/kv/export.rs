@@ -62,7 +62,7 @@ pub(crate) struct Args {
     /// Redis: keep the server's keys, except those that the export has.
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
-    /// Redis: first delete all keys in the server's databases that are written.
+    /// Redis: first delete all keys in the server's databases that are written, or that are set or were followed here.
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -214,7 +214,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
 async fn to_server(url: &str, args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
     let server = Server::new(url, Role::Target, &args.tls, args.bulk.timeout)?;
     let (client, start) = (args.bulk.connect(connection).await?, Instant::now());
-    let result = redis::write(&client, args, &server).await;
+    let result = redis::write(&client, args, &server, globals.json).await;
     client.close().await;
     conclude(result, start, false, globals)
 }

@@ -1,15 +1,20 @@
 //! `kv export redis://…`: writes keys to a running Redis or Valkey with `RESTORE`, each to the primary of its slot.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::time::Instant;
 
+use generation_backup::databases::Report;
 use generation_client::Client;
+use generation_proto::keyspace::DATABASES;
 use generation_proto::slot::slot_of;
 use generation_rdb::{NEWEST_WRITTEN, payload};
-use redis::Value;
+use redis::{RedisError, RedisResult, Value};
+use tempfile::{SpooledData, SpooledTempFile};
 
 use super::{Args, Summary, values};
-use crate::kv::output::{Stop, millis, quoted};
+use crate::kv::output::{Stop, millis, quoted, spool_failed, warn};
 use crate::kv::remote::{Address, Link, Server, Slots, info_field, refusal};
 use crate::{Exit, Failure, State};
 
@@ -21,7 +26,7 @@ const PIPELINE_BYTES: usize = 1 << 20;
 const MAX_PAYLOAD_BYTES: usize = 512 << 20;
 
 /// Copies the keys. The server and its databases are checked before anything is written.
-pub(super) async fn write(client: &Client, args: &Args, server: &Server) -> Result<Summary, Stop> {
+pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: bool) -> Result<Summary, Stop> {
     server.require_other_cluster(client).await?;
     let databases = match (args.database, server.database) {
         (None, Some(number)) => [own_number(number)?].into(),
@@ -29,8 +34,11 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server) -> Resu
     };
     let target_of = |database: u8| server.database.unwrap_or(database.into());
     let targets: BTreeSet<u32> = databases.iter().copied().map(target_of).collect();
+    let takes_all = args.database.is_none() && server.database.is_none();
     let (slots, addresses) = server.primaries()?;
     let (mut primaries, mut newest, mut are_recent) = (BTreeMap::new(), NEWEST_WRITTEN, true);
+    // The server's databases with keys that are empty here, as a queue is whose jobs are done.
+    let mut drained = BTreeSet::new();
     for address in addresses {
         let mut link = server.connect(&address, 0)?;
         if slots.is_some() {
@@ -55,15 +63,17 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server) -> Resu
                 return Err(refusal(Exit::Usage, &address, &problem).into());
             }
         }
-        primaries.insert(address, Primary::new(link));
+        let is_drained = |database: &u32| takes_all && *database < DATABASES.into() && !targets.contains(database);
+        drained.extend(keyspace.into_keys().filter(is_drained));
+        primaries.insert(address.clone(), Primary::new(server, address, link)?);
     }
     if args.replace && !values::has_keys(client, args, &databases).await? {
-        return Err(
-            Failure::usage("there is no key to export, so --replace would only delete; check --database").into(),
-        );
+        let message = "there is no key to export, so --replace would only delete; check --database, or empty the server with FLUSHDB";
+        return Err(Failure::usage(message).into());
     }
+    let emptied = to_be_emptied(client, args, drained, json).await;
     for primary in primaries.values_mut().filter(|_| args.replace) {
-        for database in &targets {
+        for database in targets.union(&emptied) {
             primary.link.ask::<()>(&["SELECT", &database.to_string()])?;
             primary.link.ask::<()>(&["FLUSHDB", "ASYNC"])?;
         }
@@ -74,48 +84,53 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server) -> Resu
                 .with_code("needs_recent_server")
                 .into());
         }
-        let (address, mut body) = (primary_of(server, slots.as_ref(), value.key)?, Vec::new());
-        value.body.copy(|piece| {
-            body.extend_from_slice(piece);
-            let too_large = || {
-                Failure::new(
-                    Exit::Rejected,
-                    format!(
-                        "the key {} has more than 512 MiB: export a dump file",
-                        quoted(value.key)
-                    ),
-                )
-            };
-            (body.len() < MAX_PAYLOAD_BYTES)
-                .then_some(())
-                .ok_or_else(|| too_large().into())
-        })?;
+        let address = primary_of(server, slots.as_ref(), value.key)?;
         let primary = primaries
             .get_mut(address)
             .expect("invariant: every primary is connected");
-        primary.add(Pending {
-            database: target_of(value.database),
-            key: value.key.to_vec(),
-            payload: payload::encode(value.head, &body),
-            ttl_ms: value.lifetime.map(|lifetime| (lifetime.ttl_ms, Instant::now())),
-        })?;
-        Ok(true)
+        primary.restore(target_of(value.database), value).map(|()| true)
     };
     let summary = values::read(client, args, (&databases, newest), add).await;
     let sent = summary.and_then(|summary| Ok(primaries.values_mut().try_for_each(Primary::send).map(|()| summary)?));
-    sent.map_err(|stop| match stop {
+    let summary = sent.map_err(|stop| match stop {
         Stop::Failure(mut failure) => {
             failure.message += "\nThe copy may be incomplete. Run the export again with --merge or --replace";
             failure.with_state(State::InDoubt).into()
         }
         Stop::Closed => stop,
-    })
+    })?;
+    primaries
+        .values_mut()
+        .try_for_each(|primary| primary.check_evictions(args.merge, json))?;
+    Ok(summary)
+}
+
+/// Those of the server's `drained` databases that `--replace` empties: the ones that have been set or followed here. Any other may be
+/// another application's, and gets a warning.
+async fn to_be_emptied(client: &Client, args: &Args, mut drained: BTreeSet<u32>, json: bool) -> BTreeSet<u32> {
+    if args.merge || drained.is_empty() {
+        return BTreeSet::new();
+    }
+    let report = Report::take(client).await.unwrap_or_default();
+    drained.retain(|&database| {
+        let is_emptied = args.replace && report.settings()[database as usize].revision > 0;
+        let outcome = if is_emptied {
+            "so the server's is emptied too"
+        } else {
+            "and the server's keeps its keys: if those are from before the move, delete them there with FLUSHDB"
+        };
+        warn(
+            "empty_database",
+            &format!("database {database} is empty here, {outcome}"),
+            json,
+        );
+        is_emptied
+    });
+    drained
 }
 
 fn own_number(database: u32) -> Result<u8, Failure> {
-    let number = u8::try_from(database)
-        .ok()
-        .filter(|number| *number < generation_proto::keyspace::DATABASES);
+    let number = u8::try_from(database).ok().filter(|number| *number < DATABASES);
     number.ok_or_else(|| {
         Failure::usage(format!(
             "Generation has no database {database}: name the one to export with --database"
@@ -150,37 +165,134 @@ fn primary_of<'a>(server: &'a Server, slots: Option<&'a Slots>, key: &[u8]) -> R
 struct Pending {
     database: u32,
     key: Vec<u8>,
-    payload: Vec<u8>,
     /// With the moment from which it counts. The server's clock may differ from the cluster's.
     ttl_ms: Option<(u64, Instant)>,
 }
 
-/// A connection, and the keys that wait for it.
-struct Primary {
-    link: Link,
-    pending: Vec<Pending>,
-    pending_bytes: usize,
+impl Pending {
+    /// Its time to live by now, as `RESTORE` takes it.
+    fn left_ms(&self) -> u64 {
+        self.ttl_ms.map_or(0, |(ttl_ms, since)| {
+            ttl_ms.saturating_sub(millis(since.elapsed())).max(1)
+        })
+    }
 }
 
-impl Primary {
-    const fn new(link: Link) -> Self {
-        Self {
+/// A connection, and the keys that wait for it.
+struct Primary<'a> {
+    server: &'a Server,
+    address: Address,
+    link: Link,
+    /// Each with its payload.
+    pending: Vec<(Pending, Vec<u8>)>,
+    pending_bytes: usize,
+    /// The keys that it had evicted before the export.
+    evicted: u64,
+}
+
+fn evicted_keys(link: &mut Link) -> Result<u64, Failure> {
+    let info: String = link.ask(&["INFO", "stats"])?;
+    Ok(info_field(&info, "evicted_keys")
+        .and_then(|count| count.parse().ok())
+        .unwrap_or(0))
+}
+
+impl<'a> Primary<'a> {
+    fn new(server: &'a Server, address: Address, mut link: Link) -> Result<Self, Failure> {
+        Ok(Self {
+            evicted: evicted_keys(&mut link)?,
+            server,
+            address,
             link,
             pending: Vec::new(),
             pending_bytes: 0,
+        })
+    }
+
+    /// Fails if the server has evicted keys since. One whose keys are merged with may evict its own, so that is a warning.
+    fn check_evictions(&mut self, is_merge: bool, json: bool) -> Result<(), Failure> {
+        let count @ 1.. = evicted_keys(&mut self.link)?.saturating_sub(self.evicted) else {
+            return Ok(());
+        };
+        let problem = format!(
+            "it evicted {count} keys during the export, so it may lack exported ones: raise its `maxmemory`, and export again"
+        );
+        let failure = refusal(Exit::Rejected, &self.address, &problem)
+            .with_code("evicted")
+            .with_state(State::InDoubt);
+        if is_merge {
+            warn(failure.code, &failure.message, json);
+            return Ok(());
+        }
+        Err(failure)
+    }
+
+    /// Writes a key, or queues it. A long payload goes through a temporary file.
+    fn restore(&mut self, database: u32, value: values::Value<'_>) -> Result<(), Stop> {
+        let failed = |error: io::Error| Stop::from(spool_failed(&error));
+        let next = Pending {
+            database,
+            key: value.key.to_vec(),
+            ttl_ms: value.lifetime.map(|lifetime| (lifetime.ttl_ms, Instant::now())),
+        };
+        let mut writer = payload::Writer::new(value.head, SpooledTempFile::new(PIPELINE_BYTES)).map_err(failed)?;
+        let mut len_bytes = 0;
+        value.body.copy(|piece| {
+            len_bytes += piece.len();
+            if len_bytes >= MAX_PAYLOAD_BYTES {
+                let message = format!(
+                    "the key {} has more than 512 MiB: export a dump file",
+                    quoted(&next.key)
+                );
+                return Err(Failure::new(Exit::Rejected, message).into());
+            }
+            writer.add(piece).map_err(failed)
+        })?;
+        match writer.finish().map_err(failed)?.into_inner() {
+            SpooledData::InMemory(payload) => Ok(self.add(next, payload.into_inner())?),
+            SpooledData::OnDisk(file) => self
+                .stream(&next, file)
+                .map_err(|error| self.refused(&next, &error).into()),
         }
     }
 
-    fn add(&mut self, next: Pending) -> Result<(), Failure> {
+    /// Sends `RESTORE` with the payload in a file, on a connection of its own: the crate `redis` would hold it twice.
+    fn stream(&self, pending: &Pending, mut file: File) -> RedisResult<()> {
+        let (mut socket, mut parser) = (self.server.dial(&self.address)?, redis::Parser::new());
+        let select = redis::cmd("SELECT").arg(pending.database).clone();
+        for command in self.server.authentication().into_iter().chain([select]) {
+            socket.write_all(&command.get_packed_command())?;
+            socket.flush()?;
+            parser.parse_value(&mut socket)?.extract_error()?;
+        }
+        let (len_bytes, ttl_ms) = (file.metadata()?.len(), pending.left_ms().to_string());
+        let mut out = BufWriter::with_capacity(PIPELINE_BYTES, &mut socket);
+        write!(out, "*5\r\n$7\r\nRESTORE\r\n${}\r\n", pending.key.len())?;
+        out.write_all(&pending.key)?;
+        write!(out, "\r\n${}\r\n{ttl_ms}\r\n${len_bytes}\r\n", ttl_ms.len())?;
+        file.rewind()?;
+        io::copy(&mut file, &mut out)?;
+        out.write_all(b"\r\n$7\r\nREPLACE\r\n")?;
+        out.flush()?;
+        drop(out);
+        parser.parse_value(&mut socket)?.extract_error().map(drop)
+    }
+
+    fn refused(&self, pending: &Pending, error: &RedisError) -> Failure {
+        self.link
+            .failure(&format!("RESTORE of the key {}", quoted(&pending.key)), error)
+    }
+
+    fn add(&mut self, next: Pending, payload: Vec<u8>) -> Result<(), Failure> {
         if self
             .pending
             .first()
-            .is_some_and(|first| first.database != next.database)
+            .is_some_and(|(first, _)| first.database != next.database)
         {
             self.send()?;
         }
-        self.pending_bytes += next.key.len() + next.payload.len();
-        self.pending.push(next);
+        self.pending_bytes += next.key.len() + payload.len();
+        self.pending.push((next, payload));
         if self.pending.len() >= PIPELINE_KEYS || self.pending_bytes >= PIPELINE_BYTES {
             self.send()?;
         }
@@ -188,30 +300,24 @@ impl Primary {
     }
 
     fn send(&mut self) -> Result<(), Failure> {
-        let Some(first) = self.pending.first() else {
+        let Some((first, _)) = self.pending.first() else {
             return Ok(());
         };
         // By itself, so that no key goes to another database if it fails.
         self.link.ask::<()>(&["SELECT", &first.database.to_string()])?;
         let mut pipeline = redis::Pipeline::with_capacity(self.pending.len());
-        for pending in &self.pending {
-            let ttl_ms = pending.ttl_ms.map_or(0, |(ttl_ms, since)| {
-                ttl_ms.saturating_sub(millis(since.elapsed())).max(1)
-            });
+        for (pending, payload) in &self.pending {
             pipeline
                 .cmd("RESTORE")
                 .arg(&pending.key[..])
-                .arg(ttl_ms)
-                .arg(&pending.payload[..])
+                .arg(pending.left_ms())
+                .arg(&payload[..])
                 .arg("REPLACE");
         }
         let replies = self.link.ask_all::<Value>("RESTORE", &mut pipeline)?;
         self.pending_bytes = 0;
-        for (pending, reply) in self.pending.drain(..).zip(replies) {
-            reply.map_err(|error| {
-                self.link
-                    .failure(&format!("RESTORE of the key {}", quoted(&pending.key)), &error)
-            })?;
+        for ((pending, _), reply) in std::mem::take(&mut self.pending).into_iter().zip(replies) {
+            reply.map_err(|error| self.refused(&pending, &error))?;
         }
         Ok(())
     }
