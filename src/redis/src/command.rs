@@ -204,11 +204,40 @@ impl Command {
     }
 }
 
-/// The keys of a write that a script can make, or `None` if `args` are not one. For a tool that repeats another server's writes.
-pub fn written_keys(args: Args<'_>) -> Option<impl Iterator<Item = &[u8]>> {
-    let command = Command::find(args.get(0)?).filter(|command| command.takes(args.len()))?;
-    let stays_in_database = command.target(args).is_none() && command.spec().keys != Keys::FirstTwice;
-    (command.spec().kind == Kind::Write && stays_in_database).then(|| command.keys(args))
+/// What a tool that repeats another server's writes must know of one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WriteLayout {
+    /// The positions of its keys among its words.
+    pub keys: Vec<usize>,
+    /// If it has the same effect in pieces: how many words begin each, and how many belong together after those.
+    pub pieces: Option<(usize, usize)>,
+}
+
+impl WriteLayout {
+    /// `None` unless `words` are a write that a script can make within one database.
+    pub fn of<'a>(words: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        let words = OwnedArgs::from_iter(words);
+        let args = words.args();
+        let command = Command::find(args.get(0)?).filter(|command| command.takes(args.len()))?;
+        let spec = command.spec();
+        if spec.kind != Kind::Write || command.target(args).is_some() || spec.keys == Keys::FirstTwice {
+            return None;
+        }
+        let pieces = spec.pieces.map(|(head, step)| {
+            let is_option = |word: &&[u8]| {
+                command == Command::Zadd
+                    && matches!(Word::new(word).as_str(), "nx" | "xx" | "gt" | "lt" | "ch" | "incr")
+            };
+            (
+                usize::from(head) + args.from(head.into()).take_while(is_option).count(),
+                usize::from(step),
+            )
+        });
+        Some(Self {
+            keys: spec.keys.positions(args).collect(),
+            pieces: pieces.filter(|(head, _)| *head < args.len()),
+        })
+    }
 }
 
 /// The number of keys that a script declares.

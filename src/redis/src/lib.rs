@@ -41,7 +41,7 @@ mod word;
 
 pub use board::{Board, Departure, Traffic};
 pub use collections::hyperloglog::is_same_hyperloglog;
-pub use command::written_keys;
+pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
     Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, Scope, State,

@@ -70,6 +70,8 @@ pub(crate) struct Spec {
     pub(super) permission: Permission,
     /// Reads the database of its second key.
     pub(super) target: Option<fn(Args<'_>) -> Option<u8>>,
+    /// If it has the same effect in pieces: the words that begin each, without options, and how many belong together after those.
+    pub(super) pieces: Option<(u8, u8)>,
     /// In the order in which Redis sends them.
     pub(super) events: &'static [Event],
     /// Redis's name for its family.
@@ -105,6 +107,7 @@ impl Spec {
             blocking: None,
             permission,
             target: None,
+            pieces: None,
             events: &[],
             group,
             manual,
@@ -141,6 +144,12 @@ impl Spec {
     /// Its keyspace events.
     pub(super) const fn emits(mut self, events: &'static [Event]) -> Self {
         self.events = events;
+        self
+    }
+
+    /// How it can be cut into several commands.
+    pub(super) const fn cuts(mut self, pieces: (u8, u8)) -> Self {
+        self.pieces = Some(pieces);
         self
     }
 

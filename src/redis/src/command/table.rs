@@ -87,7 +87,7 @@ commands! {
     /// $key #offset value: Overwrites a part of a string.
     SetRange "setrange" 4 Write First Short [GROWS] .emits(&[strings("setrange")]);
     /// <$key value>...: Stores several strings.
-    Mset "mset" -3 Write Pairs Short [GROWS] .emits(&[strings("set")]);
+    Mset "mset" -3 Write Pairs Short [GROWS] .cuts((1, 2)) .emits(&[strings("set")]);
     /// <$key value>...: Stores several strings if all their keys are absent.
     MsetNx "msetnx" -3 Write Pairs Short [GROWS] .emits(&[strings("set")]);
     /// #numkeys <$key value>... [NX|XX] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores several strings with an expiry.
@@ -95,7 +95,7 @@ commands! {
 }
 "hyperloglog" {
     /// $key [element]...: Adds elements to those that are counted.
-    PfAdd "pfadd" -2 Update First Short [GROWS FORMAT_7] .runs(hyperloglog::add) .emits(&[strings("pfadd")]);
+    PfAdd "pfadd" -2 Update First Short [GROWS FORMAT_7] .cuts((2, 1)) .runs(hyperloglog::add) .emits(&[strings("pfadd")]);
     /// $key...: Estimates how many distinct elements were added to any of the keys.
     PfCount "pfcount" -2 Read All Long [FORMAT_7] .runs(hyperloglog::estimate);
     /// $destination [$key]...: Adds the elements of some keys to another.
@@ -147,9 +147,9 @@ commands! {
     /// $key $newkey: Renames a key if the new one is absent.
     RenameNx "renamenx" 3 Write Two Short [] .emits(&[generic("rename_from").at(0), generic("rename_to").at(1)]);
     /// $key...: Deletes keys.
-    Del "del" -2 Write All Short [] .emits(&[DELETED]);
+    Del "del" -2 Write All Short [] .cuts((1, 1)) .emits(&[DELETED]);
     /// $key...: Deletes keys.
-    Unlink "unlink" -2 Write All Short [] .emits(&[DELETED]);
+    Unlink "unlink" -2 Write All Short [] .cuts((1, 1)) .emits(&[DELETED]);
     /// $source $destination [DB #database] [REPLACE]: Copies a key.
     Copy "copy" -3 Copy Two Short [GROWS] .runs(keys::copy) .targets(keys::database_of_copy) .emits(&[generic("copy_to").at(1)]);
     /// $key #database: Moves a key to another database.
@@ -179,9 +179,9 @@ commands! {
 }
 "hash" {
     /// $key <field value>...: Sets fields, and counts the new ones.
-    Hset "hset" -4 Write First Short [GROWS] .runs(hash::set) .emits(&[hashes("hset")]);
+    Hset "hset" -4 Write First Short [GROWS] .cuts((2, 2)) .runs(hash::set) .emits(&[hashes("hset")]);
     /// $key <field value>...: Sets fields.
-    HmSet "hmset" -4 Write First Short [GROWS] .runs(hash::set_many) .emits(&[hashes("hset")]);
+    HmSet "hmset" -4 Write First Short [GROWS] .cuts((2, 2)) .runs(hash::set_many) .emits(&[hashes("hset")]);
     /// $key field value: Sets a field if it is absent.
     HsetNx "hsetnx" 4 Write First Short [GROWS] .runs(hash::set_if_absent) .emits(&[hashes("hset")]);
     /// $key field: Returns the value of a field.
@@ -189,7 +189,7 @@ commands! {
     /// $key field...: Returns the values of several fields.
     HmGet "hmget" -3 Read First Short [] .runs(hash::get_many);
     /// $key field...: Deletes fields.
-    Hdel "hdel" -3 Write First Short [] .runs(hash::delete) .emits(&[hashes("hdel"), DELETED]);
+    Hdel "hdel" -3 Write First Short [] .cuts((2, 1)) .runs(hash::delete) .emits(&[hashes("hdel"), DELETED]);
     /// $key: Counts the fields.
     Hlen "hlen" 2 Read First Short [] .runs(hash::len);
     /// $key field: Returns whether a field is present.
@@ -213,9 +213,9 @@ commands! {
 }
 "set" {
     /// $key member...: Adds members.
-    Sadd "sadd" -3 Write First Short [GROWS] .runs(set::add) .emits(&[sets("sadd")]);
+    Sadd "sadd" -3 Write First Short [GROWS] .cuts((2, 1)) .runs(set::add) .emits(&[sets("sadd")]);
     /// $key member...: Removes members.
-    Srem "srem" -3 Write First Short [] .runs(set::remove) .emits(&[sets("srem"), DELETED]);
+    Srem "srem" -3 Write First Short [] .cuts((2, 1)) .runs(set::remove) .emits(&[sets("srem"), DELETED]);
     /// $key: Counts the members.
     Scard "scard" 2 Read First Short [] .runs(set::len);
     /// $key member: Returns whether a member is present.
@@ -252,13 +252,13 @@ commands! {
 }
 "list" {
     /// $key element...: Prepends elements.
-    Lpush "lpush" -3 Write First Short [GROWS] .runs(|call| list::push(call, Front)) .emits(&[lists("lpush")]);
+    Lpush "lpush" -3 Write First Short [GROWS] .cuts((2, 1)) .runs(|call| list::push(call, Front)) .emits(&[lists("lpush")]);
     /// $key element...: Appends elements.
-    Rpush "rpush" -3 Write First Short [GROWS] .runs(|call| list::push(call, Back)) .emits(&[lists("rpush")]);
+    Rpush "rpush" -3 Write First Short [GROWS] .cuts((2, 1)) .runs(|call| list::push(call, Back)) .emits(&[lists("rpush")]);
     /// $key element...: Prepends elements to a list that is present.
-    LpushX "lpushx" -3 Write First Short [GROWS] .runs(|call| list::push_if_present(call, Front)) .emits(&[lists("lpush")]);
+    LpushX "lpushx" -3 Write First Short [GROWS] .cuts((2, 1)) .runs(|call| list::push_if_present(call, Front)) .emits(&[lists("lpush")]);
     /// $key element...: Appends elements to a list that is present.
-    RpushX "rpushx" -3 Write First Short [GROWS] .runs(|call| list::push_if_present(call, Back)) .emits(&[lists("rpush")]);
+    RpushX "rpushx" -3 Write First Short [GROWS] .cuts((2, 1)) .runs(|call| list::push_if_present(call, Back)) .emits(&[lists("rpush")]);
     /// $key [#count]: Removes the first elements, and returns them.
     Lpop "lpop" -2 Update First Counted [TAKES_JOBS] .runs(|call| list::pop(call, Front)) .emits(&[lists("lpop"), DELETED]);
     /// $key [#count]: Removes the last elements, and returns them.
@@ -305,11 +305,11 @@ commands! {
 }
 "sorted-set" {
     /// $key [NX|XX] [GT|LT] [CH] [INCR] <%score member>...: Adds members, or changes their scores.
-    Zadd "zadd" -4 Update First Short [GROWS] .runs(|call| zset::add(call, false)) .emits(&[sorted("zadd").named(events::kind_of_add)]);
+    Zadd "zadd" -4 Update First Short [GROWS] .cuts((2, 2)) .runs(|call| zset::add(call, false)) .emits(&[sorted("zadd").named(events::kind_of_add)]);
     /// $key %increment member: Adds to the score of a member.
     ZincrBy "zincrby" 4 Update First Short [GROWS] .runs(|call| zset::add(call, true)) .emits(&[sorted("zincr")]);
     /// $key member...: Removes members.
-    Zrem "zrem" -3 Write First Short [TAKES_JOBS] .runs(zset::remove) .emits(&[sorted("zrem"), DELETED]);
+    Zrem "zrem" -3 Write First Short [TAKES_JOBS] .cuts((2, 1)) .runs(zset::remove) .emits(&[sorted("zrem"), DELETED]);
     /// $key: Counts the members.
     Zcard "zcard" 2 Read First Short [] .runs(zset::len);
     /// $key member: Returns the score of a member.
@@ -422,7 +422,7 @@ commands! {
     /// $key end start [COUNT #count]: Returns a range of entries, from the newest.
     XrevRange "xrevrange" -4 Read First Long [] .runs(|call| stream::range(call, Back));
     /// $key id...: Deletes entries.
-    Xdel "xdel" -3 Write First Short [] .runs(stream::delete) .emits(&[streams("xdel")]);
+    Xdel "xdel" -3 Write First Short [] .cuts((2, 1)) .runs(stream::delete) .emits(&[streams("xdel")]);
     /// $key last-id [ENTRIESADDED #count] [MAXDELETEDID id]: Sets the last id of a stream.
     XsetId "xsetid" -3 Write First Short [GROWS] .runs(stream::set_id) .emits(&[streams("xsetid")]);
     /// [COUNT #count] [BLOCK #milliseconds] <STREAMS $key... id...>: Returns the entries after some ids, or waits for them.
@@ -433,7 +433,7 @@ commands! {
     /// <CREATE|SETID|DESTROY|CREATECONSUMER|DELCONSUMER> $key group [argument]...: Manages a consumer group.
     Xgroup "xgroup" -2 Write Second Long [] .runs(group::manage) .emits(&[streams("xgroup-create").named(events::verb_of_group)]);
     /// $key group id...: Marks pending entries as done.
-    Xack "xack" -4 Write First Short [TAKES_JOBS] .runs(group::acknowledge);
+    Xack "xack" -4 Write First Short [TAKES_JOBS] .cuts((3, 1)) .runs(group::acknowledge);
     /// $key group [[IDLE #milliseconds] start end #count [consumer]]: Describes the pending entries of a group.
     Xpending "xpending" -3 Read First Long [] .runs(claim::pending);
     /// $key group consumer #min-idle-time id... [IDLE #milliseconds] [TIME #unix-milliseconds] [RETRYCOUNT #count] [FORCE] [JUSTID] [LASTID last-id]: Gives pending entries to another consumer.

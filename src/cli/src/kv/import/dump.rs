@@ -15,6 +15,7 @@ use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_rdb::{HEADER_LEN, Loss, Problem, Reader, Shape, is_dump};
 use indicatif::HumanCount;
 
+use super::append_only::{Log, are_commands};
 use super::keys::{Chunk, Mapping, Sender};
 use super::{Args, BATCH_BYTES};
 use crate::kv::output::{now_ms, spool_failed, warn};
@@ -29,6 +30,9 @@ const MAX_STRING_BYTES: usize = MAX_LONG_VALUE_LEN + (1 << 20);
 const MAX_DATABASES: usize = 1 << 16;
 
 const BUFFER_BYTES: usize = 256 << 10;
+
+/// The digits that end a transfer without a disk. `redis-cli --rdb -` leaves them after the dump.
+const MARK_BYTES: usize = 40;
 
 /// Keys that are checked between two updates of the progress bar.
 const PROGRESS_KEYS: u64 = 4096;
@@ -105,8 +109,8 @@ pub(super) struct Unchecked {
 }
 
 impl Unchecked {
-    /// Makes the first pass, and decides where the keys go. A regular file has a length.
-    pub(super) fn check(mut self, file_bytes: Option<u64>, args: &Args, json: bool) -> Result<Dump, Failure> {
+    /// Makes the first pass. A regular file has a length, and may go on with the commands of an append-only log.
+    pub(super) fn check(mut self, file_bytes: Option<u64>, json: bool) -> Result<Log, Failure> {
         let name = if self.path == Path::new("-") {
             "standard input".to_owned()
         } else {
@@ -122,36 +126,37 @@ impl Unchecked {
             Checked::spool(&mut self.input, name, None)?
         };
         // This also makes a decompressor check its own sum.
-        let problem = match self.input.fill_buf() {
-            Ok([]) => None,
-            Ok(_) => Some(Problem::Damaged("bytes follow its end, as in an append-only file")),
+        let (mut rest, is_plain_file) = (
+            Vec::new(),
+            file_bytes.is_some() && self.compression == Compression::None,
+        );
+        let problem = match self.input.take(MARK_BYTES as u64 + 1).read_to_end(&mut rest) {
+            Ok(0) => None,
+            Ok(MARK_BYTES) if rest.iter().all(u8::is_ascii_hexdigit) => None,
+            Ok(_) if is_plain_file && (are_commands(&rest) || checked.survey.is_log_base) => {
+                return Log::new(checked.name.clone(), Some(checked), vec![self.path]);
+            }
+            Ok(_) if are_commands(&rest) => {
+                return Err(Failure::usage(format!(
+                    "{} is an append-only file: pass it as a file, without compression",
+                    checked.name
+                )));
+            }
+            Ok(_) => Some(Problem::Damaged("bytes follow its end")),
             Err(error) => Some(Problem::Io(error)),
         };
         if let Some(problem) = problem {
             let offset = checked.survey.len_bytes;
             return Err(unreadable(&checked.name, &generation_rdb::Error { offset, problem }));
         }
-        let databases = &checked.survey.databases;
-        let listed = || databases.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
-        let from = match (args.from_database, args.destination()?) {
-            (Some(from), _) if !databases.is_empty() && !databases.contains(&from) => {
-                let message = format!(
-                    "database {from} of the dump is empty; its keys are in database {}",
-                    listed()
-                );
-                return Err(Failure::usage(message));
-            }
-            (None, Some(_)) if databases.len() > 1 => {
-                return Err(Failure::usage(format!(
-                    "the dump has keys in the databases {}: choose one with --from-database, or leave out --database and \
-                     --into-database to import each under its own number",
-                    listed()
-                )));
-            }
-            (None, Some(into)) => Some(databases.first().copied().unwrap_or(into.into())),
-            (from, _) => from,
-        };
-        checked.admit(Mapping::new(from, args.destination()?)?, args, json)
+        if checked.survey.is_log_base && self.path.extension().is_none_or(|extension| extension != "aof") {
+            let message = format!(
+                "{} is the base of an append-only log, and lacks the later writes: import the log's directory",
+                checked.name
+            );
+            warn("append_only_base", &message, json);
+        }
+        Log::new(checked.name.clone(), Some(checked), Vec::new())
     }
 }
 
@@ -169,6 +174,8 @@ pub(super) struct Survey {
     pub(super) len_bytes: u64,
     /// See [`Reader::stream_database`].
     pub(super) stream_database: u32,
+    /// See [`Reader::is_log_base`].
+    is_log_base: bool,
 }
 
 impl Survey {
@@ -197,6 +204,7 @@ impl Survey {
         }
         progress.finish();
         (survey.len_bytes, survey.stream_database) = (reader.offset(), reader.stream_database());
+        survey.is_log_base = reader.is_log_base();
         Ok(survey)
     }
 
@@ -245,6 +253,18 @@ pub(super) struct Checked {
 }
 
 impl Checked {
+    /// Makes the first pass over the dump at the start of a plain file.
+    pub(super) fn of_file(path: &Path) -> Result<Self, Failure> {
+        let name = path.display().to_string();
+        let open = || {
+            File::open(path)
+                .map(buffered)
+                .map_err(|error| Failure::usage(format!("{name}: {error}")))
+        };
+        let (survey, input) = (Survey::take(open()?, &name, None)?, open()?);
+        Ok(Self { name, input, survey })
+    }
+
     /// Makes the first pass over a dump that can be read only once. Nothing beyond its end is read.
     pub(super) fn spool(input: impl Read, name: String, len_bytes: Option<u64>) -> Result<Self, Failure> {
         let file = tempfile::tempfile().map_err(|error| spool_failed(&error))?;
@@ -259,6 +279,31 @@ impl Checked {
         file.rewind().map_err(|error| spool_failed(&error))?;
         let input = buffered(file);
         Ok(Self { name, input, survey })
+    }
+
+    /// Decides by the options where the keys of a dump file go.
+    pub(super) fn route(self, args: &Args, json: bool) -> Result<Dump, Failure> {
+        let databases = &self.survey.databases;
+        let listed = || databases.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+        let from = match (args.from_database, args.destination()?) {
+            (Some(from), _) if !databases.is_empty() && !databases.contains(&from) => {
+                let message = format!(
+                    "database {from} of the dump is empty; its keys are in database {}",
+                    listed()
+                );
+                return Err(Failure::usage(message));
+            }
+            (None, Some(_)) if databases.len() > 1 => {
+                return Err(Failure::usage(format!(
+                    "the dump has keys in the databases {}: choose one with --from-database, or leave out --database and \
+                     --into-database to import each under its own number",
+                    listed()
+                )));
+            }
+            (None, Some(into)) => Some(databases.first().copied().unwrap_or(into.into())),
+            (from, _) => from,
+        };
+        self.admit(Mapping::new(from, args.destination()?)?, args, json)
     }
 
     /// Fails unless the cluster can hold all that `mapping` selects, or the user allows the loss.
@@ -290,6 +335,7 @@ impl Checked {
             mapping,
             used,
             skips_collections: args.skip_collections,
+            keeps_expired: args.follow.has_writes(),
         })
     }
 }
@@ -301,6 +347,8 @@ pub(super) struct Dump {
     /// The databases that receive keys.
     pub(super) used: Vec<u8>,
     skips_collections: bool,
+    /// Whether fields that have expired are read too.
+    keeps_expired: bool,
 }
 
 impl Dump {
@@ -316,7 +364,8 @@ impl Dump {
     /// Sends its keys. It blocks.
     pub(super) fn read(self, sender: &Sender) -> Result<(), Failure> {
         let failure = |error| unreadable(&self.checked.name, &error);
-        let mut reader = Reader::new(self.checked.input, MAX_STRING_BYTES, now_ms()).map_err(failure)?;
+        let now_ms = if self.keeps_expired { 0 } else { now_ms() };
+        let mut reader = Reader::new(self.checked.input, MAX_STRING_BYTES, now_ms).map_err(failure)?;
         let (mut chunk, mut name, mut arena, read_at) = (Chunk::new(0), Vec::new(), Arena::default(), Instant::now());
         while let Some(key) = reader.next_key(&mut name).map_err(failure)? {
             let Some(database) = self.mapping.destination(key.database)? else {

@@ -3,52 +3,53 @@
 //! ```text
 //!                 ┌─ snapshot ─▶ dump ─▶ keys ─▶ native writes
 //! each primary ─▶ link
-//!                 └─ commands ─▶ writes ─▶ applier ─▶ listener ─▶ scripts at the shards' leaders
+//!                 └─ commands ─▶ spool ─▶ rewrite, writes ─▶ applier ─▶ listener ─▶ scripts at the shards' leaders
 //! lag compares each primary's offset with its applier's
 //! ```
 //!
-//! Native clients cannot run Redis commands, so those go through a Redis listener of the cluster.
+//! Native clients cannot run Redis commands, so those go through a Redis listener of the cluster. [`replica`] is the cluster's side, which
+//! the [`replay`] of an append-only log shares.
 //!
 //! # Invariants
 //! - No write is applied twice, whatever is resent and by whichever process: see [`state`].
 //! - The writes of one slot, or of one unsharded database, are applied in the source's order. Different slots may be a round apart.
-//! - Keys of the cluster are deleted only where the source deletes them, or with `--replace`, and then only once the source
-//!   has delivered a snapshot that can be stored.
+//! - Nothing expires or is evicted until the import ends: see [`destination`].
+//! - Keys of the cluster are deleted only where the source deletes them, or for a new copy, and then only once the source has delivered a
+//!   snapshot that can be stored.
 
 mod applier;
+mod crossing;
+mod destination;
 mod lag;
 mod link;
 mod listener;
-mod renewals;
+pub(super) mod replay;
+mod replica;
+mod rewrite;
+mod spool;
 mod state;
 mod writes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use generation_client::Client;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 
-use self::applier::Applier;
 use self::lag::{Gauge, Monitor, Phase};
-use self::link::Link;
-use self::listener::Listener;
-use self::renewals::Renewals;
+use self::link::{Link, lost_position};
+use self::replica::{Feed, Replica, Target};
+use self::spool::Spool;
 pub(super) use self::state::STATE_PREFIX;
-use self::state::{Checkpoint, Primary, Store};
-use self::writes::{Batch, Rules, Translator};
+use self::state::{Checkpoint, Position, SlotRanges};
+use self::writes::{NEEDS_SNAPSHOT, Translator};
 use super::Args;
-use super::dump::Dump;
-use super::keys::{self, Mapping};
+use super::keys::Mapping;
 use crate::connection::Connection;
-use crate::kv::bulk::Bulk;
-use crate::kv::output::print;
-use crate::kv::progress::Progress;
-use crate::kv::remote::{Role, Server, Slots, TlsOptions};
+use crate::kv::output::warn;
+use crate::kv::remote::{Address, Server, Slots, info_field};
 use crate::{Exit, Failure};
 
 /// For how long the source or the cluster may be unavailable.
@@ -60,30 +61,63 @@ const LISTENER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause before another attempt to reach either.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Batches that are queued between a link and its applier. Each is what one read of the socket has completed.
+/// Batches that are queued before an applier. Each is what one piece of the stream has completed.
 const QUEUED_BATCHES: usize = 256;
 
-/// The options of `--follow`.
+/// The default of `--max-buffer`.
+const BUFFER_BYTES: u64 = 4 << 30;
+
+/// Most new snapshots in a row that the source's writes call for, each within [`CALM`] of the last.
+const MAX_NEW_SNAPSHOTS: u32 = 3;
+const CALM: Duration = Duration::from_mins(10);
+
+/// The options of `--follow`, and of an append-only log.
 #[derive(Debug, clap::Args)]
 #[group(id = "following")]
 pub(super) struct Options {
     /// Redis: attach as a replica, and apply every later write until the import is ended.
-    #[arg(long, requires = "via", conflicts_with_all = ["ttl", "if_absent", "skip_collections"])]
+    #[arg(long, requires = "via")]
     follow: bool,
-    /// With --follow: the URL of a Redis listener of this cluster. Its password is a token, which `GENERATION_TOKEN` can hold.
-    #[arg(long, value_name = "URL", requires = "follow")]
+    /// With --follow or an append-only log: the URL of a Redis listener of this cluster. Its password is a token, which
+    /// `GENERATION_TOKEN` can hold.
+    #[arg(long, value_name = "URL", conflicts_with_all = ["ttl", "if_absent", "skip_collections", "verify"])]
     via: Option<String>,
-    /// With --follow: delete the keys of the destination's databases and start anew, instead of resuming.
-    #[arg(long, requires = "follow")]
+    /// With --via: delete the keys of the destination's databases and start anew, instead of resuming.
+    #[arg(long, requires = "via")]
     replace: bool,
-    /// With --follow: leave out the writes of this command, instead of stopping; can be repeated.
-    #[arg(long, value_name = "NAME", requires = "follow")]
+    /// With --via: leave out the writes of this command, instead of stopping; can be repeated.
+    #[arg(long, value_name = "NAME", requires = "via")]
     skip_command: Vec<String>,
+    /// With --follow: the most that each primary's waiting writes take in a temporary file [default: 4GiB].
+    #[arg(long, value_name = "SIZE", requires = "follow", value_parser = buffer_size)]
+    max_buffer: Option<u64>,
+}
+
+fn buffer_size(text: &str) -> Result<u64, String> {
+    let bytes = text.parse::<bytesize::ByteSize>().ok().map(|size| size.as_u64());
+    bytes
+        .filter(|bytes| *bytes >= 1 << 20)
+        .ok_or_else(|| "expected a size of 1MiB or more, like 512MiB".to_owned())
 }
 
 impl Options {
     pub(super) const fn is_given(&self) -> bool {
         self.follow
+    }
+
+    /// Whether later writes are applied to the imported keys. They may renew a key that has expired, so that is stored too.
+    pub(super) const fn has_writes(&self) -> bool {
+        self.via.is_some()
+    }
+
+    /// Fails if the options are given for a source without writes.
+    pub(super) fn refuse(&self) -> Result<(), Failure> {
+        if self.has_writes() {
+            return Err(Failure::usage(
+                "--via needs --follow, or an append-only file or directory",
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -95,32 +129,27 @@ pub(super) async fn run(
     connection: &Connection,
     json: bool,
 ) -> Result<Exit, Failure> {
-    let url = args.follow.via.as_deref().expect("invariant: --follow requires --via");
-    let tls = TlsOptions::of_cluster(connection.config()?);
-    let via = Server::new(url, Role::Listener, &tls, LISTENER_TIMEOUT.max(args.bulk.timeout))?;
-    let mut signals = Signals::new()?;
-    let timeout = OUTAGE_LIMIT.max(args.bulk.timeout);
-    let client = Bulk { timeout }.connect(connection).await?;
+    let signals = Signals::new()?;
+    let target = Target::connect(mapping, args, connection, json).await?;
     let mut follower = Follower {
         source,
-        via,
-        client: client.clone(),
-        mapping,
-        args,
-        json,
-        gauges: Vec::new(),
-        appliers: JoinSet::new(),
+        target: &target,
+        signals,
+        is_ending: false,
     };
-    let started = tokio::select! {
-        started = follower.start() => started,
-        () = signals.next() => Err(interrupted("interrupted before the snapshot was stored: run the same command with --replace")),
-    };
-    let result = match started {
-        Ok(slots) => follower.watch(slots, &mut signals).await,
-        Err(failure) => Err(failure),
-    };
-    client.close().await;
+    let result = follower.run().await;
+    target.client.close().await;
     result
+}
+
+/// The failure of an import whose data or position is no longer valid.
+fn cannot_resume(reason: &str) -> Failure {
+    Failure::new(Exit::Rejected, format!("{reason}: start anew with --replace")).with_code("cannot_resume")
+}
+
+/// What a thread ends with when the others have.
+fn stopped() -> Failure {
+    Failure::new(Exit::Rejected, "the import has stopped")
 }
 
 fn interrupted(message: &str) -> Failure {
@@ -157,188 +186,221 @@ impl Signals {
     }
 }
 
-/// What one primary delivers.
-struct Feed {
-    checkpoint: Checkpoint,
-    /// `None`: the import resumes.
-    dump: Option<Dump>,
-    gauge: Arc<Gauge>,
-    batches: std::sync::mpsc::Receiver<Result<Batch, Failure>>,
-}
-
+/// The source's side of the import.
 struct Follower<'a> {
     source: Server,
-    via: Server,
-    client: Client,
-    mapping: Mapping,
-    args: &'a Args,
-    json: bool,
-    /// One for each primary.
-    gauges: Vec<Arc<Gauge>>,
-    /// Each ends with a failure, or when its gauge asks it to.
-    appliers: JoinSet<Result<(Store, Checkpoint), Failure>>,
+    target: &'a Target<'a>,
+    signals: Signals,
+    /// A signal has come.
+    is_ending: bool,
 }
 
 impl Follower<'_> {
-    /// Resumes from the checkpoints, or stores the snapshots. Returns the slots of the source's cluster.
-    async fn start(&mut self) -> Result<Option<Slots>, Failure> {
-        self.source.require_other_cluster(&self.client).await?;
-        let (source, mapping) = (self.source.clone(), self.mapping);
-        let Survey { slots, primaries, used } = blocking(move || survey(&source, mapping)).await?;
-        let stores = primaries
-            .into_iter()
-            .map(|primary| Store::new(&self.client, &self.source, primary, mapping));
-        let stores: Vec<Store> = stores.collect();
-        let (via, (database, key)) = (self.via.clone(), stores[0].probe().await?);
-        let checked = blocking(move || Listener::new(via).check(database, &key)).await;
-        stores[0].remove_probe().await?;
-        checked?;
-        let mut found = Vec::new();
-        for store in &stores {
-            found.push(store.load().await?);
-        }
-        let resumes = !self.args.follow.replace && found.iter().all(Option::is_some);
-        if resumes {
-            for (store, checkpoint) in stores.into_iter().zip(found) {
-                let feed = self.open(&store, checkpoint).await?;
-                self.attach(store, feed).await?;
-            }
-            return Ok(slots);
-        }
-        let mut replaced = used;
-        replaced.extend(found.iter().flatten().flat_map(|checkpoint| &checkpoint.databases));
-        if !self.args.follow.replace {
-            state::require_empty(&self.client, &std::mem::take(&mut replaced)).await?;
-        }
-        // One primary at a time, because each buffers its writes from its snapshot until that is stored.
-        let mut first = Some(self.open(&stores[0], None).await?);
-        state::clear(&self.client, &stores, &replaced).await?;
-        for store in stores {
-            let feed = match first.take() {
-                Some(feed) => feed,
-                None => self.open(&store, None).await?,
+    /// Follows the source, from a new snapshot whenever a write calls for one.
+    async fn run(&mut self) -> Result<Exit, Failure> {
+        let (source, target) = (self.source.clone(), self.target);
+        let (mut is_anew, mut new_snapshots) = (false, 0);
+        loop {
+            let (survey, mut replica) = tokio::select! {
+                started = start(&source, target, is_anew) => started?,
+                () = self.signals.next() => {
+                    return Err(interrupted("interrupted before the snapshot was stored: run the same command with --replace"));
+                }
             };
-            self.attach(store, feed).await?;
-        }
-        Ok(slots)
-    }
-
-    /// Starts the link of one primary, and checks its snapshot. It changes nothing in the cluster.
-    async fn open(&self, store: &Store, resumed: Option<Checkpoint>) -> Result<Feed, Failure> {
-        let (source, address) = (self.source.clone(), store.primary.address.clone());
-        let (link, checkpoint, dump) = if let Some(mut checkpoint) = resumed {
-            store.check_slots(&checkpoint)?;
-            let mut position = checkpoint.position.clone();
-            let resume = move || Link::resume(source, address, &mut position).map(|link| (link, position));
-            let (link, position) = blocking(resume).await?;
-            checkpoint.position = position;
-            (link, checkpoint, None)
-        } else {
-            let (link, position, snapshot) = blocking(move || Link::synchronise(source, address)).await?;
-            let dump = snapshot.admit(self.mapping, self.args, self.json)?;
-            (link, store.begin(position, &dump.used)?, Some(dump))
-        };
-        let gauge = Arc::new(Gauge::new(store.primary.address.clone(), checkpoint.position.offset));
-        let rules = Rules {
-            placement: self.client.placement(),
-            mapping: self.mapping,
-            skipped: self.args.follow.skip_command.clone(),
-            json: self.json,
-        };
-        let (sender, batches) = std::sync::mpsc::sync_channel::<Result<Batch, Failure>>(QUEUED_BATCHES);
-        let (translator, shared, json) = (
-            Translator::new(rules, checkpoint.position.clone()),
-            Arc::clone(&gauge),
-            self.json,
-        );
-        // It keeps the connection alive while the snapshot is stored, and ends with its applier.
-        spawn_blocking(move || link.run(translator, &sender, &shared, json));
-        Ok(Feed {
-            checkpoint,
-            dump,
-            gauge,
-            batches,
-        })
-    }
-
-    /// Stores the snapshot of one primary, and starts its applier.
-    async fn attach(&mut self, store: Store, feed: Feed) -> Result<(), Failure> {
-        let (
-            Feed {
-                checkpoint,
-                dump,
-                gauge,
-                batches,
-            },
-            json,
-        ) = (feed, self.json);
-        if let Some(dump) = dump {
-            let progress = Progress::new(Some(dump.len_bytes()));
-            let receiver = keys::spawn(move |sender| dump.read(sender));
-            let (summary, failure) = keys::store(&self.client, receiver, progress, self.args, json).await;
-            print(&summary, json)?;
-            let unfit = (summary.bad_keys > 0 && !self.args.allow_loss).then(|| {
-                let message = format!(
-                    "{} keys cannot be stored; --allow-loss goes on without them",
-                    summary.bad_keys
-                );
-                keys::bad_key(message).with_code("bad_keys")
-            });
-            if let Some(mut failure) = failure.or(unfit) {
-                failure.message += "\nThe copy is incomplete. To start anew, run the command with --replace";
+            let started_at = Instant::now();
+            let mut failure = match self.watch(survey, &mut replica).await {
+                Ok(monitor) => {
+                    return replica
+                        .finish()
+                        .await
+                        .and_then(|()| monitor.finish())
+                        .map(|()| Exit::Ok);
+                }
+                Err(failure) if failure.code == NEEDS_SNAPSHOT => failure,
+                Err(failure) => return Err(failure),
+            };
+            new_snapshots = if started_at.elapsed() < CALM {
+                new_snapshots + 1
+            } else {
+                1
+            };
+            if new_snapshots > MAX_NEW_SNAPSHOTS {
+                failure.message += "\nEach such write needs a new snapshot, and the source makes them often. Follow all its databases, \
+                    into unsharded ones, or stop the application and run the plain import";
                 return Err(failure);
             }
-            store.save(&checkpoint).await?;
+            warn(
+                "copying_again",
+                &format!("{}; taking a new snapshot", failure.message),
+                target.json,
+            );
+            replica.stop().await;
+            is_anew = true;
         }
-        let renewals = Renewals::new(
-            self.source.clone(),
-            Arc::clone(&gauge),
-            self.mapping,
-            self.client.placement(),
-            json,
-        );
-        let listener = Listener::new(self.via.clone());
-        let applier = Applier::new((store, checkpoint), listener, renewals, Arc::clone(&gauge), json);
-        self.appliers.spawn_blocking(move || applier.run(&batches));
-        self.gauges.push(gauge);
-        Ok(())
     }
 
-    /// Shows the lag until a signal comes. If the source is then idle, or becomes so within `--timeout`, the import is complete.
-    async fn watch(&mut self, slots: Option<Slots>, signals: &mut Signals) -> Result<Exit, Failure> {
-        let (sender, mut samples) = mpsc::channel(1);
-        let (source, gauges) = (self.source.clone(), self.gauges.clone());
-        spawn_blocking(move || lag::sample(&source, slots.as_ref(), &gauges, &sender));
-        let (mut monitor, mut ended_at) = (Monitor::new(self.gauges.clone(), self.json), None);
+    /// Shows the lag until a signal comes. If the source is then idle, or becomes so within `--timeout`, the copy is complete.
+    async fn watch(&mut self, survey: Survey, replica: &mut Replica<'_>) -> Result<Monitor, Failure> {
+        let ((sender, mut samples), source) = (mpsc::channel(1), self.source.clone());
+        let addresses: Vec<Address> = survey.primaries.into_iter().map(|primary| primary.address).collect();
+        spawn_blocking(move || lag::sample(&source, survey.slots.as_ref(), &addresses, &sender));
+        let mut monitor = Monitor::new(replica.gauges.clone(), self.target.json);
+        let mut ended_at = self.is_ending.then(Instant::now);
         loop {
             tokio::select! {
-                Some(ended) = self.appliers.join_next() => {
-                    ended.map_err(|error| internal(&error))??;
-                }
+                failure = replica.failure() => return Err(failure),
                 Some(sample) = samples.recv() => monitor.update(sample?)?,
-                () = signals.next() => if ended_at.replace(Instant::now()).is_some() {
+                () = self.signals.next() => if ended_at.replace(Instant::now()).is_some() {
                     return Err(interrupted("interrupted; the same command resumes"));
                 },
             }
             let Some(ended_at) = ended_at else { continue };
+            self.is_ending = true;
             if monitor.phase() == Phase::Idle && monitor.has_applied_all_before(ended_at) {
-                break;
+                return Ok(monitor);
             }
-            if monitor.has_seen_write_after(ended_at + self.args.bulk.timeout) || ended_at.elapsed() > OUTAGE_LIMIT {
+            monitor.check_attached()?;
+            if monitor.has_seen_write_after(ended_at + self.target.args.bulk.timeout)
+                || ended_at.elapsed() > OUTAGE_LIMIT
+            {
                 return Err(interrupted(
-                    "interrupted while the source was still written to, or not caught up with: it is not safe to switch. The same \
-                     command resumes",
+                    "interrupted while the source was still written to, or not caught up with, or is a replica that does not hear \
+                     from its primary: it is not safe to switch. The same command resumes",
                 ));
             }
         }
-        for gauge in &self.gauges {
-            gauge.is_ending.store(true, Ordering::SeqCst);
+    }
+}
+
+/// Resumes from the checkpoints, or stores the snapshots. If it `is_anew`, it replaces what this import has copied.
+async fn start<'a>(source: &Server, target: &'a Target<'a>, is_anew: bool) -> Result<(Survey, Replica<'a>), Failure> {
+    source.require_other_cluster(&target.client).await?;
+    let (surveyed, mapping) = (source.clone(), target.mapping);
+    let survey = blocking(move || Survey::take(&surveyed, mapping)).await?;
+    target.check_listener().await?;
+    let name = format!("{}:{}", source.address.0, source.address.1);
+    let mut earlier = target.store.load().await?;
+    earlier.retain(|checkpoint| {
+        checkpoint.source == name || survey.primaries.iter().any(|primary| primary.has(checkpoint))
+    });
+    let mut databases: BTreeSet<u8> = earlier
+        .iter()
+        .flat_map(|checkpoint| checkpoint.databases.clone())
+        .collect();
+    if target.args.follow.replace && !is_anew {
+        databases.extend(&survey.used);
+    } else if !is_anew {
+        if !earlier.is_empty() {
+            let replica = resume(source, target, &survey, &earlier).await?;
+            return Ok((survey, replica));
         }
-        while let Some(ended) = self.appliers.join_next().await {
-            let (store, checkpoint) = ended.map_err(|error| internal(&error))??;
-            store.remove(&checkpoint).await?;
+        target.require_empty(&survey.used).await?;
+        databases.clone_from(&survey.used);
+    }
+    // One primary at a time, because the writes of each wait from its snapshot until that is stored.
+    let mut begun = None;
+    for primary in &survey.primaries {
+        let (server, address) = (source.clone(), primary.address.clone());
+        let (link, (history, position), snapshot) = blocking(move || Link::synchronise(server, address)).await?;
+        let feed = feed(target, link, (history.clone(), position))?;
+        let dump = snapshot.admit(mapping, target.args, target.json)?;
+        let replica = match &mut begun {
+            Some(replica) => replica,
+            None => begun.insert(Replica::begin(target, &earlier, databases.clone()).await?),
+        };
+        let checkpoint = replica
+            .store(Some(dump), (name.clone(), primary.slots.clone()), (history, position))
+            .await?;
+        replica.attach(checkpoint, 0, feed);
+    }
+    Ok((survey, begun.expect("invariant: a source has a primary")))
+}
+
+/// Goes on from the checkpoints, if each primary has its history and the cluster its data.
+async fn resume<'a>(
+    source: &Server,
+    target: &'a Target<'a>,
+    survey: &Survey,
+    earlier: &[Checkpoint],
+) -> Result<Replica<'a>, Failure> {
+    let mut checkpoints = Vec::new();
+    for primary in &survey.primaries {
+        let found = earlier.iter().find(|checkpoint| primary.has(checkpoint));
+        let checkpoint = found.ok_or_else(|| lost_position(&primary.address))?;
+        if checkpoint.slots != primary.slots || checkpoint.run != earlier[0].run {
+            return Err(cannot_resume(
+                "slots of the source have moved since this import began, or its snapshots were not all stored",
+            ));
         }
-        monitor.finish().map(|()| Exit::Ok)
+        checkpoints.push(checkpoint.clone());
+    }
+    let mut replica = Replica::resume(target, &checkpoints).await?;
+    for (primary, checkpoint) in survey.primaries.iter().zip(checkpoints) {
+        let furthest = target.store.furthest_offset(&checkpoint).await?;
+        if checkpoint.history != primary.history && primary.former.as_ref().is_some_and(|(_, end)| furthest >= *end) {
+            return Err(cannot_resume(
+                "the source has taken over from a primary whose last writes it lacks, and the copy has them",
+            ));
+        }
+        let (server, address, history, position) = (
+            source.clone(),
+            primary.address.clone(),
+            checkpoint.history.clone(),
+            checkpoint.position,
+        );
+        let (link, history) = blocking(move || Link::resume(server, address, (&history, position.offset))).await?;
+        if history != primary.history {
+            return Err(Failure::new(
+                Exit::Unavailable,
+                "the source is failing over: run the same command again",
+            ));
+        }
+        replica.attach(checkpoint, furthest, feed(target, link, (history, position))?);
+    }
+    Ok(replica)
+}
+
+/// Starts the threads that read and translate a primary's stream. They end with its applier.
+fn feed(target: &Target<'_>, link: Link, (history, position): (String, Position)) -> Result<Feed, Failure> {
+    let spool = Arc::new(Spool::new(target.args.follow.max_buffer.unwrap_or(BUFFER_BYTES))?);
+    let gauge = Arc::new(Gauge::new(history, position.offset));
+    let (filled, shared, json) = (Arc::clone(&spool), Arc::clone(&gauge), target.json);
+    spawn_blocking(move || link.run(position.offset, &filled, &shared, json));
+    let (sender, batches) = std::sync::mpsc::sync_channel(QUEUED_BATCHES);
+    let (mut translator, ending) = (Translator::new(target.rules(), position), Arc::clone(&gauge));
+    spawn_blocking(move || {
+        let (mut piece, mut send) = (Vec::new(), |batch| sender.send(Ok(batch)).map_err(|_| stopped()));
+        let failure = loop {
+            if let Err(failure) = spool.take(&mut piece).and_then(|()| translator.feed(&piece, &mut send)) {
+                break failure;
+            }
+        };
+        if !ending.is_ending.load(std::sync::atomic::Ordering::SeqCst) {
+            // The applier is gone only if it has failed too.
+            let _ = sender.send(Err(failure));
+        }
+    });
+    Ok(Feed { gauge, batches })
+}
+
+/// A server whose stream is followed.
+struct Primary {
+    address: Address,
+    slots: SlotRanges,
+    /// Its replication id.
+    history: String,
+    /// The one before its last failover, with the first offset that is not of that history.
+    former: Option<(String, u64)>,
+}
+
+impl Primary {
+    /// Whether a checkpoint is of its history.
+    fn has(&self, checkpoint: &Checkpoint) -> bool {
+        checkpoint.history == self.history
+            || self
+                .former
+                .as_ref()
+                .is_some_and(|(former, _)| *former == checkpoint.history)
     }
 }
 
@@ -349,24 +411,33 @@ struct Survey {
     used: BTreeSet<u8>,
 }
 
-/// Looks at the source. It blocks.
-fn survey(source: &Server, mapping: Mapping) -> Result<Survey, Failure> {
-    let (slots, addresses) = source.primaries()?;
-    let (mut primaries, mut used) = (Vec::new(), BTreeSet::new());
-    if let Mapping::One { into, .. } = mapping {
-        used.insert(into);
-    }
-    for address in addresses {
-        let mut link = source.connect(&address, 0)?;
-        if slots.is_some() {
-            link.check_settled()?;
+impl Survey {
+    /// Looks at the source. It blocks.
+    fn take(source: &Server, mapping: Mapping) -> Result<Self, Failure> {
+        let (slots, addresses) = source.primaries()?;
+        let (mut primaries, mut used) = (Vec::new(), BTreeSet::new());
+        if let Mapping::One { into, .. } = mapping {
+            used.insert(into);
         }
-        for database in link.keyspace()?.into_keys() {
-            used.extend(mapping.destination(database)?);
+        for address in addresses {
+            let mut link = source.connect(&address, 0)?;
+            if slots.is_some() {
+                link.check_settled()?;
+            }
+            link.check_attached()?;
+            for database in link.keyspace()?.into_keys() {
+                used.extend(mapping.destination(database)?);
+            }
+            let info: String = link.ask(&["INFO", "replication"])?;
+            let field = |name| info_field(&info, name).map(str::to_owned);
+            let ranges = slots.iter().flatten().filter(|(_, primary)| **primary == address);
+            primaries.push(Primary {
+                slots: SlotRanges(ranges.map(|(range, _)| *range).collect()),
+                address,
+                history: field("master_replid").unwrap_or_else(|| "?".to_owned()),
+                former: field("master_replid2").zip(field("second_repl_offset").and_then(|offset| offset.parse().ok())),
+            });
         }
-        let ranges = slots.iter().flatten().filter(|(_, primary)| **primary == address);
-        let slots = ranges.map(|(range, _)| *range).collect();
-        primaries.push(Primary { address, slots });
+        Ok(Self { slots, primaries, used })
     }
-    Ok(Survey { slots, primaries, used })
 }

@@ -60,14 +60,6 @@ impl Mapping {
         }
     }
 
-    /// The database of the source whose keys go to `destination`.
-    pub(super) fn source(self, destination: u8) -> u32 {
-        match self {
-            Self::All => destination.into(),
-            Self::One { from, .. } => from,
-        }
-    }
-
     /// Every database that keys can go to.
     pub(super) fn destinations(self) -> Vec<u8> {
         match self {
@@ -307,9 +299,9 @@ impl Import<'_> {
         let mut writes = Vec::with_capacity(chunk.entries.len());
         for (entry, read_at) in chunk.entries {
             match expires_at_ms(&entry, read_at, now_ms) {
-                Some(at_ms) if at_ms <= now_ms => self.summary.expired += 1,
+                Some(at_ms) if at_ms <= now_ms && !self.args.follow.has_writes() => self.summary.expired += 1,
                 at_ms => writes.push(Write::new(Entry {
-                    expiry: at_ms.map(Expiry::At),
+                    expiry: at_ms.map(|at_ms| Expiry::At(at_ms.max(1))),
                     ..entry
                 })),
             }

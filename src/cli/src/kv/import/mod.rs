@@ -7,8 +7,9 @@
 //! line to resume from, and every earlier line was stored or reported.
 //!
 //! The keys of a running Redis ([`mod@redis`]) and of its dump file ([`dump`]) take another way: [`keys`] stores them, or [`verify`] compares
-//! them. [`follow`] goes on with the server's later writes.
+//! them. [`follow`] goes on with the server's later writes, or with those of an [append-only log](append_only).
 
+mod append_only;
 mod dump;
 mod evictions;
 mod follow;
@@ -34,6 +35,7 @@ use generation_proto::keyspace::DATABASES;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
+use self::append_only::Log;
 use self::evictions::Evictions;
 use self::queue::{Queue, Write};
 use self::store::{Outcome, Store};
@@ -62,7 +64,7 @@ const REPORTED: u64 = 100;
 #[command(after_long_help = IMPORT_HELP)]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags of the command line")]
 pub(crate) struct Args {
-    /// File to read, `-` for standard input, or the URL of a Redis or Valkey server.
+    /// File or append-only directory to read, `-` for standard input, or the URL of a Redis or Valkey server.
     file: PathBuf,
     /// Format [default: csv for *.csv, tsv for *.tsv, else ndjson]. A dump file is recognised by its content.
     #[arg(long)]
@@ -97,7 +99,7 @@ pub(crate) struct Args {
     /// Redis: copy only strings, and count the keys of other types.
     #[arg(long)]
     skip_collections: bool,
-    /// Redis: import a dump without what Generation cannot hold, such as modules' keys, functions and the expiry of fields.
+    /// Redis: import a dump or later writes without what Generation cannot hold, such as modules' keys, functions and the expiry of fields.
     #[arg(long)]
     allow_loss: bool,
     /// Redis: copy nothing, but compare both sides and list the keys that differ.
@@ -164,10 +166,12 @@ database is copied. REDISCLI_AUTH can hold the password. A listener of this clus
 
 With --follow, the import attaches as a replica, and applies the server's later writes in order through
 the Redis listener that --via names. Stop the application, then end the import with Ctrl-C or SIGTERM:
-exit code 0 means that it is safe to switch. After any other end, the same command resumes.
+exit code 0 means that it is safe to switch. After any other end, the same command resumes. Until
+then nothing expires or is evicted; `generation database set N --unfollow` gives the import up.
 
 A dump file (RDB) of Redis or Valkey, plain or compressed with gzip or zstd, is checked whole before
 anything is written. Each of its databases keeps its number, unless --into-database names another.
+An append-only file or directory (AOF) also needs --via, and databases that are empty, or --replace.
 
 Examples:
   generation kv import airports.ndjson
@@ -221,17 +225,32 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
             "--follow and the --redis options need a redis:// URL, not a file",
         ));
     }
-    let (input, len_bytes) = open(&args.file)?;
-    match dump::recognise(input, &args.file)? {
-        dump::Input::Text(input) => run_from_text((input, len_bytes), args, connection, globals).await,
-        dump::Input::Dump(unchecked) => {
-            args.refuse_text_options()?;
-            let dump = unchecked.check(len_bytes, args, globals.json)?;
+    let log = if let Some(log) = Log::find(&args.file)? {
+        log
+    } else {
+        let (input, len_bytes) = open(&args.file)?;
+        match dump::recognise(input, &args.file)? {
+            dump::Input::Text(input) => return run_from_text((input, len_bytes), args, connection, globals).await,
+            dump::Input::Dump(unchecked) => unchecked.check(len_bytes, globals.json)?,
+        }
+    };
+    args.refuse_text_options()?;
+    match log {
+        Log {
+            base: Some(base),
+            parts,
+            ..
+        } if parts.is_empty() && !args.follow.has_writes() => {
+            let dump = base.route(args, globals.json)?;
             let (databases, len_bytes) = (dump.destinations(), dump.len_bytes());
             let read = move |sender: &keys::Sender| dump.read(sender);
             let client = args.bulk.connect(connection).await?;
             run_from_keys((read, Some(len_bytes)), &databases, args, client, globals.json).await
         }
+        _ if args.verify => Err(Failure::usage(
+            "--verify cannot read an append-only log: let a server load it, and compare with that",
+        )),
+        log => follow::replay::run(log, args, connection, globals.json).await,
     }
 }
 
@@ -248,6 +267,7 @@ async fn run_from_server(url: &str, args: &Args, connection: &Connection, json: 
     if args.follow.is_given() {
         return follow::run(server, mapping, args, connection, json).await;
     }
+    args.follow.refuse()?;
     let skips_collections = args.skip_collections;
     let client = args.bulk.connect(connection).await?;
     // Its failure is reported like any other of the source, after the summary.
@@ -286,6 +306,7 @@ async fn run_from_text(
     connection: &Connection,
     globals: &Globals,
 ) -> Result<Exit, Failure> {
+    args.follow.refuse()?;
     let numbers = (args.into_database, args.from_database);
     if numbers != (None, None) || args.skip_collections || args.allow_loss || args.verify {
         return Err(Failure::usage(

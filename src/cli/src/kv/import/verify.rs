@@ -326,7 +326,8 @@ fn digest_of(hasher: &RandomState, collection: &Collected) -> Result<HashSet<u64
     Ok(digests)
 }
 
-/// The hash of what a replica has the same of an item. That leaves out a stream's times and counters, and the consumer of released entries.
+/// The hash of what a replica has the same of an item. That leaves out a stream's times and counters, and consumers without pending entries:
+/// servers do not replicate a read that delivers nothing new.
 fn digest(hasher: &RandomState, kind: CollectionKind, place: u64, item: &CollectionItem) -> Option<u64> {
     Some(match kind {
         CollectionKind::List => hasher.hash_one((place, &item.value)),
@@ -336,9 +337,8 @@ fn digest(hasher: &RandomState, kind: CollectionKind, place: u64, item: &Collect
             Record::Entry(..) => hasher.hash_one((&item.name, &item.value)),
             Record::State(state) => hasher.hash_one((&item.name, state.last_id)),
             Record::Group(_, group) => hasher.hash_one((&item.name, group.last_id)),
-            Record::Consumer(_, [], _) => return None,
-            Record::Consumer(..) => hasher.hash_one(&item.name),
-            Record::Pending(_, _, pending) => hasher.hash_one((&item.name, pending.consumer, pending.deliveries)),
+            Record::Consumer(..) => return None,
+            Record::Pending(_, _, pending) => hasher.hash_one((&item.name, pending.consumer)),
         },
         _ => hasher.hash_one((&item.name, &item.value)),
     })

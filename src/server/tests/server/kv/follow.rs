@@ -9,13 +9,13 @@ use super::dumps::{NONE, differences};
 use super::node::{Node, generation, wait_until};
 use super::valkey::{Valkey, ask, import};
 
-const AT_ONCE: &str = "--repl-diskless-sync-delay 0 --repl-backlog-size 64mb";
+pub(super) const AT_ONCE: &str = "--repl-diskless-sync-delay 0 --repl-backlog-size 64mb";
 
 /// A running import.
-struct Follower(Process);
+pub(super) struct Follower(pub(super) Process);
 
 impl Follower {
-    fn start(node: &Node, source: &str, options: &str) -> Self {
+    pub(super) fn start(node: &Node, source: &str, options: &str) -> Self {
         let mut command = generation(node.directory());
         command
             .env("GENERATION_CONFIG", node.config())
@@ -36,25 +36,28 @@ impl Follower {
     }
 
     /// Starts it, and waits until it has caught up.
-    fn attach(node: &Node, source: &str, options: &str) -> Self {
+    pub(super) fn attach(node: &Node, source: &str, options: &str) -> Self {
         let mut follower = Self::start(node, source, options);
         follower.await_state(&["caught_up", "idle"]);
         follower
     }
 
     #[track_caller]
-    fn await_state(&mut self, states: &[&str]) {
+    pub(super) fn await_state(&mut self, states: &[&str]) {
         let lines = std::iter::from_fn(|| self.0.line());
         let mut lines = lines.map(|line| serde_json::from_str::<serde_json::Value>(&line).unwrap());
-        assert!(
-            lines.any(|line| states.iter().any(|state| line["state"] == *state)),
-            "it has ended before {states:?}"
-        );
+        let is_reached = lines.any(|line| states.iter().any(|state| line["state"] == *state));
+        assert!(is_reached, "it has ended before {states:?}: {:?}", self.0.end());
+    }
+
+    /// Waits until it has stored another snapshot.
+    pub(super) fn await_summary(&mut self) {
+        assert!(std::iter::from_fn(|| self.0.line()).any(|line| line.contains("\"imported\"")));
     }
 
     /// Ends it, which must be safe. Returns its warnings.
     #[track_caller]
-    fn finish(mut self) -> String {
+    pub(super) fn finish(mut self) -> String {
         self.0.signal(Signal::TERM);
         self.await_state(&["finished"]);
         let (code, errors) = self.0.end();
@@ -64,7 +67,7 @@ impl Follower {
 
     /// It must end with this exit code, and say `part`.
     #[track_caller]
-    fn fails(mut self, code: i32, part: &str) {
+    pub(super) fn fails(mut self, code: i32, part: &str) {
         let (ended, errors) = self.0.end();
         assert!(
             ended == code && errors.contains(part) && !errors.contains("s3cr3t"),
@@ -74,7 +77,7 @@ impl Follower {
 }
 
 /// Ends a thread that a scope would wait for, also when the test fails.
-struct SetOnDrop<'a>(&'a AtomicBool);
+pub(super) struct SetOnDrop<'a>(pub(super) &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
@@ -83,7 +86,7 @@ impl Drop for SetOnDrop<'_> {
 }
 
 /// Waits until a key of the cluster has this value.
-fn await_value(node: &Node, database: u8, key: &str, value: &str) {
+pub(super) fn await_value(node: &Node, database: u8, key: &str, value: &str) {
     wait_until("a write to arrive", || {
         node.run(&format!("kv get {key} --database {database}")).text().trim() == value
     });
@@ -114,10 +117,7 @@ fn every_kind_of_write_is_followed() {
         }
         long.exec(&mut server.connect(0).unwrap()).unwrap();
         let warnings = follower.finish();
-        assert!(
-            warnings.contains("several slots") && !warnings.contains("may_differ"),
-            "{warnings}"
-        );
+        assert!(warnings.contains("several slots"), "{warnings}");
         assert_eq!(differences(&node, &server.url(), &[]), NONE);
         for database in [0, 5, 7] {
             assert_eq!(
@@ -231,14 +231,6 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     follower.fails(1, "cannot apply RPUSH of the key \\\"list\\\": WRONGTYPE");
     node.must("kv delete list --database 3");
     let mut follower = Follower::attach(&node, &url, "--into-database 3 --skip-command hpexpireat");
-    assert_eq!(differences(&node, &url, &["--database", "3"]), NONE);
-
-    // Keys that have expired here, or been evicted, are copied again when the source renews them.
-    node.must("kv delete count --database 3");
-    node.must("kv delete list --database 3");
-    valkey.ask::<()>("EXPIRE count 3600; RPOPLPUSH list list");
-    await_value(&node, 3, "count", "2");
-    await_value(&node, 3, "list", "a");
     assert_eq!(differences(&node, &url, &["--database", "3"]), NONE);
 
     follower.0.kill();

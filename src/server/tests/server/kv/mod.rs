@@ -6,6 +6,8 @@ mod configuration;
 mod dumps;
 mod files;
 mod follow;
+mod follow_equality;
+mod holdings;
 mod mistakes;
 mod node;
 mod redis;

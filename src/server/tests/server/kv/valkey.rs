@@ -1,7 +1,7 @@
 //! Real servers for the tests. `VALKEY_SERVER` names Valkey's program, and without it those tests are skipped. `REDIS_SERVERS` can name
 //! releases of Redis, with colons between them. `tests/run` sets the first, and with `--long` the second.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
@@ -18,6 +18,7 @@ pub(super) const ENCODED: &str = "s3cr3t%2F%23";
 /// A server on loopback that ends with this value.
 pub(super) struct Valkey {
     _process: Process,
+    program: OsString,
     pub(super) port: u16,
     bus_port: u16,
     pub(super) tls_port: u16,
@@ -69,6 +70,7 @@ impl Valkey {
             .args(options.split_whitespace());
         let valkey = Self {
             _process: Process::start(&mut command),
+            program: binary.to_owned(),
             port,
             bus_port,
             tls_port,
@@ -80,6 +82,31 @@ impl Valkey {
                 .is_ok()
         });
         valkey
+    }
+
+    /// Starts a replica of the same release in a directory below `directory`, and waits until it is attached.
+    pub(super) fn replica(&self, directory: &Path, options: &str) -> Self {
+        let directory = tempfile::tempdir_in(directory).unwrap().keep();
+        let options = format!("--replicaof 127.0.0.1 {} --masterauth {PASSWORD} {options}", self.port);
+        let replica = Self::start_program(&self.program, &directory, &options);
+        replica.await_primary(self);
+        replica
+    }
+
+    /// Waits until this replica has all that its primary has now.
+    pub(super) fn await_primary(&self, primary: &Self) {
+        let offset = |server: &Self| server.info("master_repl_offset").parse::<u64>().unwrap();
+        let wanted = offset(primary);
+        wait_until("the replica", || {
+            self.info("master_link_status") == "up" && offset(self) >= wanted
+        });
+    }
+
+    /// A field of `INFO`; empty if there is none.
+    pub(super) fn info(&self, name: &str) -> String {
+        let info: String = self.ask("INFO");
+        let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        value.unwrap_or_default().to_owned()
     }
 
     /// Makes a cluster of two servers, each with half of the slots.

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
+use super::crossing::Crossing;
+use super::destination::Destination;
 use super::lag::Gauge;
 use super::listener::{Call, Listener, Outcome};
-use super::renewals::Renewals;
 use super::state::{Checkpoint, Lane, Store};
-use super::writes::{Batch, Flush, Write};
+use super::writes::{Barrier, Batch, Write};
+use crate::Failure;
 use crate::kv::output::warn;
-use crate::{Exit, Failure};
 
 /// Writes after which a round takes no further batch.
 const ROUND_WRITES: usize = 4_096;
@@ -40,102 +41,114 @@ const IDLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// See the module.
 pub(super) struct Applier {
-    store: Store,
-    checkpoint: Checkpoint,
-    listener: Listener,
-    renewals: Renewals,
-    gauge: Arc<Gauge>,
-    runtime: Handle,
-    json: bool,
+    pub(super) store: Store,
+    pub(super) destination: Arc<Destination>,
+    pub(super) checkpoint: Checkpoint,
+    /// The offset beyond which no earlier process has applied a write.
+    pub(super) resumed_offset: u64,
+    pub(super) listener: Listener,
+    pub(super) gauge: Arc<Gauge>,
+    pub(super) runtime: Handle,
+    pub(super) json: bool,
 }
 
 impl Applier {
-    pub(super) fn new(
-        (store, checkpoint): (Store, Checkpoint),
-        listener: Listener,
-        renewals: Renewals,
-        gauge: Arc<Gauge>,
-        json: bool,
-    ) -> Self {
-        Self {
-            store,
-            checkpoint,
-            listener,
-            renewals,
-            gauge,
-            runtime: Handle::current(),
-            json,
-        }
-    }
-
     /// Applies batches until its gauge asks it to end. It blocks.
-    pub(super) fn run(mut self, batches: &Receiver<Result<Batch, Failure>>) -> Result<(Store, Checkpoint), Failure> {
+    pub(super) fn run(mut self, batches: &Receiver<Result<Batch, Failure>>) -> Result<Checkpoint, Failure> {
         let (mut saved_at, mut saved_offset) = (Instant::now(), self.checkpoint.position.offset);
         while !self.gauge.is_ending.load(Ordering::SeqCst) {
-            let (mut round, failure) = self.gather(batches);
-            self.renewals.insert_due(&mut round.writes, round.end.offset);
+            let (round, failure) = self.gather(batches);
+            self.prepare(&round)?;
             self.apply(round.writes)?;
-            let flushed = self
-                .checkpoint
-                .databases
-                .iter()
-                .copied()
-                .filter(|database| match round.flush {
-                    Some(Flush::One(one)) => one == *database,
-                    flush => flush == Some(Flush::All),
-                });
-            for database in flushed {
-                self.runtime.block_on(self.store.flush(database))?;
+            match &round.barrier {
+                Some(Barrier::Flush(database)) => {
+                    self.destination
+                        .flush(*database, &self.checkpoint.slots, &mut self.listener)?;
+                    self.gauge.changes.fetch_add(1, Ordering::SeqCst);
+                }
+                Some(Barrier::Crossing(crossing)) => self.cross(crossing)?,
+                None => {}
             }
-            self.gauge
-                .changes
-                .fetch_add(round.flush.is_some().into(), Ordering::SeqCst);
             let offset = round.end.offset;
             self.checkpoint.position = round.end;
             // No marker covers a flush, so no later write may be applied before a checkpoint does.
-            let is_due = round.flush.is_some() || failure.is_some() || saved_at.elapsed() >= CHECKPOINT_INTERVAL;
+            let has_flushed = matches!(round.barrier, Some(Barrier::Flush(_)));
+            let is_due = has_flushed || failure.is_some() || saved_at.elapsed() >= CHECKPOINT_INTERVAL;
             if is_due && offset != saved_offset {
-                self.runtime.block_on(self.store.save(&self.checkpoint))?;
+                self.save()?;
                 (saved_at, saved_offset) = (Instant::now(), offset);
             }
             failure.map_or(Ok(()), Err)?;
-            self.renewals.fetch();
             self.gauge.applied.store(offset, Ordering::SeqCst);
         }
-        Ok((self.store, self.checkpoint))
+        Ok(self.checkpoint)
     }
 
-    /// Joins the batches that have arrived, up to a flush or to the link's failure.
+    fn save(&self) -> Result<(), Failure> {
+        self.runtime.block_on(self.store.save(&self.checkpoint))
+    }
+
+    /// Joins the batches that have arrived, up to a barrier or to the link's failure.
     fn gather(&self, batches: &Receiver<Result<Batch, Failure>>) -> (Batch, Option<Failure>) {
         let mut round = Batch {
             writes: Vec::new(),
-            flush: None,
-            end: self.checkpoint.position.clone(),
+            barrier: None,
+            end: self.checkpoint.position,
         };
         let mut pause = IDLE_PAUSE;
-        while round.flush.is_none() && round.writes.len() < ROUND_WRITES {
+        while round.barrier.is_none() && round.writes.len() < ROUND_WRITES {
             match batches.recv_timeout(std::mem::take(&mut pause)) {
                 Ok(Ok(batch)) => {
                     round.writes.extend(batch.writes);
-                    (round.flush, round.end) = (batch.flush, batch.end);
+                    (round.barrier, round.end) = (batch.barrier, batch.end);
                 }
                 Ok(Err(failure)) => return (round, Some(failure)),
-                Err(RecvTimeoutError::Timeout) => break,
-                Err(RecvTimeoutError::Disconnected) => {
-                    return (
-                        round,
-                        Some(Failure::new(Exit::Rejected, "internal error: replication ended early")),
-                    );
+                // Without a sender, the stream has ended in order.
+                Err(RecvTimeoutError::Disconnected) if round.writes.is_empty() => {
+                    std::thread::sleep(IDLE_PAUSE);
+                    break;
                 }
+                Err(_) => break,
             }
         }
         (round, None)
     }
 
+    /// Saves what a later process must know before any of a round is applied: its databases, its history, and its flush.
+    fn prepare(&mut self, round: &Batch) -> Result<(), Failure> {
+        let mut has_changed = false;
+        for database in round.databases() {
+            if self.checkpoint.databases.insert(database) {
+                self.destination.add(database, &mut self.listener)?;
+                has_changed = true;
+            }
+        }
+        let history = self.gauge.history();
+        has_changed |= std::mem::replace(&mut self.checkpoint.history, history) != self.checkpoint.history;
+        if matches!(round.barrier, Some(Barrier::Flush(_))) {
+            (self.checkpoint.flush_offset, has_changed) = (round.end.offset, true);
+        }
+        if has_changed { self.save() } else { Ok(()) }
+    }
+
+    fn cross(&mut self, crossing: &Crossing) -> Result<(), Failure> {
+        let (offset, mut is_stored) = (crossing.first_offset(), false);
+        for (lane, _) in crossing.places.iter().filter(|_| offset <= self.resumed_offset) {
+            is_stored |= self
+                .runtime
+                .block_on(self.store.highest_marker(&self.checkpoint, &[*lane]))?
+                >= offset;
+        }
+        if !is_stored {
+            let writes = crossing.destination_writes(&mut self.listener)?;
+            self.apply(writes)?;
+        }
+        self.apply(Vec::from_iter(crossing.source_write()))
+    }
+
     fn apply(&mut self, writes: Vec<Write>) -> Result<(), Failure> {
         let mut lanes: BTreeMap<Lane, Backlog> = BTreeMap::new();
         for write in writes {
-            self.checkpoint.databases.insert(write.lane.database);
             lanes.entry(write.lane).or_insert_with(Backlog::new).writes.push(write);
         }
         while !lanes.is_empty() {
@@ -143,8 +156,7 @@ impl Applier {
                 marker: self.checkpoint.marker(*lane),
                 writes: backlog.next(),
             });
-            let is_behind = self.gauge.is_behind.load(Ordering::SeqCst);
-            let outcomes = self.listener.run(&calls.collect::<Vec<_>>(), is_behind)?;
+            let outcomes = self.listener.run(&calls.collect::<Vec<_>>())?;
             for (backlog, outcome) in lanes.values_mut().zip(outcomes) {
                 self.settle(backlog, outcome)?;
             }
@@ -153,18 +165,11 @@ impl Applier {
         Ok(())
     }
 
-    fn settle(&mut self, backlog: &mut Backlog, outcome: Outcome) -> Result<(), Failure> {
+    fn settle(&self, backlog: &mut Backlog, outcome: Outcome) -> Result<(), Failure> {
         let sent = backlog.next();
         match outcome {
-            Outcome::Ran {
-                changes,
-                failure,
-                suspects,
-            } => {
+            Outcome::Ran { changes, failure } => {
                 self.gauge.changes.fetch_add(changes, Ordering::SeqCst);
-                for write in suspects.into_iter().filter_map(|index| sent.get(index)) {
-                    self.renewals.suspect(write);
-                }
                 if let Some((index, reason)) = failure {
                     return Err(sent[index.min(sent.len() - 1)].refusal(&reason));
                 }
@@ -240,7 +245,6 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use super::super::writes::Effect;
     use super::*;
 
     #[test]
@@ -255,7 +259,7 @@ mod tests {
                 database: 0,
                 slot: None,
             };
-            let write = |&(block, len): &(u64, usize)| Write::new(lane, block, Effect::Write, vec![vec![0; len]]);
+            let write = |&(block, len): &(u64, usize)| Write::new(lane, block, &[&vec![0; len]]);
             backlog.writes.extend(blocks.iter().map(write));
             let next = || (!backlog.writes.is_empty()).then(|| backlog.writes.drain(..backlog.next().len()).len());
             std::iter::from_fn(next).collect::<Vec<_>>()

@@ -4,8 +4,8 @@
 //! was taken is then applied. The source is *idle* if a sample is reached that was taken [`QUIET`] after the last change.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, HumanCount};
@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::sync::mpsc::Sender;
 
 use crate::kv::output::{millis, print};
-use crate::kv::remote::{Address, Link, Server, Slots, info_field, refusal};
+use crate::kv::remote::{Address, Link, Server, Slots, cut_off, info_field, is_cut_off, refusal};
 use crate::{Exit, Failure};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,31 +32,34 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the threads of one primary share.
 pub(super) struct Gauge {
-    pub(super) address: Address,
-    /// The offset up to which every write is applied. It is stored after `changes` and `is_repairing`.
+    /// The replication id of the newest bytes. It is set before they are passed on.
+    history: Mutex<String>,
+    /// The offset up to which every write is applied. It is stored after `changes`.
     pub(super) applied: AtomicU64,
     /// The writes that have changed something.
     pub(super) changes: AtomicU64,
     pub(super) is_connected: AtomicBool,
-    /// Whether keys are still to be copied again.
-    pub(super) is_repairing: AtomicBool,
-    /// Whether the lag is above [`CAUGHT_UP`].
-    pub(super) is_behind: AtomicBool,
-    /// Asks the applier to end.
+    /// Asks the link and the applier to end.
     pub(super) is_ending: AtomicBool,
 }
 
 impl Gauge {
-    pub(super) const fn new(address: Address, applied: u64) -> Self {
+    pub(super) const fn new(history: String, applied: u64) -> Self {
         Self {
-            address,
+            history: Mutex::new(history),
             applied: AtomicU64::new(applied),
             changes: AtomicU64::new(0),
             is_connected: AtomicBool::new(true),
-            is_repairing: AtomicBool::new(false),
-            is_behind: AtomicBool::new(true),
             is_ending: AtomicBool::new(false),
         }
+    }
+
+    pub(super) fn history(&self) -> String {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_history(&self, history: String) {
+        *self.history.lock().unwrap_or_else(PoisonError::into_inner) = history;
     }
 }
 
@@ -64,42 +67,73 @@ impl Gauge {
 pub(super) struct Sample {
     /// When the first primary was asked.
     taken_at: Instant,
-    /// By primary; `None` if one has not answered.
+    /// The moment before which the offsets cover every write of the application, if there is one.
+    covers: Option<Instant>,
+    /// By primary; `None` if one has not answered, or is cut off.
     offsets: Option<Vec<u64>>,
+    /// A source that is a replica without its primary.
+    cut_off: Option<Address>,
 }
 
-/// The offset in a reply to `INFO replication`.
-pub(super) fn offset_in(info: &str) -> Option<u64> {
-    info_field(info, "master_repl_offset")?.parse().ok()
+/// Samples one server.
+#[derive(Default)]
+struct Probe {
+    link: Option<Link>,
+    /// When it was last asked, and its offset then.
+    last: Option<(Instant, u64)>,
+    /// As [`Sample::covers`].
+    covers: Option<Instant>,
+}
+
+impl Probe {
+    /// Takes a reply to `INFO replication`, and returns its offset. A replica cannot know at once that it has lost its primary. It has
+    /// all that was written before a moment only if its offset has grown since, as it does with each of the primary's pings.
+    fn read(&mut self, info: &str, asked_at: Instant) -> Option<u64> {
+        let offset = info_field(info, "master_repl_offset")?.parse().ok()?;
+        let earlier = self.last.replace((asked_at, offset));
+        if info_field(info, "role") == Some("master") {
+            self.covers = Some(asked_at);
+        } else if let Some((earlier_at, _)) = earlier.filter(|(_, earlier)| *earlier < offset) {
+            self.covers = Some(earlier_at);
+        }
+        Some(offset)
+    }
 }
 
 /// Sends samples until they are no longer wanted, and a failure if the cluster's `slots` change. It blocks.
 pub(super) fn sample(
     source: &Server,
     slots: Option<&Slots>,
-    gauges: &[Arc<Gauge>],
+    addresses: &[Address],
     sender: &Sender<Result<Sample, Failure>>,
 ) {
-    let mut links: Vec<Option<Link>> = gauges.iter().map(|_| None).collect();
+    let mut probes: Vec<Probe> = addresses.iter().map(|_| Probe::default()).collect();
     for number in (0..SLOT_CHECK_SAMPLES).cycle() {
-        let (taken_at, mut moved) = (Instant::now(), None);
-        let ask = |(gauge, kept): (&Arc<Gauge>, &mut Option<Link>)| {
-            let mut link = kept.take().or_else(|| source.connect(&gauge.address, 0).ok())?;
-            let offset = offset_in(&link.ask::<String>(&["INFO", "replication"]).ok()?)?;
+        let (taken_at, mut moved, mut cut_off) = (Instant::now(), None, None);
+        let ask = |(address, probe): (&Address, &mut Probe)| {
+            let mut link = probe.link.take().or_else(|| source.connect(address, 0).ok())?;
+            let info: String = link.ask(&["INFO", "replication"]).ok()?;
             if slots.is_some() && number == 0 && (link.is_migrating().ok()? || link.slots().ok()?.as_ref() != slots) {
-                moved = Some(gauge.address.clone());
+                moved = Some(address.clone());
             }
-            *kept = Some(link);
-            Some(offset)
+            probe.link = Some(link);
+            if is_cut_off(&info) {
+                cut_off = Some(address.clone());
+                return None;
+            }
+            probe.read(&info, taken_at)
         };
         // Every primary is asked, also after one has failed: the others tell of its successor.
-        let offsets: Vec<Option<u64>> = gauges.iter().zip(&mut links).map(ask).collect();
-        let offsets = offsets.into_iter().collect();
+        let offsets: Vec<Option<u64>> = addresses.iter().zip(&mut probes).map(ask).collect();
+        let sample = Sample {
+            taken_at,
+            covers: probes.iter().map(|probe| probe.covers).min().flatten(),
+            offsets: offsets.into_iter().collect(),
+            cut_off,
+        };
         let problem = "the primaries of its slots are changing. After a failover the same command resumes; after slots have moved, \
             start anew with --replace";
-        let sample = moved.map_or(Ok(Sample { taken_at, offsets }), |address| {
-            Err(refusal(Exit::Unavailable, &address, problem))
-        });
+        let sample = moved.map_or(Ok(sample), |address| Err(refusal(Exit::Unavailable, &address, problem)));
         if sender.blocking_send(sample).is_err() {
             return;
         }
@@ -136,7 +170,10 @@ impl fmt::Display for Status {
         let (bytes, seconds) = (HumanBytes(self.lag_bytes), self.lag_ms as f64 / 1000.0);
         write!(f, "{} writes applied; ", HumanCount(self.applied))?;
         match self.state {
-            Phase::Disconnected => write!(f, "the source does not answer, {seconds:.1} s behind"),
+            Phase::Disconnected => write!(
+                f,
+                "the source does not answer or has lost its primary, {seconds:.1} s behind"
+            ),
             Phase::Behind => write!(f, "catching up, {bytes} and {seconds:.1} s behind"),
             Phase::CaughtUp => write!(
                 f,
@@ -153,10 +190,13 @@ impl fmt::Display for Status {
 /// Judges the samples, and prints the status.
 pub(super) struct Monitor {
     gauges: Vec<Arc<Gauge>>,
-    /// The oldest sample that is not reached: its time and its offsets.
-    goal: Option<(Instant, Vec<u64>)>,
-    /// The time of the newest that is.
+    /// The oldest sample that is not reached: its time, what it covers, and its offsets.
+    goal: Option<(Instant, Option<Instant>, Vec<u64>)>,
+    /// The time of the newest that is, and what that covers.
     reached: Option<Instant>,
+    covered: Option<Instant>,
+    /// As in the last sample.
+    cut_off: Option<Address>,
     started_at: Instant,
     changed_at: Instant,
     status: Status,
@@ -170,6 +210,8 @@ impl Monitor {
             gauges,
             goal: None,
             reached: None,
+            covered: None,
+            cut_off: None,
             started_at: Instant::now(),
             changed_at: Instant::now(),
             status: Status {
@@ -188,7 +230,12 @@ impl Monitor {
     }
 
     pub(super) fn has_applied_all_before(&self, moment: Instant) -> bool {
-        self.reached.is_some_and(|reached| reached >= moment)
+        self.covered.is_some_and(|covered| covered >= moment)
+    }
+
+    /// Fails if a source is a replica without its primary.
+    pub(super) fn check_attached(&self) -> Result<(), Failure> {
+        self.cut_off.as_ref().map_or(Ok(()), |address| Err(cut_off(address)))
     }
 
     pub(super) fn has_seen_write_after(&self, moment: Instant) -> bool {
@@ -209,12 +256,13 @@ impl Monitor {
         if std::mem::replace(&mut self.status.applied, changes) != changes {
             self.changed_at = Instant::now();
         }
-        let any = |flag: fn(&Gauge) -> bool| self.gauges.iter().any(|gauge| flag(gauge));
-        let is_repairing = any(|gauge| gauge.is_repairing.load(Ordering::SeqCst));
+        self.cut_off = sample.cut_off;
         // The offset of a server that has restarted means nothing.
-        let offsets = sample
-            .offsets
-            .filter(|_| !any(|gauge| !gauge.is_connected.load(Ordering::SeqCst)));
+        let offsets = sample.offsets.filter(|_| {
+            self.gauges
+                .iter()
+                .all(|gauge| gauge.is_connected.load(Ordering::SeqCst))
+        });
         let lag_of = |offsets: &[u64]| {
             offsets
                 .iter()
@@ -223,15 +271,15 @@ impl Monitor {
                 .sum::<u64>()
         };
         let is_connected = offsets.is_some();
-        if let Some((taken_at, _)) = self.goal.take_if(|(_, offsets)| lag_of(offsets) == 0) {
-            self.reached = Some(taken_at);
+        if let Some((taken_at, covers, _)) = self.goal.take_if(|(_, _, offsets)| lag_of(offsets) == 0) {
+            (self.reached, self.covered) = (Some(taken_at), covers);
         }
         if let Some(offsets) = offsets {
             self.status.lag_bytes = lag_of(&offsets);
             if self.status.lag_bytes == 0 {
-                self.reached = Some(sample.taken_at);
+                (self.reached, self.covered) = (Some(sample.taken_at), sample.covers);
             } else {
-                self.goal.get_or_insert((sample.taken_at, offsets));
+                self.goal.get_or_insert((sample.taken_at, sample.covers, offsets));
             }
         }
         let lag = sample
@@ -239,15 +287,10 @@ impl Monitor {
             .saturating_duration_since(self.reached.unwrap_or(self.started_at));
         let state = match self.reached {
             _ if !is_connected => Phase::Disconnected,
-            Some(reached) if lag <= CAUGHT_UP && reached >= self.changed_at + QUIET && !is_repairing => Phase::Idle,
+            Some(reached) if lag <= CAUGHT_UP && reached >= self.changed_at + QUIET => Phase::Idle,
             Some(_) if lag <= CAUGHT_UP => Phase::CaughtUp,
             _ => Phase::Behind,
         };
-        for gauge in &self.gauges {
-            gauge
-                .is_behind
-                .store(matches!(state, Phase::Disconnected | Phase::Behind), Ordering::SeqCst);
-        }
         self.status.lag_ms = millis(lag);
         let is_new = std::mem::replace(&mut self.status.state, state) != state;
         if is_new || self.printed_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
@@ -260,5 +303,25 @@ impl Monitor {
     pub(super) fn finish(mut self) -> Result<(), Failure> {
         self.status.state = Phase::Finished;
         print(&self.status, self.json)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_vouches_only_for_the_time_before_it_last_heard_from_its_primary() {
+        let (mut probe, start) = (Probe::default(), Instant::now());
+        let mut covers = |role: &str, offset: u64, seconds| {
+            probe.read(
+                &format!("role:{role}\r\nmaster_repl_offset:{offset}\r\n"),
+                start + Duration::from_secs(seconds),
+            );
+            probe.covers.map(|covers| (covers - start).as_secs())
+        };
+        assert_eq!([covers("slave", 5, 1), covers("slave", 5, 2)], [None, None]);
+        assert_eq!([covers("slave", 19, 3), covers("slave", 19, 9)], [Some(2), Some(2)]);
+        assert_eq!(covers("master", 19, 10), Some(10));
     }
 }

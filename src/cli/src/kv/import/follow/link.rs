@@ -5,28 +5,20 @@
 //! PSYNC id offset+1   +CONTINUE [new id], or a full synchronisation if the primary's backlog no longer has that offset
 //! ```
 //! Commands follow either. The primary sends empty lines while it prepares, and drops a replica that does not acknowledge.
+//! The link announces no port, so no Sentinel can reach it, or choose it.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant};
 
-use generation_redis::{ParseLimits, Parser};
-
 use super::lag::Gauge;
+use super::spool::Spool;
 use super::state::Position;
-use super::writes::{Batch, Translator};
 use super::{OUTAGE_LIMIT, RETRY_PAUSE};
 use crate::kv::import::dump::Checked;
 use crate::kv::output::{escape, warn};
 use crate::kv::remote::{Address, Server, Socket, refusal};
 use crate::{Exit, Failure};
-
-/// The longest command. A longer one could not be stored.
-const LIMITS: ParseLimits = ParseLimits {
-    arguments: 16 << 20,
-    bytes: 256 << 20,
-};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const MAX_LINE_BYTES: u64 = 4 << 10;
@@ -34,8 +26,8 @@ const MAX_LINE_BYTES: u64 = 4 << 10;
 /// How often the applied offset is acknowledged.
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause while the applier's queue is full.
-const QUEUE_PAUSE: Duration = Duration::from_millis(2);
+/// The pause while the spool is full.
+const FULL_PAUSE: Duration = Duration::from_millis(2);
 
 /// Valkey writes a snapshot in the format of the version that a replica names. This one has the expiry of fields.
 const VALKEY_VERSION: &str = "9.0.0";
@@ -52,13 +44,14 @@ pub(super) struct Link {
 enum End {
     Broken(io::Error),
     Failed(Failure),
-    /// The applier has ended.
-    Unwanted,
 }
 
 impl Link {
-    /// Asks for a snapshot, and checks it. It blocks.
-    pub(super) fn synchronise(source: Server, address: Address) -> Result<(Self, Position, Checked), Failure> {
+    /// Asks for a snapshot, and checks it. Returns its history and its position too. It blocks.
+    pub(super) fn synchronise(
+        source: Server,
+        address: Address,
+    ) -> Result<(Self, (String, Position), Checked), Failure> {
         let (mut link, reply) = Self::open(source, address, ("?", "-1"))?;
         let start = reply.strip_prefix("FULLRESYNC ").and_then(|rest| rest.split_once(' '));
         let start = start.and_then(|(id, offset)| Some((id.to_owned(), offset.parse().ok()?)));
@@ -77,22 +70,21 @@ impl Link {
             return Err(link.unexpected("bytes after its snapshot"));
         }
         let database = snapshot.survey.stream_database;
-        Ok((link, Position { id, offset, database }, snapshot))
+        Ok((link, (id, Position { offset, database }), snapshot))
     }
 
-    /// Asks for the commands after `position`, whose id changes if the source has failed over. It blocks.
-    pub(super) fn resume(source: Server, address: Address, position: &mut Position) -> Result<Self, Failure> {
-        let (link, reply) = Self::open(source, address, (&position.id, &(position.offset + 1).to_string()))?;
+    /// Asks for the commands after an offset of a history. Returns the history too, which is another after a failover. It blocks.
+    pub(super) fn resume(
+        source: Server,
+        address: Address,
+        (history, offset): (&str, u64),
+    ) -> Result<(Self, String), Failure> {
+        let (link, reply) = Self::open(source, address, (history, &(offset + 1).to_string()))?;
         match reply.strip_prefix("CONTINUE").map(str::trim) {
-            Some("") => {}
-            Some(id) => id.clone_into(&mut position.id),
-            None => {
-                let problem = "it no longer has the writes since this import's position, because it has restarted or its backlog is \
-                    too short. Raise its `repl-backlog-size` and `client-output-buffer-limit replica`, and start anew with --replace";
-                return Err(refusal(Exit::Rejected, &link.address, problem).with_code("cannot_resume"));
-            }
+            Some("") => Ok((link, history.to_owned())),
+            Some(next) => Ok((link, next.to_owned())),
+            None => Err(lost_position(&link.address)),
         }
-        Ok(link)
     }
 
     /// Connects, and returns the reply to `PSYNC`.
@@ -171,68 +163,71 @@ impl Link {
         )
     }
 
-    /// Sends batches until the applier ends, or sends why it cannot. It connects again when the connection breaks, and blocks.
-    pub(super) fn run(
-        mut self,
-        mut translator: Translator,
-        sender: &SyncSender<Result<Batch, Failure>>,
-        gauge: &Gauge,
-        json: bool,
-    ) {
+    /// Adds the stream after `offset` to the spool until the gauge asks it to end, or closes that with why it cannot. It connects again
+    /// when the connection breaks, and blocks.
+    pub(super) fn run(mut self, mut offset: u64, spool: &Spool, gauge: &Gauge, json: bool) {
+        let mut has_warned = false;
+        let mut warn_once = || {
+            let message = "the writes that wait fill --max-buffer, so the source must keep the later ones, and may drop this replica";
+            if !std::mem::replace(&mut has_warned, true) {
+                warn("buffer_full", message, json);
+            }
+        };
         let failure = loop {
             gauge.is_connected.store(true, Ordering::SeqCst);
-            let error = match self.read_commands(&mut translator, sender, gauge) {
-                Ok(never) => match never {},
-                Err(End::Unwanted) => return,
+            let error = match self.read(&mut offset, spool, gauge, &mut warn_once) {
+                Ok(()) => break super::stopped(),
                 Err(End::Failed(failure)) => break failure,
                 Err(End::Broken(error)) => error,
             };
             gauge.is_connected.store(false, Ordering::SeqCst);
             let (host, port) = &self.address;
-            warn(
-                "reconnecting",
-                &format!(
-                    "the connection to {}:{port} broke ({error}); connecting again",
-                    host.escape_debug()
-                ),
-                json,
+            let message = format!(
+                "the connection to {}:{port} broke ({error}); connecting again",
+                host.escape_debug()
             );
-            translator.rewind();
-            match self.reconnect(&mut translator.position) {
+            warn("reconnecting", &message, json);
+            match self.reconnect(gauge, offset) {
                 Ok(link) => self = link,
                 Err(failure) => break failure,
             }
         };
-        // The applier is gone only if it has failed too.
-        let _ = sender
-            .send(Ok(translator.take(None)))
-            .and_then(|()| sender.send(Err(failure)));
+        spool.close(failure);
     }
 
-    fn reconnect(&self, position: &mut Position) -> Result<Self, Failure> {
+    fn reconnect(&self, gauge: &Gauge, offset: u64) -> Result<Self, Failure> {
         let start = Instant::now();
         loop {
             std::thread::sleep(RETRY_PAUSE);
-            match Self::resume(self.source.clone(), self.address.clone(), position) {
+            match Self::resume(self.source.clone(), self.address.clone(), (&gauge.history(), offset)) {
                 Err(failure) if failure.exit == Exit::Unavailable && start.elapsed() < OUTAGE_LIMIT => {}
-                result => return result,
+                Err(mut failure) if failure.exit == Exit::Unavailable => {
+                    failure.message += "\nThe same command resumes, also with the URL of a replica that has taken over";
+                    return Err(failure);
+                }
+                result => {
+                    let (link, history) = result?;
+                    gauge.set_history(history);
+                    return Ok(link);
+                }
             }
         }
     }
 
-    fn read_commands(
+    fn read(
         &mut self,
-        translator: &mut Translator,
-        sender: &SyncSender<Result<Batch, Failure>>,
+        offset: &mut u64,
+        spool: &Spool,
         gauge: &Gauge,
-    ) -> Result<std::convert::Infallible, End> {
+        when_full: &mut impl FnMut(),
+    ) -> Result<(), End> {
         self.socket
             .get_ref()
             .tcp()
             .set_read_timeout(Some(ACK_INTERVAL))
             .map_err(End::Broken)?;
-        let (mut parser, mut input, mut received_at) = (Parser::default(), Vec::new(), Instant::now());
-        loop {
+        let mut received_at = Instant::now();
+        while !gauge.is_ending.load(Ordering::SeqCst) {
             self.acknowledge(gauge).map_err(End::Broken)?;
             let is_pause = |error: &io::Error| {
                 use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
@@ -240,58 +235,36 @@ impl Link {
             };
             let len = match self.socket.fill_buf() {
                 Ok([]) => return Err(End::Broken(io::Error::other("the server has closed it"))),
-                Ok(bytes) => {
-                    input.extend_from_slice(bytes);
-                    bytes.len()
-                }
+                Ok(bytes) => spool.add(bytes).map_err(End::Failed)?,
                 // A primary sends a PING every ten seconds.
                 Err(error) if is_pause(&error) && received_at.elapsed() < OUTAGE_LIMIT => continue,
                 Err(error) => return Err(End::Broken(error)),
             };
+            if len == 0 {
+                when_full();
+                std::thread::sleep(FULL_PAUSE);
+            }
             self.socket.consume(len);
-            let mut parsed = 0;
-            loop {
-                let command = parser.parse(&input[parsed..], LIMITS);
-                let command = command
-                    .map_err(|error| End::Failed(self.unexpected(&format!("an unreadable command: {error}"))))?;
-                let Some((args, len)) = command else { break };
-                parsed += len;
-                if let flush @ Some(_) = translator.add(args, len).map_err(End::Failed)? {
-                    self.queue(translator.take(flush), sender, gauge)?;
-                }
-            }
-            if parsed > 0 {
-                input.drain(..parsed);
-                self.queue(translator.take(None), sender, gauge)?;
-            }
-            received_at = Instant::now();
+            (*offset, received_at) = (*offset + len as u64, Instant::now());
         }
+        Ok(())
     }
 
-    /// Waits for room in the applier's queue, and keeps the connection alive meanwhile.
-    fn queue(&mut self, batch: Batch, sender: &SyncSender<Result<Batch, Failure>>, gauge: &Gauge) -> Result<(), End> {
-        let mut message = Ok(batch);
-        loop {
-            match sender.try_send(message) {
-                Ok(()) => return Ok(()),
-                Err(TrySendError::Disconnected(_)) => return Err(End::Unwanted),
-                Err(TrySendError::Full(again)) => message = again,
-            }
-            // The batch must not be lost, and the next read finds that the connection is broken.
-            let _ = self.acknowledge(gauge);
-            std::thread::sleep(QUEUE_PAUSE);
-        }
-    }
-
+    /// Acknowledges one byte less than is applied, because `FAILOVER` chooses a replica that has acknowledged all. `WAIT` still counts the
+    /// import: its request for an acknowledgement follows the write in the stream.
     fn acknowledge(&mut self, gauge: &Gauge) -> io::Result<()> {
         if self.acknowledged_at.elapsed() < ACK_INTERVAL {
             return Ok(());
         }
         self.acknowledged_at = Instant::now();
-        self.send(
-            redis::cmd("REPLCONF")
-                .arg("ACK")
-                .arg(gauge.applied.load(Ordering::SeqCst)),
-        )
+        let offset = gauge.applied.load(Ordering::SeqCst).saturating_sub(1);
+        self.send(redis::cmd("REPLCONF").arg("ACK").arg(offset))
     }
+}
+
+/// The failure when a source cannot go on from a position.
+pub(super) fn lost_position(address: &Address) -> Failure {
+    let problem = "it no longer has the writes since this import's position, because it has restarted or its backlog is too short. \
+        Raise its `repl-backlog-size` and `client-output-buffer-limit replica`, and start anew with --replace";
+    refusal(Exit::Rejected, address, problem).with_code("cannot_resume")
 }

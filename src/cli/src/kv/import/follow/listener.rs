@@ -2,13 +2,14 @@
 //!
 //! It starts with the node of `--via`, learns the others from it, and turns to the next when one fails.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use redis::{FromRedisValue as _, RedisError, RedisResult, Value};
+use redis::{FromRedisValue, RedisError, RedisResult, Value};
 
-use super::writes::{Effect, Write};
-use super::{OUTAGE_LIMIT, RETRY_PAUSE};
+use super::writes::Write;
+use super::{OUTAGE_LIMIT, RETRY_PAUSE, cannot_resume};
 use crate::kv::remote::{Address, Link, Server};
 use crate::{Exit, Failure};
 
@@ -28,8 +29,6 @@ pub(super) enum Outcome {
         changes: u64,
         /// The index of the write at which it stopped, and the error.
         failure: Option<(usize, String)>,
-        /// The indexes of the writes that did not find their keys as the source had them.
-        suspects: Vec<usize>,
     },
     /// It exceeded a limit of scripts, and changed nothing.
     Stopped(String),
@@ -38,8 +37,10 @@ pub(super) enum Outcome {
 /// See the module.
 pub(super) struct Listener {
     via: Server,
-    /// The first is the one in use.
-    addresses: VecDeque<Address>,
+    /// The nodes that are known, beginning with that of `--via`. Siblings share them, because that node may be gone when one first connects.
+    addresses: Arc<Mutex<Vec<Address>>>,
+    /// How often it has turned to the next of them.
+    turns: usize,
     /// With the script's digest.
     connection: Option<(Link, String)>,
 }
@@ -47,113 +48,168 @@ pub(super) struct Listener {
 impl Listener {
     pub(super) fn new(via: Server) -> Self {
         Self {
-            addresses: [via.address.clone()].into(),
+            addresses: Arc::new(Mutex::new(vec![via.address.clone()])),
+            turns: 0,
             via,
             connection: None,
         }
     }
 
+    /// Another one for the same nodes, with a connection of its own.
+    pub(super) fn sibling(&self) -> Self {
+        Self {
+            via: self.via.clone(),
+            addresses: Arc::clone(&self.addresses),
+            turns: 0,
+            connection: None,
+        }
+    }
+
+    fn addresses(&self) -> MutexGuard<'_, Vec<Address>> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Fails unless the listener can be used, and sees a key that was written to the cluster. It blocks.
-    pub(super) fn check(mut self, database: u8, key: &str) -> Result<(), Failure> {
-        let (mut link, _) = self.connect()?;
+    pub(super) fn check(self, database: u8, key: &str) -> Result<(), Failure> {
+        let mut link = self.via.connect(&self.via.address, 0)?;
         link.ask::<()>(&["SELECT", &database.to_string()])?;
         // A script reads at the leader, whatever the database's setting for reads.
         if link.ask(&["EVAL", "return redis.call('EXISTS', KEYS[1])", "1", key])? {
-            return Ok(());
+            return self.connect().map(drop).map_err(|mut failure| {
+                if failure.message.contains("shebang") {
+                    failure.message += "; every node must run this release";
+                }
+                failure
+            });
         }
         Err(Failure::usage(
             "--via is not a Redis listener of the cluster that the configuration names",
         ))
     }
 
-    fn connect(&mut self) -> Result<(Link, String), Failure> {
-        let mut link = self.via.connect(&self.addresses[0], 0)?;
+    fn connect(&self) -> Result<(Link, String), Failure> {
+        let known = self.addresses().clone();
+        let mut link = self.via.connect(&known[self.turns % known.len()], 0)?;
         let digest = link.ask(&["SCRIPT", "LOAD", SCRIPT])?;
         let others: Vec<BTreeMap<String, String>> = link.ask(&["SENTINEL", "SENTINELS", "db0"]).unwrap_or_default();
+        let mut known = self.addresses();
         for mut other in others {
             let address = other
                 .remove("ip")
                 .zip(other.get("port").and_then(|port| port.parse().ok()));
-            self.addresses
-                .extend(address.filter(|address| !self.addresses.contains(address)));
+            let address = address.filter(|address| !known.contains(address));
+            known.extend(address);
         }
         Ok((link, digest))
     }
 
     /// Runs calls of different lanes, and all of them again until each has an outcome. It blocks.
-    pub(super) fn run(&mut self, calls: &[Call<'_>], is_behind: bool) -> Result<Vec<Outcome>, Failure> {
+    pub(super) fn run(&mut self, calls: &[Call<'_>]) -> Result<Vec<Outcome>, Failure> {
+        self.persist(|link, digest| {
+            let (mut pipeline, mut selected) = (redis::pipe(), None);
+            for call in calls {
+                let database = call.writes[0].lane.database;
+                if selected.replace(database) != Some(database) {
+                    pipeline.cmd("SELECT").arg(database);
+                }
+                pipeline.cmd("EVALSHA").arg(digest).arg(1).arg(&call.marker);
+                for write in call.writes {
+                    pipeline
+                        .arg(write.offset)
+                        .arg(&[write.effect as u8][..])
+                        .arg(write.words.len());
+                    for word in &write.words {
+                        pipeline.arg(&word[..]);
+                    }
+                }
+            }
+            let replies = link.ask_all::<Value>("applying writes", &mut pipeline)?;
+            let replies = replies.into_iter().filter(|reply| !matches!(reply, Ok(Value::Okay)));
+            replies
+                .map(|reply| outcome(reply).map_err(|error| failure(link, &error)))
+                .collect()
+        })
+    }
+
+    /// Runs a script that leaves no write behind, in the slot of `key`. It sees expired keys too. The inner error is its own. It blocks.
+    pub(super) fn evaluate<T: FromRedisValue>(
+        &mut self,
+        (database, key): (u8, &[u8]),
+        script: &str,
+        arguments: &[&[u8]],
+    ) -> Result<Result<T, String>, Failure> {
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("SELECT").arg(database);
+        pipeline
+            .cmd("EVAL")
+            .arg(format!("#!lua flags=follower\n{script}"))
+            .arg(1)
+            .arg(key);
+        for argument in arguments {
+            pipeline.arg(*argument);
+        }
+        self.persist(|link, _| {
+            let mut replies = link.ask_all::<Value>("reading keys", &mut pipeline)?.into_iter();
+            match replies
+                .try_fold(Value::Nil, |_, reply| reply)
+                .and_then(|reply| Ok(T::from_redis_value(reply)?))
+            {
+                Err(error) if matches!(error.code(), Some("ERR" | "WRONGTYPE")) => {
+                    Ok(Err(error.detail().unwrap_or_default().to_owned()))
+                }
+                reply => reply.map(Ok).map_err(|error| failure(link, &error)),
+            }
+        })
+    }
+
+    /// Repeats an attempt at one node after the other while they are unavailable. It is given the digest of the applying script.
+    fn persist<T>(&mut self, mut attempt: impl FnMut(&mut Link, &str) -> Result<T, Failure>) -> Result<T, Failure> {
         let mut failing_since = None;
         loop {
-            match self.attempt(calls, is_behind) {
+            let result = self
+                .connection
+                .take()
+                .map_or_else(|| self.connect(), Ok)
+                .and_then(|(mut link, digest)| {
+                    attempt(&mut link, &digest).inspect(|_| self.connection = Some((link, digest)))
+                });
+            match result {
                 Err(failure) if failure.exit == Exit::Unavailable => {
                     if failing_since.get_or_insert_with(Instant::now).elapsed() > OUTAGE_LIMIT {
                         return Err(failure);
                     }
-                    self.addresses.rotate_left(1);
+                    self.turns += 1;
                     std::thread::sleep(RETRY_PAUSE);
                 }
                 result => return result,
             }
         }
     }
-
-    fn attempt(&mut self, calls: &[Call<'_>], is_behind: bool) -> Result<Vec<Outcome>, Failure> {
-        let (mut link, digest) = self.connection.take().map_or_else(|| self.connect(), Ok)?;
-        let (mut pipeline, mut selected) = (redis::pipe(), None);
-        for call in calls {
-            let database = call.writes[0].lane.database;
-            if selected.replace(database) != Some(database) {
-                pipeline.cmd("SELECT").arg(database);
-            }
-            pipeline.cmd("EVALSHA").arg(&digest).arg(1).arg(&call.marker);
-            for write in call.writes {
-                // Far behind the source, a key that has expired here may also have been created again.
-                let effect = match write.effect {
-                    Effect::Expiry if is_behind => Effect::Renewal,
-                    effect => effect,
-                };
-                pipeline
-                    .arg(write.offset)
-                    .arg(&[effect as u8][..])
-                    .arg(write.words.len());
-                for word in &write.words {
-                    pipeline.arg(&word[..]);
-                }
-            }
-        }
-        let replies = link.ask_all::<Value>("applying writes", &mut pipeline)?;
-        let replies = replies.into_iter().filter(|reply| !matches!(reply, Ok(Value::Okay)));
-        let outcomes = replies.map(|reply| outcome(reply).map_err(|error| failure(&link, &error)));
-        let outcomes = outcomes.collect::<Result<_, _>>()?;
-        self.connection = Some((link, digest));
-        Ok(outcomes)
-    }
 }
 
 fn failure(link: &Link, error: &RedisError) -> Failure {
     let mut failure = link.failure("applying writes", error);
-    if error.code() == Some("OOM") {
-        failure.exit = Exit::Rejected;
-        failure.message += "\nRaise the quota or the memory budget; the same command then resumes";
+    match error.code() {
+        Some("OOM") => {
+            failure.exit = Exit::Rejected;
+            failure.message += "\nNothing is evicted from a followed database. Raise the quota or the memory budget; the same command \
+                then resumes";
+            failure
+        }
+        Some("NOTFOLLOWED") => {
+            cannot_resume("a database of this import is no longer followed, so its keys may have expired")
+        }
+        _ => failure,
     }
-    failure
 }
 
 fn outcome(reply: RedisResult<Value>) -> RedisResult<Outcome> {
-    let mut values = match reply {
+    let (changes, failed, reason) = match reply {
         Err(error) if error.code() == Some("ERR") => {
             return Ok(Outcome::Stopped(error.detail().unwrap_or_default().to_owned()));
         }
-        reply => Vec::<Value>::from_redis_value(reply?)?,
+        reply => <(u64, usize, String)>::from_redis_value(reply?)?,
     };
-    let suspects = Vec::<usize>::from_redis_value(Value::Array(values.split_off(values.len().min(3))))?;
-    let (changes, failed, reason) = <(u64, usize, String)>::from_redis_value(Value::Array(values))?;
-    Ok(Outcome::Ran {
-        changes,
-        failure: failed.checked_sub(1).map(|index| (index, reason)),
-        suspects: suspects
-            .into_iter()
-            .filter_map(|number| number.checked_sub(1))
-            .collect(),
-    })
+    let failure = failed.checked_sub(1).map(|index| (index, reason));
+    Ok(Outcome::Ran { changes, failure })
 }

@@ -1,30 +1,36 @@
 //! What a follower keeps in the cluster, under [`STATE_PREFIX`], so that no write is applied twice.
 //!
 //! ```text
-//! checkpoint  generation:follow:HOST:PORT/DATABASE:FIRST_SLOT   JSON: a position before which every write is applied
-//! marker      generation:follow:{TAG}:RUN                       the offset of the last write that is applied in one lane
+//! checkpoint  generation:follow:checkpoint:DATABASE:FIRST_SLOT:RUN   JSON: a position before which every write is applied
+//! marker      generation:follow:{TAG}:RUN:FIRST_SLOT                 the offset of the last write that is applied in one lane
 //! ```
 //!
 //! A *lane* is a slot of a sharded database, or an unsharded database. Its marker is written by the same script as the writes that it covers,
 //! and that script passes over those at or below it. So the checkpoint may lag, and anything may be sent again.
+//!
+//! A *run* is one copy, from its snapshots on. A checkpoint is found by the replication history that it names, whichever server has that.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use generation_client::Client;
 use generation_proto::limits::SLOTS;
+use generation_proto::placement::Placement;
 use generation_proto::slot::slot_of;
 use serde::{Deserialize, Serialize};
 
+use super::rewrite::number;
+use crate::Failure;
 use crate::kv::import::keys::Mapping;
-use crate::kv::remote::{Address, Server};
-use crate::{Exit, Failure};
 
 /// What all of a follower's own keys begin with.
 pub(in crate::kv::import) const STATE_PREFIX: &str = "generation:follow:";
 
-/// Keys that are listed or deleted by one request.
-const PAGE_KEYS: usize = 1_024;
+/// What its checkpoints begin with.
+pub(super) const CHECKPOINT_PREFIX: &str = "generation:follow:checkpoint:";
+
+/// Keys that are listed, read or deleted by one request.
+pub(super) const PAGE_KEYS: usize = 1_024;
 
 /// For each slot, the lowest number whose digits are a tag of it.
 static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
@@ -49,135 +55,165 @@ pub(super) struct Lane {
     pub(super) slot: Option<u16>,
 }
 
+impl Lane {
+    pub(super) fn of(placement: &Placement, database: u8, key: &[u8]) -> Self {
+        let slot = placement
+            .home(database)
+            .is_none()
+            .then(|| placement.slot_of(database, key));
+        Self { database, slot }
+    }
+
+    /// All lanes of a database.
+    pub(super) fn all(placement: &Placement, database: u8) -> Vec<Self> {
+        match placement.home(database) {
+            Some(_) => vec![Self { database, slot: None }],
+            None => (0..SLOTS)
+                .map(|slot| Self {
+                    database,
+                    slot: Some(slot),
+                })
+                .collect(),
+        }
+    }
+
+    /// A key of the follower's own that is in this lane.
+    pub(super) fn own_key(self, name: &str) -> String {
+        let tag = self.slot.map_or(0, |slot| TAGS[usize::from(slot)]);
+        format!("{STATE_PREFIX}{{{tag}}}:{name}")
+    }
+}
+
 /// A place in a primary's stream of commands.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
-    /// The replication id.
-    pub(super) id: String,
     /// The bytes of the stream up to here.
     pub(super) offset: u64,
     /// The database that is selected.
     pub(super) database: u32,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
-    /// Drawn for each snapshot, so that no marker of an earlier one counts.
-    run: String,
-    slots: Vec<(u16, u16)>,
+    pub(super) run: String,
+    /// What the source was called. It only tells which checkpoints a new copy of that source replaces.
+    pub(super) source: String,
+    pub(super) slots: SlotRanges,
+    /// The replication id.
+    pub(super) history: String,
     pub(super) position: Position,
-    /// The databases of the cluster that have been written.
+    /// The end of the last flush that has begun. No marker covers it.
+    pub(super) flush_offset: u64,
+    /// The databases of the cluster that may have been written.
     pub(super) databases: BTreeSet<u8>,
+}
+
+/// The first and the last slot of each range of a primary; none outside a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SlotRanges(pub(super) Vec<(u16, u16)>);
+
+impl SlotRanges {
+    pub(super) fn hold(&self, key: &[u8]) -> bool {
+        let slot = slot_of(key);
+        self.0.is_empty() || self.0.iter().any(|(first, last)| (first..=last).contains(&&slot))
+    }
+
+    /// A primary is known by its first slot, which its successor has too.
+    fn first(&self) -> u16 {
+        self.0.first().map_or(0, |(first, _)| *first)
+    }
 }
 
 impl Checkpoint {
     pub(super) fn marker(&self, lane: Lane) -> String {
-        let tag = lane.slot.map_or(0, |slot| TAGS[usize::from(slot)]);
-        format!("{STATE_PREFIX}{{{tag}}}:{}", self.run)
+        lane.own_key(&format!("{}:{}", self.run, self.slots.first()))
     }
 }
 
-/// A primary of the source.
-#[derive(Debug)]
-pub(super) struct Primary {
-    pub(super) address: Address,
-    /// The first and the last slot of each of its ranges; none outside a cluster.
-    pub(super) slots: Vec<(u16, u16)>,
-}
-
-impl Primary {
-    fn holds(&self, key: &[u8]) -> bool {
-        let slot = slot_of(key);
-        self.slots.is_empty() || self.slots.iter().any(|(first, last)| (first..=last).contains(&&slot))
-    }
-}
-
-/// The keys that are kept for one primary.
+/// The checkpoints and the markers of the imports with one mapping.
+#[derive(Clone)]
 pub(super) struct Store {
-    /// In a session, so that a delayed checkpoint cannot replace a later one. Its database holds the checkpoint.
+    /// In a session, so that a delayed checkpoint cannot replace a later one. Its database holds the checkpoints.
     client: Client,
-    key: String,
-    pub(super) primary: Primary,
+    prefix: String,
 }
 
 impl Store {
-    pub(super) fn new(client: &Client, source: &Server, primary: Primary, mapping: Mapping) -> Self {
+    pub(super) fn new(client: &Client, mapping: Mapping) -> Self {
         let (from, home) = match mapping {
             Mapping::All => ("all".to_owned(), 0),
             Mapping::One { from, into } => (from.to_string(), into),
         };
-        // A primary is known by its first slot, which its successor has too.
-        let ((host, port), first) = (&source.address, primary.slots.first().map_or(0, |(first, _)| *first));
         Self {
             client: client.exactly_once().in_database(home),
-            key: format!("{STATE_PREFIX}{host}:{port}/{from}:{first}"),
-            primary,
+            prefix: format!("{CHECKPOINT_PREFIX}{from}:"),
         }
     }
 
     /// Writes a key by which a listener can be told to be of this cluster, and returns it with its database.
     pub(super) async fn probe(&self) -> Result<(u8, String), Failure> {
-        let key = self.probe_key();
+        let key = format!("{STATE_PREFIX}probe:{}", std::process::id());
         self.client.put(&key, "").ttl(super::OUTAGE_LIMIT).await?;
         Ok((self.client.database(), key))
     }
 
-    pub(super) async fn remove_probe(&self) -> Result<(), Failure> {
-        Ok(self.client.delete(self.probe_key()).await.map(drop)?)
+    pub(super) async fn remove_probe(&self, key: &str) -> Result<(), Failure> {
+        Ok(self.client.delete(key).await.map(drop)?)
     }
 
-    fn probe_key(&self) -> String {
-        format!("{}:probe:{}", self.key, std::process::id())
-    }
-
-    /// The checkpoint of a snapshot that has keys in these databases.
-    pub(super) fn begin(&self, position: Position, databases: &[u8]) -> Result<Checkpoint, Failure> {
-        let run =
-            getrandom::u64().map_err(|error| Failure::new(Exit::Rejected, format!("no random numbers: {error}")))?;
-        Ok(Checkpoint {
-            run: format!("{run:016x}"),
-            slots: self.primary.slots.clone(),
-            position,
-            databases: databases.iter().copied().collect(),
-        })
-    }
-
-    pub(super) async fn load(&self) -> Result<Option<Checkpoint>, Failure> {
-        let reply = self.client.get(&self.key).await?;
-        Ok(reply.value().and_then(|value| serde_json::from_slice(value).ok()))
-    }
-
-    pub(super) fn check_slots(&self, checkpoint: &Checkpoint) -> Result<(), Failure> {
-        if checkpoint.slots == self.primary.slots {
-            return Ok(());
+    /// All checkpoints, of any source.
+    pub(super) async fn load(&self) -> Result<Vec<Checkpoint>, Failure> {
+        let scan = self.client.entries().prefix(self.prefix.as_bytes());
+        let (mut found, mut cursor) = (Vec::new(), Some(scan.first()));
+        while let Some(at) = cursor {
+            let page = scan.listing(at).await?;
+            found.extend(
+                page.strings
+                    .iter()
+                    .filter_map(|entry| serde_json::from_slice::<Checkpoint>(&entry.value).ok()),
+            );
+            cursor = page.next;
         }
-        let message = "slots of the source have moved since this import began: start anew with --replace";
-        Err(Failure::new(Exit::Rejected, message).with_code("cannot_resume"))
+        Ok(found)
+    }
+
+    fn key(&self, checkpoint: &Checkpoint) -> String {
+        format!("{}{}:{}", self.prefix, checkpoint.slots.first(), checkpoint.run)
     }
 
     pub(super) async fn save(&self, checkpoint: &Checkpoint) -> Result<(), Failure> {
         let value = serde_json::to_vec(checkpoint).expect("invariant: it has only strings and numbers");
-        Ok(self.client.put(&self.key, value).await.map(drop)?)
+        Ok(self.client.put(self.key(checkpoint), value).await.map(drop)?)
     }
 
-    /// Deletes the primary's keys in a database.
-    pub(super) async fn flush(&self, database: u8) -> Result<(), Failure> {
-        delete_keys(&self.client.in_database(database), |key| {
-            !is_state(key) && self.primary.holds(key)
-        })
-        .await
+    /// The highest marker of some lanes of one database; 0 if they have none.
+    pub(super) async fn highest_marker(&self, checkpoint: &Checkpoint, lanes: &[Lane]) -> Result<u64, Failure> {
+        let mut highest = 0;
+        for lanes in lanes.chunks(PAGE_KEYS) {
+            let markers = lanes.iter().map(|lane| checkpoint.marker(*lane));
+            for reply in self.client.in_database(lanes[0].database).multi_get(markers).await {
+                highest = highest.max(reply?.value().and_then(|value| number(value)).unwrap_or(0));
+            }
+        }
+        Ok(highest)
+    }
+
+    /// The offset beyond which no write has been applied.
+    pub(super) async fn furthest_offset(&self, checkpoint: &Checkpoint) -> Result<u64, Failure> {
+        let mut furthest = checkpoint.position.offset.max(checkpoint.flush_offset);
+        for &database in &checkpoint.databases {
+            let lanes = Lane::all(&self.client.placement(), database);
+            furthest = furthest.max(self.highest_marker(checkpoint, &lanes).await?);
+        }
+        Ok(furthest)
     }
 
     /// Deletes the checkpoint, and only then its markers, without which it must not be resumed from.
     pub(super) async fn remove(&self, checkpoint: &Checkpoint) -> Result<(), Failure> {
-        self.client.delete(&self.key).await?;
+        self.client.delete(self.key(checkpoint)).await?;
         for &database in &checkpoint.databases {
-            let slots: Vec<Option<u16>> = match self.client.placement().home(database) {
-                Some(_) => vec![None],
-                None => (0..SLOTS).map(Some).collect(),
-            };
-            for slots in slots.chunks(PAGE_KEYS) {
-                let markers = slots.iter().map(|&slot| checkpoint.marker(Lane { database, slot }));
+            for lanes in Lane::all(&self.client.placement(), database).chunks(PAGE_KEYS) {
+                let markers = lanes.iter().map(|lane| checkpoint.marker(*lane));
                 for result in self.client.multi_delete(markers).database(database).await {
                     result?;
                 }
@@ -185,64 +221,6 @@ impl Store {
         }
         Ok(())
     }
-}
-
-/// Fails if one of these databases has keys.
-pub(super) async fn require_empty(client: &Client, databases: &BTreeSet<u8>) -> Result<(), Failure> {
-    for &database in databases {
-        if has_keys(&client.in_database(database)).await? {
-            return Err(Failure::usage(format!(
-                "database {database} has keys, and there is no import of this source to resume: pass --replace to delete them, or \
-                 choose another with --into-database"
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Deletes the keys of `replaced`, and leaves no checkpoint from which a new snapshot could be mistaken for an old one.
-pub(super) async fn clear(client: &Client, stores: &[Store], replaced: &BTreeSet<u8>) -> Result<(), Failure> {
-    for store in stores {
-        match store.load().await? {
-            Some(checkpoint) => store.remove(&checkpoint).await?,
-            None => store.client.delete(&store.key).await.map(drop)?,
-        }
-    }
-    for &database in replaced {
-        delete_keys(&client.exactly_once().in_database(database), |key| !is_state(key)).await?;
-    }
-    Ok(())
-}
-
-fn is_state(key: &[u8]) -> bool {
-    key.starts_with(STATE_PREFIX.as_bytes())
-}
-
-async fn has_keys(client: &Client) -> Result<bool, Failure> {
-    let scan = client.keys().page_size(PAGE_KEYS as u32);
-    let mut cursor = Some(scan.first());
-    while let Some(at) = cursor {
-        let page = scan.page(at).await?;
-        if page.entries.iter().any(|entry| !is_state(&entry.key)) {
-            return Ok(true);
-        }
-        cursor = page.next;
-    }
-    Ok(false)
-}
-
-async fn delete_keys(client: &Client, is_chosen: impl Fn(&[u8]) -> bool) -> Result<(), Failure> {
-    let scan = client.keys().page_size(PAGE_KEYS as u32);
-    let mut cursor = Some(scan.first());
-    while let Some(at) = cursor {
-        let page = scan.page(at).await?;
-        let keys = page.entries.iter().map(|entry| &entry.key).filter(|key| is_chosen(key));
-        for result in client.multi_delete(keys).await {
-            result?;
-        }
-        cursor = page.next;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

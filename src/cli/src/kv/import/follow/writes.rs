@@ -1,12 +1,22 @@
 //! Turns a primary's commands into writes of [lanes](Lane), and hands them on only in whole blocks.
 
-use generation_proto::placement::Placement;
-use generation_redis::{Args, written_keys};
+use std::collections::BTreeSet;
 
+use generation_proto::placement::Placement;
+use generation_redis::{ParseLimits, Parser, WriteLayout};
+
+use super::crossing::{Crossing, Kind, Place};
+use super::rewrite::{Rewritten, is_any, number, rewrite};
 use super::state::{Lane, Position};
 use crate::kv::import::keys::Mapping;
 use crate::kv::output::{escape, quoted, warn};
 use crate::{Exit, Failure, State};
+
+/// The longest command. A longer one could not be stored.
+const LIMITS: ParseLimits = ParseLimits {
+    arguments: 16 << 20,
+    bytes: 256 << 20,
+};
 
 /// Most arguments of one write. Lua passes at most 8,000 to a function.
 const MAX_ARGUMENTS: usize = 7_000;
@@ -17,19 +27,18 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The longest block, in bytes of the stream.
 const MAX_BLOCK_BYTES: u64 = 256 << 20;
 
-/// What the applying script makes of a write's reply. The letters are those in `listener.lua`.
+/// The code of a failure at a write whose result only a new snapshot has.
+pub(super) const NEEDS_SNAPSHOT: &str = "needs_snapshot";
+
+/// How the applying script treats a write. The letters are those in `listener.lua`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Effect {
     Write = b'w',
-    /// It is no sign of life if it finds nothing: the source also deletes the keys that have expired.
+    /// It deletes one key, and is no sign of life if that has expired.
     Deletion = b'd',
-    /// It changes the expiry of a key that the source had.
-    Expiry = b'e',
-    /// It changes the expiry of a key that had one in the source, or may have had.
-    Renewal = b'n',
-    /// It is not the source's, and gives a key the value that it had at the write's offset.
-    Repair = b'r',
+    /// It deletes entries of a stream in a way that the script spells out.
+    EntryDeletion = b'x',
 }
 
 /// One command on the keys of one lane.
@@ -42,27 +51,19 @@ pub(super) struct Write {
     pub(super) block: u64,
     pub(super) effect: Effect,
     pub(super) words: Vec<Vec<u8>>,
-    /// Its keys, unless that is only its first argument.
-    other_keys: Vec<Vec<u8>>,
+    /// The position of its first key.
+    key_at: usize,
 }
 
 impl Write {
-    pub(super) const fn new(lane: Lane, offset: u64, effect: Effect, words: Vec<Vec<u8>>) -> Self {
+    pub(super) fn new(lane: Lane, offset: u64, words: &[&[u8]]) -> Self {
         Self {
             lane,
             offset,
             block: offset,
-            effect,
-            words,
-            other_keys: Vec::new(),
-        }
-    }
-
-    pub(super) fn keys(&self) -> &[Vec<u8>] {
-        if self.other_keys.is_empty() {
-            &self.words[1..2]
-        } else {
-            &self.other_keys
+            effect: Effect::Write,
+            words: words.iter().map(|word| word.to_vec()).collect(),
+            key_at: 1,
         }
     }
 
@@ -74,26 +75,42 @@ impl Write {
     pub(super) fn refusal(&self, reason: &str) -> Failure {
         refusal(
             &self.words[0],
-            &format!("of the key {}: {reason}", quoted(&self.keys()[0])),
+            &format!("of the key {}: {reason}", quoted(&self.words[self.key_at])),
         )
     }
 }
 
-fn refusal(name: &[u8], reason: &str) -> Failure {
-    let name = escape(&name[..name.len().min(64)]).to_uppercase();
-    let message = format!(
-        "cannot apply {name} {reason}\nThe same command resumes at this write; with --skip-command {name} it leaves out all such writes"
-    );
+fn shown(name: &[u8]) -> String {
+    escape(&name[..name.len().min(64)]).to_uppercase()
+}
+
+fn stop(name: &[u8], rest: &str) -> Failure {
+    let message = format!("cannot apply {} {rest}", shown(name));
     Failure::new(Exit::Rejected, message)
         .with_code("cannot_apply")
         .with_state(State::Rejected)
 }
 
-/// Databases that are emptied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Flush {
-    One(u8),
-    All,
+/// The failure at a command that Generation has. Leaving out all such writes would be no remedy.
+pub(super) fn refusal(name: &[u8], reason: &str) -> Failure {
+    stop(
+        name,
+        &format!(
+            "{reason}\nThe same command tries this write again; --replace starts anew, from a snapshot that has its result"
+        ),
+    )
+}
+
+pub(super) fn needs_snapshot(name: &[u8], reason: &str) -> Failure {
+    stop(name, &format!("because {reason}")).with_code(NEEDS_SNAPSHOT)
+}
+
+/// What is applied after all earlier writes, and before any later one.
+#[derive(Debug)]
+pub(super) enum Barrier {
+    /// A database is emptied, or all are.
+    Flush(Option<u8>),
+    Crossing(Crossing),
 }
 
 /// A stretch of the stream.
@@ -101,29 +118,42 @@ pub(super) enum Flush {
 pub(super) struct Batch {
     pub(super) writes: Vec<Write>,
     /// What follows the writes.
-    pub(super) flush: Option<Flush>,
+    pub(super) barrier: Option<Barrier>,
     pub(super) end: Position,
 }
 
+impl Batch {
+    /// The database of each of its writes.
+    pub(super) fn databases(&self) -> impl Iterator<Item = u8> {
+        let crossed = match &self.barrier {
+            Some(Barrier::Crossing(crossing)) => &crossing.places[..],
+            _ => &[],
+        };
+        let lanes = self.writes.iter().map(|write| write.lane);
+        lanes
+            .chain(crossed.iter().map(|(lane, _)| *lane))
+            .map(|lane| lane.database)
+    }
+}
+
+#[derive(Clone)]
 pub(super) struct Rules {
     pub(super) placement: Placement,
     pub(super) mapping: Mapping,
     /// `--skip-command`.
     pub(super) skipped: Vec<String>,
-    pub(super) json: bool,
-}
-
-pub(super) fn lane_of(placement: &Placement, database: u8, key: &[u8]) -> Lane {
-    let slot = placement
-        .home(database)
-        .is_none()
-        .then(|| placement.slot_of(database, key));
-    Lane { database, slot }
+    /// `--allow-loss`.
+    pub(super) allows_loss: bool,
+    /// Whether warnings are JSON. `None`: there are none.
+    pub(super) warns: Option<bool>,
 }
 
 /// See the module.
 pub(super) struct Translator {
     rules: Rules,
+    parser: Parser,
+    /// The start of the next command.
+    input: Vec<u8>,
     /// The end of the last whole block, or command outside one.
     pub(super) position: Position,
     /// The end of the last command, and the database that is selected there.
@@ -133,90 +163,103 @@ pub(super) struct Translator {
     /// The writes up to `position`, and those after it.
     whole: Vec<Write>,
     open: Vec<Write>,
-    has_warned: bool,
+    /// The subjects of its warnings so far.
+    warned: BTreeSet<&'static str>,
 }
 
 impl Translator {
     pub(super) fn new(rules: Rules, position: Position) -> Self {
         Self {
             rules,
+            parser: Parser::default(),
+            input: Vec::new(),
             offset: position.offset,
             database: position.database,
             position,
             is_in_block: false,
             whole: Vec::new(),
             open: Vec::new(),
-            has_warned: false,
+            warned: BTreeSet::new(),
         }
     }
 
-    /// Forgets an unfinished block. The stream must go on from `position`.
-    pub(super) fn rewind(&mut self) {
-        (self.offset, self.database, self.is_in_block) = (self.position.offset, self.position.database, false);
-        self.open.clear();
+    /// The bytes that it has been given after `position`.
+    pub(super) const fn unfinished_bytes(&self) -> u64 {
+        self.offset - self.position.offset + self.input.len() as u64
+    }
+
+    /// Takes the next bytes of the stream, and sends what they complete. Before a failure it sends the whole blocks up to there.
+    pub(super) fn feed(
+        &mut self,
+        bytes: &[u8],
+        send: &mut impl FnMut(Batch) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let (mut input, mut parser) = (std::mem::take(&mut self.input), std::mem::take(&mut self.parser));
+        input.extend_from_slice(bytes);
+        let mut parsed = 0;
+        let result = loop {
+            let added = match parser.parse(&input[parsed..], LIMITS) {
+                Ok(None) => break Ok(()),
+                Ok(Some((args, len))) => {
+                    parsed += len;
+                    self.add(&args.iter().collect::<Vec<_>>(), len)
+                }
+                Err(error) => Err(Failure::new(
+                    Exit::Corruption,
+                    format!("the source has an unreadable command: {error}"),
+                )),
+            };
+            match added {
+                Ok(None) => {}
+                Ok(barrier) => send(self.take(barrier))?,
+                Err(failure) => break Err(failure),
+            }
+        };
+        input.drain(..parsed);
+        (self.input, self.parser) = (input, parser);
+        if parsed > 0 {
+            send(self.take(None))?;
+        }
+        result
     }
 
     /// Takes the whole blocks so far.
-    pub(super) fn take(&mut self, flush: Option<Flush>) -> Batch {
-        Batch {
-            writes: std::mem::take(&mut self.whole),
-            flush,
-            end: self.position.clone(),
-        }
+    fn take(&mut self, barrier: Option<Barrier>) -> Batch {
+        let (writes, end) = (std::mem::take(&mut self.whole), self.position);
+        Batch { writes, barrier, end }
     }
 
-    /// Adds a command of `len_bytes`. After a flush, a batch must be taken with it.
-    pub(super) fn add(&mut self, args: Args<'_>, len_bytes: usize) -> Result<Option<Flush>, Failure> {
+    /// Adds a command of `len_bytes`. After a barrier, a batch must be taken with it.
+    fn add(&mut self, words: &[&[u8]], len_bytes: usize) -> Result<Option<Barrier>, Failure> {
         self.offset += len_bytes as u64;
-        let name = args.iter().next().unwrap_or_default().to_ascii_lowercase();
-        let destination = self.rules.mapping.destination(self.database);
-        let mut flush = None;
-        match &name[..] {
-            // `PFCOUNT` has only stored its count.
-            b"" | b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" | b"pfcount" => {}
-            b"multi" => self.is_in_block = true,
-            b"exec" => self.is_in_block = false,
-            b"select" => {
-                let number = args
-                    .iter()
-                    .nth(1)
-                    .and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-                self.database = number.ok_or_else(|| refusal(&name, "without a number"))?;
-            }
-            name if self
-                .rules
-                .skipped
-                .iter()
-                .any(|skipped| skipped.as_bytes().eq_ignore_ascii_case(name)) => {}
-            b"flushall" => flush = Some(Flush::All),
-            b"flushdb" => flush = destination?.map(Flush::One),
-            // These can reach the followed database from any other.
-            b"move" | b"swapdb" | b"copy" if written_keys(args).is_none() => {
-                return Err(refusal(&name, "from one database to another"));
-            }
-            _ => {
-                if let Some(database) = destination? {
-                    self.add_write(args, &name, database)?;
-                }
-            }
+        let name = words.first().copied().unwrap_or_default().to_ascii_lowercase();
+        let (start, mut barrier) = (self.open.len(), None);
+        match (&name[..], words) {
+            // An append-only file has comments.
+            (b"" | b"ping" | b"replconf" | [b'#', ..], _) => {}
+            (b"multi", _) => self.is_in_block = true,
+            (b"exec", _) => self.is_in_block = false,
+            (b"select", [_, database]) => self.database = database_in(&name, database)?,
+            _ if self.rules.skipped.iter().any(|skipped| is_any(&name, &[skipped])) => {}
+            _ => barrier = self.add_command(&name, words)?,
         }
-        // A flush is not atomic here, so it ends its block.
-        if !self.is_in_block || flush.is_some() {
+        for (before_end, piece) in (0..).zip(self.open[start..].iter_mut().rev()) {
+            piece.offset = self.offset - before_end;
+        }
+        // A barrier is not atomic here, so it ends its block.
+        if !self.is_in_block || barrier.is_some() {
             self.end_block();
         } else if self.offset - self.position.offset > MAX_BLOCK_BYTES {
             return Err(refusal(&name, "in a block of more than 256 MiB"));
         }
-        Ok(flush)
+        Ok(barrier)
     }
 
     fn end_block(&mut self) {
         if let Some(first) = self.open.first() {
             let (lane, block) = (first.lane, first.offset);
-            let spans_lanes = self.open.iter().any(|write| write.lane != lane);
-            if spans_lanes && !std::mem::replace(&mut self.has_warned, true) {
-                let message = "the source writes keys of several slots or databases at once, which is applied slot by slot here; \
-                    see `generation database set N --unsharded`";
-                warn("not_atomic", message, self.rules.json);
+            if self.open.iter().any(|write| write.lane != lane) {
+                self.warn_of_lanes();
             }
             self.whole
                 .extend(self.open.drain(..).map(|write| Write { block, ..write }));
@@ -224,135 +267,241 @@ impl Translator {
         (self.position.offset, self.position.database) = (self.offset, self.database);
     }
 
-    fn add_write(&mut self, args: Args<'_>, name: &[u8], database: u8) -> Result<(), Failure> {
-        let mut words: Vec<&[u8]> = args.iter().collect();
-        let (name, keys): (&[u8], Vec<&[u8]>) = match words[..] {
-            // Redis 8 sends this for HINCRBYFLOAT. No field expires here, so there is no expiry to keep.
-            [_, key, b"KEEPTTL", b"FIELDS", _, _, _, ..] if name == b"hsetex" => {
-                words.splice(..5, [b"HSET", key]);
-                (b"hset", vec![key])
+    fn warn_once(&mut self, code: &str, subject: &'static str, message: impl FnOnce() -> String) {
+        if let Some(json) = self.rules.warns.filter(|_| self.warned.insert(subject)) {
+            warn(code, &message(), json);
+        }
+    }
+
+    fn warn_of_lanes(&mut self) {
+        let message = "the source writes keys of several slots or databases at once, which is applied slot by slot here; \
+            see `generation database set N --unsharded`";
+        self.warn_once("not_atomic", "lanes", || message.to_owned());
+    }
+
+    fn add_command(&mut self, name: &[u8], words: &[&[u8]]) -> Result<Option<Barrier>, Failure> {
+        let (mapping, selected) = (self.rules.mapping, self.database);
+        let named = |word| mapping.destination(database_in(name, word)?);
+        match (name, &words[1..]) {
+            (b"flushall", _) => Ok(Some(Barrier::Flush(None))),
+            (b"flushdb", _) => Ok(mapping
+                .destination(selected)?
+                .map(|database| Barrier::Flush(Some(database)))),
+            (b"swapdb", [one, other]) if named(one)? == named(other)? => Ok(None),
+            (b"swapdb", [_, _]) => Err(needs_snapshot(name, "it replaces all keys of a database")),
+            (b"move", [key, to]) => self.add_transfer(name, (key, named(to)?, key), true),
+            (b"copy", [key, new_key, options @ ..]) => {
+                let to = options.windows(2).rfind(|pair| is_any(pair[0], &["db"]));
+                let to = to.map_or_else(|| mapping.destination(selected), |pair| named(pair[1]))?;
+                self.add_transfer(name, (key, to, new_key), false)
             }
-            _ => (name, written_keys(args).into_iter().flatten().collect()),
+            _ => {
+                let Some(database) = mapping.destination(selected)? else {
+                    return Ok(None);
+                };
+                let Rewritten { commands, loss } = rewrite(name, words);
+                if let Some(loss) = loss {
+                    if !self.rules.allows_loss {
+                        return Err(stop(
+                            name,
+                            &format!(
+                                "because Generation cannot hold {loss}\nWith --allow-loss the import goes on without them"
+                            ),
+                        ));
+                    }
+                    self.warn_once("unsupported", loss, || {
+                        format!("the source writes {loss}, which are left out")
+                    });
+                }
+                // A write that crosses lanes is never one of several.
+                commands
+                    .iter()
+                    .try_fold(None, |_, words| self.add_write(words, database))
+            }
+        }
+    }
+
+    /// Adds `MOVE` or `COPY`. `to` is `None` for a database that is not copied.
+    fn add_transfer(
+        &mut self,
+        name: &[u8],
+        (key, to, new_key): (&[u8], Option<u8>, &[u8]),
+        is_move: bool,
+    ) -> Result<Option<Barrier>, Failure> {
+        match (self.rules.mapping.destination(self.database)?, to) {
+            (Some(from), None) if is_move => self.add_write(&[b"DEL", key], from),
+            (_, None) => Ok(None),
+            (None, Some(_)) => Err(needs_snapshot(
+                name,
+                "it takes a key from a database that is not copied",
+            )),
+            (Some(from), Some(to)) if self.lane_of(from, key) == self.lane_of(to, new_key) => {
+                self.add_write(&[b"COPY", key, new_key, b"REPLACE"], from)
+            }
+            (Some(from), Some(to)) => {
+                let places = vec![self.place(from, key), self.place(to, new_key)];
+                Ok(Some(self.crossing(name, places, Kind::Value { is_move })))
+            }
+        }
+    }
+
+    fn lane_of(&self, database: u8, key: &[u8]) -> Lane {
+        Lane::of(&self.rules.placement, database, key)
+    }
+
+    fn place(&self, database: u8, key: &[u8]) -> Place {
+        (self.lane_of(database, key), key.to_vec())
+    }
+
+    fn crossing(&mut self, name: &[u8], places: Vec<Place>, kind: Kind) -> Barrier {
+        self.warn_of_lanes();
+        let (offset, name) = (self.offset, name.to_vec());
+        Barrier::Crossing(Crossing {
+            offset,
+            name,
+            places,
+            kind,
+        })
+    }
+
+    /// Adds a command on the keys of one database. Its writes get their offsets later.
+    fn add_write(&mut self, words: &[&[u8]], database: u8) -> Result<Option<Barrier>, Failure> {
+        let name = words[0];
+        let (layout, effect) = if is_any(name, &["xdelex", "xackdel"]) && words.len() > 4 {
+            let (keys, pieces) = (vec![1], Some((4, 1)));
+            (Some(WriteLayout { keys, pieces }), Effect::EntryDeletion)
+        } else {
+            let is_deletion = words.len() == 2 && is_any(name, &["del", "unlink"]);
+            (
+                WriteLayout::of(words.iter().copied()),
+                if is_deletion { Effect::Deletion } else { Effect::Write },
+            )
         };
-        let Some(first) = keys.first() else {
-            return Err(refusal(name, "because Generation does not have this command"));
+        let Some(WriteLayout { keys, pieces }) = layout.filter(|layout| !layout.keys.is_empty()) else {
+            let advice = format!(
+                "With --skip-command {} the import leaves out all such writes",
+                shown(name)
+            );
+            return Err(stop(
+                name,
+                &format!("because Generation does not have this command\n{advice}"),
+            ));
         };
-        let lane_of = |key| lane_of(&self.rules.placement, database, key);
-        let (lane, effect) = (lane_of(first), effect_of(name));
-        let is_in_one_lane = keys[1..].iter().all(|key| lane_of(key) == lane);
-        let owned = |words: &[&[u8]]| words.iter().map(|word| word.to_vec()).collect::<Vec<_>>();
-        let Some((head_len, step)) = repetition(name, &words) else {
-            let mut write = Write::new(lane, self.offset, effect, owned(&words));
-            if keys[..] != words[1..2] {
-                write.other_keys = owned(&keys);
+        let (lane, key_at) = (self.lane_of(database, words[keys[0]]), keys[0]);
+        let is_in_one_lane = keys[1..].iter().all(|at| self.lane_of(database, words[*at]) == lane);
+        let write = |lane, words| Write {
+            effect,
+            key_at,
+            ..Write::new(lane, 0, words)
+        };
+        let Some((head_len, step)) = pieces else {
+            if words.len() > MAX_ARGUMENTS {
+                return Err(write(lane, words).refusal(&format!("it has more than {MAX_ARGUMENTS} arguments")));
             }
             if !is_in_one_lane {
-                let reason = format!(
-                    "its keys are in different slots. To apply such writes, empty database {database}, make it unsharded \
-                     (`generation database set {database} --unsharded`), and start anew with --replace"
-                );
-                return Err(write.refusal(&reason));
+                return self.add_crossing(words, &keys, database);
             }
-            if words.len() > MAX_ARGUMENTS {
-                return Err(write.refusal(&format!("it has more than {MAX_ARGUMENTS} arguments")));
-            }
-            self.open.push(write);
-            return Ok(());
+            self.open.push(write(lane, words));
+            return Ok(None);
         };
         let (start, (head, rest), mut len_bytes) = (self.open.len(), words.split_at(head_len), 0);
         for group in rest.chunks(step) {
-            let lane = if is_in_one_lane { lane } else { lane_of(group[0]) };
+            let lane = if is_in_one_lane {
+                lane
+            } else {
+                self.lane_of(database, group[0])
+            };
             let has_room =
                 |last: &Write| last.lane == lane && last.words.len() + step <= MAX_ARGUMENTS && len_bytes < PIECE_BYTES;
             if !self.open[start..].last().is_some_and(has_room) {
-                self.open.push(Write::new(lane, 0, effect, owned(head)));
+                self.open.push(write(lane, head));
                 len_bytes = 0;
             }
             len_bytes += group.iter().map(|word| word.len()).sum::<usize>();
             let piece = self.open.last_mut().expect("invariant: there is a piece");
             piece.words.extend(group.iter().map(|word| word.to_vec()));
         }
-        for (before_end, piece) in (0..).zip(self.open[start..].iter_mut().rev()) {
-            piece.offset = self.offset - before_end;
+        Ok(None)
+    }
+
+    /// Adds a command whose `keys` are in several slots. Those that write two keys are taken apart here, and the others store into one.
+    fn add_crossing(&mut self, words: &[&[u8]], keys: &[usize], database: u8) -> Result<Option<Barrier>, Failure> {
+        let (mut places, mut marked) = (
+            Vec::new(),
+            words.iter().map(|word| (word.to_vec(), None)).collect::<Vec<_>>(),
+        );
+        for &at in keys {
+            let place = self.place(database, words[at]);
+            let known = places.iter().position(|known| *known == place);
+            marked[at].1 = Some(known.unwrap_or(places.len()));
+            places.extend(known.is_none().then_some(place));
         }
-        Ok(())
+        let kind = match (&words[0].to_ascii_lowercase()[..], &words[1..]) {
+            (b"smove", [from, to, member]) => {
+                self.add_write(&[b"SADD", to, member], database)?;
+                return self.add_write(&[b"SREM", from, member], database);
+            }
+            (b"rename", _) => Kind::Value { is_move: true },
+            (b"rpoplpush" | b"brpoplpush", _) => Kind::Element {
+                from_left: false,
+                to_left: true,
+            },
+            (b"lmove" | b"blmove", [_, _, from, to, ..]) => Kind::Element {
+                from_left: is_any(from, &["left"]),
+                to_left: is_any(to, &["left"]),
+            },
+            _ => Kind::Computed(marked),
+        };
+        Ok(Some(self.crossing(words[0], places, kind)))
     }
 }
 
-fn effect_of(name: &[u8]) -> Effect {
-    match name {
-        b"del" | b"unlink" => Effect::Deletion,
-        b"expire" | b"pexpire" | b"expireat" | b"pexpireat" => Effect::Expiry,
-        b"persist" => Effect::Renewal,
-        _ => Effect::Write,
-    }
-}
-
-/// For a command that has the same effect in pieces: how many words begin each, and how many belong together after those.
-fn repetition(name: &[u8], words: &[&[u8]]) -> Option<(usize, usize)> {
-    let is_flag = |word: &&&[u8]| {
-        ["nx", "xx", "gt", "lt", "ch", "incr"]
-            .iter()
-            .any(|flag| flag.as_bytes().eq_ignore_ascii_case(word))
-    };
-    Some(match name {
-        b"del" | b"unlink" => (1, 1),
-        b"mset" => (1, 2),
-        b"pfadd" if words.len() > 2 => (2, 1),
-        b"sadd" | b"srem" | b"lpush" | b"rpush" | b"lpushx" | b"rpushx" | b"hdel" | b"zrem" | b"xdel" => (2, 1),
-        b"hset" | b"hmset" => (2, 2),
-        b"xack" => (3, 1),
-        b"zadd" => (2 + words[2..].iter().take_while(is_flag).count(), 2),
-        _ => return None,
-    })
+fn database_in(name: &[u8], word: &[u8]) -> Result<u32, Failure> {
+    number(word).ok_or_else(|| refusal(name, "without the number of a database"))
 }
 
 #[cfg(test)]
 mod tests {
-    use generation_redis::{ParseLimits, Parser};
-
     use super::*;
 
     /// Database 1 is unsharded.
-    fn translator() -> Translator {
+    fn translator(mapping: Mapping) -> Translator {
         let rules = Rules {
             placement: Placement::new(std::array::from_fn(|number| (number == 1).then_some(7))),
-            mapping: Mapping::All,
+            mapping,
             skipped: vec!["GEOADD".to_owned()],
-            json: false,
+            allows_loss: false,
+            warns: None,
         };
-        let position = Position {
-            id: String::new(),
-            offset: 1_000,
-            database: 0,
-        };
-        Translator::new(rules, position)
+        Translator::new(
+            rules,
+            Position {
+                offset: 1_000,
+                database: 0,
+            },
+        )
     }
 
-    fn add(translator: &mut Translator, commands: &str) -> Result<(), Failure> {
-        let limits = ParseLimits {
-            arguments: usize::MAX,
-            bytes: 1 << 20,
-        };
-        commands.split(';').try_for_each(|command| {
-            let (line, mut parser) = (format!("{command}\n"), Parser::default());
-            let (args, len) = parser.parse(line.as_bytes(), limits).unwrap().unwrap();
-            translator.add(args, len).map(drop)
-        })
+    /// The last batch of these commands.
+    fn feed(translator: &mut Translator, commands: &str) -> Result<Batch, Failure> {
+        let (bytes, mut last) = (commands.replace(';', "\n") + "\n", None);
+        translator.feed(bytes.as_bytes(), &mut |batch| {
+            last = Some(batch);
+            Ok(())
+        })?;
+        Ok(last.unwrap())
     }
 
     #[test]
-    fn a_block_is_handed_on_whole_or_is_read_again() {
-        let mut translator = translator();
-        add(&mut translator, "INCR a;MULTI;SELECT 1;INCR b").unwrap();
-        let batch = translator.take(None);
+    fn a_block_is_handed_on_whole() {
+        let mut translator = translator(Mapping::All);
+        let batch = feed(&mut translator, "INCR a;MULTI;SELECT 1;INCR b").unwrap();
         assert_eq!(
             (batch.writes.len(), batch.end.offset, batch.end.database),
             (1, 1_007, 0)
         );
-        translator.rewind();
-        add(&mut translator, "MULTI;SELECT 1;INCR b;GEOADD g 1 1 m;RENAME b c;EXEC").unwrap();
-        let batch = translator.take(None);
+        assert_eq!(translator.unfinished_bytes(), 22);
+        let batch = feed(&mut translator, "GEOADD g 1 1 m;RENAME b c;EXEC").unwrap();
         let places: Vec<_> = batch
             .writes
             .iter()
@@ -364,13 +513,8 @@ mod tests {
 
     #[test]
     fn a_command_is_cut_by_slot_and_by_length_with_rising_offsets() {
-        let mut translator = translator();
-        add(
-            &mut translator,
-            &format!("MSET a 1 {{a}}2 2 b 3;ZADD z GT CH{}", " 1 m".repeat(4_000)),
-        )
-        .unwrap();
-        let writes = translator.take(None).writes;
+        let commands = format!("MSET a 1 {{a}}2 2 b 3;ZADD z GT CH{}", " 1 m".repeat(4_000));
+        let writes = feed(&mut translator(Mapping::All), &commands).unwrap().writes;
         assert_eq!(
             writes.iter().map(|write| write.words.len()).collect::<Vec<_>>(),
             [5, 3, 7_000, 1_008]
@@ -381,24 +525,40 @@ mod tests {
 
     #[test]
     fn a_write_that_only_keeps_the_expiry_of_fields_is_a_plain_one() {
-        let mut translator = translator();
-        add(&mut translator, "HSETEX h KEEPTTL FIELDS 1 f 1.25").unwrap();
-        assert_eq!(translator.take(None).writes[0].words.join(&b' '), b"HSET h f 1.25");
-        assert!(add(&mut translator, "HSETEX h PXAT 1 FIELDS 1 f v").is_err());
+        let mut translator = translator(Mapping::All);
+        let batch = feed(&mut translator, "HSETEX h KEEPTTL FIELDS 1 f 1.25").unwrap();
+        assert_eq!(batch.writes[0].words.join(&b' '), b"HSET h f 1.25");
+        assert!(feed(&mut translator, "HSETEX h PXAT 1 FIELDS 1 f v").is_err());
     }
 
     #[test]
-    fn what_cannot_be_applied_is_refused_by_name() {
-        for (commands, part) in [
-            ("HPEXPIREAT h 1 FIELDS 1 f", "HPEXPIREAT because"),
-            ("EVAL x 0", "EVAL because"),
-            ("RENAME a b", "--unsharded"),
-            ("COPY a a DB 2", "COPY from one database"),
-            ("SWAPDB 0 1", "SWAPDB from one database"),
-            ("SELECT 16;SET a 1", "database 16"),
+    fn other_databases_matter_only_where_keys_go_to_or_come_from_them() {
+        let only = || translator(Mapping::One { from: 0, into: 1 });
+        let batch = feed(
+            &mut only(),
+            "COPY a a DB 3;MOVE a 3;SELECT 3;MOVE a 4;SWAPDB 3 4;FLUSHDB;NOVEL a",
+        )
+        .unwrap();
+        assert!(batch.writes.iter().map(|write| write.words.concat()).eq([b"DELa"]));
+        for commands in ["SWAPDB 0 3", "SELECT 3;MOVE a 0", "SELECT 3;COPY a b REPLACE DB 0"] {
+            assert_eq!(feed(&mut only(), commands).unwrap_err().code, NEEDS_SNAPSHOT);
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_applied_is_refused_by_name_and_only_an_unknown_command_may_be_skipped() {
+        let long = format!("XADD s 1{}", " f v".repeat(4_000));
+        for (commands, part, may_skip) in [
+            ("HPEXPIREAT h 1 FIELDS 1 f", "HPEXPIREAT because", false),
+            ("EVAL x 0", "EVAL because", true),
+            (&long, "XADD of the key", false),
+            ("SELECT 16;SET a 1", "database 16", false),
         ] {
-            let failure = add(&mut translator(), commands).unwrap_err();
-            assert!(failure.message.contains(part), "{}", failure.message);
+            let message = feed(&mut translator(Mapping::All), commands).unwrap_err().message;
+            assert!(
+                message.contains(part) && message.contains("--skip-command") == may_skip,
+                "{message}"
+            );
         }
     }
 }

@@ -1,0 +1,158 @@
+//! Imports an [append-only log](crate::kv::import::append_only) as a server loads it: its base, and then its writes, while nothing expires.
+//!
+//! The writes are translated twice. The first pass changes nothing, and finds their databases and most of what cannot be applied.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use indicatif::HumanCount;
+use serde::Serialize;
+use tokio::task::spawn_blocking;
+
+use super::lag::Gauge;
+use super::replica::{Feed, Replica, Target};
+use super::state::{Position, SlotRanges};
+use super::writes::{Batch, NEEDS_SNAPSHOT, Rules, Translator};
+use super::{QUEUED_BATCHES, blocking, stopped};
+use crate::connection::Connection;
+use crate::kv::import::Args;
+use crate::kv::import::append_only::{Log, Part};
+use crate::kv::import::keys::Mapping;
+use crate::kv::output::{print, warn};
+use crate::{Exit, Failure};
+
+/// How often the applier is asked whether it has reached the end.
+const POLL: Duration = Duration::from_millis(20);
+
+#[derive(Serialize)]
+struct Summary {
+    /// The writes after the base.
+    applied: u64,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "applied {} logged writes", HumanCount(self.applied))
+    }
+}
+
+pub(in crate::kv::import) async fn run(
+    log: Log,
+    args: &Args,
+    connection: &Connection,
+    json: bool,
+) -> Result<Exit, Failure> {
+    if args.follow.via.is_none() {
+        return Err(Failure::usage(format!(
+            "{} is an append-only log, whose writes go through a Redis listener of this cluster: name one with --via redis://HOST:PORT, \
+             and put a token into GENERATION_TOKEN",
+            log.name
+        )));
+    }
+    if args.from_database.is_none() && args.destination()?.is_some() {
+        return Err(Failure::usage(
+            "name the log's database with --from-database: --database and --into-database need it",
+        ));
+    }
+    let mapping = Mapping::new(args.from_database, args.destination()?)?;
+    let target = Target::connect(mapping, args, connection, json).await?;
+    let result = import(log, &target).await;
+    target.client.close().await;
+    result.map_err(|mut failure| {
+        if [NEEDS_SNAPSHOT, "cannot_apply"].contains(&failure.code) {
+            failure.message += "\nOr let a server load the log, and import from that server";
+        }
+        failure
+    })
+}
+
+async fn import(Log { name, base, parts }: Log, target: &Target<'_>) -> Result<Exit, Failure> {
+    let Target {
+        args, json, mapping, ..
+    } = *target;
+    let dump = base.map(|base| base.admit(mapping, args, json)).transpose()?;
+    let (rules, checked) = (
+        Rules {
+            warns: None,
+            ..target.rules()
+        },
+        parts.clone(),
+    );
+    let (mut databases, translator) = blocking(move || {
+        let mut databases = BTreeSet::new();
+        let translator = translate(&checked, rules, |batch| {
+            databases.extend(batch.databases());
+            Ok(())
+        })?;
+        Ok((databases, translator))
+    })
+    .await?;
+    if let len_bytes @ 1.. = translator.unfinished_bytes() {
+        let message = format!(
+            "{name} ends with {len_bytes} bytes of an unfinished command or block, which are left out, as a server does"
+        );
+        warn("truncated", &message, json);
+    }
+    databases.extend(dump.iter().flat_map(|dump| &dump.used));
+    target.check_listener().await?;
+    if !args.follow.replace {
+        target.require_empty(&databases).await?;
+    }
+    let mut earlier = target.store.load().await?;
+    earlier.retain(|checkpoint| checkpoint.source == name);
+    let mut replica = Replica::begin(target, &earlier, databases).await?;
+    let checkpoint = replica
+        .store(
+            dump,
+            (name, SlotRanges::default()),
+            (String::new(), Position::default()),
+        )
+        .await?;
+    let (sender, batches) = std::sync::mpsc::sync_channel(QUEUED_BATCHES);
+    let (gauge, rules) = (Arc::new(Gauge::new(String::new(), 0)), target.rules());
+    spawn_blocking(move || {
+        if let Err(failure) = translate(&parts, rules, |batch| sender.send(Ok(batch)).map_err(|_| stopped())) {
+            // The applier is gone only if it has failed too.
+            let _ = sender.send(Err(failure));
+        }
+    });
+    replica.attach(
+        checkpoint,
+        0,
+        Feed {
+            gauge: Arc::clone(&gauge),
+            batches,
+        },
+    );
+    while gauge.applied.load(Ordering::SeqCst) < translator.position.offset {
+        if let Ok(failure) = tokio::time::timeout(POLL, replica.failure()).await {
+            return Err(failure);
+        }
+    }
+    replica.finish().await?;
+    let applied = gauge.changes.load(Ordering::SeqCst);
+    print(&Summary { applied }, json).map(|()| Exit::Ok)
+}
+
+/// Sends the writes of all parts, of which only the last may end within a command or a block. It blocks.
+fn translate(
+    parts: &[Part],
+    rules: Rules,
+    mut send: impl FnMut(Batch) -> Result<(), Failure>,
+) -> Result<Translator, Failure> {
+    let mut translator = Translator::new(rules, Position::default());
+    for (number, part) in (1..).zip(parts) {
+        part.read(|bytes| translator.feed(bytes, &mut send))?;
+        if number < parts.len() && translator.unfinished_bytes() > 0 {
+            let message = format!(
+                "cannot import {}: it ends too early; get a new copy of it",
+                part.path.display()
+            );
+            return Err(Failure::new(Exit::Corruption, message).with_code("bad_dump"));
+        }
+    }
+    Ok(translator)
+}
