@@ -54,14 +54,14 @@ class Migration(unittest.TestCase):
         producer.wait()
         self.assertTrue(self.numbers("acknowledged") - self.numbers("runs"))
 
-    def start_shell(self, token: str) -> subprocess.Popen[str]:
+    def start_shell(self) -> subprocess.Popen[str]:
         """One shell for all steps. It ends at a command that fails."""
-        variables = {"OLD": f"redis://127.0.0.1:{self.old.port}", "NEW": f"redis://{self.new.nodes[1]['redis']}"}
+        variables = {"OLD": f"redis://127.0.0.1:{self.old.port}"}
         path = f"{Path(GENERATION).parent}:{os.environ['PATH']}"
         shell = subprocess.Popen(
             ["timeout", str(3 * TIMEOUT), "bash", "-e"],
             cwd=self.new.directory,
-            env={**os.environ, **variables, "GENERATION_TOKEN": token, "PATH": path},
+            env={**os.environ, **variables, "PATH": path},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -83,7 +83,7 @@ class Migration(unittest.TestCase):
         token = self.new.run("access", "token", "create", "app", "--role", "app")
         old = {"address": ["127.0.0.1", self.old.port], "database": 0}
         new = {"sentinels": [["127.0.0.1", self.new.port(1)]], "master": "db1", "password": token, "database": 1}
-        shell = self.start_shell(token)
+        shell = self.start_shell()
 
         # A slow machine would never catch up with a producer that does not end.
         worker, producer = self.start("work", old), self.start("produce", old, pause=0.01, count=5 * JOBS)

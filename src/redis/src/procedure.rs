@@ -8,6 +8,7 @@
 pub(crate) mod calls;
 mod element;
 pub(crate) mod events;
+pub mod follower;
 pub(crate) mod parcels;
 pub(crate) mod program;
 mod publish;
@@ -24,7 +25,7 @@ use generation_proto::{Limits, Status};
 
 pub use self::element::ElementChange;
 use self::program::UnitResult;
-pub use self::program::{commands_in, is_retry, parcel_bytes, program_of_load, program_of_load_piece};
+pub use self::program::{commands_in, is_followers, is_retry, parcel_bytes, program_of_load, program_of_load_piece};
 pub use self::query::{Answered, Unanswered, answer};
 pub(crate) use self::run::BRIEF_REPLY_BYTES;
 pub use self::run::{Finished, Run, Runner};
@@ -125,8 +126,7 @@ pub trait Draft {
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.
     fn admit_to_reserve(&mut self) {}
 
-    /// Makes the current unit that of a *follower*, which repeats another server's writes. It may use only databases that are followed,
-    /// and finds their expired keys too.
+    /// Makes the current unit a [follower]'s. It may use only databases that are followed, and finds their expired keys too.
     fn act_as_follower(&mut self) {}
 
     /// Whether the current unit is a follower's.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use generation_client::{Client, Error, NotSent, Rejected};
+use generation_client::{Client, Error, NotSent};
 use generation_engine::databases::{Database, KeyPatterns, KeyRole, Setting};
-use generation_placement::cluster::databases::setting_name;
+use generation_placement::cluster::databases::{ASK_ALL, setting_name};
 use generation_proto::cluster::{Verb, encode_setting};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -126,13 +126,7 @@ pub async fn set_followed(
     patience: Duration,
 ) -> Result<(), ChangeError> {
     let (deadline, setting) = (Instant::now() + patience, Setting::Followed(is_followed));
-    let has_controller = match client.ask_cluster(None, Verb::Progress, &[]).await {
-        Err(Error::Rejected(Rejected::InvalidArgument(_))) => false,
-        answer => answer.map(|_| true).map_err(ChangeError::Failed)?,
-    };
-    if has_controller {
-        send(client, number, setting.text()).await?;
-    }
+    let has_controller = send(client, number, setting.text()).await? != ASK_ALL;
     while Instant::now() < deadline {
         if !has_controller {
             // Each request holds for one revision, and only the leader of shard 0 acts on it.
@@ -199,10 +193,10 @@ async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
     Ok(keys)
 }
 
-async fn send(client: &Client, number: u8, setting: (&str, String)) -> Result<(), ChangeError> {
+async fn send(client: &Client, number: u8, setting: (&str, String)) -> Result<Bytes, ChangeError> {
     let (name, body) = (setting.0, request(number, &setting));
     match client.ask_cluster(None, Verb::Configure, &body).await {
-        Ok(_) => Ok(()),
+        Ok(reply) => Ok(reply),
         Err(Error::InDoubt(_) | Error::NotSent(NotSent::NoQuorum { .. } | NotSent::DiskFailed { .. })) => {
             Err(ChangeError::InDoubt(format!(
                 "the controller did not confirm the {name} of database {number}"

@@ -23,6 +23,10 @@ use crate::{Exit, Failure};
 
 const URL_FORM: &str = "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS; percent-encode `/`, `?` and `#` in a password";
 
+/// The variable that may hold a server's password.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+const PASSWORD_ADVICE: &str = "; check the user and password in the URL, or the password in REDISCLI_AUTH";
+
 /// A host and a port.
 pub(crate) type Address = (String, u16);
 
@@ -39,26 +43,9 @@ pub(crate) enum Role {
     Source,
     /// A Redis that is written.
     Target,
-    /// A Redis listener of this cluster.
-    Listener,
 }
 
 impl Role {
-    /// The variable that may hold its password.
-    const fn password_variable(self) -> &'static str {
-        match self {
-            Self::Source | Self::Target => "REDISCLI_AUTH",
-            Self::Listener => "GENERATION_TOKEN",
-        }
-    }
-
-    const fn password_advice(self) -> &'static str {
-        match self {
-            Self::Source | Self::Target => "; check the user and password in the URL, or the password in REDISCLI_AUTH",
-            Self::Listener => "; put a token into GENERATION_TOKEN, or into the URL as its password",
-        }
-    }
-
     const fn permission_advice(self) -> &'static str {
         match self {
             Self::Source => {
@@ -66,7 +53,6 @@ impl Role {
                  --skip-collections also HSCAN, SSCAN, ZSCAN, LRANGE, XRANGE, XINFO and XPENDING"
             }
             Self::Target => "; the user needs every key, and the commands CLUSTER, INFO, SELECT, RESTORE and FLUSHDB",
-            Self::Listener => "; the token needs to read and write every key",
         }
     }
 }
@@ -103,7 +89,7 @@ impl Server {
         let database = database.map(str::parse).transpose().map_err(|_| invalid())?;
         let info = parsed.into_connection_info().map_err(|_| invalid())?;
         let (address, tls) = match info.addr() {
-            ConnectionAddr::Tcp(..) if options.is_given() && role != Role::Listener => {
+            ConnectionAddr::Tcp(..) if options.is_given() => {
                 return Err(Failure::usage(
                     "certificates need a rediss:// URL: redis:// does not use TLS",
                 ));
@@ -117,7 +103,7 @@ impl Server {
             .clone()
             .set_protocol(ProtocolVersion::RESP2)
             .set_skip_set_lib_name();
-        if let Ok(password) = std::env::var(role.password_variable())
+        if let Ok(password) = std::env::var(PASSWORD_VARIABLE)
             && settings.password().is_none()
             && !password.is_empty()
         {
@@ -199,7 +185,7 @@ impl Server {
         }
         let (exit, advice) = match (error.kind(), error.code()) {
             (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS")) => {
-                (Exit::Rejected, self.role.password_advice())
+                (Exit::Rejected, PASSWORD_ADVICE)
             }
             (_, Some("NOPERM")) => (Exit::Rejected, self.role.permission_advice()),
             (_, Some("MOVED" | "ASK")) => (
@@ -226,13 +212,7 @@ impl Server {
             _ => (Exit::Unavailable, ""),
         };
         let text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-        let failure = refusal(exit, address, &format!("{what} failed: {text}{advice}"));
-        match self.role {
-            Role::Source | Role::Target => failure,
-            Role::Listener => {
-                Failure::new(exit, failure.message.replacen("Redis", "--via: the node", 1)).with_code("via")
-            }
-        }
+        refusal(exit, address, &format!("{what} failed: {text}{advice}"))
     }
 }
 

@@ -469,6 +469,7 @@ pub(super) fn request_len(operation: &Operation<'_>) -> usize {
             Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
             Operation::Query(query) => query.key().len() + query.program.len(),
             Operation::Load(load) => load.key.len() + load.items.bytes().len(),
+            Operation::Job(procedure) => procedure.program.len(),
             Operation::DeletePrefix(step) => step.prefix.len(),
             Operation::Get { key }
             | Operation::Delete { key }
@@ -481,7 +482,6 @@ pub(super) fn request_len(operation: &Operation<'_>) -> usize {
             | Operation::Stats
             | Operation::Diagnostics(_)
             | Operation::Leaders
-            | Operation::Job(_)
             | Operation::MultiGet(_)
             | Operation::MultiPut(_)
             | Operation::MultiDelete(_)

@@ -554,6 +554,21 @@ impl Client {
         Ok((answer.meta, answer.body()))
     }
 
+    /// Sends a procedure's program to the leader of `slot`, without a session, and returns the body of the reply. It is for
+    /// Generation's own tools, and is not part of the stable interface.
+    #[doc(hidden)]
+    pub async fn ask_procedure(&self, (database, slot): (u8, u16), program: &[u8]) -> Result<Bytes, Error> {
+        let procedure = generation_proto::procedure::Procedure {
+            slot: Some(slot),
+            databases: 1 << database,
+            program,
+            caller: &[],
+        };
+        let shard = self.inner.read_routes().shard_of_slot(slot);
+        let answer = self.ask_shard(shard, Operation::Job(procedure), RequestOptions::default());
+        Ok(answer.await?.1)
+    }
+
     /// Waits until the map shows every split that a reply reflects. It is for Generation's own tools, and is not part of the stable
     /// interface.
     #[doc(hidden)]

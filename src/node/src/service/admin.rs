@@ -10,8 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_engine::settings::Key;
-use generation_engine::{DATABASES, databases};
-use generation_placement::cluster::databases::{NO_FOLLOWING, parse_name};
+use generation_placement::cluster::databases::{ASK_ALL, NO_FOLLOWING, followed_in};
 use generation_placement::cluster::preflight::Setting;
 use generation_proto::Status;
 use generation_proto::cluster::{Verb, decode_setting};
@@ -73,9 +72,7 @@ impl Admin {
                 };
             }
             if matches!(question, Question::Cluster(Verb::Configure))
-                && let Some((name, value)) = decode_setting(&body)
-                && let Some((number @ 0..DATABASES, name)) = parse_name(name)
-                && let Ok(databases::Setting::Followed(is_followed)) = databases::Setting::parse(name, value)
+                && let Some((number, is_followed)) = decode_setting(&body).and_then(followed_in)
             {
                 if shards
                     .context()
@@ -84,7 +81,7 @@ impl Admin {
                     return replies.refuse(origin, Status::InvalidArgument, NO_FOLLOWING);
                 }
                 self.databases.request_following(number, is_followed);
-                return replies.ok(origin, &[]);
+                return replies.ok(origin, ASK_ALL);
             }
             let message = "this node is standalone or has a static node list, so its cluster cannot be changed; for dynamic \
                  membership, set `cluster.id` without `cluster.nodes`";

@@ -15,6 +15,7 @@ use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
 use generation_proto::shares::Holder;
 use generation_proto::{Limits, MAJOR, MINOR, OpcodeKind, Operation, ReplyOptions, Request, Status, close_code};
+use generation_redis::procedure::is_followers;
 
 use super::access::{Access, Decision};
 use super::channels::is_heavy;
@@ -139,12 +140,14 @@ impl Admission {
         } else if cx.stopping {
             cx.stats.requests_shutting_down += 1;
             (Status::ShuttingDown, "the node is stopping")
-        } else if matches!(operation, Operation::Job(_)) && client.frontend == Frontend::Quic {
-            // It would bring grants of its own making.
+        } else if client.frontend == Frontend::Quic
+            && matches!(operation, Operation::Job(procedure) if !is_followers(procedure.program) || !procedure.caller.is_empty())
+        {
+            // It would bring a program or grants of its own making.
             cx.stats.requests_rejected += 1;
             (
                 Status::PermissionDenied,
-                "only a node's Redis listener and its console may send procedures",
+                "only a node's Redis listener and its console may send procedures other than a follower's",
             )
         } else if request.options.idempotency.is_some()
             && client.frontend != Frontend::Bridge

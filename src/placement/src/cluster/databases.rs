@@ -19,6 +19,9 @@ pub const KEY: &[u8] = super::view::DATABASES_KEY;
 /// Why a cluster below [`Feature::FollowedDatabases`] refuses the setting `followed`.
 pub const NO_FOLLOWING: &str = "a database can be followed once every node runs this release: finish the upgrade first";
 
+/// The reply to the setting `followed` of a node without a controller. Every node must then be asked.
+pub const ASK_ALL: &[u8] = &[1];
+
 /// The name under which a database's setting is configured.
 pub fn setting_name(number: u8, name: &str) -> String {
     format!("database.{number}.{name}")
@@ -28,6 +31,15 @@ pub fn setting_name(number: u8, name: &str) -> String {
 pub fn parse_name(name: &str) -> Option<(u8, &str)> {
     let (number, name) = name.strip_prefix("database.")?.split_once('.')?;
     Some((number.parse().ok()?, name))
+}
+
+/// The database and the value, if a setting of the cluster says whether one is followed.
+pub fn followed_in((name, value): (&str, &str)) -> Option<(u8, bool)> {
+    let (number, name) = parse_name(name).filter(|(number, _)| *number < generation_engine::DATABASES)?;
+    match Setting::parse(name, value) {
+        Ok(Setting::Followed(is_followed)) => Some((number, is_followed)),
+        _ => None,
+    }
 }
 
 /// The recorded settings.

@@ -5,6 +5,7 @@
 //! program  u8 RESP version and flags, string of sources, then each unit as a string
 //!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
 //!          from format 8 on, the flag 8: it wants the keys that its scripts read
+//!          and the flag 128: it is a [follower](super::follower)'s, and has no other flag and no sources
 //! source   40 digits of the SHA-1, the script as a string. A first one of 40 dashes, without a script, marks a [retry](is_retry).
 //! unit     u8 kind, from format 8 on plus 128 for a [brief read](super::run), u8 database, then by kind:
 //!          0 transaction  its body, as in the native protocol
@@ -67,6 +68,10 @@ const WANTS_READS: u8 = 8;
 const WANTS_EVENTS: u8 = 16;
 const NEEDS_COUNTS: u8 = 32;
 const HAS_COUNTS: u8 = 64;
+const IS_FOLLOWERS: u8 = 128;
+
+/// What a follower's program begins with.
+const FOLLOWERS_HEAD: [u8; 5] = [Protocol::Resp2 as u8 | IS_FOLLOWERS, 0, 0, 0, 0];
 
 const GUARD_PROBE: u8 = 64;
 const GUARD_TERM: u8 = 128;
@@ -439,6 +444,10 @@ impl ProgramWriter {
         self.units.len()
     }
 
+    pub(super) fn finish_for_follower(&self) -> Vec<u8> {
+        [&FOLLOWERS_HEAD[..], &self.units].concat()
+    }
+
     pub(crate) fn finish(&self, protocol: Protocol, asks: Asks<'_>) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.units.len() + 256);
         let flag = |is_set, flag| if is_set { flag } else { 0 };
@@ -465,6 +474,7 @@ impl ProgramWriter {
 pub(super) struct Program<'a> {
     pub(super) protocol: Protocol,
     pub(super) asks: Asks<'a>,
+    pub(super) is_followers: bool,
     sources: &'a [u8],
     /// Strings.
     pub(super) units: &'a [u8],
@@ -473,7 +483,8 @@ pub(super) struct Program<'a> {
 impl<'a> Program<'a> {
     pub(super) fn parse(mut rest: &'a [u8]) -> Option<Self> {
         let head = *rest.split_off_first()?;
-        let protocol = Protocol::from_code(head & !(WANTS_READS | WANTS_EVENTS | NEEDS_COUNTS | HAS_COUNTS))?;
+        let protocol =
+            Protocol::from_code(head & !(WANTS_READS | WANTS_EVENTS | NEEDS_COUNTS | HAS_COUNTS | IS_FOLLOWERS))?;
         let sources = take_string(&mut rest)?;
         let asks = Asks {
             wants_events: head & WANTS_EVENTS != 0,
@@ -488,6 +499,7 @@ impl<'a> Program<'a> {
         Some(Self {
             protocol,
             asks,
+            is_followers: head & IS_FOLLOWERS != 0,
             sources,
             units: rest,
         })
@@ -510,6 +522,12 @@ impl<'a> Program<'a> {
             }
         }
     }
+}
+
+/// Whether a program is a [follower](super::follower)'s.
+#[inline]
+pub fn is_followers(program: &[u8]) -> bool {
+    program.starts_with(&FOLLOWERS_HEAD)
 }
 
 /// Whether an earlier attempt of a procedure may have been executed, or may be yet.

@@ -4,8 +4,10 @@
 //! the procedure ends before a brief read that turns out to have a long reply, or to need more than one slice. If only such reads have run,
 //! nothing is logged, and it ends after the long reply instead.
 
+mod following;
+
 use std::cell::RefCell;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,11 +17,12 @@ use generation_proto::Limits;
 use generation_proto::placement::Routing;
 use siphasher::sip128::SipHasher13;
 
+use self::following::Following;
 use super::calls::pieces::Origin;
 use super::calls::{Calls, Halt, Pending, ScriptCalls};
 use super::parcels::{Parcels, Piece, Receipt};
 use super::program::{Guard, Item, Kind, Parsed, Program, UnitResult, Watches, take_string};
-use super::{Draft, stopped};
+use super::{Draft, follower, stopped};
 use crate::collections::fiber::SpareStack;
 use crate::command::{self, Command, counted_keys};
 use crate::message::Message;
@@ -128,6 +131,8 @@ struct Underway {
     items: Range<usize>,
     database: u8,
     is_block: bool,
+    /// `Some` for a follower's block.
+    following: Option<Following>,
     /// The replies so far, and their number.
     replies: Vec<u8>,
     count: usize,
@@ -464,6 +469,7 @@ impl<'a> Slice<'a> {
         (self.calls.database, self.calls.is_brief) = (parsed.database, parsed.is_brief);
         self.run.may_have_written |= !parsed.is_brief;
         let is_block = match parsed.kind {
+            _ if self.program.is_followers => return self.begin_following(parsed),
             Kind::Transaction => {
                 let body = self.calls.transaction(parsed.rest)?.to_vec();
                 if parsed.is_brief && is_too_large(&body) {
@@ -495,11 +501,27 @@ impl<'a> Slice<'a> {
         self.items(unit)
     }
 
+    /// As [`Slice::begin`], for a follower's block.
+    #[cold]
+    fn begin_following(&mut self, parsed: Parsed<'_>) -> Result<bool, Halt> {
+        let (database, end) = (parsed.database, self.bytes.len() - self.run.left.unwrap_or(0));
+        let items = end - parsed.rest.len()..end;
+        match Following::begin(parsed, &mut self.calls)? {
+            ControlFlow::Break(reply) => self.answer(&reply),
+            ControlFlow::Continue(following) => {
+                let mut unit = self.underway(items, database, true);
+                unit.following = Some(following);
+                self.items(unit)
+            }
+        }
+    }
+
     fn underway(&mut self, items: Range<usize>, database: u8, is_block: bool) -> Underway {
         Underway {
             items,
             database,
             is_block,
+            following: None,
             replies: std::mem::take(&mut self.runner.replies),
             count: 0,
             inserts: Vec::new(),
@@ -541,6 +563,10 @@ impl<'a> Slice<'a> {
             };
             if unit.replies.len() - before > self.calls.context.limits.max_value_len || !unit.inserts.is_empty() {
                 self.note_long_reply(&mut unit, before)?;
+            }
+            if let Some(following) = unit.following {
+                let reply = (&mut unit.replies, &mut unit.inserts);
+                following.take_reply(reply, (before, unit.count), &self.calls.context.limits)?;
             }
             if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES + unit.long_bytes {
                 return Err(stopped(&format_args!("its reply exceeded {MAX_REPLY_BYTES} bytes")).into());
@@ -663,9 +689,6 @@ impl<'a> Slice<'a> {
         counted_keys(args).map_err(Halt::Failed)?;
         let script = self.source(args.at(1))?;
         let is_read_only = script.flags().no_writes || command == Command::EvalShaRo;
-        if script.flags().is_follower {
-            self.calls.draft.act_as_follower();
-        }
         let invocation = Invocation {
             script: &script,
             args,
@@ -678,6 +701,9 @@ impl<'a> Slice<'a> {
     fn source(&mut self, digest: &[u8]) -> Result<Arc<Script>, Halt> {
         if let Some(known) = self.runner.sources.get(digest) {
             return Ok(known);
+        }
+        if let Some(routine) = follower::routine(digest).filter(|_| self.program.is_followers) {
+            return Ok(Arc::clone(routine));
         }
         let source = self.program.source(digest).ok_or(Halt::NeedsFullProcedure)?;
         self.calls.work += source.len() / 2;

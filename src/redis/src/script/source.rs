@@ -49,8 +49,6 @@ pub(crate) struct Flags {
     pub(crate) allow_stale: bool,
     pub(crate) no_cluster: bool,
     pub(crate) allow_cross_slot_keys: bool,
-    /// See [`Draft::act_as_follower`](crate::procedure::Draft::act_as_follower).
-    pub(crate) is_follower: bool,
 }
 
 impl Flags {
@@ -74,7 +72,6 @@ impl Flags {
                     b"allow-stale" => flags.allow_stale = true,
                     b"no-cluster" => flags.no_cluster = true,
                     b"allow-cross-slot-keys" => flags.allow_cross_slot_keys = true,
-                    b"follower" => flags.is_follower = true,
                     _ => return Err(format!("ERR Unexpected flag in script shebang: {}", shown(name)).into()),
                 }
             }

@@ -335,7 +335,7 @@ impl Checked {
             mapping,
             used,
             skips_collections: args.skip_collections,
-            keeps_expired: args.follow.has_writes(),
+            keeps_expired: false,
         })
     }
 }
@@ -352,6 +352,14 @@ pub(super) struct Dump {
 }
 
 impl Dump {
+    /// The same for a source whose later writes may renew what has expired.
+    pub(super) fn keeping_expired(self) -> Self {
+        Self {
+            keeps_expired: true,
+            ..self
+        }
+    }
+
     pub(super) fn destinations(&self) -> Vec<u8> {
         self.mapping.destinations()
     }

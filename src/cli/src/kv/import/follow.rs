@@ -3,12 +3,11 @@
 //! ```text
 //!                 ┌─ snapshot ─▶ dump ─▶ keys ─▶ native writes
 //! each primary ─▶ link
-//!                 └─ commands ─▶ spool ─▶ rewrite, writes ─▶ applier ─▶ listener ─▶ scripts at the shards' leaders
+//!                 └─ commands ─▶ spool ─▶ rewrite, writes ─▶ applier ─▶ leaders ─▶ a block for each lane
 //! lag compares each primary's offset with its applier's
 //! ```
 //!
-//! Native clients cannot run Redis commands, so those go through a Redis listener of the cluster. [`replica`] is the cluster's side, which
-//! the [`replay`] of an append-only log shares.
+//! [`replica`] is the cluster's side, which the [`replay`] of an append-only log shares.
 //!
 //! # Invariants
 //! - No write is applied twice, whatever is resent and by whichever process: see [`state`].
@@ -21,8 +20,8 @@ mod applier;
 mod crossing;
 mod destination;
 mod lag;
+mod leaders;
 mod link;
-mod listener;
 pub(super) mod replay;
 mod replica;
 mod rewrite;
@@ -55,13 +54,11 @@ use crate::{Exit, Failure};
 /// For how long the source or the cluster may be unavailable.
 const OUTAGE_LIMIT: Duration = Duration::from_mins(1);
 
-/// The wait for a listener's reply, after which the next node is asked.
-const LISTENER_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// The pause before another attempt to reach either.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Batches that are queued before an applier. Each is what one piece of the stream has completed.
+/// Batches that are queued before an applier. Each is what one piece of the stream has completed, so together they have 16 MiB
+/// and one block.
 const QUEUED_BATCHES: usize = 256;
 
 /// The default of `--max-buffer`.
@@ -76,17 +73,16 @@ const CALM: Duration = Duration::from_mins(10);
 #[group(id = "following")]
 pub(super) struct Options {
     /// Redis: attach as a replica, and apply every later write until the import is ended.
-    #[arg(long, requires = "via")]
+    #[arg(long, conflicts_with_all = ["ttl", "if_absent", "skip_collections"])]
     follow: bool,
-    /// With --follow or an append-only log: the URL of a Redis listener of this cluster. Its password is a token, which
-    /// `GENERATION_TOKEN` can hold.
-    #[arg(long, value_name = "URL", conflicts_with_all = ["ttl", "if_absent", "skip_collections", "verify"])]
-    via: Option<String>,
-    /// With --via: delete the keys of the destination's databases and start anew, instead of resuming.
-    #[arg(long, requires = "via")]
+    /// Ignored. Earlier releases need the URL of a Redis listener for --follow.
+    #[arg(id = "via", long = "via", value_name = "URL", requires = "follow")]
+    _via: Option<String>,
+    /// With --follow or an append-only log: delete the keys of the destination's databases, and start anew.
+    #[arg(long)]
     replace: bool,
-    /// With --via: leave out the writes of this command, instead of stopping; can be repeated.
-    #[arg(long, value_name = "NAME", requires = "via")]
+    /// With --follow or an append-only log: leave out the writes of this command, instead of stopping; can be repeated.
+    #[arg(long, value_name = "NAME")]
     skip_command: Vec<String>,
     /// With --follow: the most that each primary's waiting writes take in a temporary file [default: 4GiB].
     #[arg(long, value_name = "SIZE", requires = "follow", value_parser = buffer_size)]
@@ -105,16 +101,16 @@ impl Options {
         self.follow
     }
 
-    /// Whether later writes are applied to the imported keys. They may renew a key that has expired, so that is stored too.
-    pub(super) const fn has_writes(&self) -> bool {
-        self.via.is_some()
+    /// Whether an option is given that only a source with writes has.
+    pub(super) const fn needs_writes(&self) -> bool {
+        self.replace || !self.skip_command.is_empty()
     }
 
-    /// Fails if the options are given for a source without writes.
+    /// Fails if such an option is given.
     pub(super) fn refuse(&self) -> Result<(), Failure> {
-        if self.has_writes() {
+        if self.needs_writes() {
             return Err(Failure::usage(
-                "--via needs --follow, or an append-only file or directory",
+                "--replace and --skip-command need --follow, or an append-only file or directory",
             ));
         }
         Ok(())
@@ -277,7 +273,6 @@ async fn start<'a>(source: &Server, target: &'a Target<'a>, is_anew: bool) -> Re
     source.require_other_cluster(&target.client).await?;
     let (surveyed, mapping) = (source.clone(), target.mapping);
     let survey = blocking(move || Survey::take(&surveyed, mapping)).await?;
-    target.check_listener().await?;
     let name = format!("{}:{}", source.address.0, source.address.1);
     let mut earlier = target.store.load().await?;
     earlier.retain(|checkpoint| {
@@ -306,7 +301,7 @@ async fn start<'a>(source: &Server, target: &'a Target<'a>, is_anew: bool) -> Re
         let dump = snapshot.admit(mapping, target.args, target.json)?;
         let replica = match &mut begun {
             Some(replica) => replica,
-            None => begun.insert(Replica::begin(target, &earlier, databases.clone()).await?),
+            None => begun.insert(Replica::begin(target, &earlier, databases.clone(), BTreeSet::new()).await?),
         };
         let checkpoint = replica
             .store(Some(dump), (name.clone(), primary.slots.clone()), (history, position))

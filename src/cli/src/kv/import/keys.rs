@@ -20,7 +20,7 @@ use super::evictions::Evictions;
 use super::queue::{Write, len_bytes};
 use super::store::{Outcome, Store};
 use super::{Args, BATCH_BYTES, BATCH_ENTRIES, READ_AHEAD, REPORTED, WINDOW};
-use crate::kv::output::{millis, quoted, warn};
+use crate::kv::output::{millis, print, quoted, warn};
 use crate::kv::progress::{Progress, per_second};
 use crate::kv::records::{Collected, Entry, Expiry};
 use crate::{Exit, Failure, State};
@@ -214,11 +214,19 @@ pub(super) struct Summary {
     per_second: u64,
 }
 
+/// What becomes of a key whose time has passed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expired {
+    Skipped,
+    /// A later write of the source may renew it.
+    Stored,
+}
+
 /// Stores all chunks. The failure is why it has stopped early.
 pub(super) async fn store(
     client: &Client,
-    receiver: Receiver,
-    progress: Progress,
+    (receiver, progress): (Receiver, Progress),
+    expired: Expired,
     args: &Args,
     json: bool,
 ) -> (Summary, Option<Failure>) {
@@ -226,6 +234,7 @@ pub(super) async fn store(
     let mut import = Import {
         args,
         json,
+        expired,
         progress,
         offset: 0,
         summary: Summary::default(),
@@ -245,6 +254,7 @@ pub(super) async fn store(
 struct Import<'a> {
     args: &'a Args,
     json: bool,
+    expired: Expired,
     progress: Progress,
     offset: u64,
     summary: Summary,
@@ -299,7 +309,7 @@ impl Import<'_> {
         let mut writes = Vec::with_capacity(chunk.entries.len());
         for (entry, read_at) in chunk.entries {
             match expires_at_ms(&entry, read_at, now_ms) {
-                Some(at_ms) if at_ms <= now_ms && !self.args.follow.has_writes() => self.summary.expired += 1,
+                Some(at_ms) if at_ms <= now_ms && self.expired == Expired::Skipped => self.summary.expired += 1,
                 at_ms => writes.push(Write::new(Entry {
                     expiry: at_ms.map(|at_ms| Expiry::At(at_ms.max(1))),
                     ..entry
@@ -367,6 +377,14 @@ pub(super) fn expires_at_ms(entry: &Entry, read_at: Instant, now_ms: u64) -> Opt
 }
 
 impl Summary {
+    /// Prints it, unless the import has failed before it did anything. Scripts can rely on the line of JSON.
+    pub(super) fn print(&self, failure: Option<&Failure>, json: bool) -> Result<(), Failure> {
+        if json || failure.is_none() || self.imported + self.kept + self.expired > 0 {
+            print(self, json)?;
+        }
+        Ok(())
+    }
+
     /// How the command ends.
     pub(super) fn outcome(&self, failure: Option<Failure>) -> Result<Exit, Failure> {
         match failure {

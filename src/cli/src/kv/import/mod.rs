@@ -37,6 +37,7 @@ use tokio::sync::mpsc;
 
 use self::append_only::Log;
 use self::evictions::Evictions;
+use self::keys::Expired;
 use self::queue::{Queue, Write};
 use self::store::{Outcome, Store};
 use super::WriteOptions;
@@ -164,14 +165,14 @@ sets, sorted sets, lists and streams of a running Redis or Valkey are copied wit
 keys of other types are counted. The server may be any node of a cluster. Without /DATABASE every
 database is copied. REDISCLI_AUTH can hold the password. A listener of this cluster is refused.
 
-With --follow, the import attaches as a replica, and applies the server's later writes in order through
-the Redis listener that --via names. Stop the application, then end the import with Ctrl-C or SIGTERM:
-exit code 0 means that it is safe to switch. After any other end, the same command resumes. Until
-then nothing expires or is evicted; `generation database set N --unfollow` gives the import up.
+With --follow, the import attaches as a replica, and applies the server's later writes in order.
+Stop the application, then end the import with Ctrl-C or SIGTERM: exit code 0 means that it is safe
+to switch. After any other end, the same command resumes. Until then nothing expires or is evicted;
+`generation database set N --unfollow` gives the import up.
 
 A dump file (RDB) of Redis or Valkey, plain or compressed with gzip or zstd, is checked whole before
 anything is written. Each of its databases keeps its number, unless --into-database names another.
-An append-only file or directory (AOF) also needs --via, and databases that are empty, or --replace.
+An append-only file or directory (AOF) is imported with its logged writes.
 
 Examples:
   generation kv import airports.ndjson
@@ -181,7 +182,7 @@ Examples:
   generation kv import big.ndjson --resume-from 250001
   generation kv import dump.rdb
   generation kv import redis://cache.example.com:6379
-  generation kv import redis://old:6379/0 --into-database 1 --follow --via redis://node1:6379
+  generation kv import redis://old:6379/0 --into-database 1 --follow
   generation kv import redis://old:6379/0 --into-database 1 --verify";
 
 /// The result of an import.
@@ -236,11 +237,12 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
     };
     args.refuse_text_options()?;
     match log {
+        // A directory's base may be all that it has.
         Log {
             base: Some(base),
             parts,
             ..
-        } if parts.is_empty() && !args.follow.has_writes() => {
+        } if parts.is_empty() && !args.follow.needs_writes() => {
             let dump = base.route(args, globals.json)?;
             let (databases, len_bytes) = (dump.destinations(), dump.len_bytes());
             let read = move |sender: &keys::Sender| dump.read(sender);
@@ -270,7 +272,7 @@ async fn run_from_server(url: &str, args: &Args, connection: &Connection, json: 
     args.follow.refuse()?;
     let skips_collections = args.skip_collections;
     let client = args.bulk.connect(connection).await?;
-    // Its failure is reported like any other of the source, after the summary.
+    // Its failure is reported like any other of the source, after the summary in JSON.
     let checked = server.require_other_cluster(&client).await;
     let read =
         move |sender: &keys::Sender| checked.and_then(|()| redis::read(&server, mapping, skips_collections, sender));
@@ -293,8 +295,9 @@ async fn run_from_keys(
     let result = if args.verify {
         verify::run(&client, receiver, databases, progress, args, json).await
     } else {
-        let (summary, failure) = keys::store(&client, receiver, progress, args, json).await;
-        print(&summary, json).and_then(|()| summary.outcome(failure))
+        let (summary, failure) = keys::store(&client, (receiver, progress), Expired::Skipped, args, json).await;
+        let printed = summary.print(failure.as_ref(), json);
+        printed.and_then(|()| summary.outcome(failure))
     };
     client.close().await;
     result
@@ -633,7 +636,10 @@ impl Import<'_> {
 }
 
 fn report(args: &Args, summary: &Summary, failure: Option<Failure>, globals: &Globals) -> Result<Exit, Failure> {
-    print(summary, globals.json)?;
+    // Scripts can rely on the line of JSON.
+    if globals.json || failure.is_none() || summary.imported + summary.kept + summary.expired > 0 {
+        print(summary, globals.json)?;
+    }
     match failure {
         Some(mut failure) => {
             // Without progress there is nothing to resume.

@@ -189,7 +189,7 @@ impl Check {
     fn same_cluster(&self, address: &Address) -> Failure {
         let (direction, end) = match self.server.role {
             Role::Target => ("exported to", "write to"),
-            Role::Source | Role::Listener => ("imported from or compared with", "read from"),
+            Role::Source => ("imported from or compared with", "read from"),
         };
         let problem = format!(
             "it is a listener of the cluster that the configuration names, and a cluster cannot be {direction} itself. Nothing was \

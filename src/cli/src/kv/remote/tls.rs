@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use generation_client::ClientConfig;
 use redis::{ConnectionLike, Parser, RedisConnectionInfo, RedisResult, Value};
 use rustls::client::WebPkiServerVerifier;
 use rustls::{CertificateError, ClientConnection, RootCertStore, StreamOwned};
@@ -36,23 +35,9 @@ pub(crate) struct TlsOptions {
     /// Redis: the private key of that certificate.
     #[arg(long = "redis-key", value_name = "FILE", requires = "certificate")]
     private_key: Option<PathBuf>,
-    /// Whether the system's authorities are trusted beside that of `ca`.
-    #[arg(skip)]
-    also_trusts_system: bool,
 }
 
 impl TlsOptions {
-    /// The options for a listener of the cluster, whose certificate is the node's or one of its own.
-    pub(crate) fn of_cluster(config: ClientConfig) -> Self {
-        Self {
-            ca: Some(config.ca),
-            server_names: Vec::new(),
-            certificate: Some(config.certificate),
-            private_key: Some(config.key),
-            also_trusts_system: true,
-        }
-    }
-
     pub(crate) fn is_given(&self) -> bool {
         self.ca.is_some() || self.certificate.is_some() || !self.server_names.is_empty()
     }
@@ -77,7 +62,7 @@ impl Tls {
             .as_deref()
             .map_or(Ok(Vec::new()), |path| read_all(path, "certificate"))?;
         roots.add_parsable_certificates(certificates.iter().cloned());
-        if options.ca.is_none() || options.also_trusts_system {
+        if options.ca.is_none() {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         let (roots, provider) = (Arc::new(roots), Arc::new(rustls::crypto::ring::default_provider()));

@@ -1,12 +1,14 @@
 //! What each operation requires. The match is exhaustive, so a new operation does not compile until it is listed.
 
 use generation_access::{Grants, Permission};
+use generation_placement::cluster::databases::followed_in;
 use generation_proto::access::Verb as AccessVerb;
-use generation_proto::cluster::Verb;
+use generation_proto::cluster::{Verb, decode_setting};
 use generation_proto::diagnostics::Topic;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::{Step, Txn};
 use generation_proto::{Operation, Watch};
+use generation_redis::procedure::is_followers;
 
 use super::{Principal, Proof};
 
@@ -54,6 +56,9 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         }
         Operation::Query(query) => query.keys().try_for_each(|key| on_key(Read, key)),
         Operation::Load(load) => on_key(Write, load.key),
+        Operation::Job(procedure) if is_followers(procedure.program) => databases_in(procedure.databases)
+            .try_for_each(|database| may_follow(principal, database))
+            .and_then(|()| any(Write)),
         // The leader checks each key that it uses.
         Operation::Job(procedure) => procedure.slot.map_or(Ok(()), |_| any(Read).or_else(|_| any(Write))),
         Operation::DeletePrefix(step) => need(grants, Write, Scope::Prefix(step.prefix)),
@@ -73,6 +78,13 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
             None => any(Admin),
         },
         Operation::Backup(request) if request.is_read_only() => any(Backup),
+        Operation::Cluster {
+            verb: Verb::Configure,
+            body,
+        } => match decode_setting(body).and_then(followed_in) {
+            Some((database, _)) => may_follow(principal, database).or_else(|lack| any(Admin).map_err(|_| lack)),
+            None => any(Admin),
+        },
         // A node reports on the cluster for its console.
         Operation::Cluster {
             verb: Verb::Records | Verb::Progress,
@@ -95,6 +107,15 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         | Operation::MoveShard { .. }
         | Operation::Cluster { .. } => any(Admin),
     }
+}
+
+/// Whoever may read and replace all keys of a database may also decide when they expire, and so follow a server with it.
+#[cold]
+fn may_follow(principal: &Principal, database: u8) -> Result<(), Lack<'static>> {
+    let grants = principal.grants.in_database(database);
+    [Permission::Write, Permission::Read]
+        .into_iter()
+        .try_for_each(|permission| need(grants, permission, Scope::Prefix(&[])))
 }
 
 /// Checks both lists of a transaction, so that a refusal reveals nothing about the comparisons.
@@ -149,7 +170,7 @@ pub(super) fn watched<'a>(operation: &Operation<'a>) -> Option<(&'a [u8], bool)>
 /// The details of an administrative operation that the audit log records. `None` for one that only reads state.
 pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
     use generation_proto::backup::Backup;
-    use generation_proto::cluster::{NodeInfo, decode_nodes, decode_setting, decode_shards};
+    use generation_proto::cluster::{NodeInfo, decode_nodes, decode_shards};
     match *operation {
         Operation::TakeSnapshot { shard } => Some(format!("shard {shard}")),
         Operation::MoveShard { shard, core } => Some(format!("shard {shard} to core {core}")),

@@ -8,7 +8,7 @@ use generation_env::types::origin::Origin;
 use generation_proto::collection::{Load, LoadPiece};
 use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
-use generation_redis::procedure::{is_retry, program_of_load, program_of_load_piece, units_in};
+use generation_redis::procedure::{follower, is_followers, is_retry, program_of_load, program_of_load_piece, units_in};
 
 use super::{Admitted, Dispatcher};
 use crate::service::access::Caller;
@@ -19,10 +19,18 @@ use crate::service::procedures::Queued;
 
 impl Dispatcher<'_, '_> {
     /// Queues a procedure here, or sends it on. Unless it `may_forward`, it stays on this node.
-    pub(super) fn procedure(&mut self, admitted: &Admitted<'_>, procedure: Procedure<'_>, may_forward: bool) {
+    pub(super) fn procedure(&mut self, admitted: &Admitted<'_>, procedure: Procedure<'_>, mut may_forward: bool) {
         let (origin, payload) = (admitted.origin, admitted.incoming.request.payload());
         let own = self.caller(admitted.incoming.source, procedure.databases);
         let shard = procedure.slot.map(|slot| self.router.shard_of_slot(slot));
+        if is_followers(procedure.program) && own.is_some() {
+            let Some(shard) = shard.filter(|_| follower::is_well_formed(procedure.program, self.max_long_len)) else {
+                let message = "a follower's block is too long, or has what only a Redis client may send";
+                return self.reject(origin, Status::InvalidArgument, message);
+            };
+            // Its client may have sent it to the parent of a shard that was split off.
+            may_forward |= self.router.is_split_off(shard) || self.asks_to_forward(admitted.incoming);
+        }
         if let Some(shard) = shard {
             if !self.runs_procedures(origin) {
                 return;

@@ -228,7 +228,14 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
                 program: b"",
                 caller: b"",
             };
-            vec![native(Operation::Job(job), &[])]
+            // The head of a follower's program.
+            let program = b"\x82\0\0\0\0";
+            let caller = b"grants";
+            vec![
+                native(Operation::Job(job), &[]),
+                native(Operation::Job(Job { program, ..job }), &["everywhere", "admin"]),
+                native(Operation::Job(Job { program, caller, ..job }), &[]),
+            ]
         }
         Opcode::Query => {
             let mut cases = keyed(KEYS, "GET /v1/items/KEY", read, |key| query(&[key]));
@@ -293,7 +300,17 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
                     if reports { NODES } else { ADMIN },
                 )
             };
-            cluster::Verb::ALL.iter().map(case).collect()
+            let setting = |(name, value, allowed)| {
+                let (verb, body) = (cluster::Verb::Configure, buffer());
+                cluster::encode_setting(name, value, body);
+                native(Operation::Cluster { verb, body }, allowed)
+            };
+            let settings = [
+                ("database.9.followed", "no", ALL_WRITERS),
+                ("database.9.reads", "linearizable", ADMIN),
+            ];
+            let verbs = cluster::Verb::ALL.iter().map(case);
+            verbs.chain(settings.map(setting)).collect()
         }
         Opcode::Backup => {
             let (shard, image, offset, len, known_index) = (0, 1, 1, 1, 0);
@@ -340,7 +357,7 @@ fn check(front_end: &str, who: &str, mut is_denied: impl FnMut(&Case) -> Option<
     for &opcode in Opcode::ALL {
         let cases = cases(opcode);
         assert!(!cases.is_empty(), "{opcode:?}");
-        // The console sends jobs over the bridge, whose keys are checked where they run. No client may send one.
+        // The console sends jobs over the bridge, whose keys are checked where they run. A client may send only a follower's.
         for case in cases
             .into_iter()
             .filter(|_| opcode != Opcode::Job || !front_end.starts_with("the bridge"))

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use super::dumps::{NONE, differences};
 use super::node::{Node, generation, wait_until};
-use super::valkey::{Valkey, ask, import};
+use super::valkey::{Valkey, ask};
 
 pub(super) const AT_ONCE: &str = "--repl-diskless-sync-delay 0 --repl-backlog-size 64mb";
 
@@ -17,21 +17,8 @@ pub(super) struct Follower(pub(super) Process);
 impl Follower {
     pub(super) fn start(node: &Node, source: &str, options: &str) -> Self {
         let mut command = generation(node.directory());
-        command
-            .env("GENERATION_CONFIG", node.config())
-            .env("GENERATION_TOKEN", node.cluster().token());
-        let via = format!("redis://{}", node.cluster().redis(1));
-        command.args([
-            "kv",
-            "import",
-            source,
-            "--follow",
-            "--via",
-            &via,
-            "--json",
-            "--timeout",
-            "60s",
-        ]);
+        command.env("GENERATION_CONFIG", node.config());
+        command.args(["kv", "import", source, "--follow", "--json", "--timeout", "60s"]);
         Self(Process::start(command.args(options.split_whitespace())))
     }
 
@@ -188,7 +175,6 @@ fn nothing_is_applied_twice_or_in_part_through_broken_connections_restarts_and_a
             follower.await_state(&["behind", "caught_up"]);
             goes_on();
         }
-        // It is the node of `--via`.
         node.kill(1);
         goes_on();
         follower
@@ -206,7 +192,6 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     let (node, url) = (Node::start(&["--shards", "1"]), format!("{}/0", valkey.url()));
     valkey.ask::<()>("HSET hash f v; ACL SETUSER hosted on >s3cr3t ~* +@all -psync -sync");
     Follower::start(&node, &format!("redis://hosted:s3cr3t@127.0.0.1:{}", valkey.port), "").fails(1, "plain import");
-    import(&node, &url, &["--follow", "--via", &valkey.url()], 2);
     node.must("kv put mine 1 --database 3");
     Follower::start(&node, &url, "--into-database 3").fails(2, "--replace");
 
@@ -225,7 +210,7 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     let follower = Follower::attach(&node, &url, "--into-database 3 --skip-command hpexpireat");
     await_value(&node, 3, "count", "2");
 
-    // A write that fails here is repeated on resuming, and those before it are not.
+    // A write that fails here is repeated on resuming, and none is applied twice.
     node.must("kv put list text --database 3");
     valkey.ask::<()>("MULTI; INCR {list}count; RPUSH list a; EXEC");
     follower.fails(1, "cannot apply RPUSH of the key \\\"list\\\": WRONGTYPE");
@@ -246,6 +231,51 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     await_value(&node, 3, "count", "2");
     Follower::attach(&node, &url, "--into-database 3 --replace --allow-loss").finish();
     assert_eq!(differences(&node, &url, &["--database", "3"]), NONE);
+}
+
+#[test]
+fn whoever_may_read_and_write_a_whole_database_may_follow_with_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
+        return;
+    };
+    let (node, url) = (Node::start(&["--shards", "2"]), format!("{}/0", valkey.url()));
+    node.must("access role set mover --grant read,write@1 --grant read@2 --grant write@2:generation:");
+    node.must("access bind client/mover mover");
+    node.must("access unbind client/*");
+    let data = node.cluster().data();
+    let issue = ["certs", "client", "mover", "--ca", "certs"];
+    assert!(generation(&data).args(issue).output().unwrap().status.success());
+    let config = std::fs::read_to_string(node.config()).unwrap();
+    let path = data.join("mover.toml");
+    std::fs::write(&path, config.replace("certs/client.", "certs/client-mover.")).unwrap();
+    // `--via` is what earlier releases need.
+    let options = format!("--config {} --via {} --into-database", path.display(), node.url(1));
+
+    Follower::start(&node, &url, &format!("{options} 2")).fails(1, "may not write every key");
+    let follower = Follower::attach(&node, &url, &format!("{options} 1"));
+    valkey.ask::<()>("INCR count; RENAME count total");
+    follower.finish();
+    assert_eq!(differences(&node, &url, &["--database", "1"]), NONE);
+    assert!(!node.must("database list --all").text().contains("followed"));
+}
+
+#[test]
+fn a_write_that_no_frame_holds_is_followed() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
+        return;
+    };
+    let (node, url) = (Node::start(&["--shards", "1"]), valkey.url());
+    let follower = Follower::attach(&node, &url, "");
+    let (mut writes, long) = (redis::pipe(), vec![b'x'; 9 << 20]);
+    writes.set_ex("string", &long, 3_600);
+    writes.rpush("list", &[&long[..], b"last"]).lpop("list", None);
+    let fields: Vec<(u32, u32)> = (0..5_000).map(|number| (number, number)).collect();
+    writes.cmd("XADD").arg(&["stream", "1"]).arg(&fields);
+    writes.exec(&mut valkey.connect(0).unwrap()).unwrap();
+    follower.finish();
+    assert_eq!(differences(&node, &url, &[]), NONE);
 }
 
 #[test]

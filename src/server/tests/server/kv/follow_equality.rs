@@ -145,7 +145,8 @@ fn only_the_source_removes_keys(options: &[&str]) {
     assert_eq!((ask(&mut ours, "EXISTS stale gone"), is_followed(&node, 0)), (0, true));
     assert!(node.run("status").text().contains("database 0 is followed: only"));
 
-    valkey.ask::<()>("HSET session user ada; PEXPIRE session 3000; SET bucket 7 PX 3000; WAIT 1 60000");
+    // They must outlast the next step at the source, also on a slow machine.
+    valkey.ask::<()>("HSET session user ada; PEXPIRE session 8000; SET bucket 7 PX 8000; WAIT 1 60000");
     follower.0.kill();
     valkey.ask::<()>("HSET session seen now; PERSIST session; INCR bucket; RENAME bucket total; PERSIST total; SELECT 1; FLUSHDB; INCR unseen");
     wait_until("the keys to expire here", || {
@@ -366,6 +367,8 @@ fn a_random_workload_with_short_lives_ends_as_on_a_replica_through_kills_of_ever
                 .is_none_or(|count| count == "expires=0")
         })
     });
+    // On a slow machine the import is far behind.
+    assert_eq!(successor.ask::<u32>("SET last 1; WAIT 2 300000"), 2);
     follower.finish();
     replica.await_primary(&successor);
     assert!(replica.ask::<u64>("DBSIZE") > 20);

@@ -4,17 +4,11 @@ use std::fs;
 use std::process::Command;
 
 use super::dumps::{NONE, differences};
-use super::node::{Node, Run, generation, wait_until};
+use super::node::{Node, Run, wait_until};
 use super::valkey::{Valkey, ask, import};
 
 fn import_log(node: &Node, path: &std::path::Path, options: &[&str]) -> Run {
-    let mut command = generation(node.directory());
-    command.env("GENERATION_CONFIG", node.config());
-    command
-        .args(["kv", "import", "--timeout", "60s", "--via", &node.url(1)])
-        .arg(path)
-        .args(options);
-    Run::new(command.output().unwrap())
+    node.kv(&[&["import", path.to_str().unwrap(), "--timeout", "60s"], options].concat())
 }
 
 #[test]
@@ -54,7 +48,6 @@ fn an_append_only_log_is_imported_with_its_writes() {
                 )
                 .unwrap();
 
-                assert!(import(&node, log.to_str().unwrap(), &[], 2).stderr.contains("--via"));
                 if let Some(base) = named(".base.rdb") {
                     assert!(
                         import(&node, base.to_str().unwrap(), &[], 0)
@@ -62,8 +55,11 @@ fn an_append_only_log_is_imported_with_its_writes() {
                             .contains("lacks the later writes")
                     );
                     assert!(import_log(&node, last, &[]).stderr.contains("only a part"));
-                    assert!(import_log(&node, log, &[]).stderr.contains("--replace"));
                 }
+                // A key that the log names starts as it did at the server. The others stay, unless they are replaced.
+                ask::<()>(&mut node.redis(1, 2), "RPUSH late stale; SET mine 1");
+                assert_eq!(import_log(&node, log, &[]).code, 0);
+                assert_eq!(differences(&node, &server.url(), &[]), ["2 mine extra"]);
                 let run = import_log(&node, log, &["--replace"]);
                 assert!(
                     run.code == 0 && run.stderr.contains("unfinished command or block"),
@@ -71,8 +67,29 @@ fn an_append_only_log_is_imported_with_its_writes() {
                 );
                 assert_eq!(differences(&node, &server.url(), &[]), NONE);
                 assert!(!node.must("database list").text().contains("followed"));
+                ask::<()>(&mut node.redis(1, 0), "FLUSHALL");
             },
         );
+    }
+}
+
+#[test]
+fn a_log_that_empties_a_database_with_keys_is_refused_without_a_summary() {
+    let node = Node::start(&["--shards", "1"]);
+    let log = node.directory().join("appendonly.aof");
+    fs::write(&log, "*1\r\n$8\r\nFLUSHALL\r\n*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n").unwrap();
+    node.must("kv put mine 1");
+    let run = import_log(&node, &log, &[]);
+    assert!(run.code == 2 && run.stderr.contains("--replace"), "{run:?}");
+    assert_eq!(node.must("kv keys").text(), "mine\n");
+    assert_eq!(import_log(&node, &log, &["--replace"]).code, 0);
+    assert_eq!(node.must("kv keys").text(), "n\n");
+
+    let headless = node.directory().join("rows.csv");
+    fs::write(&headless, "a,b\n").unwrap();
+    for source in [headless.to_str().unwrap(), &node.url(1)] {
+        let run = node.kv(&["import", source]);
+        assert_eq!((run.code, run.text()), (2, ""), "{run:?}");
     }
 }
 
@@ -149,7 +166,7 @@ fn the_way_back_leaves_the_server_equal_or_fails() {
     }
     fill.expire("long", 3_600).exec(&mut node.redis(1, 0)).unwrap();
     assert!(
-        node.must(&format!("kv export {url} --replace --timeout 60s"))
+        node.must(&format!("kv export {url} --replace"))
             .stderr
             .contains("database 1 is empty here")
     );
@@ -157,6 +174,6 @@ fn the_way_back_leaves_the_server_equal_or_fails() {
 
     ask::<()>(&mut node.redis(1, 0), "DEL long");
     valkey.ask::<()>("FLUSHALL; CONFIG SET maxmemory 4mb maxmemory-policy allkeys-lru");
-    let run = node.run(&format!("kv export {url} --replace --timeout 60s"));
+    let run = node.run(&format!("kv export {url} --replace"));
     assert!(run.code == 1 && run.stderr.contains("evicted"), "{run:?}");
 }

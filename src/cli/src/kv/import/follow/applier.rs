@@ -1,6 +1,7 @@
-//! Applies one primary's writes in rounds: what has arrived is sorted into lanes, and each lane's share is one script.
+//! Applies one primary's writes in rounds: what has arrived is sorted into lanes, and each lane's share is one *call*.
 //!
-//! A lane has at most one script in flight, so a script that is refused cannot be overtaken. A round ends before the next begins.
+//! A lane has at most one call in flight, so one that is refused cannot be overtaken. A round ends before the next begins. The
+//! further the import is behind, the longer its rounds are, and the more writes share a call and a marker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,24 +14,24 @@ use tokio::runtime::Handle;
 use super::crossing::Crossing;
 use super::destination::Destination;
 use super::lag::Gauge;
-use super::listener::{Call, Listener, Outcome};
+use super::leaders::{Call, Leaders, Outcome};
 use super::state::{Checkpoint, Lane, Store};
 use super::writes::{Barrier, Batch, Write};
 use crate::Failure;
 use crate::kv::output::warn;
 
-/// Writes after which a round takes no further batch.
-const ROUND_WRITES: usize = 4_096;
+/// The writes, and the bytes of the stream, after which a round takes no further batch.
+const ROUND_WRITES: usize = 32_768;
+const ROUND_BYTES: u64 = 16 << 20;
 
-/// The writes and the bytes after which a script takes no further block.
-const SCRIPT_WRITES: usize = 1_024;
-const SCRIPT_BYTES: usize = 512 << 10;
+/// The writes and the bytes after which a call takes no further block of the source.
+const CALL_WRITES: usize = 1_024;
+const CALL_BYTES: usize = 512 << 10;
 
-/// The words and the bytes beyond which a listener refuses a script. Each write adds three words.
-const MAX_SCRIPT_WORDS: usize = 250_000;
-const MAX_SCRIPT_BYTES: usize = 16 << 20;
+/// The bytes beyond which a call has only one write. A leader takes twice as many, which leaves room for what a call adds.
+const MAX_CALL_BYTES: usize = 32 << 20;
 
-/// How often the script of one block is stopped before the block is cut. Its limit of time may have been reached by chance.
+/// How often the call of one block is stopped before the block is cut. Its limit of time may have been reached by chance.
 const ATTEMPTS: u32 = 3;
 
 /// The least time between two checkpoints.
@@ -46,7 +47,7 @@ pub(super) struct Applier {
     pub(super) checkpoint: Checkpoint,
     /// The offset beyond which no earlier process has applied a write.
     pub(super) resumed_offset: u64,
-    pub(super) listener: Listener,
+    pub(super) leaders: Leaders,
     pub(super) gauge: Arc<Gauge>,
     pub(super) runtime: Handle,
     pub(super) json: bool,
@@ -62,8 +63,7 @@ impl Applier {
             self.apply(round.writes)?;
             match &round.barrier {
                 Some(Barrier::Flush(database)) => {
-                    self.destination
-                        .flush(*database, &self.checkpoint.slots, &mut self.listener)?;
+                    self.destination.flush(*database, &self.checkpoint.slots)?;
                     self.gauge.changes.fetch_add(1, Ordering::SeqCst);
                 }
                 Some(Barrier::Crossing(crossing)) => self.cross(crossing)?,
@@ -96,7 +96,10 @@ impl Applier {
             end: self.checkpoint.position,
         };
         let mut pause = IDLE_PAUSE;
-        while round.barrier.is_none() && round.writes.len() < ROUND_WRITES {
+        while round.barrier.is_none()
+            && round.writes.len() < ROUND_WRITES
+            && round.end.offset - self.checkpoint.position.offset < ROUND_BYTES
+        {
             match batches.recv_timeout(std::mem::take(&mut pause)) {
                 Ok(Ok(batch)) => {
                     round.writes.extend(batch.writes);
@@ -119,7 +122,7 @@ impl Applier {
         let mut has_changed = false;
         for database in round.databases() {
             if self.checkpoint.databases.insert(database) {
-                self.destination.add(database, &mut self.listener)?;
+                self.destination.add(database)?;
                 has_changed = true;
             }
         }
@@ -131,7 +134,7 @@ impl Applier {
         if has_changed { self.save() } else { Ok(()) }
     }
 
-    fn cross(&mut self, crossing: &Crossing) -> Result<(), Failure> {
+    fn cross(&self, crossing: &Crossing) -> Result<(), Failure> {
         let (offset, mut is_stored) = (crossing.first_offset(), false);
         for (lane, _) in crossing.places.iter().filter(|_| offset <= self.resumed_offset) {
             is_stored |= self
@@ -140,13 +143,13 @@ impl Applier {
                 >= offset;
         }
         if !is_stored {
-            let writes = crossing.destination_writes(&mut self.listener)?;
+            let writes = crossing.destination_writes(&self.leaders)?;
             self.apply(writes)?;
         }
         self.apply(Vec::from_iter(crossing.source_write()))
     }
 
-    fn apply(&mut self, writes: Vec<Write>) -> Result<(), Failure> {
+    fn apply(&self, writes: Vec<Write>) -> Result<(), Failure> {
         let mut lanes: BTreeMap<Lane, Backlog> = BTreeMap::new();
         for write in writes {
             lanes.entry(write.lane).or_insert_with(Backlog::new).writes.push(write);
@@ -156,7 +159,7 @@ impl Applier {
                 marker: self.checkpoint.marker(*lane),
                 writes: backlog.next(),
             });
-            let outcomes = self.listener.run(&calls.collect::<Vec<_>>())?;
+            let outcomes = self.leaders.apply(&calls.collect::<Vec<_>>())?;
             for (backlog, outcome) in lanes.values_mut().zip(outcomes) {
                 self.settle(backlog, outcome)?;
             }
@@ -168,18 +171,25 @@ impl Applier {
     fn settle(&self, backlog: &mut Backlog, outcome: Outcome) -> Result<(), Failure> {
         let sent = backlog.next();
         match outcome {
-            Outcome::Ran { changes, failure } => {
+            Outcome::Failed { index, reason } => return Err(sent[index].refusal(&reason)),
+            Outcome::Covered { offset } => {
+                let count = backlog.writes.partition_point(|write| write.offset <= offset);
+                // This process has applied the later ones, and lost the reply.
+                let own = backlog
+                    .writes
+                    .drain(..count)
+                    .filter(|write| write.offset > self.resumed_offset);
+                self.gauge.changes.fetch_add(own.count() as u64, Ordering::SeqCst);
+            }
+            Outcome::Applied { changes } => {
                 self.gauge.changes.fetch_add(changes, Ordering::SeqCst);
-                if let Some((index, reason)) = failure {
-                    return Err(sent[index.min(sent.len() - 1)].refusal(&reason));
-                }
                 let (count, block) = (sent.len(), sent[sent.len() - 1].block);
                 backlog.writes.drain(..count);
                 backlog.stops = 0;
                 if backlog.writes.first().is_some_and(|next| next.block == block)
                     && backlog.cut.replace(block) != Some(block)
                 {
-                    let message = "a block of the source exceeds the limits of a script, and is applied in pieces";
+                    let message = "a block of the source exceeds the limits of a block here, and is applied in pieces";
                     warn("not_atomic", message, self.json);
                 }
             }
@@ -203,11 +213,11 @@ impl Applier {
 /// The writes of one lane that a round has yet to apply.
 struct Backlog {
     writes: Vec<Write>,
-    /// Writes after which a script takes no further block.
+    /// Writes after which a call takes no further block.
     most_writes: usize,
-    /// How often the script of the first block has been stopped.
+    /// How often the call of the first block has been stopped.
     stops: u32,
-    /// A block that no script can apply whole.
+    /// A block that no call can apply whole.
     cuttable: Option<u64>,
     /// The last block that has been applied in pieces.
     cut: Option<u64>,
@@ -217,25 +227,25 @@ impl Backlog {
     const fn new() -> Self {
         Self {
             writes: Vec::new(),
-            most_writes: SCRIPT_WRITES,
+            most_writes: CALL_WRITES,
             stops: 0,
             cuttable: None,
             cut: None,
         }
     }
 
-    /// The writes of the next script: at least one, and whole blocks where that is possible.
+    /// The writes of the next call: at least one, and whole blocks where that is possible.
     fn next(&self) -> &[Write] {
-        let (mut words, mut bytes, mut last_start) = (0, 0, 0);
+        let (mut bytes, mut last_start) = (0, 0);
         for (index, write) in self.writes.iter().enumerate() {
             let is_start =
                 index > 0 && (self.writes[index - 1].block != write.block || self.cuttable == Some(write.block));
-            if is_start && (index >= self.most_writes || bytes >= SCRIPT_BYTES) {
+            if is_start && (index >= self.most_writes || bytes >= CALL_BYTES) {
                 return &self.writes[..index];
             }
             last_start = if is_start { index } else { last_start };
-            (words, bytes) = (words + 3 + write.words.len(), bytes + write.len_bytes());
-            if index > 0 && (words > MAX_SCRIPT_WORDS || bytes > MAX_SCRIPT_BYTES) {
+            bytes += write.len_bytes();
+            if index > 0 && bytes > MAX_CALL_BYTES {
                 return &self.writes[..if last_start > 0 { last_start } else { index }];
             }
         }
@@ -248,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_ends_between_blocks_unless_one_is_too_long_for_it() {
+    fn a_call_ends_between_blocks_unless_one_is_too_long_for_it() {
         let lens = |blocks: &[(u64, usize)], most_writes, cuttable| {
             let mut backlog = Backlog {
                 most_writes,
@@ -264,7 +274,7 @@ mod tests {
             let next = || (!backlog.writes.is_empty()).then(|| backlog.writes.drain(..backlog.next().len()).len());
             std::iter::from_fn(next).collect::<Vec<_>>()
         };
-        let (short, long) = ([(1, 1), (2, 1), (2, 1), (2, 1), (3, 1)], MAX_SCRIPT_BYTES / 2);
+        let (short, long) = ([(1, 1), (2, 1), (2, 1), (2, 1), (3, 1)], MAX_CALL_BYTES / 2 - 4);
         assert_eq!(lens(&short, 2, None), [4, 1]);
         assert_eq!(lens(&short, 2, Some(2)), [2, 2, 1]);
         assert_eq!(lens(&[(1, 1), (2, long), (2, long), (2, long)], 9, None), [1, 2, 1]);

@@ -11,7 +11,7 @@ use generation_client::Client;
 use generation_proto::SlotTable;
 use tokio::runtime::Handle;
 
-use super::listener::Listener;
+use super::leaders::Leaders;
 use super::state::{CHECKPOINT_PREFIX, Lane, PAGE_KEYS, STATE_PREFIX, SlotRanges};
 use super::{OUTAGE_LIMIT, cannot_resume};
 use crate::database::unchanged;
@@ -22,6 +22,7 @@ const SEAL: &str = "generation:follow:seal";
 /// See the module.
 pub(super) struct Destination {
     client: Client,
+    leaders: Leaders,
     pub(super) run: String,
     runtime: Handle,
     databases: Mutex<BTreeSet<u8>>,
@@ -38,6 +39,7 @@ impl Destination {
     pub(super) fn new(client: &Client, run: String, databases: BTreeSet<u8>) -> Self {
         Self {
             client: client.exactly_once(),
+            leaders: Leaders::new(client),
             run,
             runtime: Handle::current(),
             databases: Mutex::new(databases),
@@ -49,16 +51,18 @@ impl Destination {
         lock(&self.databases).clone()
     }
 
-    /// Takes databases over, and deletes their keys once all of them are followed.
-    pub(super) fn replace(&self, databases: &BTreeSet<u8>, listener: &mut Listener) -> Result<(), Failure> {
+    /// Takes databases over, and once all of them are followed deletes the keys of those that are not `kept`.
+    pub(super) fn take_over(&self, databases: &BTreeSet<u8>, kept: &BTreeSet<u8>) -> Result<(), Failure> {
         for &database in databases {
             self.runtime
                 .block_on(self.client.in_database(database).delete(SEAL).into_future())?;
             self.set_followed(database, true)?;
         }
         for &database in databases {
-            // Keys that had expired would come back.
-            self.delete_keys(database, listener, |key| !key.starts_with(CHECKPOINT_PREFIX.as_bytes()))?;
+            // In one that seems empty, keys that had expired would come back.
+            if !kept.contains(&database) {
+                self.delete_keys(database, |key| !key.starts_with(CHECKPOINT_PREFIX.as_bytes()))?;
+            }
             self.runtime
                 .block_on(self.client.in_database(database).put(SEAL, &self.run).into_future())?;
             lock(&self.databases).insert(database);
@@ -67,7 +71,7 @@ impl Destination {
     }
 
     /// Takes over a database that the source has begun to use, unless it is this run's already. It must be empty.
-    pub(super) fn add(&self, database: u8, listener: &mut Listener) -> Result<(), Failure> {
+    pub(super) fn add(&self, database: u8) -> Result<(), Failure> {
         let _changing = lock(&self.changing);
         if lock(&self.databases).contains(&database) {
             return Ok(());
@@ -78,19 +82,16 @@ impl Destination {
                  --database {database}`) and run the same command, or import one database with /DATABASE at the end of the URL"
             )));
         }
-        self.replace(&[database].into(), listener)
+        self.take_over(&[database].into(), &BTreeSet::new())
     }
 
     /// Fails unless every database is followed and has this run's seal. That also tells the cluster that the import is running.
-    pub(super) fn check(&self, listener: &mut Listener) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), Failure> {
         let _changing = lock(&self.changing);
         for database in self.databases() {
-            let seal = listener.evaluate::<Option<String>>(
-                (database, SEAL.as_bytes()),
-                "return redis.call('GET', KEYS[1])",
-                &[],
-            )?;
-            if seal.ok().flatten().as_ref() != Some(&self.run) {
+            let lane = Lane::of(&self.client.placement(), database, SEAL.as_bytes());
+            let seal = self.leaders.read(lane, |block| block.add(&["GET", SEAL]))?;
+            if seal != Ok((Some(self.run.clone()),)) {
                 return Err(cannot_resume(&format!(
                     "database {database} has been emptied or replaced since this import began"
                 )));
@@ -100,12 +101,24 @@ impl Destination {
     }
 
     /// Deletes a primary's keys in one of its databases, or in all.
-    pub(super) fn flush(&self, which: Option<u8>, slots: &SlotRanges, listener: &mut Listener) -> Result<(), Failure> {
+    pub(super) fn flush(&self, which: Option<u8>, slots: &SlotRanges) -> Result<(), Failure> {
         let mut flushed = self
             .databases()
             .into_iter()
             .filter(|database| which.is_none_or(|one| one == *database));
-        flushed.try_for_each(|database| self.delete_keys(database, listener, |key| !is_state(key) && slots.hold(key)))
+        flushed.try_for_each(|database| self.delete_keys(database, |key| !is_state(key) && slots.hold(key)))
+    }
+
+    /// Deletes these keys, also if they have expired.
+    pub(super) fn delete<'k>(&self, database: u8, keys: impl Iterator<Item = &'k [u8]>) -> Result<(), Failure> {
+        let keys: Vec<&[u8]> = keys.collect();
+        for keys in keys.chunks(PAGE_KEYS) {
+            let deletion = self.client.multi_delete(keys).database(database);
+            for result in self.runtime.block_on(deletion.into_future()) {
+                result?;
+            }
+        }
+        Ok(())
     }
 
     /// Lets the keys of its databases expire and be evicted.
@@ -138,15 +151,9 @@ impl Destination {
         })
     }
 
-    /// Deletes keys, also those that have expired. Only a follower's script lists these, shard by shard.
-    fn delete_keys(
-        &self,
-        database: u8,
-        listener: &mut Listener,
-        is_chosen: impl Fn(&[u8]) -> bool,
-    ) -> Result<(), Failure> {
-        let script = format!("return redis.call('SCAN', ARGV[1], 'COUNT', {PAGE_KEYS})");
-        let (client, mut scanned) = (self.client.in_database(database), Vec::new());
+    /// Deletes keys, also those that have expired. Only a follower lists these, shard by shard.
+    fn delete_keys(&self, database: u8, is_chosen: impl Fn(&[u8]) -> bool) -> Result<(), Failure> {
+        let mut scanned = Vec::new();
         loop {
             let lanes = self.lane_of_each_shard(database)?;
             // A shard that was split meanwhile has given keys away.
@@ -154,28 +161,30 @@ impl Destination {
                 return Ok(());
             }
             for lane in &lanes {
-                let (key, mut cursor) = (lane.own_key("scan"), b"0".to_vec());
-                loop {
-                    let page = listener.evaluate((database, key.as_bytes()), &script, &[&cursor])?;
-                    let failed = |reason| {
-                        Failure::new(
-                            Exit::Rejected,
-                            format!("cannot list the keys of database {database}: {reason}"),
-                        )
-                    };
-                    let (next, keys): (Vec<u8>, Vec<Vec<u8>>) = page.map_err(failed)?;
-                    let deletion = client.multi_delete(keys.iter().filter(|key| is_chosen(key)));
-                    self.runtime
-                        .block_on(deletion.into_future())
-                        .into_iter()
-                        .try_for_each(|result| result.map(drop))?;
-                    if next == b"0" {
-                        break;
-                    }
-                    cursor = next;
+                let mut cursor = Some("0".to_owned());
+                while let Some(at) = cursor {
+                    let (next, keys) = self.page(*lane, &at)?;
+                    self.delete(database, keys.iter().map(Vec::as_slice).filter(|key| is_chosen(key)))?;
+                    cursor = Some(next).filter(|next| next != "0");
                 }
             }
             scanned = lanes;
+        }
+    }
+
+    /// The next cursor and some keys of a lane's shard. It asks for fewer while they are too long for a reply.
+    fn page(&self, lane: Lane, cursor: &str) -> Result<(String, Vec<Vec<u8>>), Failure> {
+        let mut count = PAGE_KEYS;
+        loop {
+            let words = ["SCAN", cursor, "COUNT", &count.to_string()];
+            match self.leaders.read(lane, |block| block.add(&words))? {
+                Ok((page,)) => return Ok(page),
+                Err(_) if count > 1 => count /= 2,
+                Err(reason) => {
+                    let message = format!("cannot list the keys of database {}: {reason}", lane.database);
+                    return Err(Failure::new(Exit::Rejected, message));
+                }
+            }
         }
     }
 

@@ -199,6 +199,8 @@ pub(super) struct Monitor {
     cut_off: Option<Address>,
     started_at: Instant,
     changed_at: Instant,
+    /// A moment after which the source made the last change that has been applied.
+    written_after: Option<Instant>,
     status: Status,
     printed_at: Option<Instant>,
     json: bool,
@@ -214,6 +216,7 @@ impl Monitor {
             cut_off: None,
             started_at: Instant::now(),
             changed_at: Instant::now(),
+            written_after: None,
             status: Status {
                 state: Phase::Behind,
                 lag_bytes: 0,
@@ -238,8 +241,9 @@ impl Monitor {
         self.cut_off.as_ref().map_or(Ok(()), |address| Err(cut_off(address)))
     }
 
+    /// Whether the source was written to after a moment. An earlier write that is applied late does not count.
     pub(super) fn has_seen_write_after(&self, moment: Instant) -> bool {
-        self.changed_at > moment
+        self.written_after >= Some(moment)
     }
 
     pub(super) fn update(&mut self, sample: Sample) -> Result<(), Failure> {
@@ -254,7 +258,7 @@ impl Monitor {
             .map(|gauge| gauge.changes.load(Ordering::SeqCst))
             .sum();
         if std::mem::replace(&mut self.status.applied, changes) != changes {
-            self.changed_at = Instant::now();
+            (self.changed_at, self.written_after) = (Instant::now(), self.reached);
         }
         self.cut_off = sample.cut_off;
         // The offset of a server that has restarted means nothing.
@@ -309,6 +313,26 @@ impl Monitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_write_that_is_applied_late_is_no_sign_of_a_running_application() {
+        let (gauge, start) = (Arc::new(Gauge::new(String::new(), 0)), Instant::now());
+        let mut monitor = Monitor::new(vec![Arc::clone(&gauge)], true);
+        let mut is_written_after_5_s = |seconds, offset, applied| {
+            gauge.changes.store(applied, Ordering::SeqCst);
+            gauge.applied.store(applied, Ordering::SeqCst);
+            let sample = Sample {
+                taken_at: start + Duration::from_secs(seconds),
+                covers: None,
+                offsets: Some(vec![offset]),
+                cut_off: None,
+            };
+            monitor.update(sample).unwrap();
+            monitor.has_seen_write_after(start + Duration::from_secs(5))
+        };
+        assert!(!is_written_after_5_s(1, 9, 0) && !is_written_after_5_s(7, 9, 4) && !is_written_after_5_s(8, 9, 9));
+        assert!(is_written_after_5_s(9, 10, 10));
+    }
 
     #[test]
     fn a_replica_vouches_only_for_the_time_before_it_last_heard_from_its_primary() {

@@ -1,6 +1,7 @@
 //! Imports an [append-only log](crate::kv::import::append_only) as a server loads it: its base, and then its writes, while nothing expires.
 //!
-//! The writes are translated twice. The first pass changes nothing, and finds their databases and most of what cannot be applied.
+//! The writes are translated more than once. The first pass changes nothing, and finds their databases and most of what cannot be
+//! applied. Where a database has keys already, a second deletes those that the writes name, which must find them as the server did.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,10 +13,11 @@ use indicatif::HumanCount;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 
+use super::destination::has_keys;
 use super::lag::Gauge;
 use super::replica::{Feed, Replica, Target};
 use super::state::{Position, SlotRanges};
-use super::writes::{Batch, NEEDS_SNAPSHOT, Rules, Translator};
+use super::writes::{Barrier, Batch, NEEDS_SNAPSHOT, Rules, Translator};
 use super::{QUEUED_BATCHES, blocking, stopped};
 use crate::connection::Connection;
 use crate::kv::import::Args;
@@ -45,12 +47,10 @@ pub(in crate::kv::import) async fn run(
     connection: &Connection,
     json: bool,
 ) -> Result<Exit, Failure> {
-    if args.follow.via.is_none() {
-        return Err(Failure::usage(format!(
-            "{} is an append-only log, whose writes go through a Redis listener of this cluster: name one with --via redis://HOST:PORT, \
-             and put a token into GENERATION_TOKEN",
-            log.name
-        )));
+    if args.ttl.is_some() || args.if_absent || args.skip_collections {
+        return Err(Failure::usage(
+            "--ttl, --if-absent and --skip-collections do not go with an append-only log: let a server load it, and import from that",
+        ));
     }
     if args.from_database.is_none() && args.destination()?.is_some() {
         return Err(Failure::usage(
@@ -74,20 +74,21 @@ async fn import(Log { name, base, parts }: Log, target: &Target<'_>) -> Result<E
         args, json, mapping, ..
     } = *target;
     let dump = base.map(|base| base.admit(mapping, args, json)).transpose()?;
-    let (rules, checked) = (
-        Rules {
-            warns: None,
-            ..target.rules()
-        },
-        parts.clone(),
-    );
-    let (mut databases, translator) = blocking(move || {
-        let mut databases = BTreeSet::new();
+    let quiet = Rules {
+        warns: None,
+        ..target.rules()
+    };
+    let (rules, checked) = (quiet.clone(), parts.clone());
+    let (mut databases, flushed, translator) = blocking(move || {
+        let (mut databases, mut flushed) = (BTreeSet::new(), BTreeSet::new());
         let translator = translate(&checked, rules, |batch| {
             databases.extend(batch.databases());
+            if let Some(Barrier::Flush(database)) = batch.barrier {
+                flushed.insert(database);
+            }
             Ok(())
         })?;
-        Ok((databases, translator))
+        Ok((databases, flushed, translator))
     })
     .await?;
     if let len_bytes @ 1.. = translator.unfinished_bytes() {
@@ -97,13 +98,21 @@ async fn import(Log { name, base, parts }: Log, target: &Target<'_>) -> Result<E
         warn("truncated", &message, json);
     }
     databases.extend(dump.iter().flat_map(|dump| &dump.used));
-    target.check_listener().await?;
-    if !args.follow.replace {
-        target.require_empty(&databases).await?;
-    }
+    let kept = kept_databases(target, &databases, &flushed).await?;
     let mut earlier = target.store.load().await?;
     earlier.retain(|checkpoint| checkpoint.source == name);
-    let mut replica = Replica::begin(target, &earlier, databases).await?;
+    let mut replica = Replica::begin(target, &earlier, databases, kept.clone()).await?;
+    if !kept.is_empty() {
+        let named = parts.clone();
+        let cleared = replica.with(move |destination| {
+            let clear = |batch: Batch| {
+                kept.iter()
+                    .try_for_each(|&one| destination.delete(one, batch.keys(one)))
+            };
+            translate(&named, quiet, clear).map(drop)
+        });
+        cleared.await?;
+    }
     let checkpoint = replica
         .store(
             dump,
@@ -135,6 +144,28 @@ async fn import(Log { name, base, parts }: Log, target: &Target<'_>) -> Result<E
     replica.finish().await?;
     let applied = gauge.changes.load(Ordering::SeqCst);
     print(&Summary { applied }, json).map(|()| Exit::Ok)
+}
+
+/// Those of the log's databases that have keys which are to stay. It fails if the log empties one of them, or with `None` all.
+async fn kept_databases(
+    target: &Target<'_>,
+    databases: &BTreeSet<u8>,
+    flushed: &BTreeSet<Option<u8>>,
+) -> Result<BTreeSet<u8>, Failure> {
+    let mut kept = BTreeSet::new();
+    for &database in databases {
+        if target.args.follow.replace || !has_keys(&target.client.in_database(database)).await? {
+            continue;
+        }
+        if flushed.contains(&None) || flushed.contains(&Some(database)) {
+            return Err(Failure::usage(format!(
+                "the log empties database {database}, which has keys here: pass --replace to delete them, or choose another with \
+                 --from-database and --into-database"
+            )));
+        }
+        kept.insert(database);
+    }
+    Ok(kept)
 }
 
 /// Sends the writes of all parts, of which only the last may end within a command or a block. It blocks.

@@ -13,18 +13,16 @@ use tokio::task::JoinSet;
 use super::applier::Applier;
 use super::destination::{Destination, has_keys};
 use super::lag::Gauge;
-use super::listener::Listener;
+use super::leaders::Leaders;
 use super::state::{Checkpoint, Position, SlotRanges, Store};
 use super::writes::{Batch, Rules};
-use super::{LISTENER_TIMEOUT, OUTAGE_LIMIT, blocking, internal};
+use super::{OUTAGE_LIMIT, blocking, internal};
 use crate::connection::Connection;
 use crate::kv::bulk::Bulk;
 use crate::kv::import::Args;
 use crate::kv::import::dump::Dump;
-use crate::kv::import::keys::{self, Mapping};
-use crate::kv::output::print;
+use crate::kv::import::keys::{self, Expired, Mapping};
 use crate::kv::progress::Progress;
-use crate::kv::remote::{Role, Server, TlsOptions};
 use crate::{Exit, Failure};
 
 /// The time between two checks of the destination. `generation status` warns after 30 seconds without one.
@@ -33,7 +31,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The cluster, and how the source's keys go there.
 pub(super) struct Target<'a> {
     pub(super) client: Client,
-    listener: Listener,
     pub(super) store: Store,
     pub(super) mapping: Mapping,
     pub(super) args: &'a Args,
@@ -47,29 +44,16 @@ impl<'a> Target<'a> {
         connection: &Connection,
         json: bool,
     ) -> Result<Self, Failure> {
-        let url = args.follow.via.as_deref().expect("invariant: --via has been required");
-        let tls = TlsOptions::of_cluster(connection.config()?);
-        let via = Server::new(url, Role::Listener, &tls, LISTENER_TIMEOUT.max(args.bulk.timeout))?;
         let timeout = OUTAGE_LIMIT.max(args.bulk.timeout);
         let client = Bulk { timeout }.connect(connection).await?;
         let store = Store::new(&client, mapping);
         Ok(Self {
             client,
-            listener: Listener::new(via),
             store,
             mapping,
             args,
             json,
         })
-    }
-
-    /// Fails unless `--via` is a listener of this cluster.
-    pub(super) async fn check_listener(&self) -> Result<(), Failure> {
-        let (listener, (database, key)) = (self.listener.sibling(), self.store.probe().await?);
-        let probe = key.clone();
-        let checked = blocking(move || listener.check(database, &probe)).await;
-        self.store.remove_probe(&key).await?;
-        checked
     }
 
     /// Fails if one of these databases has keys.
@@ -117,15 +101,14 @@ pub(super) struct Replica<'a> {
 impl<'a> Replica<'a> {
     fn new(target: &'a Target<'a>, run: String, databases: BTreeSet<u8>) -> Self {
         let destination = Arc::new(Destination::new(&target.client, run, databases));
-        let (checked, mut listener, mut checks) = (Arc::clone(&destination), target.listener.sibling(), JoinSet::new());
+        let (checked, mut checks) = (Arc::clone(&destination), JoinSet::new());
         checks.spawn(async move {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let checked = Arc::clone(&checked);
-                listener = match blocking(move || checked.check(&mut listener).map(|()| listener)).await {
-                    Ok(listener) => listener,
-                    Err(failure) => return failure,
-                };
+                if let Err(failure) = blocking(move || checked.check()).await {
+                    return failure;
+                }
             }
         });
         Self {
@@ -137,17 +120,18 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Begins a run. It deletes the `earlier` checkpoints, and the keys of `databases`.
+    /// Begins a run. It deletes the `earlier` checkpoints, and the keys of those `databases` that are not `kept`.
     pub(super) async fn begin(
         target: &'a Target<'a>,
         earlier: &[Checkpoint],
         databases: BTreeSet<u8>,
+        kept: BTreeSet<u8>,
     ) -> Result<Self, Failure> {
         let run =
             getrandom::u64().map_err(|error| Failure::new(Exit::Rejected, format!("no random numbers: {error}")))?;
         let replica = Self::new(target, format!("{run:016x}"), BTreeSet::new());
         replica
-            .with(move |destination, listener| destination.replace(&databases, listener))
+            .with(move |destination| destination.take_over(&databases, &kept))
             .await?;
         for checkpoint in earlier {
             target.store.remove(checkpoint).await?;
@@ -162,12 +146,13 @@ impl<'a> Replica<'a> {
         replica.with(Destination::check).await.map(|()| replica)
     }
 
-    async fn with(
+    /// Runs blocking work on its databases.
+    pub(super) async fn with(
         &self,
-        work: impl FnOnce(&Destination, &mut Listener) -> Result<(), Failure> + Send + 'static,
+        work: impl FnOnce(&Destination) -> Result<(), Failure> + Send + 'static,
     ) -> Result<(), Failure> {
-        let (destination, mut listener) = (Arc::clone(&self.destination), self.target.listener.sibling());
-        blocking(move || work(&destination, &mut listener)).await
+        let destination = Arc::clone(&self.destination);
+        blocking(move || work(&destination)).await
     }
 
     /// Stores the snapshot of one primary, and returns the checkpoint after it.
@@ -180,15 +165,12 @@ impl<'a> Replica<'a> {
         let Target { client, args, json, .. } = self.target;
         if let Some(dump) = dump {
             let used = dump.used.clone();
-            self.with(move |destination, listener| {
-                used.into_iter()
-                    .try_for_each(|database| destination.add(database, listener))
-            })
-            .await?;
+            self.with(move |destination| used.into_iter().try_for_each(|database| destination.add(database)))
+                .await?;
             let progress = Progress::new(Some(dump.len_bytes()));
-            let receiver = keys::spawn(move |sender| dump.read(sender));
-            let (summary, failure) = keys::store(client, receiver, progress, args, *json).await;
-            print(&summary, *json)?;
+            let receiver = keys::spawn(move |sender| dump.keeping_expired().read(sender));
+            let (summary, failure) = keys::store(client, (receiver, progress), Expired::Stored, args, *json).await;
+            summary.print(failure.as_ref(), *json)?;
             let unfit = (summary.bad_keys > 0 && !args.allow_loss).then(|| {
                 let message = format!(
                     "{} keys cannot be stored; --allow-loss goes on without them",
@@ -220,7 +202,7 @@ impl<'a> Replica<'a> {
             destination: Arc::clone(&self.destination),
             checkpoint,
             resumed_offset,
-            listener: self.target.listener.sibling(),
+            leaders: Leaders::new(&self.target.client),
             gauge: Arc::clone(&gauge),
             runtime: Handle::current(),
             json: self.target.json,
@@ -258,6 +240,6 @@ impl<'a> Replica<'a> {
         for checkpoint in &checkpoints {
             self.target.store.remove(checkpoint).await?;
         }
-        self.with(|destination, _| destination.release()).await
+        self.with(Destination::release).await
     }
 }

@@ -142,7 +142,7 @@ fn trimming<'a>(words: &[&'a [u8]]) -> Rewritten<'a> {
     }
 }
 
-/// `XDELEX` or `XACKDEL` as `listener.lua` takes it: after its name, its key and its group come what becomes of references, and the ids.
+/// `XDELEX` or `XACKDEL` as its routine takes it: after its name, its key and its group come what becomes of references, and the ids.
 fn deletion<'a>(head: &[&'a [u8]], mut rest: &[&'a [u8]]) -> Words<'a> {
     let mut words = joined(head, &[b"KEEPREF"]);
     while let [word, others @ ..] = rest {

@@ -5,8 +5,8 @@
 //! marker      generation:follow:{TAG}:RUN:FIRST_SLOT                 the offset of the last write that is applied in one lane
 //! ```
 //!
-//! A *lane* is a slot of a sharded database, or an unsharded database. Its marker is written by the same script as the writes that it covers,
-//! and that script passes over those at or below it. So the checkpoint may lag, and anything may be sent again.
+//! A *lane* is a slot of a sharded database, or an unsharded database. Its marker is written by the same block as the writes that it covers,
+//! and no block runs whose first write is at or below it. So the checkpoint may lag, and anything may be sent again.
 //!
 //! A *run* is one copy, from its snapshots on. A checkpoint is found by the replication history that it names, whichever server has that.
 
@@ -47,7 +47,7 @@ static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     tags
 });
 
-/// Keys that one script can write. See the module.
+/// Keys that one block can write. See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Lane {
     pub(super) database: u8,
@@ -148,17 +148,6 @@ impl Store {
             client: client.exactly_once().in_database(home),
             prefix: format!("{CHECKPOINT_PREFIX}{from}:"),
         }
-    }
-
-    /// Writes a key by which a listener can be told to be of this cluster, and returns it with its database.
-    pub(super) async fn probe(&self) -> Result<(u8, String), Failure> {
-        let key = format!("{STATE_PREFIX}probe:{}", std::process::id());
-        self.client.put(&key, "").ttl(super::OUTAGE_LIMIT).await?;
-        Ok((self.client.database(), key))
-    }
-
-    pub(super) async fn remove_probe(&self, key: &str) -> Result<(), Failure> {
-        Ok(self.client.delete(key).await.map(drop)?)
     }
 
     /// All checkpoints, of any source.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_proto::placement::Placement;
 use generation_redis::{ParseLimits, Parser, WriteLayout};
 
@@ -15,30 +16,27 @@ use crate::{Exit, Failure, State};
 /// The longest command. A longer one could not be stored.
 const LIMITS: ParseLimits = ParseLimits {
     arguments: 16 << 20,
-    bytes: 256 << 20,
+    bytes: MAX_LONG_VALUE_LEN + (1 << 20),
 };
 
-/// Most arguments of one write. Lua passes at most 8,000 to a function.
-const MAX_ARGUMENTS: usize = 7_000;
-
-/// Bytes after which a long command is cut, where it can be.
+/// The words and the bytes after which a long command is cut, where it can be.
+const PIECE_WORDS: usize = 7_000;
 const PIECE_BYTES: usize = 256 << 10;
 
 /// The longest block, in bytes of the stream.
-const MAX_BLOCK_BYTES: u64 = 256 << 20;
+const MAX_BLOCK_BYTES: u64 = 1 << 30;
 
 /// The code of a failure at a write whose result only a new snapshot has.
 pub(super) const NEEDS_SNAPSHOT: &str = "needs_snapshot";
 
-/// How the applying script treats a write. The letters are those in `listener.lua`.
+/// How a write is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
 pub(super) enum Effect {
-    Write = b'w',
+    Write,
     /// It deletes one key, and is no sign of life if that has expired.
-    Deletion = b'd',
-    /// It deletes entries of a stream in a way that the script spells out.
-    EntryDeletion = b'x',
+    Deletion,
+    /// It deletes entries of a stream in a way that Generation has no command for.
+    EntryDeletion,
 }
 
 /// One command on the keys of one lane.
@@ -67,8 +65,15 @@ impl Write {
         }
     }
 
+    /// Its length in a block, where each word has a length of four bytes.
     pub(super) fn len_bytes(&self) -> usize {
-        self.words.iter().map(Vec::len).sum()
+        self.words.iter().map(|word| 4 + word.len()).sum()
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let layout = WriteLayout::of(self.words.iter().map(Vec::as_slice));
+        let keys = layout.map_or_else(|| vec![self.key_at], |layout| layout.keys);
+        keys.into_iter().map(|at| &self.words[at][..])
     }
 
     /// The failure to apply it.
@@ -125,14 +130,24 @@ pub(super) struct Batch {
 impl Batch {
     /// The database of each of its writes.
     pub(super) fn databases(&self) -> impl Iterator<Item = u8> {
-        let crossed = match &self.barrier {
-            Some(Barrier::Crossing(crossing)) => &crossing.places[..],
-            _ => &[],
-        };
         let lanes = self.writes.iter().map(|write| write.lane);
         lanes
-            .chain(crossed.iter().map(|(lane, _)| *lane))
+            .chain(self.crossed().iter().map(|(lane, _)| *lane))
             .map(|lane| lane.database)
+    }
+
+    /// The keys that its writes name in one database.
+    pub(super) fn keys(&self, database: u8) -> impl Iterator<Item = &[u8]> {
+        let writes = self.writes.iter().filter(move |write| write.lane.database == database);
+        let crossed = self.crossed().iter().filter(move |(lane, _)| lane.database == database);
+        writes.flat_map(Write::keys).chain(crossed.map(|(_, key)| &key[..]))
+    }
+
+    fn crossed(&self) -> &[Place] {
+        match &self.barrier {
+            Some(Barrier::Crossing(crossing)) => &crossing.places,
+            _ => &[],
+        }
     }
 }
 
@@ -217,9 +232,8 @@ impl Translator {
         };
         input.drain(..parsed);
         (self.input, self.parser) = (input, parser);
-        if parsed > 0 {
-            send(self.take(None))?;
-        }
+        // An empty one too, so that the number of batches that wait bounds their bytes.
+        send(self.take(None))?;
         result
     }
 
@@ -250,7 +264,7 @@ impl Translator {
         if !self.is_in_block || barrier.is_some() {
             self.end_block();
         } else if self.offset - self.position.offset > MAX_BLOCK_BYTES {
-            return Err(refusal(&name, "in a block of more than 256 MiB"));
+            return Err(refusal(&name, "in a block of more than 1 GiB"));
         }
         Ok(barrier)
     }
@@ -395,9 +409,6 @@ impl Translator {
             ..Write::new(lane, 0, words)
         };
         let Some((head_len, step)) = pieces else {
-            if words.len() > MAX_ARGUMENTS {
-                return Err(write(lane, words).refusal(&format!("it has more than {MAX_ARGUMENTS} arguments")));
-            }
             if !is_in_one_lane {
                 return self.add_crossing(words, &keys, database);
             }
@@ -412,7 +423,7 @@ impl Translator {
                 self.lane_of(database, group[0])
             };
             let has_room =
-                |last: &Write| last.lane == lane && last.words.len() + step <= MAX_ARGUMENTS && len_bytes < PIECE_BYTES;
+                |last: &Write| last.lane == lane && last.words.len() + step <= PIECE_WORDS && len_bytes < PIECE_BYTES;
             if !self.open[start..].last().is_some_and(has_room) {
                 self.open.push(write(lane, head));
                 len_bytes = 0;
@@ -547,11 +558,10 @@ mod tests {
 
     #[test]
     fn what_cannot_be_applied_is_refused_by_name_and_only_an_unknown_command_may_be_skipped() {
-        let long = format!("XADD s 1{}", " f v".repeat(4_000));
         for (commands, part, may_skip) in [
             ("HPEXPIREAT h 1 FIELDS 1 f", "HPEXPIREAT because", false),
             ("EVAL x 0", "EVAL because", true),
-            (&long, "XADD of the key", false),
+            ("SELECT first", "SELECT without", false),
             ("SELECT 16;SET a 1", "database 16", false),
         ] {
             let message = feed(&mut translator(Mapping::All), commands).unwrap_err().message;

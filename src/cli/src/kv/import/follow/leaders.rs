@@ -1,0 +1,197 @@
+//! Runs [blocks](generation_redis::procedure::follower) at the leaders of their lanes, and sends each again until it has a reply.
+//!
+//! All of this blocks, and needs the runtime to be driven by another thread.
+
+use std::time::Instant;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use generation_client::{Client, Error};
+use generation_proto::procedure::ProcedureReply;
+use generation_proto::txn::Outcome as Refusal;
+use generation_redis::procedure::follower::{Block, Progress, Routine};
+use redis::{FromRedisValue, Value};
+use tokio::runtime::Handle;
+
+use super::state::Lane;
+use super::writes::{Effect, Write};
+use super::{OUTAGE_LIMIT, RETRY_PAUSE, cannot_resume};
+use crate::{Exit, Failure};
+
+/// Most blocks in flight for one primary.
+const WINDOW: usize = 2_048;
+
+/// The time to live up to which a key that the source deletes counts as expired, in milliseconds. The source's clock may be ahead.
+const EXPIRING_MS: i64 = 2_000;
+
+/// Writes of one lane, and at least one, with the marker that covers them.
+pub(super) struct Call<'a> {
+    pub(super) marker: String,
+    pub(super) writes: &'a [Write],
+}
+
+/// What became of a [`Call`]. It is applied as a whole or not at all.
+pub(super) enum Outcome {
+    /// So many of its writes are more than the deletion of a key that had expired.
+    Applied { changes: u64 },
+    /// The lane's writes up to this offset, among them its first, were applied before.
+    Covered { offset: u64 },
+    /// The write of this index has failed.
+    Failed { index: usize, reason: String },
+    /// It has exceeded a limit of blocks.
+    Stopped(String),
+}
+
+/// Why a block has changed nothing, if the reason lies in the block.
+struct Aborted {
+    /// The place of the command that has failed, if one has.
+    place: Option<usize>,
+    reason: String,
+}
+
+/// See the module.
+#[derive(Clone)]
+pub(super) struct Leaders {
+    client: Client,
+    runtime: Handle,
+}
+
+impl Leaders {
+    pub(super) fn new(client: &Client) -> Self {
+        Self {
+            client: client.clone(),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Runs calls of different lanes, and returns the outcome of each.
+    pub(super) fn apply(&self, calls: &[Call<'_>]) -> Result<Vec<Outcome>, Failure> {
+        let outcomes = stream::iter(calls).map(|call| self.apply_one(call)).buffered(WINDOW);
+        self.runtime.block_on(outcomes.try_collect())
+    }
+
+    /// Runs a block that leaves no write behind, and returns the replies of its commands. The inner error is why it has failed.
+    pub(super) fn read<T: FromRedisValue>(
+        &self,
+        lane: Lane,
+        fill: impl FnOnce(&mut Block),
+    ) -> Result<Result<T, String>, Failure> {
+        let mut block = Block::new(lane.database, None);
+        fill(&mut block);
+        Ok(match self.runtime.block_on(self.send(lane, block))? {
+            Ok(value) => Ok(T::from_redis_value(value).map_err(|error| unreadable(&error))?),
+            Err(aborted) => Err(aborted.reason),
+        })
+    }
+
+    async fn apply_one(&self, Call { marker, writes }: &Call<'_>) -> Result<Outcome, Failure> {
+        let (first, last) = (&writes[0], &writes[writes.len() - 1]);
+        let mut block = Block::new(first.lane.database, Some((marker.as_bytes(), first.offset)));
+        // For each write, the place of its first command.
+        let (mut places, mut count) = (Vec::with_capacity(writes.len()), 0);
+        for write in *writes {
+            places.push(count);
+            count += 1 + usize::from(write.effect == Effect::Deletion);
+            match write.effect {
+                Effect::Write => block.add(&write.words),
+                Effect::Deletion => {
+                    block.add(&[b"PTTL", &write.words[1][..]]);
+                    block.add(&write.words);
+                }
+                Effect::EntryDeletion => block.add_routine(Routine::DeleteEntries, &write.words),
+            }
+        }
+        block.add(&["SET", marker, &last.offset.to_string()]);
+        Ok(match self.send(first.lane, block).await? {
+            Ok(Value::Int(offset)) => Outcome::Covered {
+                offset: offset.cast_unsigned(),
+            },
+            Ok(Value::Array(replies)) if replies.len() > count => {
+                // An idle source still deletes the keys that expire.
+                let has_expired = |place: usize| matches!(replies[place], Value::Int(-2 | 0..=EXPIRING_MS));
+                let writes = writes.iter().zip(places);
+                let changes = writes.filter(|(write, place)| write.effect != Effect::Deletion || !has_expired(*place));
+                Outcome::Applied {
+                    changes: changes.count() as u64,
+                }
+            }
+            Ok(_) => return Err(unreadable(&"it is not that of a block")),
+            Err(Aborted { place: None, reason }) => Outcome::Stopped(reason),
+            Err(Aborted {
+                place: Some(place),
+                reason,
+            }) => Outcome::Failed {
+                index: places.partition_point(|first| *first <= place) - 1,
+                reason,
+            },
+        })
+    }
+
+    async fn send(&self, lane: Lane, mut block: Block) -> Result<Result<Value, Aborted>, Failure> {
+        let slot = lane.slot.or_else(|| self.client.placement().home(lane.database));
+        let (place, mut failing_since) = ((lane.database, slot.unwrap_or_default()), None);
+        loop {
+            let (program, sent_at) = (block.program(|| getrandom::u64().unwrap_or(1)), Instant::now());
+            let problem = match self.client.ask_procedure(place, &program).await {
+                Ok(body) => {
+                    let reply = ProcedureReply::decode(&body).map_err(|error| unreadable(&error))?;
+                    match (reply.refusal, block.progress(&reply)) {
+                        (_, Progress::Ended(reply)) if !reply.starts_with(b"-TRYAGAIN") => return result_of(reply),
+                        (_, Progress::Continues) => continue,
+                        (Some(Refusal::OutOfMemory), _) => return Err(no_room(Refusal::OutOfMemory.message())),
+                        (refusal, _) => refusal
+                            .map_or("its leader does not run them", Refusal::message)
+                            .to_owned(),
+                    }
+                }
+                Err(error @ (Error::InDoubt(_) | Error::NotSent(_))) => error.to_string(),
+                Err(error) => return Err(error.into()),
+            };
+            if failing_since.get_or_insert(sent_at).elapsed() >= OUTAGE_LIMIT {
+                let message = format!(
+                    "cannot apply writes to database {}: {problem}\nSee `generation status`; the same command resumes",
+                    lane.database
+                );
+                return Err(Failure::new(Exit::Unavailable, message));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// Reads the reply of a block.
+fn result_of(reply: &[u8]) -> Result<Result<Value, Aborted>, Failure> {
+    let Some(error) = reply.strip_prefix(b"-") else {
+        return redis::parse_redis_value(reply)
+            .map(Ok)
+            .map_err(|error| unreadable(&error));
+    };
+    let error = String::from_utf8_lossy(error.trim_ascii_end());
+    let failed = error.strip_prefix("FAILED ").and_then(|rest| rest.split_once(' '));
+    let (place, error) = failed.map_or((None, &*error), |(place, error)| (place.parse().ok(), error));
+    let reason = match error.split_once(' ').unwrap_or_default() {
+        ("OOM", reason) => return Err(no_room(reason)),
+        ("NOTFOLLOWED", _) => {
+            return Err(cannot_resume(
+                "a database of this import is no longer followed, so its keys may have expired",
+            ));
+        }
+        ("ERR", reason) => reason.to_owned(),
+        _ => error.to_owned(),
+    };
+    Ok(Err(Aborted { place, reason }))
+}
+
+fn no_room(reason: &str) -> Failure {
+    let message = format!(
+        "cannot apply writes: {reason}\nNothing is evicted from a followed database. Raise the quota or the memory budget; the same \
+         command then resumes"
+    );
+    Failure::new(Exit::Rejected, message).with_code("out_of_memory")
+}
+
+fn unreadable(error: &dyn std::fmt::Display) -> Failure {
+    Failure::new(
+        Exit::Rejected,
+        format!("internal error: cannot read the reply to a block: {error}"),
+    )
+}
