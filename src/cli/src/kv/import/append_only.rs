@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use generation_rdb::{HEADER_LEN, is_dump};
 use generation_redis::{ParseLimits, Parser};
 
-use super::dump::Checked;
+use super::dump::{Checked, are_commands};
 use crate::{Exit, Failure};
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -58,13 +58,6 @@ impl Part {
             input.consume(len);
         }
     }
-}
-
-/// Whether bytes begin as the commands of a log do.
-pub(super) fn are_commands(start: &[u8]) -> bool {
-    let count = start.strip_prefix(b"*").unwrap_or_default();
-    let digits = count.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    start.starts_with(b"#TS:") || (digits > 0 && count[digits..].starts_with(b"\r\n$"))
 }
 
 impl Log {

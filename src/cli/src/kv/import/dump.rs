@@ -15,7 +15,6 @@ use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_rdb::{HEADER_LEN, Loss, Problem, Reader, Shape, is_dump};
 use indicatif::HumanCount;
 
-use super::append_only::{Log, are_commands};
 use super::keys::{Chunk, Mapping, Sender};
 use super::{Args, BATCH_BYTES};
 use crate::kv::output::{now_ms, spool_failed, warn};
@@ -108,9 +107,17 @@ pub(super) struct Unchecked {
     compression: Compression,
 }
 
+/// Whether bytes begin as the commands of an append-only log do.
+pub(super) fn are_commands(start: &[u8]) -> bool {
+    let count = start.strip_prefix(b"*").unwrap_or_default();
+    let digits = count.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    start.starts_with(b"#TS:") || (digits > 0 && count[digits..].starts_with(b"\r\n$"))
+}
+
 impl Unchecked {
-    /// Makes the first pass. A regular file has a length, and may go on with the commands of an append-only log.
-    pub(super) fn check(mut self, file_bytes: Option<u64>, json: bool) -> Result<Log, Failure> {
+    /// Makes the first pass. A regular file has a length, and may go on with the commands of an append-only log. Its
+    /// path is then returned too.
+    pub(super) fn check(mut self, file_bytes: Option<u64>, json: bool) -> Result<(Checked, Option<PathBuf>), Failure> {
         let name = if self.path == Path::new("-") {
             "standard input".to_owned()
         } else {
@@ -134,7 +141,7 @@ impl Unchecked {
             Ok(0) => None,
             Ok(MARK_BYTES) if rest.iter().all(u8::is_ascii_hexdigit) => None,
             Ok(_) if is_plain_file && (are_commands(&rest) || checked.survey.is_log_base) => {
-                return Log::new(checked.name.clone(), Some(checked), vec![self.path]);
+                return Ok((checked, Some(self.path)));
             }
             Ok(_) if are_commands(&rest) => {
                 return Err(Failure::usage(format!(
@@ -156,7 +163,7 @@ impl Unchecked {
             );
             warn("append_only_base", &message, json);
         }
-        Log::new(checked.name.clone(), Some(checked), Vec::new())
+        Ok((checked, None))
     }
 }
 
@@ -247,7 +254,7 @@ impl<R: Read> Read for Tee<R> {
 /// A dump that is intact.
 pub(super) struct Checked {
     /// What messages call it.
-    name: String,
+    pub(super) name: String,
     input: Source,
     pub(super) survey: Survey,
 }

@@ -232,7 +232,10 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
         let (input, len_bytes) = open(&args.file)?;
         match dump::recognise(input, &args.file)? {
             dump::Input::Text(input) => return run_from_text((input, len_bytes), args, connection, globals).await,
-            dump::Input::Dump(unchecked) => unchecked.check(len_bytes, globals.json)?,
+            dump::Input::Dump(unchecked) => {
+                let (base, rest) = unchecked.check(len_bytes, globals.json)?;
+                Log::new(base.name.clone(), Some(base), Vec::from_iter(rest))?
+            }
         }
     };
     args.refuse_text_options()?;

@@ -11,12 +11,11 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
-use super::crossing::Crossing;
 use super::destination::Destination;
 use super::lag::Gauge;
 use super::leaders::{Call, Leaders, Outcome};
 use super::state::{Checkpoint, Lane, Store};
-use super::writes::{Barrier, Batch, Write};
+use super::writes::{Barrier, Batch, Crossing, Write};
 use crate::Failure;
 use crate::kv::output::warn;
 

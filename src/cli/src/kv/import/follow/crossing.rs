@@ -1,4 +1,4 @@
-//! Writes whose keys are in several lanes, so that no block can apply them.
+//! Applies a [`Crossing`]: a write whose keys are in several lanes, so that no block can hold it.
 //!
 //! Once all earlier writes are applied, what such a write reads is fetched, and it becomes ordinary writes: one of its destination, and
 //! then perhaps one of its source, which depends on nothing else. The first has the offset before the command's end. If any of its lanes
@@ -7,36 +7,11 @@
 use generation_redis::procedure::follower::Routine;
 
 use super::leaders::Leaders;
-use super::state::Lane;
-use super::writes::{Write, needs_snapshot, refusal};
+use super::writes::{Crossing, Kind, Place, Write, needs_snapshot, refusal};
 use crate::Failure;
-
-/// A key in its lane.
-pub(super) type Place = (Lane, Vec<u8>);
 
 /// A key's payload unless it is absent, and its expiry if that is positive.
 type Stored = (Option<Vec<u8>>, i64);
-
-/// See the module.
-#[derive(Debug)]
-pub(super) struct Crossing {
-    /// Where it ends in the stream.
-    pub(super) offset: u64,
-    pub(super) name: Vec<u8>,
-    /// Its distinct keys.
-    pub(super) places: Vec<Place>,
-    pub(super) kind: Kind,
-}
-
-#[derive(Debug)]
-pub(super) enum Kind {
-    /// The second key gets the value and the expiry of the first.
-    Value { is_move: bool },
-    /// An element goes from an end of the first list to an end of the second.
-    Element { from_left: bool, to_left: bool },
-    /// A command that stores into one of its keys. Each word that is a key comes with its place among those.
-    Computed(Vec<(Vec<u8>, Option<usize>)>),
-}
 
 impl Crossing {
     /// The offset of the write of its destination.

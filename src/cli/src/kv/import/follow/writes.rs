@@ -6,7 +6,6 @@ use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_proto::placement::Placement;
 use generation_redis::{ParseLimits, Parser, WriteLayout};
 
-use super::crossing::{Crossing, Kind, Place};
 use super::rewrite::{Rewritten, is_any, number, rewrite};
 use super::state::{Lane, Position};
 use crate::kv::import::keys::Mapping;
@@ -108,6 +107,30 @@ pub(super) fn refusal(name: &[u8], reason: &str) -> Failure {
 
 pub(super) fn needs_snapshot(name: &[u8], reason: &str) -> Failure {
     stop(name, &format!("because {reason}")).with_code(NEEDS_SNAPSHOT)
+}
+
+/// A key in its lane.
+pub(super) type Place = (Lane, Vec<u8>);
+
+/// A write whose keys are in several lanes.
+#[derive(Debug)]
+pub(super) struct Crossing {
+    /// Where it ends in the stream.
+    pub(super) offset: u64,
+    pub(super) name: Vec<u8>,
+    /// Its distinct keys.
+    pub(super) places: Vec<Place>,
+    pub(super) kind: Kind,
+}
+
+#[derive(Debug)]
+pub(super) enum Kind {
+    /// The second key gets the value and the expiry of the first.
+    Value { is_move: bool },
+    /// An element goes from an end of the first list to an end of the second.
+    Element { from_left: bool, to_left: bool },
+    /// A command that stores into one of its keys. Each word that is a key comes with its place among those.
+    Computed(Vec<(Vec<u8>, Option<usize>)>),
 }
 
 /// What is applied after all earlier writes, and before any later one.
