@@ -15,7 +15,7 @@ use crate::config::DATABASES;
 pub(super) struct Follower {
     pub(super) is_running: bool,
     /// By database: the wall clock when a follower last used it here, in Unix milliseconds.
-    seen_at_ms: [u64; DATABASES as usize],
+    seen_at_ms: Box<[u64; DATABASES as usize]>,
 }
 
 impl Shard {
@@ -26,7 +26,7 @@ impl Shard {
     }
 
     /// Lets the running unit find expired entries until [`Shard::leave_follower`]. `false`: the database is not followed.
-    pub const fn enter_follower(&mut self, database: u8, unix_ms: u64) -> bool {
+    pub fn enter_follower(&mut self, database: u8, unix_ms: u64) -> bool {
         self.follower.is_running = self.is_followed(database);
         self.follower.seen_at_ms[database as usize] = unix_ms;
         self.follower.is_running
@@ -39,7 +39,7 @@ impl Shard {
     }
 
     /// When a follower last used a database at this replica, in Unix milliseconds; 0: never.
-    pub const fn follower_seen_at_ms(&self, database: u8) -> u64 {
+    pub fn follower_seen_at_ms(&self, database: u8) -> u64 {
         self.follower.seen_at_ms[database as usize]
     }
 }
