@@ -920,7 +920,14 @@ impl RaftStateMachine<Types> for StateMachine {
             let starting = shared.state.borrow().starting;
             let progress = shared.progress.get().filter(|_| starting);
             let count = |bytes| progress.into_iter().for_each(|all| all.advance(Work::Snapshots, bytes));
-            let read = snapshot::load_counting(&shared.config, &snapshot, starting, &|| shared.hurries(), &count).await;
+            let read = Box::pin(snapshot::load_counting(
+                &shared.config,
+                &snapshot,
+                starting,
+                &|| shared.hurries(),
+                &count,
+            ))
+            .await;
             loaded = Some(read.inspect_err(|error| {
                 if error.kind() == io::ErrorKind::InvalidData {
                     let damage = format!("{}: {error}", snapshot.path);

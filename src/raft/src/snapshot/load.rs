@@ -37,7 +37,7 @@ pub async fn load(
     eager: bool,
     hurries: &dyn Fn() -> bool,
 ) -> io::Result<Loaded> {
-    load_counting(config, snapshot, eager, hurries, &|_| ()).await
+    Box::pin(load_counting(config, snapshot, eager, hurries, &|_| ())).await
 }
 
 /// Like [`load`], and calls `count` with the bytes of each chunk.
