@@ -44,7 +44,7 @@ impl Splitter {
         let copied = if shards.is_marked(pending.child, attempt) {
             Err("the first replica of the new shard was lost".to_owned())
         } else {
-            self.copy(pending).await
+            Box::pin(self.copy(pending)).await
         };
         let mut state = match copied {
             Ok(state) => state,
