@@ -69,8 +69,11 @@ impl Replica {
     /// The changes of each unit of the last entry, by key.
     fn told(&self) -> Vec<BTreeMap<&[u8], ChangeKind>> {
         let units = self.changes.split_inclusive(|(.., continues)| !continues);
-        units
-            .map(|unit| unit.iter().map(|(kind, key, _)| (&key[..], *kind)).collect())
+        // A unit removes an expired entry that it writes and deletes again, and a transaction leaves it to the sweep.
+        let writes = units.map(|unit| unit.iter().filter(|(kind, ..)| *kind != ChangeKind::Expire));
+        writes
+            .map(|unit| unit.map(|(kind, key, _)| (&key[..], *kind)).collect::<BTreeMap<_, _>>())
+            .filter(|unit| !unit.is_empty())
             .collect()
     }
 
@@ -228,6 +231,12 @@ fn only_workers_may_use_the_reserve_of_a_full_shard() {
     let mut edit = |edits: &[(&[u8], u8, Option<usize>)]| {
         let mut unit = Unit::default();
         unit.begin(shard);
+        // The worker pops and reschedules, and another identity writes everything else.
+        let identity = u64::from(edits.iter().any(|&(_, kind, len)| len.is_none() || kind == ZSET));
+        unit.set_claimant(generation_engine::Claimant {
+            identity,
+            connection: identity,
+        });
         for &(name, kind, len) in edits {
             number += 1;
             let (mut key, id, value) = (

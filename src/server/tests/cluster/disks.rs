@@ -243,7 +243,7 @@ fn fails(mount: impl FnOnce(&Path, &Path) -> Option<Vec<Mounted>>) {
     let node = cluster.node(3);
     fs::remove_dir_all(&node).unwrap();
     let memory = cluster.data().join("memory");
-    let Some(_memory) = Mounted::new(&memory, &["-t", "tmpfs", "-o", "size=48m", "tmpfs"]) else {
+    let Some(_memory) = Mounted::new(&memory, &["-t", "tmpfs", "-o", "size=96m", "tmpfs"]) else {
         return;
     };
     let Some(disks) = mount(&memory, &node) else { return };
@@ -254,6 +254,15 @@ fn fails(mount: impl FnOnce(&Path, &Path) -> Option<Vec<Mounted>>) {
     let filler = fill(&memory);
     let about = |status: &Value| status["nodes"][2]["warnings"].to_string();
     wait_until("the node to say that its journal has failed", || {
+        // The open segment was filled with zeros, so its blocks are there. Only the next one needs new ones.
+        block_on(async {
+            let client = connect(&cluster.config()).await;
+            for key in 0..100 {
+                // One that the failing node leads may not be answered.
+                drop(put(&client, key, 0).await);
+            }
+            client.close().await;
+        });
         about(&cluster.status()).contains("journal has failed")
     });
     wait_until("the others to lead everything", || {

@@ -83,7 +83,11 @@ fn a_cache_on_a_replica_that_has_stopped_applying_is_dropped_within_two_seconds(
         run(sim, reader, "GET price");
         sim.set_disk_weather(follower, |disk| disk.is_hung = true);
         assert_eq!(messages(sim, target, 500), [""; 0], "nothing has changed");
-        run(sim, writer, "SET other 1");
+        // It goes on applying until the leader has as many appends in flight as it may.
+        for _ in 0..24 {
+            run(sim, writer, "SET other 1");
+            sim.run_for(Duration::from_millis(15));
+        }
         run(sim, writer, "SET price 11");
         assert_ne!(messages(sim, target, 2_000), [""; 0]);
     });
