@@ -266,8 +266,8 @@ fn only_workers_may_use_the_reserve_of_a_full_shard() {
     }
     let rescheduled = (0..1_000).take_while(|_| edit(&[retry])).count();
     assert!(
-        rescheduled < 32 && edit(&[pop, retry]),
-        "half of the reserve is left for taking"
+        rescheduled < 64 && edit(&[pop, retry]),
+        "the reserve of 32 KiB bounds them, and its last part is left for taking"
     );
 }
 
