@@ -20,7 +20,8 @@ pub(super) struct Pinned {
 /// Whether a certificate has failed only a check that follows that of its dates, and that a pinned one needs not pass.
 fn is_excused(error: &CertificateError) -> bool {
     match error {
-        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => true,
+        // One that has names is for those only.
+        CertificateError::NotValidForNameContext { presented, .. } => presented.is_empty(),
         // The library has no variant of its own for this.
         CertificateError::Other(other) => format!("{other:?}").contains("CaUsedAsEndEntity"),
         _ => false,
