@@ -1,6 +1,7 @@
 //! Leader affinity: finds the node through which nearly all of a shard's requests arrive, so that the shard is led there.
 //!
-//! A client is *sticky* if it stays with its node whichever node leads: an HTTP client, or a Redis client outside cluster mode.
+//! A client is *sticky* if it stays with its node whichever node leads: an HTTP client, or a client of the Redis port
+//! that has not asked for a replica.
 //!
 //! ```text
 //! each replica: its node's sticky requests ─▶ a rate every SAMPLE ─▶ follower: report ─┐
@@ -11,6 +12,8 @@
 //! - Another node *attracts* a shard only with three quarters of its requests, at [`MIN_ATTRACTING_RATE`], without a break for [`STEADY`].
 //!   Those requests must also have been enough to [repay](PRICE) a move, which reads that the node serves itself do slowly.
 //!   A leader *retains* it with three fifths, averaged over [`HISTORY`] samples. A shard that has just been attracted is therefore retained.
+//! - A node whose clients only read attracts no shard that the leader's own clients write. They have chosen a replica,
+//!   and would leave it.
 //! - Only a node that reports attracts a shard. One of an older release, or with the setting off, would hand it straight back.
 //! - Requests of clients that follow the leader count towards the total and for no node, so they attract and retain nothing.
 //! - A shard without sticky or forwarded requests has no state here, and costs no message.
@@ -44,6 +47,9 @@ const _: () = assert!(SAMPLE.as_millis() < REPORT_VALID.as_millis() && REPORT_VA
 
 /// For how long a new leader keeps a shard that another node is about to attract, which saves a transfer to a third node.
 const NEW_LEADER: Duration = STEADY.saturating_mul(2);
+
+/// For how long a write of the leader's own clients keeps nodes that only read from attracting its shard.
+const WRITTEN: Duration = Duration::from_secs(10);
 
 /// Samples over which a leader's own share is averaged.
 const HISTORY: usize = 20;
@@ -79,8 +85,12 @@ impl Share {
 /// What this node's replica of a shard does.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Role {
-    /// `operations` is a running count of those that the replica has executed.
-    Leader { term: u64, operations: u64 },
+    /// `operations` is a running count of those that the replica has executed, and `last_index` the end of its log.
+    Leader {
+        term: u64,
+        operations: u64,
+        last_index: u64,
+    },
     /// `report_to` is the leader's node, if it is known and this node could take over.
     Follower { report_to: Option<u64> },
 }
@@ -145,6 +155,10 @@ struct Leading {
     /// The replica's count of operations at the last tick.
     operations: u64,
     executed: Rate,
+    /// The end of the log at the last sample.
+    last_index: u64,
+    /// The last sample in which the log grew while this node had sticky requests.
+    written_at: Option<Instant>,
     /// This node's share in the latest samples.
     history: VecDeque<Share>,
     candidate: Option<Candidate>,
@@ -182,8 +196,12 @@ impl Traffic {
             remote.report.is_some() || !remote.forwarded.is_idle()
         });
         match role {
-            Role::Leader { term, operations } => {
-                self.lead(now, sampled, term, operations);
+            Role::Leader {
+                term,
+                operations,
+                last_index,
+            } => {
+                self.lead(now, sampled, term, operations, last_index);
                 None
             }
             Role::Follower { report_to } => {
@@ -194,7 +212,7 @@ impl Traffic {
         }
     }
 
-    fn lead(&mut self, now: Instant, sampled: Option<Duration>, term: u64, operations: u64) {
+    fn lead(&mut self, now: Instant, sampled: Option<Duration>, term: u64, operations: u64, last_index: u64) {
         let own = self.own.per_second;
         self.leading.take_if(|leading| leading.term != term);
         let leading = self.leading.get_or_insert_with(|| Leading {
@@ -202,6 +220,8 @@ impl Traffic {
             since: now,
             operations,
             executed: Rate::default(),
+            last_index,
+            written_at: None,
             // The other nodes have not reported yet. If they have clients too, the next samples outweigh this one.
             history: [Share {
                 sticky: own,
@@ -213,6 +233,9 @@ impl Traffic {
         leading.executed.count += operations.saturating_sub(std::mem::replace(&mut leading.operations, operations));
         if let Some(elapsed) = sampled {
             leading.executed.sample(elapsed);
+            if std::mem::replace(&mut leading.last_index, last_index) < last_index && own > 0 {
+                leading.written_at = Some(now);
+            }
         }
         let remotes = || self.remotes.values();
         let forwarded: u64 = remotes().map(|remote| remote.forwarded.per_second).sum();
@@ -224,9 +247,10 @@ impl Traffic {
             }
             leading.history.push_back(Share { sticky: own, total });
         }
+        let is_written = leading.written_at.is_some_and(|at| now < at + WRITTEN);
         let attracting = self.remotes.iter().find(|(_, remote)| {
             let sticky = remote.per_second();
-            remote.reported() > 0 && Share { sticky, total }.attracts()
+            remote.reported() > 0 && !(is_written && remote.forwarded.is_idle()) && Share { sticky, total }.attracts()
         });
         leading.candidate = attracting.map(|(&node, remote)| {
             let unchanged = leading.candidate.filter(|candidate| candidate.node == node);

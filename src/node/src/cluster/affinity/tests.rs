@@ -28,6 +28,7 @@ struct Group {
     leader: usize,
     now: Instant,
     operations: u64,
+    last_index: u64,
     reports: usize,
 }
 
@@ -40,6 +41,7 @@ impl Group {
             leader: 0,
             now,
             operations: 0,
+            last_index: 0,
             reports: 0,
         }
     }
@@ -53,6 +55,7 @@ impl Group {
         self.now += TICK;
         let (leader, now) = (&self.nodes[self.leader], self.now);
         self.operations += u64::from(load.writes.iter().sum::<u32>() + load.reads[self.leader] + load.direct);
+        self.last_index += u64::from(load.writes.iter().sum::<u32>());
         for (node, affinity) in self.nodes.iter().enumerate() {
             if load.writes[node] + load.reads[node] > 0 {
                 affinity.count_own(0, load.writes[node] + load.reads[node]);
@@ -71,7 +74,11 @@ impl Group {
             affinity.tick(now, |_| Some(Role::Follower { report_to }), send);
         }
         let (term, operations) = (self.leader as u64, self.operations);
-        let role = Role::Leader { term, operations };
+        let role = Role::Leader {
+            term,
+            operations,
+            last_index: self.last_index,
+        };
         leader.tick(now, |_| Some(role), |_, _, _| panic!("a leader reports nothing"));
         leader.preferred_leader(0, now, |_| true)
     }
@@ -93,6 +100,27 @@ fn writes_attract_a_shard_after_two_seconds_and_reads_once_they_have_repaid_the_
         assert_eq!(preferred.iter().position(|node| *node == Some(1)), Some(ticks));
         assert_eq!(preferred[ticks..], [Some(1); 11]);
     }
+}
+
+#[test]
+fn reads_of_a_replica_attract_nothing_while_the_leaders_clients_write() {
+    let reads = Load {
+        reads: [0, 400, 0],
+        ..Load::default()
+    };
+    let mut group = Group::new([true; 3]);
+    for _ in 0..10 {
+        let mut preferred = group.run(
+            1,
+            Load {
+                writes: [1, 0, 0],
+                ..reads
+            },
+        );
+        preferred.extend(group.run(50, reads));
+        assert!(!preferred.contains(&Some(1)));
+    }
+    assert_eq!(group.run(100, reads)[99], Some(1), "the writes have ended");
 }
 
 #[test]

@@ -45,8 +45,11 @@ impl Group {
     pub(crate) fn role(&self) -> Option<Role> {
         let replica = self.replica()?;
         if replica.leads() {
-            let (term, operations) = (replica.term(), self.meter.operations());
-            return Some(Role::Leader { term, operations });
+            return Some(Role::Leader {
+                term: replica.term(),
+                operations: self.meter.operations(),
+                last_index: replica.last_index(),
+            });
         }
         let could_lead = self.context.leadership.is_fit(self.context.node) && replica.votes_for_good();
         let leader = replica.leader().map(|leader| leader.place.node);
