@@ -146,7 +146,7 @@ class Limits(Base):
         self.assertRegex(self.wire("KEYS", "*" * 2_000), "^ERR a pattern")
 
     def test_bad_input_closes_the_connection_after_earlier_replies(self) -> None:
-        for sent in (b"*1\r\n*1\r\n", b"*9999999\r\n", b"*1\r\n$999999999\r\n", b'GET "a\r\n'):
+        for sent in (b"*1\r\n*1\r\n", b"*9999999999\r\n", b"*1\r\n$9999999999\r\n", b'GET "a\r\n'):
             wire = self.cluster.connect()
             wire.socket.sendall(b"SET a 'b c'\r\nGET a\r\n" + sent)
             self.assertRegex(wire.rest(), rb"^\+OK\r\n\$3\r\nb c\r\n-ERR Protocol error: [^\n]*\n$")

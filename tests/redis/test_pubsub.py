@@ -296,11 +296,11 @@ class Failures(unittest.TestCase):
         self.addCleanup(cluster.stop)
         near, far = (subscribed(cluster.connect(node), "news") for node in (1, 3))
         sentinel, wire = subscribed(cluster.connect(1), "+odown"), cluster.connect(2)
-        self.assertEqual(wire("PUBLISH", "news", "first"), 2)
+        self.assertEqual(cluster.connect(3)("PUBLISH", "news", "first"), 2)
         self.assertEqual([near.read()[2], far.read()[2]], [b"first"] * 2)
         cluster.signal(3, signal.SIGSTOP)
         try:
-            # Node 3 may have had messages to send.
+            # Node 3 has been publishing, and may have had more to send.
             self.assertEqual(near.rest(), b"")
             wait_until("node 2 to give up node 3", lambda: len(wire("SENTINEL", "sentinels", "db0")) == 1)
             near = subscribed(cluster.connect(1), "news")

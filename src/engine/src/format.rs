@@ -108,6 +108,9 @@ pub enum Feature {
     Flushes,
     /// Procedures that ask for the keys which their scripts read.
     ReadReports,
+    /// The broadcasts by which Redis listeners promise silence, prepare a planned move, and redirect invalidations to
+    /// another node.
+    ListenerNotices,
     /// Brief reads and plain requests in procedures.
     MixedChains,
     /// Values that are longer than a log entry, and edits of a part of a string.
@@ -159,6 +162,7 @@ impl Feature {
             Self::Flushes
             | Self::MixedChains
             | Self::ReadReports
+            | Self::ListenerNotices
             | Self::LongValues
             | Self::BlockGuards
             | Self::WorkerCredit

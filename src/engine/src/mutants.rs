@@ -322,6 +322,10 @@ mutants! {
     WatchOutlivesTerm = "watch-outlives-term",
     /// A core answers `CLIENT LIST` and `CLIENT KILL` while a connection is on its way to it.
     VisitMissesMove = "visit-misses-move",
+    /// A node goes on trusting a promise of silence that was withdrawn.
+    WithdrawalIgnored = "withdrawal-ignored",
+    /// A leadership moves without a hold of the Redis clients' writes.
+    MoveUnheld = "move-unheld",
     /// The child of a split serves once it has replayed a seal, whatever the parent decides.
     ChildServesEarly = "child-serves-early",
     /// The slots of a shard are checked when a write arrives, and not when it is applied.

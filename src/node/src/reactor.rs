@@ -146,6 +146,14 @@ impl Core {
     /// Has the core serve Redis clients too. `config` is the one that it was opened with.
     pub fn serve_redis(&mut self, listener: RedisListener, config: &CoreConfig) {
         let (_, arrivals) = self.listener.get_or_init(|| (listener.config.clone(), Rc::default()));
+        if let Some(control) = &self.control {
+            let arrivals = Rc::clone(arrivals);
+            control
+                .context()
+                .leadership
+                .notices()
+                .listen(move |shard| arrivals.planned_move(shard));
+        }
         let frontend = RedisFrontend::new(listener, &self.env, config, self.peers.clone(), Rc::clone(arrivals));
         self.redis = Some(Box::new(frontend));
     }

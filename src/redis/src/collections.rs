@@ -588,7 +588,7 @@ impl Keyspace for NoKeys {
     }
 
     fn remove(&mut self, _: usize) -> Result<(), String> {
-        Err(Error::SYNTAX.0.into())
+        Err(Error::EMPTY_KEY.0.into())
     }
 
     fn copy(&mut self, from: usize, _: usize, _: bool) -> Result<(), String> {

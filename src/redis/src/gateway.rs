@@ -24,7 +24,9 @@ mod dispatch;
 mod events;
 mod flush;
 mod frames;
+mod gate;
 mod gather;
+mod hold;
 mod info;
 mod input;
 mod intake;
@@ -34,18 +36,21 @@ mod listing;
 mod long;
 mod mobility;
 mod moves;
+mod notices;
 mod outbox;
 mod overtakers;
 mod parts;
 mod pipeline;
 mod pressure;
 mod queries;
+mod read_ahead;
 mod registry;
 mod render;
 mod sequencer;
 mod sessions;
 mod settings;
 mod shared;
+mod silence;
 mod slowlog;
 mod split;
 mod subscriber;
@@ -53,6 +58,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod tracking;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -73,6 +79,7 @@ use self::delivery::Deliveries;
 use self::legacy::Rounds;
 use self::mobility::Mobility;
 pub use self::moves::MovedClient;
+pub use self::notices::Preparation;
 pub use self::outbox::{Broadcast, Scope};
 pub use self::pressure::Memory;
 use self::registry::Topic;
@@ -93,10 +100,6 @@ const COMMANDS_PER_TURN: usize = 4_096;
 const STAGED_BYTES: usize = 32 << 20;
 const LEAST_STAGED_BYTES: usize = 4 << 10;
 const MOST_STAGED_BYTES: usize = 1 << 20;
-
-/// A client's id has its node above so many bits. It stays below 2^53, which JavaScript's numbers hold.
-const NUMBER_BITS: u32 = 38;
-const NUMBERED_NODES: u64 = 1 << (53 - NUMBER_BITS);
 
 /// The time and the settings of a turn.
 #[derive(Debug, Clone, Copy)]
@@ -146,6 +149,8 @@ pub struct Gateway {
     /// Connections whose core is to be reviewed, and the number of those that have come from other cores.
     candidates: Vec<ConnectionId>,
     imported: usize,
+    /// The planned moves that have advanced.
+    preparations: Vec<(u16, Preparation)>,
     /// Commands that this turn has started.
     commands: usize,
     /// The sum of what the connections last reported to hold, in bytes.
@@ -168,6 +173,7 @@ impl Gateway {
             ticked: BTreeSet::new(),
             candidates: Vec::new(),
             imported: 0,
+            preparations: Vec::new(),
             commands: 0,
             buffered: 0,
         };
@@ -184,6 +190,8 @@ impl Gateway {
         self.shared.leaders = moment.leaders;
         (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
         self.shared.session_reads = moment.routing.session_reads;
+        self.shared.gate.set_placing(moment.routing.changing != 0);
+        self.shared.pressure.follow_buffers(self.buffered);
         self.shared.begin(moment.now);
     }
 
@@ -196,7 +204,7 @@ impl Gateway {
             counters.refused += 1;
             return None;
         }
-        let of_node = (node.id.wrapping_sub(1) % NUMBERED_NODES) << NUMBER_BITS;
+        let of_node = outbox::first_number(node.id);
         let number = of_node + counters.accepted * u64::from(node.cores) + u64::from(node.core) + 1;
         counters.accepted += 1;
         let entry = self.connections.vacant_entry();
@@ -495,7 +503,7 @@ impl Gateway {
             self.shared.tracking.stop(id);
         }
         self.buffered -= connection.accounted;
-        if connection.client.subscriptions.any() {
+        if self.shared.remote_targets.remove(&id) | connection.client.subscriptions.any() {
             self.shared.registry.forget(id);
             self.shared.show_subscribers();
         }
@@ -507,6 +515,8 @@ impl Gateway {
         self.shared.report_usage();
         self.shared.outbox.tick();
         self.shared.config.board.resume_session_reads(self.shared.now);
+        let granted: usize = self.ticked.iter().map(|id| self.connections[*id].granted_bytes()).sum();
+        self.shared.pressure.renew_spare(self.buffered + granted);
         let mut changed = Vec::new();
         self.ticked.retain(|&id| {
             let connection = &mut self.connections[id];
@@ -541,6 +551,12 @@ impl Gateway {
             earlier(self.shared.calls.next_retry(), self.rounds.next_deadline()),
             timer,
         )
+    }
+
+    /// The active connections that have said that they mean to read from a replica.
+    pub fn replica_readers(&self) -> impl Iterator<Item = ConnectionId> {
+        let ids = self.ticked.iter().copied();
+        ids.filter(|id| self.connections[*id].client.reads_replica())
     }
 
     /// The channels and patterns that have the most subscribers on this core.

@@ -44,7 +44,8 @@ pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
-    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, Scope, State,
+    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, Preparation,
+    Scope, State,
 };
 pub use gateway::{MovedClient, Wait, WaitedKey, Wake};
 pub use generation_proto::submission::{Chunks, Plain, Submission};

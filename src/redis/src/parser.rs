@@ -25,12 +25,15 @@ pub struct ParseLimits {
     pub bytes: usize,
 }
 
-/// Why the input is not RESP. Nothing after it can be trusted.
+/// Why the input is no command. Nothing after it can be trusted, unless it is only over a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// The number of arguments is not a number, or over the limit.
+    /// The number of arguments is not a number of 31 bits.
     #[error("invalid multibulk length")]
     ArrayLength,
+    /// The command has so many arguments, which is over the limit.
+    #[error("invalid multibulk length")]
+    TooMany(usize),
     /// An argument's length is not a number.
     #[error("invalid bulk length")]
     BulkLength,
@@ -49,6 +52,13 @@ pub enum ProtocolError {
     /// An inline command has an open quote.
     #[error("unbalanced quotes in request")]
     Quotes,
+}
+
+impl ProtocolError {
+    /// Whether the command is valid so far, so that it can be [abandoned](Parser::abandon) and skipped.
+    pub(crate) const fn is_limit(self) -> bool {
+        matches!(self, Self::TooMany(_) | Self::TooLong(_))
+    }
 }
 
 /// The start and the end of an argument.
@@ -242,7 +252,7 @@ impl Parser {
             };
             self.missing = usize::try_from(count).unwrap_or(0);
             if self.missing > limits.arguments {
-                return Err(ProtocolError::ArrayLength);
+                return Err(self.too_many(count, len));
             }
             self.spans.clear();
             self.spans.shrink_to(KEPT_SPANS);
@@ -261,7 +271,7 @@ impl Parser {
             let start = self.at + line;
             let end = start.saturating_add(usize::try_from(len).map_err(|_| ProtocolError::BulkLength)?);
             if end > limits.bytes {
-                return Err(ProtocolError::TooLong(limits.bytes));
+                return Err(self.too_long(end, limits));
             }
             match input.get(end..end + 2) {
                 None => {
@@ -277,6 +287,40 @@ impl Parser {
         let len = std::mem::take(&mut self.at);
         let (bytes, spans) = (&input[..len], &self.spans[..]);
         Ok(Some((Args { bytes, spans }, len)))
+    }
+
+    /// Stops at the first line of a command, which has `len` bytes.
+    #[cold]
+    fn too_many(&mut self, count: i64, len: usize) -> ProtocolError {
+        if i32::try_from(count).is_err() {
+            return ProtocolError::ArrayLength;
+        }
+        let count = self.missing;
+        // The line takes the place of the argument in which a command stops.
+        (self.awaited, self.missing) = (len, count + 1);
+        ProtocolError::TooMany(count)
+    }
+
+    /// Stops inside an argument that ends at `end`.
+    #[cold]
+    fn too_long(&mut self, end: usize, limits: ParseLimits) -> ProtocolError {
+        if u32::try_from(end).is_err() {
+            return ProtocolError::BulkLength;
+        }
+        self.awaited = end + 2;
+        ProtocolError::TooLong(limits.bytes)
+    }
+
+    /// The least length of the unfinished command, in bytes.
+    pub(crate) fn known_len(&self) -> usize {
+        self.awaited.max(self.at)
+    }
+
+    /// Frees the memory that an idle connection does not need.
+    pub(crate) fn shrink(&mut self) {
+        if self.at == 0 {
+            (self.spans, self.inline) = Default::default();
+        }
     }
 
     /// The bytes that the unfinished command is known to have, if it has stopped inside an argument; otherwise 0.
@@ -434,12 +478,14 @@ mod tests {
     #[test]
     fn mistakes_are_found_before_their_payload_arrives() {
         for (input, error) in [
-            (&b"*5\r\n"[..], ProtocolError::ArrayLength),
+            (&b"*5\r\n"[..], ProtocolError::TooMany(5)),
+            (b"*2147483648\r\n", ProtocolError::ArrayLength),
             (b"*x\r\n", ProtocolError::ArrayLength),
             (b"*1111111111111111111111111", ProtocolError::ArrayLength),
             (b"*1\r\n*1\r\n", ProtocolError::NotBulk(b'*')),
             (b"*1\r\n$-1\r\n", ProtocolError::BulkLength),
-            (b"*1\r\n$9223372036854775807\r\n", ProtocolError::TooLong(200)),
+            (b"*1\r\n$201\r\n", ProtocolError::TooLong(200)),
+            (b"*1\r\n$9223372036854775807\r\n", ProtocolError::BulkLength),
             (b"*1\r\n$1\r\nabc", ProtocolError::Terminator),
             (b"get \"a\r\n", ProtocolError::Quotes),
             (b"get 'a'b\r\n", ProtocolError::Quotes),

@@ -99,12 +99,21 @@ impl Context {
         }
     }
 
+    /// Checks a key. The empty one passes, and [is absent](on_empty_key).
     #[inline]
     pub(crate) fn key(self, key: &[u8]) -> Result<&[u8], Error> {
-        match key.len() {
-            0 => Err(format!("ERR the empty key is not supported, see {PAGE}").into()),
-            len if len > self.limits.max_key_len => Err(Error::key_too_long(self.limits.max_key_len)),
-            _ => Ok(key),
+        if key.len() > self.limits.max_key_len {
+            return Err(Error::key_too_long(self.limits.max_key_len));
+        }
+        Ok(key)
+    }
+
+    /// Checks a key that gets a value.
+    fn written_key(self, key: &[u8]) -> Result<&[u8], Error> {
+        if key.is_empty() {
+            Err(Error::EMPTY_KEY)
+        } else {
+            self.key(key)
         }
     }
 
@@ -178,7 +187,7 @@ impl<'a> Plan<'a> {
             }
             Command::IncrByFloat => {
                 let delta = Box::new(Decimal::parse(args.at(2)).ok_or(Error::NOT_A_FLOAT)?);
-                Ok(Self::AddFloat(cx.key(args.at(1))?, delta))
+                Ok(Self::AddFloat(cx.written_key(args.at(1))?, delta))
             }
             Command::GetRange | Command::Substr if !(cx.has_partial_reads && is_short_range(args)) => {
                 single(command, args, cx).map(|(step, shape)| Self::One(step, shape))
@@ -204,6 +213,33 @@ impl<'a> Plan<'a> {
             Self::IfAll(..) | Self::AddFloat(..) | Self::Call(_) | Self::Reply(_) => None,
         }
     }
+}
+
+/// The result of a step on the empty key, which no request can name. It is absent, and stays so.
+#[cold]
+pub(crate) fn on_empty_key(step: &Step<'_>) -> Result<StepResult<'static>, Error> {
+    let may_create = !matches!(
+        step.action,
+        Action::Get | Action::Delete | Action::Expire { .. } | Action::Rename { .. }
+    );
+    if may_create && matches!(step.condition, Test::Always | Test::Absent) {
+        return Err(Error::EMPTY_KEY);
+    }
+    Ok(StepResult {
+        outcome: Outcome::NotFound,
+        ..StepResult::default()
+    })
+}
+
+/// The reply to a step for which no request could be made, with this error.
+#[cold]
+pub(crate) fn without_request(step: &Step<'_>, shape: Shape, error: Error) -> Value<'static> {
+    let result = if step.key.is_empty() {
+        on_empty_key(step)
+    } else {
+        Err(error)
+    };
+    result.map_or_else(Value::Error, |result| shape.render(&[result], 0))
 }
 
 /// Whether a step only reads, or writes regardless of the key's value. A block of such steps is still useful key by key.
@@ -290,6 +326,7 @@ impl Each {
         for step in (0..self.len).map(|index| self.step(args, index)) {
             if let Action::Put { value, .. } = step.action {
                 cx.value(value)?;
+                cx.written_key(step.key)?;
             }
             cx.key(step.key)?;
         }
@@ -343,7 +380,10 @@ fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Sh
         let expiry = cx.expiry(command, unit, args.at(2))?;
         Ok::<_, Error>((step(Action::Expire { expiry, only }), Shape::Count))
     };
-    let rename = |if_absent| cx.key(args.at(2)).map(|to| step(Action::Rename { to, if_absent }));
+    let rename = |if_absent| {
+        cx.written_key(args.at(2))
+            .map(|to| step(Action::Rename { to, if_absent }))
+    };
     Ok(match command {
         Command::Strlen => (step(Action::Get), Shape::Length),
         Command::Type => (step(Action::Get), Shape::Type),

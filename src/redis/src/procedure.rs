@@ -36,7 +36,7 @@ pub use self::uses::{
 pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
 pub use crate::rope::LongString;
-pub use crate::value::out_of_memory;
+pub use crate::value::{EMPTY_KEY, out_of_memory};
 
 /// The error for a command that a leader of an earlier release cannot run.
 pub(crate) const NEEDS_UPGRADE: &str =

@@ -38,6 +38,9 @@ impl Protocol {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Error(pub(crate) Cow<'static, str>);
 
+/// The error for a command that would give the empty key a value.
+pub const EMPTY_KEY: &str = "ERR the empty key cannot be written: it is always absent";
+
 impl Error {
     pub(crate) const SYNTAX: Self = Self::new("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Self = Self::new("ERR value is not an integer or out of range");
@@ -51,8 +54,11 @@ impl Error {
     );
 
     pub(crate) const OTHER_PLACEMENT: Self = Self::new(
-        "CROSSSLOT The key is in another slot in that database: use sharded databases, and keys with a common {tag}",
+        "CROSSSLOT The key is in another slot in that database, so this cannot be atomic: send it outside a block or script, \
+         with `redis.cross_slot` on",
     );
+
+    pub(crate) const EMPTY_KEY: Self = Self::new(EMPTY_KEY);
 
     pub(crate) const fn new(text: &'static str) -> Self {
         Self(Cow::Borrowed(text))

@@ -69,7 +69,7 @@ impl RespConnection {
     }
 
     /// Closes it, in order or by a reset.
-    pub(crate) fn close(self, sim: &mut Sim, resets: bool) {
+    pub fn close(self, sim: &mut Sim, resets: bool) {
         self.transmit(sim, if resets { Segment::Reset } else { Segment::Fin });
     }
 

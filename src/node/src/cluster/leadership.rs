@@ -43,6 +43,7 @@ use generation_raft::types::ReplicaId;
 use openraft_rt::AsyncRuntime as _;
 
 use super::affinity::Affinity;
+use super::notices::MoveNotices;
 
 /// How long the set of fit nodes must have been stable.
 const SETTLED: Duration = Duration::from_secs(5);
@@ -93,6 +94,7 @@ pub(crate) struct Leadership {
     node: u64,
     views: Views,
     affinity: Affinity,
+    notices: MoveNotices,
     /// Transfers that were started towards a shard's clients.
     transfers_to_clients: Cell<u64>,
     clocks: RefCell<Clocks>,
@@ -144,6 +146,7 @@ impl Leadership {
             node,
             views,
             affinity: Affinity::new(node, follows_clients, now),
+            notices: MoveNotices::default(),
             transfers_to_clients: Cell::new(0),
             clocks: RefCell::default(),
             fitness: RefCell::default(),
@@ -171,8 +174,22 @@ impl Leadership {
         self.fit.borrow().nodes.contains(&node) && self.fitness.borrow().is_able(node)
     }
 
+    pub(crate) const fn node(&self) -> u64 {
+        self.node
+    }
+
     pub(crate) const fn affinity(&self) -> &Affinity {
         &self.affinity
+    }
+
+    pub(crate) const fn notices(&self) -> &MoveNotices {
+        &self.notices
+    }
+
+    /// Announces that a shard is to move, and returns whether it has to wait. It does not leave a faulty disk later for
+    /// that.
+    pub(crate) fn announce_move(&self, shard: u16) -> bool {
+        self.fitness.borrow().disk.is_none() && !active(Mutant::MoveUnheld) && self.notices.announce(shard)
     }
 
     /// Whether this node leads a shard only because of its clients.

@@ -369,9 +369,29 @@ impl RedisFrontend {
                 gateway.messages_missed();
             }
         }
+        self.follow_notices(gateway, service);
+        for connection in gateway.replica_readers() {
+            if let Some((client, _)) = self.peers.connections[connection].client {
+                service.set_follows_leaders(client);
+            }
+        }
         gateway.tick();
         self.mover.tick(&mover_context!(self, gateway, service));
         self.tcp.resume();
+    }
+
+    /// Tells the gateway which shards have left this node, for its hold and its promises.
+    fn follow_notices(&mut self, gateway: &mut Gateway, service: &mut Service) {
+        let Some(groups) = service.groups() else { return };
+        gateway.allow_notices(groups.agreement.get().supports(Feature::ListenerNotices));
+        let shards = service.map().shards.iter().filter(|_| gateway.holds_writes());
+        let moved: Vec<_> = shards.map(|shard| ![0, groups.node].contains(&shard.leader)).collect();
+        let mut host = NodeHost {
+            service,
+            peers: &mut self.peers,
+            cluster: &mut self.cluster,
+        };
+        gateway.follow_notices(|shard| moved.get(usize::from(shard)) == Some(&true), &mut host);
     }
 
     /// Answers other nodes' broadcasts, and gives the gateway the answers to its own.
@@ -385,6 +405,7 @@ impl RedisFrontend {
             };
             gateway.broadcast_ended(id, &answers, &mut host);
         }
+        self.broadcasts.follow_preparations(gateway, service, self.cluster.now);
     }
 
     fn poll(&mut self, gateway: &mut Gateway, service: &mut Service) {

@@ -23,6 +23,7 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
 use crate::frontend::redis::SharedListener;
+use crate::frontend::redis::broadcast::answer_without_listener;
 use crate::service::Mailbox;
 use crate::shard::assignment::Assignment;
 use crate::shard::confirmer;
@@ -294,7 +295,7 @@ impl Handler for PeerHandler {
                 let (payload, answer) = request.into_answer();
                 match self.listener.get() {
                     Some((_, arrivals)) => arrivals.request(from, payload, answer),
-                    None => answer.reply(Bytes::new()),
+                    None => answer.reply(answer_without_listener(payload, self.leadership.node())),
                 }
             }
             // Dropping the request grants nothing, and the candidate asks again.

@@ -10,7 +10,7 @@ use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_env::types::time::ShardTime;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
-use generation_redis::procedure::{Element, Held, Keyspace, Setting, stopped};
+use generation_redis::procedure::{EMPTY_KEY, Element, Held, Keyspace, Setting, stopped};
 
 use super::atomic::{self, Lengths};
 
@@ -104,6 +104,16 @@ impl<'a, 'k> Keys<'a, 'k> {
         }
     }
 
+    /// Refuses to give the empty key a value.
+    #[inline]
+    fn check_writable(&self, key: usize) -> Result<(), String> {
+        if self.opened[key].name().1.is_empty() {
+            Err(EMPTY_KEY.to_owned())
+        } else {
+            Ok(())
+        }
+    }
+
     /// Runs one step of a transaction on a key.
     fn step(&mut self, key: usize, action: Action<'_>) -> Result<(), String> {
         let (database, key) = self.opened[key].name();
@@ -169,6 +179,7 @@ impl Keyspace for Keys<'_, '_> {
     }
 
     fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String> {
+        self.check_writable(key)?;
         let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
         let spliced = unit.splice(self.shard, (&mut self.opened[place], kind as u8), &ranks, added);
         spliced.map_err(|limit| stopped(&limit))
@@ -210,6 +221,7 @@ impl Keyspace for Keys<'_, '_> {
     }
 
     fn copy(&mut self, from: usize, to: usize, is_move: bool) -> Result<(), String> {
+        self.check_writable(to)?;
         let (places, unit) = ([self.place(from), self.place(to)], self.unit.as_mut().ok_or(READ_ONLY)?);
         // A key is its own copy.
         let Ok(keys) = self.opened.get_disjoint_mut(places) else {

@@ -12,7 +12,7 @@ use crate::word::{Word, database, integer};
 const EMBEDDED_BYTES: usize = 44;
 
 /// The database that a `COPY` names, and whether it replaces what is there.
-fn options(args: Args<'_>) -> Result<(Option<u8>, bool), Error> {
+pub(crate) fn options(args: Args<'_>) -> Result<(Option<u8>, bool), Error> {
     let (mut options, mut rest) = ((None, false), args.from(3));
     while let Some(option) = rest.next() {
         match Word::new(option).as_str() {

@@ -2,6 +2,7 @@
 
 use super::blocked::Blocked;
 use super::tasks::Task;
+use super::transfer::Transfer;
 use crate::value::Value;
 
 /// See the module.
@@ -11,6 +12,7 @@ pub(super) enum Barrier {
     /// It visits many shards.
     Task(Box<Task>),
     Blocked(Box<Blocked>),
+    Transfer(Box<Transfer>),
     /// It waits for other nodes' script caches, and then gets this reply. Without one, it is offered again.
     Sharing(Option<Box<Value<'static>>>),
 }
@@ -23,6 +25,7 @@ impl Barrier {
             Self::None | Self::Sharing(_) => 0,
             Self::Task(task) => task.size(),
             Self::Blocked(blocked) => blocked.size(),
+            Self::Transfer(transfer) => transfer.size(),
         }
     }
 
@@ -38,7 +41,7 @@ impl Barrier {
 
     /// Ends it because its connection has ended, unless others must be told of that or still answer it.
     pub(super) fn cancel(&mut self) {
-        if matches!(self, Self::Task(_)) {
+        if matches!(self, Self::Task(_) | Self::Transfer(_)) {
             *self = Self::None;
         }
     }

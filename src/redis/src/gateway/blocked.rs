@@ -116,6 +116,11 @@ impl Plan {
             )
             .into());
         }
+        if keys.iter().any(|key| key.is_empty()) {
+            return Err(Error::new(
+                "ERR a client cannot block on the empty key: it is always absent",
+            ));
+        }
         let placement = &shared.context.routing.placement;
         let slot = |key: &[u8]| placement.slot_of(database, key);
         let runs: Vec<_> = keys.chunk_by(|key, next| slot(key) == slot(next)).collect();

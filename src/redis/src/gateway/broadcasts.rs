@@ -10,7 +10,8 @@ use super::Gateway;
 use super::calls::ConnectionId;
 use super::clients::{Action, Filter};
 use super::outbox::{
-    Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, LABELS, LOOK_UP, MATCH, MATCH_WITHIN, Question, REDIRECT, Waiting,
+    ASK_SILENCE, Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, HOLD, LABELS, LISTENERS, LOOK_UP, MATCH, MATCH_WITHIN,
+    Question, REDIRECT, REDIRECT_REMOTE, WITHDRAW, Waiting,
 };
 use super::registry::{Audience, Topic};
 use super::shared::Host;
@@ -26,9 +27,8 @@ const TOO_MANY: Error = Error::new("ERR too many channels match: give PUBSUB CHA
 
 pub(super) const NOT_BUSY: Error = Error::new("NOTBUSY No scripts in execution right now.");
 
-const NO_TARGET: Error = Error::new(
-    "ERR The client ID you want redirect to does not exist: it must be of the same identity, on the same node",
-);
+const NO_TARGET: Error =
+    Error::new("ERR The client ID you want redirect to does not exist: it must be of the same identity");
 
 impl Gateway {
     /// The next request for other cores. Their answers must be given to [`Gateway::broadcast_ended`], in bounded time.
@@ -64,7 +64,12 @@ impl Gateway {
                 }
             }
             [LABELS, labels @ ..] => self.take_labels(labels),
-            [REDIRECT, rest @ ..] => _ = self.take_redirected(rest, &mut answer),
+            [verb @ (REDIRECT | REDIRECT_REMOTE), rest @ ..] => {
+                self.take_redirected(*verb == REDIRECT_REMOTE, rest, &mut answer);
+            }
+            [verb @ (LISTENERS | HOLD | ASK_SILENCE | WITHDRAW), rest @ ..] => {
+                self.answer_notice(*verb, rest, &mut answer);
+            }
             [FLAGS, flags @ ..] if flags != self.shared.events.followed.0.to_le_bytes() => answer.push(1),
             _ => {}
         }
@@ -93,6 +98,7 @@ impl Gateway {
                 self.touch(connection);
             }
             Some(Waiting::Redirect(connection)) => self.redirected(connection, !answers.is_empty()),
+            Some(Waiting::Notice(notice)) => self.notice_ended(notice, answers, host),
             None => {}
         }
     }

@@ -71,9 +71,13 @@ impl Gateway {
         self.wake_trackers();
     }
 
-    /// Tells the clients that a node has failed.
-    pub fn node_lost(&mut self) {
-        self.messages_missed();
+    /// Tells the clients that a node has failed. Subscribers stay if it has promised silence.
+    pub fn node_lost(&mut self, node: u64) {
+        if self.shared.promises.is_silent(node) {
+            self.flush_remote_targets();
+        } else {
+            self.messages_missed();
+        }
         self.shared.tracking.flush_where(u16::MAX, |_, _| true);
         self.wake_trackers();
     }
@@ -204,6 +208,8 @@ impl Gateway {
             }
         }
         if !records.is_empty() {
+            // Under a promise of silence, the events were switched on while this write was under way.
+            shared.gate.silence.want_to_publish(shared.now);
             shared.outbox.label(&Label {
                 shard: meta.shard,
                 first,

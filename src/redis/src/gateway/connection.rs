@@ -2,11 +2,13 @@
 
 mod chains;
 mod describe;
+mod held;
 mod long;
 mod memory;
 mod messages;
 mod moving;
 mod reads;
+mod unread;
 mod waits;
 
 use std::net::SocketAddr;
@@ -21,7 +23,7 @@ use super::backlog::Backlog;
 use super::barrier::Barrier;
 use super::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::chain;
-use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
+use super::dispatch::{Client, Dispatcher, Progress};
 use super::gather::Gathers;
 use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::intake::Intake;
@@ -67,6 +69,16 @@ enum Phase {
     Ended,
 }
 
+/// Input that is answered with errors instead of being executed.
+#[derive(Debug)]
+enum Refusal {
+    /// What has yet to arrive of a command, and its error unless that has been added.
+    Command(Remainder, Option<Error>),
+    /// The end of a pipeline that was [too long](super::read_ahead): the commands that lack their errors, and the rest
+    /// of the last one.
+    Pipeline(usize, Option<Remainder>),
+}
+
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Connection {
@@ -80,8 +92,9 @@ pub(super) struct Connection {
     intake: Intake,
     /// The length up to which the unfinished command has been admitted, if it is long.
     admitted_bytes: usize,
-    /// A command that was refused before it had arrived, and its error.
-    skipped: Option<Box<(Remainder, Error)>>,
+    /// Bytes of commands that wait, at which no more are read.
+    input_limit: usize,
+    refusal: Option<Box<Refusal>>,
     /// The rest of the input is not a whole command.
     is_starved: bool,
     phase: Phase,
@@ -115,7 +128,8 @@ impl Connection {
             input: Input::default(),
             intake: Intake::Ordinary,
             admitted_bytes: 0,
-            skipped: None,
+            input_limit: BACKLOG_BYTES,
+            refusal: None,
             is_starved: true,
             phase: Phase::Open,
             is_broken: false,
@@ -148,7 +162,7 @@ impl Connection {
 
     pub(super) fn halt(&mut self) {
         self.phase = self.phase.max(Phase::Halted);
-        (self.input, self.is_starved) = (Input::default(), true);
+        (self.input, self.is_starved, self.refusal) = (Input::default(), true, None);
         if self.intake != Intake::HasTurn {
             self.intake = Intake::Ordinary;
         }
@@ -202,6 +216,7 @@ impl Connection {
             && self.is_idle()
             && !self.client.is_busy()
             && self.unsent() == 0
+            && self.refusal.is_none()
     }
 
     #[inline]
@@ -221,13 +236,13 @@ impl Connection {
     /// Whether its socket can be closed.
     pub(super) fn is_over(&self) -> bool {
         let is_answered = self.pipeline.len() == 0 && !self.client.is_busy();
-        self.phase > Phase::Open && self.is_starved && is_answered && self.unsent() == 0
+        self.phase > Phase::Open && self.is_starved && is_answered && self.unsent() == 0 && !self.owes_errors()
     }
 
     pub(super) fn wants_input(&self) -> bool {
         self.phase == Phase::Open
             && !self.awaits_memory
-            && (self.is_starved || self.input.rest().len() < BACKLOG_BYTES)
+            && (self.is_starved || self.input.rest().len() < self.input_limit)
             && !matches!(self.intake, Intake::Waiting(_))
     }
 
@@ -254,9 +269,14 @@ impl Connection {
             + self.backlog.as_ref().map_or(0, |backlog| backlog.size())
     }
 
-    /// Whether it may have a command to start.
+    /// Whether it may have a command to start or to refuse.
     #[inline]
     pub(super) fn can_run(&self, shared: &Shared) -> bool {
+        self.can_start(shared) || (self.refusal.is_some() && self.can_refuse())
+    }
+
+    #[inline]
+    fn can_start(&self, shared: &Shared) -> bool {
         !self.is_starved && self.takes_commands(shared)
     }
 
@@ -309,7 +329,7 @@ impl Connection {
     pub(super) fn run(&mut self, shared: &mut Shared, host: &mut dyn Host) -> usize {
         let (first, mut input) = (self.pipeline.seqs().end, std::mem::take(&mut self.input));
         let (used, count);
-        if let Some(taken) = input.take_if_long(self.parser.awaited()) {
+        if let Some(taken) = input.take_if_long(&self.parser) {
             shared.frames.input = Some(taken.clone());
             (used, count) = self.start_commands(&taken, shared, host);
             shared.frames.input = None;
@@ -328,16 +348,19 @@ impl Connection {
     /// Dispatches the commands at the start of `input`. Returns their bytes and their number.
     fn start_commands(&mut self, input: &[u8], shared: &mut Shared, host: &mut dyn Host) -> (usize, usize) {
         let (mut used, mut count) = (0, 0);
-        if self.skipped.is_some() {
+        if self.refusal.is_some() {
             used = self.skip(input, shared);
+            if self.refusal.is_some() {
+                return (used, 0);
+            }
         }
         while used < input.len()
             && (count < COMMANDS_PER_RUN || (count < chain::MAX_UNITS && self.pipeline.has_unsent_chain()))
-            && self.can_run(shared)
+            && self.can_start(shared)
             && (count == 0 || shared.has_budget())
         {
             let trusted = ParseLimits {
-                arguments: MAX_ARGUMENTS,
+                arguments: shared.pressure.arguments,
                 bytes: shared.max_request_bytes(),
             };
             let limits = if self.client.identity.is_some() {
@@ -356,10 +379,7 @@ impl Connection {
                     break;
                 }
                 Err(error) => {
-                    shared.counters.malformed += 1;
-                    self.pipeline
-                        .push_reply(&Error::from(format!("ERR Protocol error: {error}")).into());
-                    self.halt();
+                    self.refuse_input(error, shared);
                     break;
                 }
             };
@@ -410,8 +430,8 @@ impl Connection {
         if !self.client.gathers.is_empty() {
             self.advance_gathers(shared);
         }
-        if self.client.barrier.is_blocked() {
-            self.advance_blocked(shared);
+        if self.client.is_busy() {
+            self.advance_barrier(shared);
         }
         if self.is_broken {
             self.pipeline.output = Vec::new();
@@ -462,8 +482,12 @@ impl Connection {
                 return true;
             }
         }
+        let had_read_ahead = self.reads_ahead();
+        let has_other_limit = self.review_read_ahead(shared) || had_read_ahead != self.reads_ahead();
         let is_overdue = |since: Instant| since + shared.config.io_timeout <= shared.now;
-        let is_stalled = (self.sending > 0 && is_overdue(self.sent_at))
+        // A client that is still sending its pipeline is not expected to read.
+        let is_sending = (self.reads_ahead() || self.owes_errors()) && !is_overdue(self.received_at);
+        let is_stalled = (self.sending > 0 && is_overdue(self.sent_at) && !is_sending)
             || (self.is_starved && !self.input.is_empty() && is_overdue(self.received_at))
             || (!self.client.is_admitted(&shared.config) && is_overdue(self.client.anonymous_since));
         if is_stalled && !(self.is_ended() && self.is_broken) {
@@ -473,6 +497,7 @@ impl Connection {
         }
         if self.received_at + IDLE <= shared.now && self.input.is_empty() && self.is_idle() {
             self.input.shrink();
+            self.parser.shrink();
             self.pipeline.shrink();
             self.client.gathers.shrink();
             self.is_ticked = self.unsent() > 0
@@ -480,7 +505,7 @@ impl Connection {
                 || self.client.subscriptions.follows_masters();
         }
         let has_events = self.client.subscriptions.follows_masters() && self.send_events(shared);
-        std::mem::take(&mut self.client.is_throttled) || has_events
+        std::mem::take(&mut self.client.is_throttled) || has_events || has_other_limit
     }
 
     /// Whether an entry still waits for its reply.
@@ -497,7 +522,12 @@ impl Connection {
         }
         match call.owner {
             Owner::Entry(seq) => self.entry_ended(seq, call.request, reply, ending, shared),
-            Owner::Chain(first, count) => self.chain_ended(first, count, reply, &ending, shared),
+            Owner::Chain(first, count) => {
+                if let Barrier::Transfer(transfer) = &mut self.client.barrier {
+                    transfer.note_version(reply.meta.version);
+                }
+                self.chain_ended(first, count, reply, &ending, shared);
+            }
             Owner::Part(seq) => self.part_ended(seq, reply, ending, shared),
             Owner::Task(shard) => {
                 shared.counters.in_doubt += u64::from(ending == Ending::InDoubt && !self.is_ended());
@@ -702,7 +732,9 @@ impl Connection {
         };
         let txn = TxnReply::decode(reply.body).ok().filter(|txn| !txn.values_omitted);
         let added = match (ending, txn) {
-            (Ending::Executed, Some(txn)) => split.add(&txn, shared.config.max_output_bytes),
+            (Ending::Executed, Some(txn)) => {
+                split.add(&txn, self.reply_room(self.buffered() + reply.body.len(), shared))
+            }
             (Ending::Refused(error) | Ending::TimedOut(error), _) => Err(error),
             _ => return self.fail(seq, Ending::InDoubt, shared),
         };
@@ -747,8 +779,12 @@ impl Connection {
 
     #[inline(never)]
     fn advance_gathers(&mut self, shared: &mut Shared) {
-        let (first, max_bytes) = (self.pipeline.seqs().end, shared.config.max_output_bytes);
-        self.client.gathers.advance(&mut self.pipeline, max_bytes);
+        let (first, held_bytes) = (
+            self.pipeline.seqs().end,
+            self.client.gathers.size() + self.pipeline.reply_bytes(),
+        );
+        let max_bytes = self.reply_room(held_bytes, shared);
+        self.client.gathers.advance(&mut self.pipeline, max_bytes, shared);
         self.start_from(first, shared);
     }
 

@@ -55,8 +55,10 @@ impl Gateway {
         self.deliveries.answers.pop()
     }
 
-    /// Closes the subscribers that may have missed a published message, or the label of a keyspace event.
+    /// Closes the subscribers that may have missed a published message, or the label of a keyspace event. Those who may
+    /// have missed an invalidation from another node drop everything.
     pub fn messages_missed(&mut self) {
+        self.flush_remote_targets();
         let has_labels = self.shared.is_labelling();
         self.close_subscribers(|reach| reach.messages | reach.partial != 0 || (has_labels && reach.notifications != 0));
     }

@@ -8,6 +8,7 @@ mod bulk;
 mod client;
 mod cluster;
 mod configure;
+mod gated;
 mod handshake;
 mod labels;
 mod modes;
@@ -28,23 +29,20 @@ use generation_proto::submission::Submission;
 use super::barrier::Barrier;
 use super::blocked::Blocked;
 use super::gather::{self, Gather};
-use super::pipeline::{Entry, NO_SLOT, Pipeline};
+use super::pipeline::{Entry, MAX_DEPTH, NO_SLOT, Pipeline};
+use super::pressure::LEAST_ARGUMENTS;
 use super::queries;
 use super::render::Render;
 use super::shared::{Host, Leaders, Shared};
 use super::tasks::Task;
+use super::transfer::Transfer;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
 use crate::parser::Args;
-use crate::plan::Plan;
+use crate::plan::{Each, Plan, Shape, without_request};
 use crate::procedure::NEEDS_UPGRADE;
 use crate::procedure::program::Unit;
 use crate::procedure::query::without_keys;
 use crate::value::{Error, Value};
-
-/// Arguments of one command, and of all commands of a block.
-pub(super) const MAX_ARGUMENTS: usize = 1 << 18;
-
-const CHANGING: Error = Error::new("TRYAGAIN The command was not executed: the placement of its database is changing");
 
 const NO_AUTH: Error = Error::new("NOAUTH Authentication required.");
 
@@ -147,18 +145,27 @@ impl Dispatcher<'_> {
         self.procedure(self.shared.unit(self.client.database, command, args), slot)
     }
 
-    /// Runs plans key by key, each in its database.
-    pub(super) fn gather(&mut self, plans: Vec<(u8, Plan<'_>)>, is_block: bool) -> Result<Progress, Error> {
+    /// Runs the plan of one command key by key.
+    fn gather_plan(&mut self, plan: Plan<'_>) -> Result<Progress, Error> {
+        let (database, steps) = (self.client.database, plan.steps().map(|(steps, _)| steps));
+        self.gather(gather::is_barrier(steps.into_iter()), |shared| {
+            let mut gather = Gather::new(None);
+            gather.add_plan(database, plan, shared);
+            gather
+        })
+    }
+
+    /// Runs what `make` gives key by key.
+    fn gather(&mut self, is_barrier: bool, make: impl FnOnce(&mut Shared) -> Gather) -> Result<Progress, Error> {
         if !self.shared.config.cross_slot {
             return Err(Error::CROSS_SLOT);
         }
-        let is_barrier = gather::is_barrier(&plans);
         if is_barrier && !self.is_idle {
             return Ok(Progress::Postponed);
         }
         self.client.awaits_idle |= is_barrier;
-        let gather = Gather::new(plans, is_block, self.shared);
-        self.client.gathers.start(gather, self.pipeline);
+        let gather = make(self.shared);
+        self.client.gathers.start(gather, self.pipeline, self.shared);
         Ok(Progress::Taken)
     }
 
@@ -189,8 +196,7 @@ impl Dispatcher<'_> {
         {
             return Ok(progress);
         }
-        let routing = &self.shared.context.routing;
-        if (routing.changing != 0 || self.client.awaits_placement_since.is_some()) && self.awaits_placement(command)? {
+        if (self.shared.gate.is_narrowed() || self.client.held_since.is_some()) && self.is_held(command)? {
             return Ok(Progress::Postponed);
         }
         // Procedures wait while the format is not known.
@@ -217,6 +223,7 @@ impl Dispatcher<'_> {
             return Ok(self.reply(&Value::Encoded(b"+QUEUED\r\n".into())));
         }
         match command.spec().kind {
+            Kind::Read | Kind::Write if args.len() > LEAST_ARGUMENTS => self.wide(command, args),
             Kind::Read | Kind::Write | Kind::Constant => self.data(command, args),
             Kind::Script if self.fetches(std::iter::once((command, args))) => Ok(Progress::Postponed),
             Kind::Script => {
@@ -226,28 +233,6 @@ impl Dispatcher<'_> {
             }
             Kind::Server => self.server(command, args),
         }
-    }
-
-    /// Whether a command has to wait until it is known how its keys are placed.
-    #[cold]
-    fn awaits_placement(&mut self, command: Command) -> Result<bool, Error> {
-        let has_keys = match command.spec().kind {
-            Kind::Read | Kind::Write | Kind::Script => true,
-            Kind::Constant | Kind::Server => matches!(command, Command::Exec | Command::Watch) || command.is_keyspace(),
-        };
-        let since = self.client.awaits_placement_since.take().unwrap_or(self.shared.now);
-        if !has_keys || self.shared.context.routing.changing >> self.client.database & 1 == 0 {
-            return Ok(false);
-        }
-        if since + self.shared.config.request_timeout <= self.shared.now {
-            self.client.transaction.spoil();
-            if command == Command::Exec {
-                self.client.transaction.clear();
-            }
-            return Err(CHANGING);
-        }
-        (self.client.awaits_placement_since, self.client.is_throttled) = (Some(since), true);
-        Ok(true)
     }
 
     /// Whether a command has to wait until the nodes' addresses are known.
@@ -273,7 +258,7 @@ impl Dispatcher<'_> {
             plan if self.shared.context.has_long_argument(args) && !matches!(plan, Plan::Call(_) | Plan::Reply(_)) => {
                 match self.common_slot(command.keys(args)) {
                     Some(slot) => self.command_procedure(command, args, slot),
-                    None if matches!(plan, Plan::Many(..)) => self.gather(vec![(database, plan)], false),
+                    None if matches!(plan, Plan::Many(..)) => self.gather_plan(plan),
                     None => Err(Error::CROSS_SLOT),
                 }
             }
@@ -287,8 +272,10 @@ impl Dispatcher<'_> {
                     return self.command_procedure(command, args, slot);
                 }
                 let steps = std::slice::from_ref(&step);
-                let request = self.shared.frames.steps((slot, database), steps, &limits)?;
-                Ok(self.request(request, Render::Command(shape), slot))
+                match self.shared.frames.steps((slot, database), steps, &limits) {
+                    Ok(request) => Ok(self.request(request, Render::Command(shape), slot)),
+                    Err(error) => Ok(self.reply(&without_request(&step, shape, error))),
+                }
             }
             Plan::Many(steps, shape) => {
                 let slot = self.common_slot(steps.iter().map(|step| step.key));
@@ -297,12 +284,17 @@ impl Dispatcher<'_> {
                     Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
                         let unit = Unit::of(database, command, args);
                         if self.exceeds_procedure(&unit, steps.iter()) && self.shared.config.cross_slot {
-                            return self.gather(vec![(database, Plan::Many(steps, shape))], false);
+                            return self.gather_plan(Plan::Many(steps, shape));
                         }
                         self.procedure(unit, slot)
                     }
+                    Some((slot, Err(_)))
+                        if steps.len() <= MAX_DEPTH && steps.iter().any(|step| step.key.is_empty()) =>
+                    {
+                        self.command_procedure(command, args, slot)
+                    }
                     Some((_, Err(error))) if !self.shared.config.cross_slot => Err(error),
-                    _ => self.gather(vec![(database, Plan::Many(steps, shape))], false),
+                    _ => self.gather_plan(Plan::Many(steps, shape)),
                 }
             }
             Plan::IfAll(test, steps) => {
@@ -327,16 +319,41 @@ impl Dispatcher<'_> {
         }
     }
 
+    /// Starts a command with so many arguments that a step for each key would hold up the core.
+    #[cold]
+    fn wide(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        let (database, context) = (self.client.database, self.shared.context);
+        let is_usual = context.has_long_values() && !context.has_long_argument(args);
+        let Some(each) = is_usual
+            .then(|| Each::new(command, args, context))
+            .flatten()
+            .transpose()?
+        else {
+            return self.data(command, args);
+        };
+        let is_unsharded = context.routing.placement.home(database).is_some();
+        if each.condition.is_some() || (is_unsharded && (each.shape != Shape::Values || !self.shared.config.cross_slot))
+        {
+            let slot = self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?;
+            return self.command_procedure(command, args, slot);
+        }
+        self.gather(true, |_| {
+            let mut gather = Gather::new(None);
+            gather.add_keys(database, each, args);
+            gather
+        })
+    }
+
     /// Starts a command that runs as a function on its keys. One that blocks is a barrier.
     fn call(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         let (database, context) = (self.client.database, self.shared.context);
         let mut slots = command
             .uses(args, database)
+            .filter(|(_, key, _)| !key.is_empty())
             .map(|(database, key, _)| context.routing.placement.slot_of(database, key));
-        let Some(slot) = slots.next() else {
-            return Ok(self.reply(&without_keys(command, args, context.setting(database, 0))));
-        };
+        let first = slots.next();
         if let Some(blocking) = command.spec().blocking
+            && (first.is_some() || command.keys(args).next().is_some())
             && let Some(timeout) = blocking.timeout(args)
         {
             if !self.is_idle {
@@ -347,16 +364,34 @@ impl Dispatcher<'_> {
                 Barrier::Blocked(Blocked::new((command, blocking), args, owner, timeout, self.shared)?);
             return Ok(Progress::Taken);
         }
+        let Some(slot) = first else {
+            let (setting, protocol) = (context.setting(database, 0), self.pipeline.protocol);
+            return Ok(self.reply(&without_keys(command, args, setting, protocol)));
+        };
         if slots.any(|other| other != slot) {
-            let has_one_database = command.uses(args, database).all(|(own, ..)| own == database);
-            return Err(if has_one_database {
-                Error::CROSS_SLOT
-            } else {
-                Error::OTHER_PLACEMENT
-            });
+            return self.transfer(command, args);
         }
         let entry = queries::entry((command, args), (slot, database), self.pipeline.protocol, self.shared)?;
         self.pipeline.push(entry);
+        Ok(Progress::Taken)
+    }
+
+    /// Starts a command whose keys are in several slots, if it takes a key to another database.
+    #[cold]
+    fn transfer(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        let database = self.client.database;
+        let target = command.target(args).filter(|target| *target != database);
+        let target = target.ok_or(Error::CROSS_SLOT)?;
+        if !self.shared.config.cross_slot {
+            return Err(Error::OTHER_PLACEMENT);
+        }
+        if self.shared.leaders == Leaders::RunTransactions {
+            return Err(Error::new(NEEDS_UPGRADE));
+        }
+        if !self.is_idle {
+            return Ok(Progress::Postponed);
+        }
+        self.client.barrier = Barrier::Transfer(Transfer::new(command, args, (database, target))?);
         Ok(Progress::Taken)
     }
 

@@ -87,7 +87,7 @@ impl Frames {
             _ => return None,
         };
         let key = step.key;
-        let key_len = u16::try_from(key.len()).ok()?;
+        let key_len = u16::try_from(key.len()).ok().filter(|len| *len > 0)?;
         let kept = (value.len() >= LONG_BYTES).then(|| self.within_input(key, value));
         let (bytes, gap) = kept.flatten().unwrap_or_else(|| {
             let fill = |out: &mut BytesMut| {

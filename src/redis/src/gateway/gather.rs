@@ -10,33 +10,71 @@ use generation_proto::limits::{DEFAULT_MAX_VALUE_LEN, FRAME_OVERHEAD};
 use generation_proto::submission::Submission;
 use generation_proto::txn::{Action, Expiry, Step};
 
-use super::pipeline::{Entry, MAX_DEPTH, Pipeline};
+use super::pipeline::{Entry, KEPT_BYTES, MAX_DEPTH, Pipeline};
 use super::queries;
 use super::render::Render;
 use super::shared::Shared;
 use crate::command::Command;
 use crate::number::parse_i64;
-use crate::parser::OwnedArgs;
-use crate::plan::{Plan, Shape};
+use crate::parser::{Args, OwnedArgs};
+use crate::plan::{Each, Plan, Shape, without_request};
 use crate::value::{Error, Protocol, Value, put_length};
 
 #[derive(Debug)]
 enum Part {
     /// With its slot and its database.
     Request(Submission, Shape, (u16, u8)),
-    /// The procedure that writes a long value.
-    Long(Box<Entry>),
+    /// A read of collections, or the procedure that writes a long value.
+    Entry(Box<Entry>),
+    /// One part for each key that is left.
+    Keys(Box<Keys>),
     Reply(Value<'static>),
 }
 
-/// Whether plans have to run as a barrier: because they write, or because they have more parts than a pipeline takes at once.
-pub(super) fn is_barrier(plans: &[(u8, Plan<'_>)]) -> bool {
-    let steps = || {
-        plans
-            .iter()
-            .map(|(_, plan)| plan.steps().map_or(&[][..], |(steps, _)| steps))
-    };
-    steps().map(|steps| steps.len().max(1)).sum::<usize>() > MAX_DEPTH || steps().flatten().any(Step::writes)
+/// The keys of a command from the `next` on.
+#[derive(Debug)]
+struct Keys {
+    database: u8,
+    each: Each,
+    args: OwnedArgs,
+    next: usize,
+}
+
+impl Part {
+    /// The part for one step of a command of this shape.
+    #[inline]
+    fn of_step(step: &Step<'_>, (database, shape): (u8, Shape), shared: &mut Shared) -> Self {
+        let shape = if shape == Shape::Values {
+            Shape::ValueOrNil
+        } else {
+            shape
+        };
+        let place = (shared.context.routing.placement.slot_of(database, step.key), database);
+        if let Some(entry) = long_put(step, place, shared) {
+            return Self::Entry(Box::new(entry));
+        }
+        match shared.frames.steps(place, &[*step], &shared.context.limits) {
+            Ok(request) => Self::Request(request, shape, place),
+            Err(error) => Self::Reply(without_request(step, shape, error)),
+        }
+    }
+
+    /// The memory of its request, in bytes.
+    #[inline]
+    fn size(&self) -> usize {
+        match self {
+            Self::Request(request, ..) => request.payload().len(),
+            Self::Entry(entry) => size_of::<Entry>() + entry.size(),
+            Self::Keys(keys) => keys.args.size(),
+            Self::Reply(_) => 0,
+        }
+    }
+}
+
+/// Whether commands with these steps have to run as a barrier: because they write, or because they have more parts than
+/// a pipeline takes at once.
+pub(super) fn is_barrier<'a>(commands: impl Iterator<Item = &'a [Step<'a>]> + Clone) -> bool {
+    commands.clone().map(|steps| steps.len().max(1)).sum::<usize>() > MAX_DEPTH || commands.flatten().any(Step::writes)
 }
 
 /// The gathers of one connection that are not answered, in their order. One that [is a barrier](is_barrier) is the only one.
@@ -65,20 +103,20 @@ impl Gathers {
     }
 
     /// Adds a gather, and its first parts to the pipeline.
-    pub(super) fn start(&mut self, mut gather: Gather, pipeline: &mut Pipeline) {
+    pub(super) fn start(&mut self, mut gather: Gather, pipeline: &mut Pipeline, shared: &mut Shared) {
         pipeline.push_mark();
-        gather.refill(pipeline);
+        gather.refill(pipeline, shared);
         self.bytes += gather.size();
         self.queue.push_back(gather);
     }
 
     /// Takes the replies that are due, and moves those that are whole to the output.
-    pub(super) fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize) {
+    pub(super) fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize, shared: &mut Shared) {
         while let Some(first) = self.queue.front_mut()
             && pipeline.begin_gathering()
         {
             self.bytes -= first.size();
-            if !first.advance(pipeline, max_bytes) {
+            if !first.advance(pipeline, max_bytes, shared) {
                 self.bytes += first.size();
                 return;
             }
@@ -109,7 +147,8 @@ pub(super) struct Gather {
     error: Option<Error>,
     has_written: bool,
     reply: Vec<u8>,
-    is_too_long: bool,
+    /// The limit that the reply has exceeded, in bytes.
+    too_long: Option<usize>,
     /// The longest reply of one key, which may exceed the limit.
     longest_bytes: usize,
     /// Some command writes.
@@ -117,49 +156,59 @@ pub(super) struct Gather {
 }
 
 impl Gather {
-    /// Takes plans that consist of steps or are replies. Those of a block are answered with an array.
-    pub(super) fn new(plans: Vec<(u8, Plan<'_>)>, is_block: bool, shared: &mut Shared) -> Self {
-        let (mut gather, cx) = (Self::default(), shared.context);
-        if is_block {
-            put_length(&mut gather.reply, b'*', plans.len());
-        }
-        for (database, plan) in plans {
-            if let Plan::Reply(value) = plan {
-                gather.parts.push_back(Part::Reply(value.into_owned()));
-                gather.commands.push_back((None, 1, false));
-                continue;
-            }
-            let (steps, shape) = plan.steps().expect("invariant: only steps run key by key");
-            let is_combined = steps.len() > 1 || shape == Shape::Values;
-            let writes = steps.iter().any(Step::writes);
-            gather.writes |= writes;
-            gather
-                .commands
-                .push_back((is_combined.then_some(shape), steps.len(), writes));
-            let shape = if shape == Shape::Values {
-                Shape::ValueOrNil
-            } else {
-                shape
-            };
-            for step in steps {
-                let place = (cx.routing.placement.slot_of(database, step.key), database);
-                let part = match long_put(step, place, shared)
-                    .ok_or_else(|| shared.frames.steps(place, &[*step], &cx.limits))
-                {
-                    Ok(entry) => {
-                        gather.part_bytes += entry.size();
-                        Part::Long(Box::new(entry))
-                    }
-                    Err(Ok(request)) => {
-                        gather.part_bytes += request.payload().len();
-                        Part::Request(request, shape, place)
-                    }
-                    Err(Err(error)) => Part::Reply(error.into()),
-                };
-                gather.parts.push_back(part);
-            }
+    /// The gather of one command, or of a block of so many, which is answered with an array.
+    pub(super) fn new(block_len: Option<usize>) -> Self {
+        let mut gather = Self::default();
+        if let Some(len) = block_len {
+            put_length(&mut gather.reply, b'*', len);
         }
         gather
+    }
+
+    /// Adds a plan that consists of steps or is a reply.
+    pub(super) fn add_plan(&mut self, database: u8, plan: Plan<'_>, shared: &mut Shared) {
+        if let Plan::Reply(value) = plan {
+            return self.add_command(Part::Reply(value.into_owned()));
+        }
+        let (steps, shape) = plan.steps().expect("invariant: only steps run key by key");
+        self.add_steps(shape, steps.len(), steps.iter().any(Step::writes));
+        for step in steps {
+            self.push(Part::of_step(step, (database, shape), shared));
+        }
+    }
+
+    /// Adds a command that only reads, and is one entry.
+    pub(super) fn add_read(&mut self, entry: Result<Entry, Error>) {
+        self.add_command(entry.map_or_else(|error| Part::Reply(error.into()), |entry| Part::Entry(Box::new(entry))));
+    }
+
+    /// Adds a command with so many keys that their requests are made only as the pipeline takes them.
+    pub(super) fn add_keys(&mut self, database: u8, each: Each, args: Args<'_>) {
+        self.add_steps(each.shape, each.len, each.step(args, 0).writes());
+        let (args, next) = (args.owned(), 0);
+        self.push(Part::Keys(Box::new(Keys {
+            database,
+            each,
+            args,
+            next,
+        })));
+    }
+
+    fn add_command(&mut self, part: Part) {
+        self.commands.push_back((None, 1, false));
+        self.push(part);
+    }
+
+    fn add_steps(&mut self, shape: Shape, count: usize, writes: bool) {
+        let is_combined = count > 1 || shape == Shape::Values;
+        self.writes |= writes;
+        self.commands.push_back((is_combined.then_some(shape), count, writes));
+    }
+
+    #[inline]
+    fn push(&mut self, part: Part) {
+        self.part_bytes += part.size();
+        self.parts.push_back(part);
     }
 
     /// The memory that it holds, in bytes.
@@ -168,7 +217,7 @@ impl Gather {
     }
 
     /// Takes the replies that the pipeline has, and refills it. Returns whether the whole reply is in its output.
-    fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize) -> bool {
+    fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize, shared: &mut Shared) -> bool {
         loop {
             while self.awaited > 0
                 && let Some(reply) = pipeline.take_first()
@@ -176,17 +225,19 @@ impl Gather {
                 self.awaited -= 1;
                 self.add(reply, max_bytes);
             }
-            if self.refill(pipeline) == 0 {
+            if self.refill(pipeline, shared) == 0 {
                 break;
             }
         }
-        if self.commands.is_empty() && self.is_too_long {
+        if let Some(max_bytes) = self.too_long.filter(|_| self.commands.is_empty()) {
             let mut error = Error::reply_too_long(max_bytes);
             if self.writes {
                 error =
                     format!("ERR The commands were executed, but their reply is longer than {max_bytes} bytes").into();
             }
             Value::Error(error).encode(pipeline.protocol, &mut pipeline.output);
+        } else if self.commands.is_empty() && pipeline.output.is_empty() && self.reply.len() > KEPT_BYTES {
+            pipeline.output = std::mem::take(&mut self.reply);
         } else if self.commands.is_empty() {
             pipeline.output.append(&mut self.reply);
         }
@@ -194,26 +245,44 @@ impl Gather {
     }
 
     /// Adds parts to the pipeline, and returns how many.
-    fn refill(&mut self, pipeline: &mut Pipeline) -> usize {
-        let room = (MAX_DEPTH - self.awaited).min(self.parts.len());
-        for part in self.parts.drain(..room) {
+    fn refill(&mut self, pipeline: &mut Pipeline, shared: &mut Shared) -> usize {
+        let before = self.awaited;
+        while self.awaited < MAX_DEPTH
+            && let Some(part) = self.next_part(shared)
+        {
+            self.awaited += 1;
             match part {
                 Part::Reply(value) => pipeline.push_reply(&value),
-                Part::Long(entry) => {
-                    self.part_bytes -= entry.size();
-                    pipeline.push(*entry);
-                }
+                Part::Entry(entry) => pipeline.push(*entry),
                 Part::Request(request, shape, place) => {
-                    self.part_bytes -= request.payload().len();
                     pipeline.push(Entry::of_request(request, Render::Command(shape), place));
                 }
+                Part::Keys(_) => unreachable!("invariant: those are taken one by one"),
             }
         }
         if self.parts.is_empty() {
             self.parts = VecDeque::new();
         }
-        self.awaited += room;
-        room
+        self.awaited - before
+    }
+
+    #[inline]
+    fn next_part(&mut self, shared: &mut Shared) -> Option<Part> {
+        let Part::Keys(keys) = self.parts.front_mut()? else {
+            return self.pop();
+        };
+        let step = keys.each.step(keys.args.args(), keys.next);
+        let part = Part::of_step(&step, (keys.database, keys.each.shape), shared);
+        keys.next += 1;
+        if keys.next == keys.each.len {
+            self.pop();
+        }
+        Some(part)
+    }
+
+    #[inline]
+    fn pop(&mut self) -> Option<Part> {
+        self.parts.pop_front().inspect(|part| self.part_bytes -= part.size())
     }
 
     fn add(&mut self, part: &[u8], max_bytes: usize) {
@@ -227,9 +296,11 @@ impl Gather {
         if part.len() > DEFAULT_MAX_VALUE_LEN + FRAME_OVERHEAD {
             self.longest_bytes = self.longest_bytes.max(part.len());
         }
-        self.is_too_long |= self.reply.len() + part.len() > max_bytes + self.longest_bytes;
+        if self.too_long.is_none() && self.reply.len() + part.len() > max_bytes + self.longest_bytes {
+            (self.too_long, self.reply) = (Some(max_bytes), Vec::new());
+        }
         match (shape, part) {
-            _ if self.is_too_long => {}
+            _ if self.too_long.is_some() => {}
             (_, [b'-', text @ .., b'\r', b'\n']) => {
                 self.error
                     .get_or_insert_with(|| String::from_utf8_lossy(text).into_owned().into());

@@ -6,9 +6,11 @@
 use bytes::Bytes;
 
 use super::frames::LONG_BYTES;
+use crate::parser::Parser;
 use crate::rope::PIECE_BYTES;
 
-/// Unparsed input at which no more is read. It is also the memory that is kept between commands.
+/// Unparsed input at which no more is read, unless the connection [reads ahead](super::read_ahead). It is also the
+/// memory that is kept between commands.
 pub(super) const BACKLOG_BYTES: usize = 64 << 10;
 
 /// How many times as much as has arrived of a long command is reserved. Memory that nothing is written to costs next to nothing, and a
@@ -46,7 +48,11 @@ impl Input {
 
     /// Appends bytes. The first command is known to have `awaited` bytes.
     pub(super) fn push(&mut self, bytes: &[u8], awaited: usize) {
-        self.bytes.drain(..std::mem::take(&mut self.parsed));
+        // Many whole commands are not moved for each piece that follows them.
+        let rest_len = self.bytes.len() - self.parsed;
+        if self.parsed >= rest_len || rest_len <= PIECE_BYTES.max(awaited) {
+            self.bytes.drain(..std::mem::take(&mut self.parsed));
+        }
         let len = self.bytes.len() + bytes.len();
         if len > self.bytes.capacity() {
             let wanted = if len > PIECE_BYTES && awaited > GROWTH * PIECE_BYTES {
@@ -60,6 +66,14 @@ impl Input {
         self.bytes.extend_from_slice(bytes);
     }
 
+    /// Makes room for up to `len` bytes in all, and for more to follow without a copy, up to `most`.
+    pub(super) fn reserve(&mut self, len: usize, most: usize) {
+        if len + PIECE_BYTES > self.bytes.capacity() {
+            let wanted = most.min(GROWTH * len) + PIECE_BYTES;
+            self.bytes.reserve_exact(wanted.saturating_sub(self.bytes.len()));
+        }
+    }
+
     /// Drops bytes that have been executed.
     pub(super) fn consume(&mut self, len: usize) {
         self.parsed += len;
@@ -70,11 +84,12 @@ impl Input {
         }
     }
 
-    /// Takes the memory itself, if the first `awaited` bytes have arrived, are many, and fill a good part of it. A request can then keep
-    /// its value there.
-    pub(super) fn take_if_long(&mut self, awaited: usize) -> Option<Bytes> {
-        let is_long =
-            (awaited >= LONG_BYTES && awaited >= self.bytes.capacity() / 4) || self.bytes.len() > GROWTH * PIECE_BYTES;
+    /// Takes the memory itself, if the command at which `parser` has stopped has arrived as far as is known, is long,
+    /// and fills a good part of it. A request can then keep its value there.
+    pub(super) fn take_if_long(&mut self, parser: &Parser) -> Option<Bytes> {
+        let (awaited, len) = (parser.awaited(), self.bytes.len());
+        let is_long = (awaited >= LONG_BYTES && awaited >= self.bytes.capacity() / 4)
+            || (len > GROWTH * PIECE_BYTES && parser.known_len() >= len / 2);
         (is_long && self.parsed == 0 && self.bytes.len() >= awaited).then(|| std::mem::take(&mut self.bytes).into())
     }
 

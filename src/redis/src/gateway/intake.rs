@@ -6,15 +6,28 @@
 use std::time::Instant;
 
 use super::calls::ConnectionId;
+use super::pressure::{ARGUMENT_BYTES, MAX_ARGUMENTS};
 use super::shared::Shared;
 use crate::procedure::parcels::{check_memory, crowded};
-use crate::value::Error;
+use crate::value::{Error, out_of_memory};
 
 /// The copies of a long string that its node may hold at once: in the input, in the leader's parcel, and in the store.
 pub(super) const STRING_COPIES: usize = 3;
 
 /// Those of a long element, which is also staged, and which a set or a stream first gives its own form.
 pub(super) const ELEMENT_COPIES: usize = 5;
+
+/// The error for a command with `count` arguments.
+pub(super) fn too_many(count: usize, shared: &Shared) -> Error {
+    if count > MAX_ARGUMENTS {
+        return format!("ERR a command may have {MAX_ARGUMENTS} arguments: split it").into();
+    }
+    let (needed_bytes, free_bytes) = (count * ARGUMENT_BYTES, shared.pressure.node_free_bytes);
+    let reason = format!(
+        "a command of {count} arguments needs {needed_bytes} bytes of memory, and the node has {free_bytes} free: split it, or raise `memory.limit`"
+    );
+    out_of_memory(&reason).into()
+}
 
 /// What a connection does about a long command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

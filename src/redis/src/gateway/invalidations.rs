@@ -14,7 +14,7 @@ use bytes::Buf as _;
 use super::Gateway;
 use super::backlog::Chunk;
 use super::calls::ConnectionId;
-use super::outbox::{Scope, Waiting, redirect_request};
+use super::outbox::Waiting;
 use super::registry::Topic;
 use super::tracking::{CHANNEL, Mode, Options};
 use crate::procedure::program::{put_string, take_string};
@@ -37,7 +37,9 @@ impl Gateway {
         match tracker.options().redirect {
             _ if due.is_empty() => {}
             Some(target) => {
-                let mut request = redirect_request(target, tracker.identity());
+                let identity = tracker.identity().to_owned();
+                tracker.is_redirecting = true;
+                let (scope, mut request) = self.shared.redirect_request(target, &identity);
                 for keys in messages {
                     let mut message = Vec::new();
                     for key in keys {
@@ -45,9 +47,8 @@ impl Gateway {
                     }
                     put_string(&mut request, &message);
                 }
-                tracker.is_redirecting = true;
                 connection.pending += 1;
-                self.shared.outbox.ask(Scope::Node, request, Waiting::Redirect(id));
+                self.shared.outbox.ask(scope, request, Waiting::Redirect(id));
             }
             None => self.invalidate(id, messages),
         }
@@ -62,7 +63,7 @@ impl Gateway {
     }
 
     /// Gives redirected invalidations to their target, if this core has it.
-    pub(super) fn take_redirected(&mut self, mut request: &[u8], answer: &mut Vec<u8>) -> Option<()> {
+    pub(super) fn take_redirected(&mut self, is_remote: bool, mut request: &[u8], answer: &mut Vec<u8>) -> Option<()> {
         let (number, identity) = (request.try_get_u64_le().ok()?, take_string(&mut request)?);
         let id = *self.numbers.get(&number)?;
         let target = &self.connections[id];
@@ -70,11 +71,22 @@ impl Gateway {
             return None;
         }
         answer.push(1);
+        if is_remote && self.shared.remote_targets.insert(id) {
+            self.shared.show_subscribers();
+        }
         let keys_of = |mut message| std::iter::from_fn(|| take_string(&mut message)).collect();
         let messages = std::iter::from_fn(|| take_string(&mut request)).map(keys_of);
         self.invalidate(id, messages.collect());
         self.touch(id);
         Some(())
+    }
+
+    /// Has the targets of other nodes' redirects drop everything, because an invalidation may not have reached them.
+    pub(super) fn flush_remote_targets(&mut self) {
+        for id in self.shared.remote_targets.clone() {
+            self.invalidate(id, vec![Vec::new()]);
+            self.touch(id);
+        }
     }
 
     /// Goes on after the target of a connection's redirect was looked for.

@@ -58,6 +58,6 @@ pub(super) fn unit_of(entry: &Entry, request: &Submission, (cx, protocol): (Cont
             }
             Some(unit)
         }
-        Render::Succeeded | Render::Watch(_) | Render::Query => None,
+        Render::Succeeded | Render::Watch(_) | Render::Version | Render::Query => None,
     }
 }

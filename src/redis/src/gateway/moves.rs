@@ -40,7 +40,7 @@ impl Gateway {
 
     /// Whether a connection can be [exported](Self::export) now.
     pub fn is_movable(&self, id: ConnectionId) -> bool {
-        self.connections.get(id).is_some_and(Connection::is_movable)
+        self.connections.get(id).is_some_and(Connection::is_movable) && !self.shared.remote_targets.contains(&id)
     }
 
     /// The shard of a connection's database, if that is unsharded.

@@ -18,6 +18,15 @@
 //! 7 redirect      see super::invalidations                 likewise
 //! 8 flags         u16 flags of keyspace notifications      one byte from each core that does not apply them yet
 //! ```
+//! The verbs from 26 need format 8.
+//! ```text
+//! 26 redirect     as 7, from another node                  as 7
+//! 27 listeners    nothing                                  one byte from each core with a subscriber to a Sentinel's
+//! events 28 hold         u16 shard; only within a node            one byte from each core that has writes under way 29
+//! ask silence  u64 the node that asks                   u64 node, u16 its cores, u8 whether this core promises 30
+//! withdraw     u64 the node that may publish            u64 node 31 unreached    u64 each node that has not confirmed
+//! none
+//! ```
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -25,10 +34,10 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::calls::ConnectionId;
+use super::silence::Promises;
 use super::tracking::Options;
 use crate::message::Message;
 use crate::notifications::{KeyspaceEvents, Label};
-use crate::procedure::program::put_string;
 
 pub(super) const DELIVER: u8 = 0;
 pub(super) const MATCH: u8 = 1;
@@ -41,6 +50,21 @@ pub(super) const REDIRECT: u8 = 7;
 pub(super) const FLAGS: u8 = 8;
 /// Followed by the name of the identity whose scripts are meant, unless all are.
 pub(super) const KILL: u8 = 9;
+pub(super) const REDIRECT_REMOTE: u8 = 26;
+pub(super) const LISTENERS: u8 = 27;
+pub(super) const HOLD: u8 = 28;
+pub(super) const ASK_SILENCE: u8 = 29;
+pub(super) const WITHDRAW: u8 = 30;
+pub(super) const UNREACHED: u8 = 31;
+
+/// A client's id has its node above so many bits. It stays below 2^53, which JavaScript's numbers hold.
+const NUMBER_BITS: u32 = 38;
+const NUMBERED_NODES: u64 = 1 << (53 - NUMBER_BITS);
+
+/// What the ids of a node's clients begin with.
+pub(super) const fn first_number(node: u64) -> u64 {
+    (node.wrapping_sub(1) % NUMBERED_NODES) << NUMBER_BITS
+}
 
 /// Messages of a batch, and the bytes beyond which it takes no further one.
 const BATCH_MESSAGES: usize = 256;
@@ -56,6 +80,8 @@ pub enum Scope {
     Node,
     /// Every core of every node, from format 7 on. Until then, of this node.
     Cluster,
+    /// Every core of the other node that has the client with this id. If it does not answer, it has missed messages.
+    Client(u64),
     /// The cores of this node that have subscribers.
     NodeSubscribers,
     /// Those of every node.
@@ -65,6 +91,13 @@ pub enum Scope {
         /// Messages were lost before these, so every node must.
         has_gap: bool,
     },
+}
+
+impl Scope {
+    /// Whether a node is asked, if the request leaves this one.
+    pub const fn includes(self, node: u64) -> bool {
+        !matches!(self, Self::Client(number) if number >> NUMBER_BITS << NUMBER_BITS != first_number(node))
+    }
 }
 
 /// A request for [`Gateway::answer`](super::Gateway::answer) of many cores, the sender's included.
@@ -86,7 +119,35 @@ impl Broadcast {
 
     /// Whether a request looks for connections on all cores, so that it is a [visit](crate::Traffic).
     pub const fn is_visit(request: &[u8]) -> bool {
-        matches!(request, [CLIENTS | REDIRECT, ..])
+        matches!(request, [CLIENTS | REDIRECT | REDIRECT_REMOTE, ..])
+    }
+
+    /// The node that a request asks a promise of silence for. A core that has yet to report lost messages to it answers
+    /// with nothing.
+    pub fn silence_asker(request: &[u8]) -> Option<u64> {
+        Some(u64::from_le_bytes(
+            *request.strip_prefix(&[ASK_SILENCE])?.first_chunk()?,
+        ))
+    }
+
+    /// The answer of a node that has no Redis listener, and so publishes nothing.
+    pub fn answer_without_listener(request: &[u8], node: u64) -> Vec<u8> {
+        let mut answer = Vec::new();
+        if Self::silence_asker(request).is_some() {
+            Promises::put_answer(&mut answer, (node, 1), true);
+        }
+        answer
+    }
+
+    /// Whether a request withdraws a promise of silence.
+    pub const fn is_withdrawal(request: &[u8]) -> bool {
+        matches!(request, [WITHDRAW, ..])
+    }
+
+    /// If a request is for the node to handle: the nodes that are to be told that they have missed messages.
+    pub fn unreached(request: &[u8]) -> Option<impl Iterator<Item = u64>> {
+        let (nodes, _) = request.strip_prefix(&[UNREACHED])?.as_chunks();
+        Some(nodes.iter().copied().map(u64::from_le_bytes))
     }
 }
 
@@ -132,6 +193,16 @@ pub(super) enum Question {
     Flags(KeyspaceEvents, Instant),
 }
 
+/// One of the [notices](super::notices). Those of a planned move have its shard.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Notice {
+    Listeners(u16),
+    Hold(u16),
+    Silence,
+    Withdrawal,
+    Unreached,
+}
+
 /// Who waits for a broadcast.
 #[derive(Debug)]
 pub(super) enum Waiting {
@@ -142,6 +213,7 @@ pub(super) enum Waiting {
     Counts(ConnectionId, u64, Vec<u8>),
     /// A connection whose invalidations are on their way to another.
     Redirect(ConnectionId),
+    Notice(Notice),
 }
 
 /// See the module.
@@ -156,6 +228,8 @@ pub(super) struct Outbox {
     deferred: Vec<Broadcast>,
     waiting: BTreeMap<u64, Waiting>,
     last_id: u64,
+    /// Batches that have had messages or labels.
+    batches: u64,
     is_delivering: bool,
     /// A batch is due, even an empty one, and whether messages were lost before it.
     flush: Option<bool>,
@@ -215,6 +289,11 @@ impl Outbox {
         !self.is_delivering && self.flush.is_none()
     }
 
+    /// How many batches have had messages or labels.
+    pub(super) const fn batches(&self) -> u64 {
+        self.batches
+    }
+
     pub(super) fn next(&mut self) -> Option<Broadcast> {
         if !self.has_work() || !self.questions.is_empty() {
             return self.questions.pop_front();
@@ -226,6 +305,7 @@ impl Outbox {
             self.take_messages()
         };
         self.is_delivering = true;
+        self.batches += u64::from(request.len() > 1);
         let has_gap = self.flush.take().unwrap_or(false);
         Some(self.broadcast(Scope::Delivery { has_gap }, request, Waiting::Publishers(count)))
     }
@@ -281,11 +361,4 @@ impl Outbox {
             request: request.into(),
         }
     }
-}
-
-/// The start of a request for the target of a redirect. By itself it only asks whether that exists.
-pub(super) fn redirect_request(target: u64, identity: &str) -> Vec<u8> {
-    let mut request = [&[REDIRECT][..], &target.to_le_bytes()].concat();
-    put_string(&mut request, identity.as_bytes());
-    request
 }

@@ -82,6 +82,11 @@ impl Parts {
         Some((bytes, (next < parcel.len_bytes as u64).then_some(next)))
     }
 
+    /// Whether a request for its next part is in flight.
+    pub(super) const fn is_asking(&self) -> bool {
+        self.is_asking
+    }
+
     /// All of it, once it has come.
     pub(super) fn take_whole(&mut self) -> Option<(Vec<u8>, bool)> {
         self.next

@@ -23,6 +23,16 @@ const LEAST_CONNECTION_BYTES: usize = 16 << 10;
 /// Bytes of unanswered commands at which a connection's next ones wait.
 const REQUEST_BYTES: usize = 4 << 20;
 
+/// Bytes of unread replies at which a connection waits while all together hold half of what they may.
+const CROWDED_OUTPUT_BYTES: usize = 1 << 20;
+
+/// The arguments of one command: those that it may always have, and those that it may have if the memory allows.
+pub(super) const LEAST_ARGUMENTS: usize = 1 << 18;
+pub(super) const MAX_ARGUMENTS: usize = 1 << 22;
+
+/// The memory that an argument takes on its way beside its bytes, at most.
+pub(super) const ARGUMENT_BYTES: usize = 128;
+
 /// A reply from this length on needs room in the pool.
 pub(super) const LONG_REPLY_BYTES: usize = 4 << 10;
 
@@ -62,6 +72,14 @@ pub(super) struct Pressure {
     /// Bytes of unread replies, and of unanswered commands, at which a connection waits.
     pub(super) output_bytes: usize,
     pub(super) request_bytes: usize,
+    /// The limit of unread replies by the last reading.
+    pooled_output_bytes: usize,
+    /// The arguments that one command may have.
+    pub(super) arguments: usize,
+    /// Bytes of all connections up to which they take more, by the last reading.
+    admitted_bytes: usize,
+    /// Bytes that may be [read ahead](super::read_ahead) until the next tick.
+    spare_bytes: usize,
     /// Bytes of all connections above which the largest are closed.
     pub(super) tolerated_bytes: usize,
     /// What the whole node had free at the last reading.
@@ -87,6 +105,10 @@ impl Pressure {
         Self {
             output_bytes: max_output_bytes,
             request_bytes: REQUEST_BYTES,
+            pooled_output_bytes: max_output_bytes,
+            arguments: MAX_ARGUMENTS,
+            admitted_bytes: usize::MAX,
+            spare_bytes: 0,
             tolerated_bytes: buffer_bytes,
             node_free_bytes: usize::MAX,
             room_bytes: usize::MAX,
@@ -95,6 +117,29 @@ impl Pressure {
             waiters: VecDeque::new(),
             next_ranking: None,
         }
+    }
+
+    /// Lowers the limit of unread replies while all connections hold much, so that several long pipelines wait and none
+    /// is closed.
+    #[inline]
+    pub(super) fn follow_buffers(&mut self, buffered_bytes: usize) {
+        self.output_bytes = self.pooled_output_bytes;
+        if buffered_bytes > self.tolerated_bytes / 2 {
+            self.output_bytes = self.output_bytes.min(CROWDED_OUTPUT_BYTES);
+        }
+    }
+
+    /// Sets aside what may be read ahead in a tick, beside the bytes that connections hold or have been granted.
+    pub(super) fn renew_spare(&mut self, taken_bytes: usize) {
+        let limit = self.admitted_bytes.min(self.tolerated_bytes / 8 * 7);
+        self.spare_bytes = limit.saturating_sub(taken_bytes);
+    }
+
+    /// Takes up to `wanted` bytes of that, and leaves half for others.
+    pub(super) fn take_spare(&mut self, wanted: usize) -> usize {
+        let taken = wanted.min(self.spare_bytes / 2);
+        self.spare_bytes -= taken;
+        taken
     }
 
     /// Whether long commands may have to wait.
@@ -156,12 +201,15 @@ impl Gateway {
         let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
         let room = memory.admitted_bytes.max(LEAST_BYTES).saturating_sub(self.buffered);
         let each = (room / 2).max(LEAST_CONNECTION_BYTES);
-        pressure.output_bytes = each.min(self.shared.config.max_output_bytes);
+        pressure.pooled_output_bytes = each.min(self.shared.config.max_output_bytes);
+        pressure.arguments = (memory.node_free_bytes / ARGUMENT_BYTES).clamp(LEAST_ARGUMENTS, MAX_ARGUMENTS);
+        pressure.admitted_bytes = memory.admitted_bytes;
         pressure.request_bytes = each.min(REQUEST_BYTES);
         // One client may always send and read the longest value.
         let least = LEAST_BYTES + 2 * self.shared.context.limits.max_value_len;
         pressure.tolerated_bytes = memory.tolerated_bytes.max(least).min(self.shared.node.buffer_bytes);
         (pressure.room_bytes, pressure.node_free_bytes) = (room, memory.node_free_bytes);
+        pressure.follow_buffers(self.buffered);
 
         let is_ranking_due = pressure.next_ranking.is_none_or(|next| next <= now);
         let is_overdue = pressure

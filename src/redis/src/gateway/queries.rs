@@ -40,6 +40,7 @@ pub(super) fn entry(
     if command.spec().kind == Kind::Read
         && args.len() <= MAX_ARGUMENTS
         && args.len_bytes() < shared.context.limits.max_txn_len()
+        && command.keys(args).all(|key| !key.is_empty())
     {
         let (program, mut keys) = (query::program(args, protocol), Vec::new());
         // Its keys are in it twice.

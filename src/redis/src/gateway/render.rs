@@ -24,6 +24,8 @@ pub(super) enum Render {
     Block(Box<[Piece]>),
     /// `WATCH` of these keys.
     Watch(Box<[Vec<u8>]>),
+    /// The version of the one key that was read, as a number.
+    Version,
     /// The replica has encoded it.
     Query,
 }
@@ -81,6 +83,7 @@ impl Render {
             Self::Command(shape) => shape.render(&txn.results, unix_ms),
             Self::Succeeded => Value::Integer(txn.succeeded.into()),
             Self::Watch(_) | Self::Query => Value::OK,
+            Self::Version => Value::Integer(txn.results.first().map_or(0, |result| result.version).cast_signed()),
             Self::Block(_) if !txn.succeeded => Value::NilArray,
             Self::Block(pieces) => render_block(pieces, &txn.results, unix_ms),
         }

@@ -7,16 +7,18 @@ use std::time::Instant;
 use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
-use super::outbox::Outbox;
+use super::gate::Gate;
+use super::outbox::{Notice, Outbox, REDIRECT, REDIRECT_REMOTE, Scope, WITHDRAW, Waiting};
 use super::pressure::Pressure;
 use super::registry::Registry;
+use super::silence::Promises;
 use super::tracking::Tracking;
 use crate::command::Command;
 use crate::config::{Config, Node};
 use crate::notifications::Switches;
 use crate::parser::Args;
 use crate::plan::Context;
-use crate::procedure::program::Unit;
+use crate::procedure::program::{Unit, put_string};
 use crate::script::{Clock, Interpreter, Sharing};
 use crate::topology::Endpoint;
 use crate::usage::Usage;
@@ -224,6 +226,7 @@ pub struct Counters {
     pub missed: u64,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Shared {
     pub(super) config: Config,
     pub(super) node: Node,
@@ -250,6 +253,12 @@ pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) registry: Registry,
     pub(super) outbox: Outbox,
+    pub(super) gate: Gate,
+    pub(super) promises: Promises,
+    /// The connections to which clients of other nodes redirect their invalidations.
+    pub(super) remote_targets: BTreeSet<ConnectionId>,
+    /// All nodes know the [notices](super::notices), and take redirected invalidations.
+    pub(super) has_notices: bool,
     pub(super) tracking: Tracking,
     pub(super) events: Switches,
     /// The cluster uses format 7.
@@ -297,6 +306,10 @@ impl Shared {
             clock,
             registry: Registry::default(),
             outbox: Outbox::default(),
+            gate: Gate::default(),
+            promises: Promises::default(),
+            remote_targets: BTreeSet::new(),
+            has_notices: false,
             tracking: Tracking::default(),
             events: Switches::new(config.keyspace_events),
             is_upgraded: false,
@@ -344,8 +357,31 @@ impl Shared {
 
     /// Tells the other cores whether this one has subscribers.
     pub(super) fn show_subscribers(&self) {
-        let has_subscribers = !self.registry.subscribers().is_empty();
+        let has_subscribers = !self.registry.subscribers().is_empty() || !self.remote_targets.is_empty();
         self.config.board.set_subscribed(self.node.core, has_subscribers);
+    }
+
+    /// Begins to withdraw this core's promise of [silence](super::silence), if something waits for that.
+    pub(super) fn withdraw_if_due(&mut self, host: &mut dyn Host) {
+        if self.gate.silence.begin_withdrawal(|| !host.is_cut_off()) {
+            let request = [&[WITHDRAW][..], &self.node.id.to_le_bytes()].concat();
+            self.outbox
+                .ask(Scope::Cluster, request, Waiting::Notice(Notice::Withdrawal));
+        }
+    }
+
+    /// Who is asked for the target of a redirect, and the start of the request. By itself that only asks whether the
+    /// target exists.
+    pub(super) fn redirect_request(&self, target: u64, identity: &str) -> (Scope, Vec<u8>) {
+        let is_remote = self.has_notices && !Scope::Client(target).includes(self.node.id);
+        let (scope, verb) = if is_remote {
+            (Scope::Client(target), REDIRECT_REMOTE)
+        } else {
+            (Scope::Node, REDIRECT)
+        };
+        let mut request = [&[verb][..], &target.to_le_bytes()].concat();
+        put_string(&mut request, identity.as_bytes());
+        (scope, request)
     }
 
     pub(super) fn report_usage(&mut self) {

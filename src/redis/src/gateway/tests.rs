@@ -3,6 +3,7 @@
 
 mod overlap;
 mod pressure;
+mod unread;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

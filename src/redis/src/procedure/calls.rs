@@ -23,7 +23,7 @@ use crate::collections::{Access, load};
 use crate::command::{Change, Command, Flags, Kind, selected, unknown};
 use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
-use crate::plan::{Context, Each, Plan, Shape, error_of};
+use crate::plan::{Context, Each, Plan, Shape, error_of, on_empty_key};
 use crate::script::Commands;
 use crate::value::{Error, PAGE, Protocol, Value, shown};
 
@@ -122,6 +122,7 @@ impl Calls<'_> {
                 Err(halt) if self.is_long(&halt) => {
                     return self.in_pieces(Origin::Command(command, args.owned()), protocol);
                 }
+                Err(Halt::Failed(error)) if step.key.is_empty() => error.into(),
                 rendered => rendered?,
             },
             Ok(Plan::AddFloat(key, delta)) => {
@@ -287,8 +288,9 @@ impl Calls<'_> {
     pub(super) fn check_slot(&self, key: &[u8]) -> Result<(), Halt> {
         let needed = self.context.routing.placement.slot_of(self.database, key);
         match self.slot {
-            None => Err(Halt::NeedsSlot(needed)),
             Some(slot) if slot == needed => Ok(()),
+            _ if key.is_empty() => Ok(()),
+            None => Err(Halt::NeedsSlot(needed)),
             Some(_) => Err(format!(
                 "CROSSSLOT Script attempted to access '{}', which is not in the slot of its other keys, and has changed nothing. \
                  Give them a common {{tag}}, or run `generation database set {} --unsharded`, see {PAGE}",
@@ -301,7 +303,9 @@ impl Calls<'_> {
 
     pub(super) fn step<T>(&mut self, step: Step<'_>, take: impl FnOnce(StepResult<'_>) -> T) -> Result<T, Halt> {
         // The slots of a command's keys have been checked.
-        step.check(&self.context.limits).map_err(|error| stopped(&error))?;
+        if let Err(error) = step.check(&self.context.limits) {
+            return unfit(&step, &error).map(take);
+        }
         self.work += STEP_WORK + step.key.len() / BYTES_PER_WORK;
         let result = self.draft.step(self.database, &step, &self.context.limits)?;
         let result = result.map_err(|reason| Halt::Failed(error_of(reason)))?;
@@ -351,6 +355,15 @@ impl Calls<'_> {
             _ => Ok(Value::bulk(sum)),
         }
     }
+}
+
+/// What becomes of a step that no shard takes because of `error`.
+#[cold]
+fn unfit(step: &Step<'_>, error: &dyn std::fmt::Display) -> Result<StepResult<'static>, Halt> {
+    if step.key.is_empty() {
+        return on_empty_key(step).map_err(Halt::Failed);
+    }
+    Err(stopped(error).into())
 }
 
 /// A result that borrows nothing.

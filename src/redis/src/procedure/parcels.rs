@@ -110,16 +110,17 @@ impl Parcels {
         self.free_bytes = Some(free_bytes);
     }
 
+    /// The node's free memory by the last reading, in bytes.
+    pub(super) fn free_bytes(&self) -> usize {
+        self.free_bytes.unwrap_or(usize::MAX)
+    }
+
     /// Takes a piece of a unit. Pieces may be repeated.
     pub(super) fn receive(&mut self, piece: Piece<'_>, now: Instant) -> Result<Receipt, Error> {
         let Reference { id, len_bytes } = piece.parcel;
         if piece.offset == 0 && !self.by_id.contains_key(&id) {
             // Its gateway may be on another node, and knows only that one's memory.
-            check_memory(
-                len_bytes,
-                UNIT_COPIES * len_bytes,
-                self.free_bytes.unwrap_or(usize::MAX),
-            )?;
+            check_memory(len_bytes, UNIT_COPIES * len_bytes, self.free_bytes())?;
             self.make_room(len_bytes, len_bytes, now)?;
             self.add(id, Contents::Arriving(Vec::with_capacity(len_bytes)), len_bytes, now);
         }

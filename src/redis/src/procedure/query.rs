@@ -158,14 +158,15 @@ fn command(
     Some((next, call.work.get() + args.len() + args.len_bytes() / 16))
 }
 
-/// The reply to a command whose arguments name no key.
-pub(crate) fn without_keys(command: Command, args: Args<'_>, setting: Setting) -> Value<'static> {
+/// The reply to a command whose arguments name no key but the empty one, which is absent.
+#[cold]
+pub(crate) fn without_keys(command: Command, args: Args<'_>, setting: Setting, protocol: Protocol) -> Value<'static> {
     let mut keys = NoKeys;
     let mut call = Call::new(
         Keys::Whole(&mut keys),
         (command.spec().name, args),
-        (setting, Protocol::Resp2),
-        usize::MAX,
+        (setting, protocol),
+        SLICE_WORK,
     );
     let reply = command
         .spec()
@@ -173,5 +174,6 @@ pub(crate) fn without_keys(command: Command, args: Args<'_>, setting: Setting) -
         .map_or(Err(Error::SYNTAX), |handler| handler(&mut call));
     reply
         .and_then(|reply| reply.into_value(&mut call))
-        .unwrap_or_else(Value::Error)
+        // Only a command that brings a value has much to do.
+        .unwrap_or_else(|error| if error == LONG { Error::EMPTY_KEY } else { error }.into())
 }

@@ -33,7 +33,7 @@ use crate::script::{
     Clock, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
     ScriptCache, ScriptOwner, Tenure,
 };
-use crate::value::{Protocol, Value, put_length};
+use crate::value::{Protocol, Value, out_of_memory, put_length};
 
 /// Procedures of one core that may be under way at once. Each has an interpreter, so one slow script holds up no other shard's.
 const LANES: usize = 2;
@@ -50,7 +50,8 @@ const UNIT_ALLOWANCE: usize = 200;
 /// The work of a block after which it is stopped, unless the runner is [unbounded](Runner::unbounded).
 const BLOCK_WORK: usize = 20_000_000;
 
-/// The longest reply of a unit with its messages, apart from long values. It can travel between nodes as one message.
+/// The longest reply of a unit with its messages that travels between nodes as one message. A longer one becomes a
+/// parcel.
 const MAX_REPLY_BYTES: usize = 32 << 20;
 
 /// What a piece of a parcel counts as, in Lua instructions.
@@ -569,7 +570,7 @@ impl<'a> Slice<'a> {
                 following.take_reply(reply, (before, unit.count), &self.calls.context.limits)?;
             }
             if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES + unit.long_bytes {
-                return Err(stopped(&format_args!("its reply exceeded {MAX_REPLY_BYTES} bytes")).into());
+                self.check_reply_room(&unit)?;
             }
             if !has_ended {
                 self.run.unit = Some(unit);
@@ -584,7 +585,7 @@ impl<'a> Slice<'a> {
             unit.replies.rotate_right(head_len);
             unit.inserts.iter_mut().for_each(|insert| insert.at += head_len);
         }
-        if unit.long_bytes > 0 || !unit.inserts.is_empty() {
+        if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES || !unit.inserts.is_empty() {
             self.post(&mut unit)?;
         }
         let (reply, messages) = (&unit.replies[..], &std::mem::take(&mut self.calls.messages)[..]);
@@ -598,6 +599,26 @@ impl<'a> Slice<'a> {
             self.runner.replies = unit.replies;
         }
         ended
+    }
+
+    /// Checks that a reply may go on growing beyond one message.
+    #[cold]
+    fn check_reply_room(&self, unit: &Underway) -> Result<(), Halt> {
+        let (context, len) = (self.calls.context, unit.replies.len());
+        let may_be_parcel = context.has_long_values() && Message::decode_all(&self.calls.messages).next().is_none();
+        let limit = MAX_REPLY_BYTES + if may_be_parcel { context.max_long_len } else { 0 };
+        if len + self.calls.messages.len() > limit + unit.long_bytes {
+            return Err(stopped(&format_args!("its reply exceeded {limit} bytes")).into());
+        }
+        // A buffer that grows is copied.
+        let free_bytes = self.runner.parcels.borrow().free_bytes();
+        if len > free_bytes {
+            let reason = format!(
+                "the block has changed nothing: its reply exceeded {len} bytes, and the node has {free_bytes} free. Split it, or raise `memory.limit`"
+            );
+            return Err(out_of_memory(&reason).into());
+        }
+        Ok(())
     }
 
     /// Takes note of the long values in the reply that starts at this position.

@@ -24,6 +24,7 @@ mod large;
 mod leaders;
 mod links;
 mod long_units;
+mod maintenance;
 mod managed;
 mod mistakes;
 mod moving;

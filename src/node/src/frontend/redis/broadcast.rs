@@ -7,7 +7,8 @@
 //!
 //! # Invariant
 //! A node that may have missed messages closes its subscribers before it delivers later ones of the same sender. It does so when the sender
-//! says that it has, and when it loses a node without a [farewell](super::farewell), since that one may have had messages to send.
+//! says that it has, and when it loses a node without a [farewell](super::farewell), unless that one has promised to be
+//! silent.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,9 @@ use generation_env::CoreId;
 use generation_env::types::mesh::{BroadcastMail, MeshMessage};
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Answer, Kind, Liveness, PeerId, Peers};
-use generation_redis::{Board, Broadcast, Gateway, Scope};
+use generation_raft::runtime::Runtime;
+use generation_redis::{Board, Broadcast, Gateway, Preparation, Scope};
+use openraft_rt::AsyncRuntime as _;
 
 use super::envelope::Envelope;
 use super::farewell::Departures;
@@ -31,7 +34,17 @@ use crate::shard::group::GroupContext;
 /// How long the answer of a node that is up is awaited.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What has arrived from other nodes, for the core's next turn.
+/// The pause after which a planned move asks again whether the writes that had begun are answered.
+const DRAIN_POLL: Duration = Duration::from_millis(2);
+
+/// The answer of a node that has no Redis listener to a request of another.
+pub(crate) fn answer_without_listener(mut payload: Bytes, node: u64) -> Bytes {
+    let is_request = Envelope::take(&mut payload).is_some_and(|envelope| !envelope.is_farewell);
+    let answer = is_request.then(|| Broadcast::answer_without_listener(&payload, node));
+    answer.unwrap_or_default().into()
+}
+
+/// What has arrived from other nodes and from this core's shards, for the core's next turn.
 #[derive(Default)]
 pub(crate) struct Arrivals(RefCell<Vec<Arrival>>);
 
@@ -40,11 +53,17 @@ enum Arrival {
     /// A round, a node, and its answer if there is one.
     Answer(u64, u64, Option<Bytes>),
     Liveness(u64, Liveness),
+    /// A shard of this core is to move, and whether writes are held for that already.
+    Move(u16, bool),
 }
 
 impl Arrivals {
     pub(crate) fn request(&self, from: PeerId, payload: Bytes, answer: Answer) {
         self.0.borrow_mut().push(Arrival::Request(from, payload, answer));
+    }
+
+    pub(crate) fn planned_move(&self, shard: u16) {
+        self.0.borrow_mut().push(Arrival::Move(shard, false));
     }
 
     pub(crate) fn liveness(&self, node: u64, change: Liveness) {
@@ -140,9 +159,11 @@ impl Broadcasts {
 
     pub(super) fn start(&mut self, broadcast: Broadcast, gateway: &mut Gateway, service: &mut Service, now: Instant) {
         let Broadcast { id, scope, request } = broadcast;
-        let is_delivery = matches!(scope, Scope::Delivery { .. });
+        let is_delivery = matches!(scope, Scope::Delivery { .. } | Scope::Client(_));
         let number = self.open(Asker::Gateway { id, is_delivery }, scope, &request, gateway, service);
-        if let (Some(context), Scope::Cluster | Scope::Subscribers | Scope::Delivery { .. }) = (service.groups(), scope)
+        if let Some(context) = service
+            .groups()
+            .filter(|_| !matches!(scope, Scope::Node | Scope::NodeSubscribers))
         {
             self.call_nodes(context, (number, scope), &request, now);
         }
@@ -160,6 +181,8 @@ impl Broadcasts {
             match arrival {
                 Arrival::Request(from, payload, answer) => self.serve((from, payload, answer), gateway, service, now),
                 Arrival::Answer(number, node, answer) => self.answered(number, node, answer.as_deref()),
+                Arrival::Move(shard, false) => gateway.prepare_move(shard),
+                Arrival::Move(shard, true) => gateway.hold_for_move(shard),
                 Arrival::Liveness(node, Liveness::Up) => {
                     self.departures.note(node, Liveness::Up, now);
                     self.lost.remove(&node);
@@ -167,7 +190,7 @@ impl Broadcasts {
                 Arrival::Liveness(node, change) => {
                     let has_departed = self.departures.note(node, change, now);
                     if self.lost.insert(node) && !has_departed {
-                        gateway.node_lost();
+                        gateway.node_lost(node);
                     }
                     if change == Liveness::Restarted {
                         self.lost.remove(&node);
@@ -177,6 +200,29 @@ impl Broadcasts {
                     }
                 }
             }
+        }
+    }
+
+    /// Lets the shards move whose clients are prepared, and has the others ask again.
+    pub(super) fn follow_preparations(&self, gateway: &mut Gateway, service: &mut Service, now: Instant) {
+        let mut is_any_ready = false;
+        while let Some((shard, preparation)) = gateway.next_preparation() {
+            let Some(context) = service.groups() else { return };
+            let notices = context.leadership.notices();
+            if preparation == Preparation::Ready {
+                notices.clear(shard);
+                is_any_ready = true;
+            } else if notices.is_pending(shard) {
+                let (arrivals, ready) = (Rc::clone(&self.arrivals), Rc::clone(&context.ready));
+                context.shards.spawn(async move {
+                    Runtime::sleep(DRAIN_POLL).await;
+                    arrivals.0.borrow_mut().push(Arrival::Move(shard, true));
+                    ready.wake();
+                });
+            }
+        }
+        if is_any_ready {
+            service.tick_leaderships(now);
         }
     }
 
@@ -226,6 +272,23 @@ impl Broadcasts {
         }
         if has_gap {
             gateway.messages_missed();
+        }
+        if let Some(nodes) = Broadcast::unreached(request) {
+            let own = service.groups().map(|context| context.node);
+            for node in nodes {
+                if Some(node) == own {
+                    gateway.messages_missed();
+                } else {
+                    self.behind.insert(node);
+                }
+            }
+            return Some(Vec::new());
+        }
+        if Broadcast::silence_asker(request).is_some_and(|node| self.behind.contains(&node)) {
+            return Some(Vec::new());
+        }
+        if active(Mutant::WithdrawalIgnored) && Broadcast::is_withdrawal(request) {
+            return service.groups().map(|context| context.node.to_le_bytes().into());
         }
         if Broadcast::is_visit(request)
             && !active(Mutant::VisitMissesMove)
@@ -290,8 +353,10 @@ impl Broadcasts {
         if round.is_visit {
             self.board.traffic().begin_visit();
         }
-        let is_asked = |core: &CoreId| {
-            *core != self.core && (matches!(scope, Scope::Node | Scope::Cluster) || self.board.has_subscribers(*core))
+        let is_asked = |core: &CoreId| match scope {
+            Scope::Client(_) => false,
+            Scope::Node | Scope::Cluster => *core != self.core,
+            _ => *core != self.core && self.board.has_subscribers(*core),
         };
         for core in (0..self.cores).filter(is_asked) {
             let mail = BroadcastMail::Request {
@@ -315,7 +380,8 @@ impl Broadcasts {
             Scope::Delivery { has_gap } => (number, has_gap),
             _ => (0, false),
         };
-        let feature = if scope == Scope::Cluster {
+        let is_for_all_cores = matches!(scope, Scope::Cluster | Scope::Client(_));
+        let feature = if is_for_all_cores {
             Feature::ClusterBroadcasts
         } else {
             Feature::PubSub
@@ -323,14 +389,19 @@ impl Broadcasts {
         let may_call = context.agreement.get().supports(feature);
         let mut payloads: [Option<Bytes>; 2] = Default::default();
         let view = context.views.get();
-        for (&node, member) in view.members.iter().filter(|(node, _)| **node != context.node) {
+        for (&node, member) in view
+            .members
+            .iter()
+            .filter(|(node, _)| **node != context.node && scope.includes(**node))
+        {
             if !(may_call && self.peers.is_alive(node)) {
-                self.behind.extend((batch != 0).then_some(node));
+                self.behind
+                    .extend((batch != 0 || matches!(scope, Scope::Client(_))).then_some(node));
                 continue;
             }
             let envelope = Envelope {
                 has_missed: batch != 0 && (self.behind.remove(&node) || has_gap),
-                is_for_all_cores: scope == Scope::Cluster,
+                is_for_all_cores,
                 is_farewell: false,
                 run: self.run,
                 batch,

@@ -128,7 +128,8 @@ impl Peers {
         self.disconnect(service, connection);
         self.connections[connection].client = Some((client, service.open_direct(client)));
         self.by_client.insert(client, connection);
-        if self.connections[connection].port == Port::Cluster {
+        // The clients of the other ports have chosen this node for its role.
+        if self.connections[connection].port != Port::Standalone {
             service.set_follows_leaders(client);
         }
     }

@@ -305,7 +305,10 @@ impl Draft for ProcedureDraft<'_, '_> {
         }
         let mut opened = Vec::with_capacity(keys.len());
         for &(database, key, access) in keys {
-            let (unit, shard) = self.admit((database, Some(key)), |caller| caller.check_key(database, key, access))?;
+            // The empty key is absent in every slot, and for every caller.
+            let named = Some(key).filter(|key| !key.is_empty());
+            let check = |caller: &Caller| named.map_or(Ok(()), |key| caller.check_key(database, key, access));
+            let (unit, shard) = self.admit((database, named), check)?;
             opened.push(unit.open(shard, (database, key), access == KeyAccess::Read));
         }
         if let Some(entry) = &mut self.entry {

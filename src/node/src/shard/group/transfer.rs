@@ -1,7 +1,7 @@
 //! Leadership transfer, and the draining of a replica that moves to another core.
 //!
 //! ```text
-//! idle ─▶ draining: new proposals are held ─▶ notified: the target campaigns ─▶ idle (leadership lost, or timeout)
+//! idle ─▶ announced to Redis clients ─▶ draining: proposals are held ─▶ notified: the target campaigns ─▶ idle
 //! ```
 //!
 //! # Invariants
@@ -19,15 +19,27 @@ use crate::cluster::leadership::Ticket;
 /// Timeout of a leadership transfer.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a move waits for the Redis clients to be prepared. An earlier hold of their writes may have to end first.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Progress polling interval of a leadership transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The reasons for which a group holds its proposals back until it has drained.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
+    announced: Option<Announced>,
     attempt: Option<Attempt>,
     /// The replica is moving to another core.
     is_relocating: bool,
+}
+
+/// A move that waits for its [notice](crate::cluster::notices) to be cleared. Proposals go on meanwhile.
+#[derive(Debug)]
+struct Announced {
+    until: Instant,
+    /// `None` if the replica is to change cores.
+    target: Option<(ReplicaId, Ticket)>,
 }
 
 /// A leadership transfer in progress.
@@ -64,6 +76,7 @@ impl Transfer {
 
     fn end(&mut self, is_relocating: bool) {
         *self = Self {
+            announced: None,
             attempt: None,
             is_relocating,
         };
@@ -86,6 +99,7 @@ impl Group {
     /// Transfers leadership if another node should have it. Call it periodically.
     pub(crate) fn tick_leadership(&mut self, now: Instant) {
         let Some(replica) = self.replica() else {
+            self.transfer.announced = None;
             if !self.is_idle() {
                 // The replica has gone, and requests still wait for it.
                 self.mark_ready();
@@ -97,12 +111,19 @@ impl Group {
             if attempt.until <= now || !replica.leads() {
                 self.end_transfer(&replica);
             }
+        } else if let Some(announced) = &self.transfer.announced {
+            let notices = self.context.leadership.notices();
+            if announced.until <= now || !notices.is_pending(self.shard) || !replica.leads() {
+                notices.clear(self.shard);
+                let target = self.transfer.announced.take().and_then(|announced| announced.target);
+                self.begin_move(now, &replica, target);
+            }
         } else if self.context.relocator.is_leaving(self.shard) {
-            self.prepare_relocation(now, &replica);
+            self.plan_move(now, &replica, None);
         } else if self.transfer.is_relocating {
             self.end_transfer(&replica);
-        } else if let Some((target, ticket)) = self.context.leadership.transfer_target(self.shard, &replica, now) {
-            self.begin_transfer(now, target, Some(ticket));
+        } else if let Some(target) = self.context.leadership.transfer_target(self.shard, &replica, now) {
+            self.plan_move(now, &replica, Some(target));
         }
         self.advance_transfer(&replica);
     }
@@ -126,6 +147,25 @@ impl Group {
                     wake();
                 });
             }
+        }
+    }
+
+    /// Begins a move to a target, or without one to another core, unless it has to be announced first.
+    fn plan_move(&mut self, now: Instant, replica: &Replica, target: Option<(ReplicaId, Ticket)>) {
+        let changes_leader = !self.transfer.is_relocating && replica.leads() && replica.alone().is_none();
+        if changes_leader && self.context.leadership.announce_move(self.shard) {
+            let until = now + NOTICE_TIMEOUT;
+            self.transfer.announced = Some(Announced { until, target });
+        } else {
+            self.begin_move(now, replica, target);
+        }
+    }
+
+    fn begin_move(&mut self, now: Instant, replica: &Replica, target: Option<(ReplicaId, Ticket)>) {
+        match target {
+            Some((target, ticket)) if replica.leads() => self.begin_transfer(now, target, Some(ticket)),
+            None if self.context.relocator.is_leaving(self.shard) => self.prepare_relocation(now, replica),
+            _ => {}
         }
     }
 

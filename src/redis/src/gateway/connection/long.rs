@@ -3,15 +3,16 @@
 use generation_proto::Reply;
 use generation_proto::submission::Submission;
 
-use super::Connection;
+use super::{Connection, Refusal};
 use crate::command::Command;
-use crate::gateway::intake::{ELEMENT_COPIES, Intake, STRING_COPIES};
+use crate::gateway::intake::{self, ELEMENT_COPIES, Intake, STRING_COPIES};
 use crate::gateway::long::unit_of;
 use crate::gateway::parts::{Parts, Source};
 use crate::gateway::pipeline::{Class, State};
 use crate::gateway::shared::Shared;
+use crate::parser::ProtocolError;
 use crate::procedure::parcels::Reference;
-use crate::value::Value;
+use crate::value::{Error, Value};
 
 impl Connection {
     /// Decides about the unfinished command, of which `input` has arrived. If it is refused, it is skipped from its start.
@@ -29,27 +30,56 @@ impl Connection {
             Ok(()) if matches!(self.intake, Intake::Waiting(_)) => {}
             Ok(()) if len_bytes > shared.config.max_request_bytes => self.admitted_bytes = len_bytes + len_bytes / 2,
             Ok(()) => self.admitted_bytes = shared.config.max_request_bytes.min(len_bytes + len_bytes / 2),
-            Err(error) => {
-                self.client.transaction.spoil();
-                self.skipped = Some(Box::new((self.parser.abandon(), error)));
-                self.is_starved = false;
+            Err(error) => self.refuse_command(error),
+        }
+    }
+
+    /// Answers input that the parser has refused. Only a client that has authenticated keeps its connection after a
+    /// command over a limit.
+    #[cold]
+    pub(super) fn refuse_input(&mut self, error: ProtocolError, shared: &mut Shared) {
+        match error {
+            ProtocolError::TooMany(count) if self.client.identity.is_some() => {
+                self.refuse_command(intake::too_many(count, shared));
+            }
+            ProtocolError::TooLong(limit) if self.client.identity.is_some() => {
+                let error = format!("ERR a command may have {limit} bytes: split it, or raise `redis.max_request`");
+                self.refuse_command(error.into());
+            }
+            _ => {
+                shared.counters.malformed += 1;
+                let error = Error::from(format!("ERR Protocol error: {error}"));
+                self.pipeline.push_reply(&error.into());
+                self.halt();
             }
         }
     }
 
-    /// Skips what `input` has of a command that was refused, and answers that at its end. Returns the number of those bytes.
+    fn refuse_command(&mut self, error: Error) {
+        self.client.transaction.spoil();
+        self.refusal = Some(Box::new(Refusal::Command(self.parser.abandon(), Some(error))));
+        self.is_starved = false;
+    }
+
+    /// Skips what `input` has of the commands that are refused, and answers each at its end. Returns the number of
+    /// those bytes.
     #[cold]
     pub(super) fn skip(&mut self, input: &[u8], shared: &Shared) -> usize {
-        let Some(mut skipped) = self.skipped.take() else {
-            return 0;
+        let (mut rest, error) = match self.refusal.take().map(|refusal| *refusal) {
+            None => return 0,
+            Some(Refusal::Pipeline(count, rest)) => return self.refuse_pipeline((count, rest), input),
+            Some(Refusal::Command(rest, error)) => (rest, error),
         };
-        let outcome = skipped.0.skip(input);
+        let outcome = rest.skip(input);
         if let Ok((used, false)) = outcome {
-            (self.skipped, self.is_starved, self.received_at) = (Some(skipped), true, shared.now);
+            self.refusal = Some(Box::new(Refusal::Command(rest, error)));
+            (self.is_starved, self.received_at) = (true, shared.now);
             return used;
         }
         self.admitted_bytes = 0;
-        self.pipeline.push_reply(&skipped.1.into());
+        if let Some(error) = error {
+            self.pipeline.push_reply(&error.into());
+        }
         outcome.map_or_else(
             |_| {
                 self.halt();
@@ -59,6 +89,25 @@ impl Connection {
         )
     }
 
+    /// The longest reply that it may gather, of which it holds `held_bytes`. Beyond `redis.max_output` that takes the
+    /// turn.
+    pub(super) fn reply_room(&mut self, held_bytes: usize, shared: &mut Shared) -> usize {
+        let usual = shared.config.max_output_bytes;
+        if held_bytes <= usual || !shared.context.has_long_values() {
+            return usual;
+        }
+        self.intake.take_turn(self.client.id, shared);
+        if self.intake != Intake::HasTurn {
+            return usual;
+        }
+        // A buffer that grows is copied.
+        usual
+            + shared
+                .config
+                .long_request_bytes
+                .min(shared.pressure.node_free_bytes / 2)
+    }
+
     /// Gives up the turn once the connection is back within the ordinary limits.
     #[cold]
     pub(super) fn review_turn(&mut self, shared: &mut Shared) {
@@ -66,7 +115,7 @@ impl Connection {
         let is_receiving = self.parser.awaited() > limit && !self.input.is_empty();
         let first = self.pipeline.get(self.pipeline.seqs().start);
         let is_fetching = first.is_some_and(|entry| matches!(entry.state, State::Parts(_)));
-        if !is_receiving && !is_fetching && self.buffered() <= limit / 2 {
+        if !is_receiving && !is_fetching && !self.reads_ahead() && self.buffered() <= limit / 2 {
             (self.intake, shared.long_turn) = (Intake::Ordinary, None);
         }
     }

@@ -11,11 +11,7 @@ impl Connection {
     }
 
     pub(in crate::gateway) fn is_movable(&self) -> bool {
-        self.is_at_rest()
-            && self.input.is_empty()
-            && self.skipped.is_none()
-            && !self.awaits_memory
-            && self.client.has_only_settings()
+        self.is_at_rest() && self.input.is_empty() && !self.awaits_memory && self.client.has_only_settings()
     }
 
     pub(in crate::gateway) const fn set_protocol(&mut self, protocol: Protocol) {

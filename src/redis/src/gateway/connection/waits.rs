@@ -1,4 +1,5 @@
-//! Drives the commands of a connection that take several requests, one after the other: a reply in parts, and a command that blocks.
+//! Drives the commands of a connection that take several requests, one after the other: a reply in parts, a command
+//! that blocks, and a transfer.
 
 use generation_proto::{Frame, Reply};
 
@@ -78,7 +79,13 @@ impl Connection {
         };
         let State::Parts(parts) = &mut entry.state else { return };
         // A reply that is a part of another does not go to the output.
-        let (part, max_bytes) = if is_gathering && matches!(parts.source, Source::Parcel(..)) {
+        let (part, max_bytes) = if is_gathering {
+            let limit = shared.config.max_output_bytes + shared.config.long_request_bytes;
+            let is_query = matches!(parts.source, Source::Query(_));
+            if is_query && !parts.is_asking() && parts.bytes > limit.min(shared.pressure.node_free_bytes) {
+                let error = Error::reply_too_long(parts.bytes - 1);
+                return self.fail(seq, Ending::Refused(error), shared);
+            }
             self.intake.take_turn(self.client.id, shared);
             (parts.take_whole(), usize::MAX)
         } else {
@@ -102,8 +109,31 @@ impl Connection {
         }
     }
 
+    /// Goes on with a barrier that makes its requests in the pipeline.
+    pub(super) fn advance_barrier(&mut self, shared: &mut Shared) {
+        let first = self.pipeline.seqs().end;
+        match &mut self.client.barrier {
+            // An attempt is a write.
+            Barrier::Blocked(blocked)
+                if blocked.is_waiting() && shared.gate.hold.is_on() && self.phase == Phase::Open =>
+            {
+                shared.gate.add_waiter(self.client.id);
+            }
+            Barrier::Blocked(_) => self.advance_blocked(shared),
+            Barrier::Transfer(transfer) => {
+                self.pipeline.is_gathering = true;
+                if let Some(reply) = transfer.advance(&mut self.pipeline, shared) {
+                    (self.client.barrier, self.pipeline.is_gathering) = (Barrier::None, false);
+                    self.pipeline.push_reply(&reply);
+                }
+                self.start_from(first, shared);
+            }
+            Barrier::None | Barrier::Task(_) | Barrier::Sharing(_) => {}
+        }
+    }
+
     /// A client that closes its connection while it waits is gone, with the commands that it has sent after that one.
-    pub(super) fn advance_blocked(&mut self, shared: &mut Shared) {
+    fn advance_blocked(&mut self, shared: &mut Shared) {
         let (first, is_gone) = (self.pipeline.seqs().end, self.phase != Phase::Open);
         let (Barrier::Blocked(blocked), false) = (&mut self.client.barrier, self.phase == Phase::Ended) else {
             return;

@@ -1,24 +1,28 @@
 //! `MULTI` blocks and `WATCH`. A block of one slot is one transaction whose comparisons are the watches, or a procedure if no transaction
-//! expresses it. A block of plain reads and writes that spans slots, or is too large to be atomic, runs key by key.
+//! expresses it. A block of reads and plain writes that spans slots, or is too large to be atomic, runs key by key.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use generation_proto::limits::MAX_TXN_STEPS;
+use generation_proto::placement::Placement;
 use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 
 use super::bulk::Bulk;
 use super::handshake;
 use super::{Dispatcher, Progress, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
-use crate::gateway::pipeline::{MAX_PROCEDURE_BYTES, State};
+use crate::gateway::gather::{self, Gather};
+use crate::gateway::pipeline::{MAX_PROCEDURE_BYTES, NO_SLOT, State};
+use crate::gateway::queries;
 use crate::gateway::render::{Piece, Render, render_block};
-use crate::gateway::shared::Leaders;
+use crate::gateway::shared::{Leaders, Shared};
 use crate::parser::Args;
 use crate::plan::{Plan, is_plain};
 use crate::procedure::program::{Guard, Unit, Watch};
+use crate::procedure::query::without_keys;
 use crate::script::Script;
-use crate::value::{Error, Value};
+use crate::value::{Error, Protocol, Value};
 
 /// Keys that one connection watches.
 const MAX_WATCHES: usize = MAX_TXN_STEPS / 2;
@@ -64,13 +68,37 @@ impl<'a> Part<'a> {
         }
     }
 
-    /// Its database and plan, if it [is steps](Self::is_steps).
-    fn into_plan(self) -> (u8, Plan<'a>) {
+    /// The slot of its keys, if it is a function that only reads, and they have the same one.
+    fn slot_of_read(&self, placement: &Placement) -> Option<u16> {
         match self {
-            Self::Command(_, database, plan) => (database, plan),
-            Self::Reply(value) => (0, Plan::Reply(value)),
-            Self::Select(_) => (0, Plan::Reply(Value::OK)),
-            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => unreachable!("invariant: only a procedure runs it"),
+            Self::Command(Stored { command, args }, database, Plan::Call(_)) if command.spec().kind == Kind::Read => {
+                only_slot(slots(placement, *database, command.keys(args.args())))
+            }
+            _ => None,
+        }
+    }
+
+    /// Adds it to a gather. It [is steps](Self::is_steps), or [a read of one slot](Self::slot_of_read).
+    fn add_to(self, gather: &mut Gather, protocol: Protocol, shared: &mut Shared) {
+        match (self.slot_of_read(&shared.context.routing.placement), self) {
+            (Some(NO_SLOT), Self::Command(Stored { command, args }, database, _)) => {
+                let reply = without_keys(*command, args.args(), shared.context.setting(database, 0), protocol);
+                gather.add_plan(database, Plan::Reply(reply), shared);
+            }
+            (Some(slot), Self::Command(Stored { command, args }, database, _)) => {
+                gather.add_read(queries::entry(
+                    (*command, args.args()),
+                    (slot, database),
+                    protocol,
+                    shared,
+                ));
+            }
+            (_, Self::Command(_, database, plan)) => gather.add_plan(database, plan, shared),
+            (_, Self::Reply(value)) => gather.add_plan(0, Plan::Reply(value), shared),
+            (_, Self::Select(_)) => gather.add_plan(0, Plan::Reply(Value::OK), shared),
+            (_, Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_)) => {
+                unreachable!("invariant: only a procedure runs it")
+            }
         }
     }
 
@@ -114,6 +142,11 @@ impl Block {
     /// All its commands, if its connection tracks keys.
     pub(super) fn commands(&self) -> &[Stored] {
         &self.commands
+    }
+
+    /// Whether some command of it passes a test. An edit of collections stands for all that are kept in bulk.
+    pub(super) fn has(&self, test: impl Fn(Command) -> bool) -> bool {
+        self.commands.iter().any(|stored| test(stored.command)) || (!self.bulks.is_empty() && test(Command::Rpush))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -198,8 +231,13 @@ impl Dispatcher<'_> {
         if client.transaction.watches().len() + args.len() - 1 > MAX_WATCHES {
             return Err(format!("ERR a connection may watch {MAX_WATCHES} keys").into());
         }
-        let steps = args.from(1).map(|key| Ok(Step::new(cx.key(key)?, Action::Get)));
+        // The empty key never changes.
+        let keys = || args.from(1).filter(|key| !key.is_empty());
+        let steps = keys().map(|key| Ok(Step::new(cx.key(key)?, Action::Get)));
         let steps = steps.collect::<Result<Vec<_>, Error>>()?;
+        if steps.is_empty() {
+            return Ok(self.reply(&Value::OK));
+        }
         let frames = &mut self.shared.frames;
         let frame = if self.shared.has_guards {
             frames.unconfirmed(client.database, &steps, &cx.limits)?
@@ -208,11 +246,7 @@ impl Dispatcher<'_> {
         };
         // The next command may be the one that needs the versions.
         client.awaits_idle = true;
-        Ok(self.request(
-            frame.into(),
-            Render::Watch(args.from(1).map(<[u8]>::to_vec).collect()),
-            slot,
-        ))
+        Ok(self.request(frame.into(), Render::Watch(keys().map(<[u8]>::to_vec).collect()), slot))
     }
 
     pub(super) fn exec(&mut self) -> Result<Progress, Error> {
@@ -326,12 +360,13 @@ impl Dispatcher<'_> {
     fn run_parts(&mut self, parts: Vec<Part<'_>>, slot: Option<u16>, watches: &[Watch]) -> Result<Progress, Error> {
         let is_steps = parts.iter().all(Part::is_steps);
         let steps = || parts.iter().flat_map(Part::steps);
-        let may_gather = is_steps && watches.is_empty() && steps().all(is_plain);
-        let gather =
-            |this: &mut Self, parts: Vec<Part<'_>>| this.gather(parts.into_iter().map(Part::into_plan).collect(), true);
+        let is_loose = || watches.is_empty() && steps().all(is_plain);
+        let may_gather = is_steps && is_loose();
         let Some(slot) = slot else {
-            return if may_gather {
-                gather(self, parts)
+            let placement = &self.shared.context.routing.placement;
+            let is_apart = |part: &Part<'_>| part.is_steps() || part.slot_of_read(placement).is_some();
+            return if may_gather || (parts.iter().all(is_apart) && is_loose()) {
+                self.gather_parts(parts)
             } else {
                 Err(Error::CROSS_SLOT)
             };
@@ -360,9 +395,20 @@ impl Dispatcher<'_> {
         let is_long =
             |part: &Part<'_>| matches!(part, Part::Command(stored, ..) if cx.has_long_argument(stored.args.args()));
         if may_gather && may_fail && !parts.iter().any(is_long) && self.shared.config.cross_slot {
-            return gather(self, parts);
+            return self.gather_parts(parts);
         }
         self.procedure(unit, slot)
+    }
+
+    fn gather_parts(&mut self, parts: Vec<Part<'_>>) -> Result<Progress, Error> {
+        let protocol = self.pipeline.protocol;
+        self.gather(gather::is_barrier(parts.iter().map(Part::steps)), |shared| {
+            let mut gather = Gather::new(Some(parts.len()));
+            for part in parts {
+                part.add_to(&mut gather, protocol, shared);
+            }
+            gather
+        })
     }
 
     /// The guard of the block that has these watches. Only a procedure checks one.

@@ -49,8 +49,8 @@ pub(in crate::gateway) struct Client {
     /// Its next command waits for the next tick: its credentials were refused, its database's placement is changing, or the nodes'
     /// addresses are not known yet.
     pub(in crate::gateway) is_throttled: bool,
-    /// Since when its next command has waited for its database's placement to change.
-    pub(super) awaits_placement_since: Option<Instant>,
+    /// Since when its next command has waited at the [gate](crate::gateway::gate).
+    pub(in crate::gateway) held_since: Option<Instant>,
     /// It has sent `READONLY`, so its reads are not redirected.
     pub(super) reads_anywhere: bool,
     /// The one that its user name asks for.
@@ -100,7 +100,7 @@ impl Client {
             has_fetched: false,
             awaits_idle: false,
             is_throttled: false,
-            awaits_placement_since: None,
+            held_since: None,
             reads_anywhere: false,
             asked_role: Role::Master,
             last_command: None,
@@ -151,6 +151,11 @@ impl Client {
     #[inline]
     pub(in crate::gateway) const fn is_cluster(&self) -> bool {
         matches!(self.modes.port(), Port::Cluster)
+    }
+
+    /// Whether it has said that it means to read from a replica.
+    pub(in crate::gateway) fn reads_replica(&self) -> bool {
+        self.reads_anywhere || self.asked_role == Role::Replica
     }
 
     /// Whether it has authenticated, or need not.

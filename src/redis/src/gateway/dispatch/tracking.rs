@@ -7,7 +7,7 @@ use generation_proto::keyspace::databases_in;
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Kind, Word, integer, selected};
 use crate::gateway::coverage::Coverage;
-use crate::gateway::outbox::{Question, Scope, redirect_request};
+use crate::gateway::outbox::Question;
 use crate::gateway::shared::Feed;
 use crate::gateway::tracking::{Mode, Options, Tracker};
 use crate::parser::Args;
@@ -42,11 +42,8 @@ impl Dispatcher<'_> {
         }
         let identity = self.client.identity.clone().unwrap_or_default();
         if let Some(target) = options.redirect {
-            return Ok(self.ask(
-                Scope::Node,
-                redirect_request(target, &identity),
-                Question::Redirect(options),
-            ));
+            let (scope, request) = self.shared.redirect_request(target, &identity);
+            return Ok(self.ask(scope, request, Question::Redirect(options)));
         }
         self.shared.tracking.start(self.client.id, identity, options);
         self.client.modes.set_tracking(true);

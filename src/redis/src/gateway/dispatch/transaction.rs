@@ -4,6 +4,7 @@
 //! because versions never return. Absence does return, so a block that relies on it is guarded by the term of that leader.
 
 use super::block::Block;
+use crate::command::Command;
 use crate::procedure::program::{Guard, Watch};
 use crate::value::Value;
 
@@ -48,6 +49,16 @@ impl Transaction {
     /// Makes `EXEC` refuse the block, if there is one.
     pub(in crate::gateway) fn spoil(&mut self) {
         self.block.iter_mut().for_each(Block::spoil);
+    }
+
+    /// Follows a command that is not executed, so that no part of its block is.
+    pub(in crate::gateway) fn refuse(&mut self, command: Option<Command>) {
+        match command {
+            Some(Command::Multi) => self.begin(),
+            Some(Command::Exec | Command::Discard) => self.clear(),
+            _ => {}
+        }
+        self.spoil();
     }
 
     /// Takes the block and the watches for `EXEC`. Without a block, the watches stay.

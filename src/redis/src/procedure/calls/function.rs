@@ -7,6 +7,7 @@ use crate::collections::{Access, Call, Handler, Keyspace, NoKeys};
 use crate::command::{Command, Flags, Kind, Price};
 use crate::parser::{Args, OwnedArgs};
 use crate::procedure::events::Edits;
+use crate::procedure::query::without_keys;
 use crate::procedure::stopped;
 use crate::value::{Error, Protocol, Value};
 
@@ -95,6 +96,12 @@ impl Calls<'_> {
             Some(access) => &[(self.database, args.at(1), access)],
             None => &function.keys(args, self.database),
         };
+        if let ([(_, [], _), others @ ..], Some(command)) = (keys, function.command)
+            && others.iter().all(|(_, key, _)| key.is_empty())
+        {
+            let setting = self.context.setting(self.database, 0);
+            return Ok(Some(without_keys(command, args, setting, function.protocol)));
+        }
         for &(database, key, _) in keys.iter().take(1 + WINDOW) {
             if database == self.database {
                 self.check_slot(key)?;
@@ -184,7 +191,10 @@ impl Calls<'_> {
             self.work += pause.work;
             if let Some(keys) = pause.keys {
                 let slot_of = |(database, key, _): &OwnedKey| self.context.routing.placement.slot_of(*database, key);
-                if keys.iter().any(|key| Some(slot_of(key)) != self.slot) {
+                if keys
+                    .iter()
+                    .any(|key| !key.1.is_empty() && Some(slot_of(key)) != self.slot)
+                {
                     return Err(Halt::Failed(Error::CROSS_SLOT));
                 }
                 sliced.keys = keys;

@@ -4,7 +4,7 @@
 use generation_proto::Limits;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, Txn};
 
-use super::{BYTES_PER_WORK, Calls, Halt, Pending, STEP_WORK, Started, without_value};
+use super::{BYTES_PER_WORK, Calls, Halt, Pending, STEP_WORK, Started, unfit, without_value};
 use crate::collections::bits::range;
 use crate::collections::long::check_budget;
 use crate::command::Command;
@@ -125,7 +125,7 @@ impl Calls<'_> {
     /// Runs a step with the first piece of what it writes, unless some zeros have to come first. Returns the bytes that it has written.
     fn first_piece(&mut self, whole: Step<'_>, shape: Shape, pieces: &mut Pieces) -> Result<usize, Halt> {
         let (mut step, bytes) = (whole, payload(&whole));
-        if step.returns_value && self.share(step.key, shape, pieces)? {
+        if step.returns_value && !step.key.is_empty() && self.share(step.key, shape, pieces)? {
             step.returns_value = false;
         }
         let held = match step.action {
@@ -235,7 +235,9 @@ impl Calls<'_> {
             max_value_len: self.context.max_long_len,
             ..self.context.limits
         };
-        step.check(&limits).map_err(|error| stopped(&error))?;
+        if let Err(error) = step.check(&limits) {
+            return unfit(&step, &error).map(take);
+        }
         self.work += STEP_WORK + (step.key.len() + payload(&step).len()) / BYTES_PER_WORK;
         let result = self.draft.step(self.database, &step, &self.context.limits)?;
         result.map(take).map_err(|reason| Halt::Failed(error_of(reason)))

@@ -1,0 +1,242 @@
+//! Promises of silence, by which subscribers outlive a node that owed them nothing.
+//!
+//! A core with subscribers asks all others whether they have anything to publish. One that has not *promises* to say so
+//! first.
+//!
+//! ```text
+//! free ─ asked while quiet ─▶ promised ─ a command waits to publish ─▶ withdrawing ─ all have answered ─▶ free
+//! ```
+//!
+//! # Invariants
+//! - A core that has promised has no write or message under way, and starts nothing that may publish.
+//! - A node counts as silent only if all its cores have promised, and none has withdrawn since they were asked.
+//! - A process starts by withdrawing what its predecessor may have promised.
+//! - A node that did not confirm a withdrawal is told by the others that it has missed messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf as _, BufMut as _};
+
+/// For how long a core has published nothing and run no script before it promises. Withdrawing takes a round trip.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// The time between two questions of a core.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Voice {
+    /// The cluster has no promises yet.
+    #[default]
+    Unasked,
+    Free,
+    Promised {
+        is_to_be_withdrawn: bool,
+    },
+    Withdrawing,
+}
+
+/// What this core has promised.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    voice: Voice,
+    /// The nodes that it has promised.
+    holders: BTreeSet<u64>,
+    /// A count of its scripts and messages, and when that last changed.
+    activity: (u64, Option<Instant>),
+}
+
+impl Silence {
+    #[inline]
+    pub(super) const fn may_publish(&self) -> bool {
+        matches!(self.voice, Voice::Unasked | Voice::Free)
+    }
+
+    /// Whether some node is known to rely on it.
+    pub(super) fn has_holders(&self) -> bool {
+        !self.holders.is_empty()
+    }
+
+    /// Notes that the cluster has promises.
+    pub(super) fn start(&mut self) {
+        if self.voice == Voice::Unasked {
+            self.voice = Voice::Promised {
+                is_to_be_withdrawn: true,
+            };
+        }
+    }
+
+    /// Takes the count of its scripts and messages.
+    pub(super) fn note_activity(&mut self, count: u64, now: Instant) {
+        if self.activity.0 != count {
+            self.activity = (count, Some(now));
+        }
+    }
+
+    /// Promises a node, if it can. `is_idle` says whether nothing that may publish is under way.
+    pub(super) fn promise(&mut self, to: u64, now: Instant, is_idle: impl FnOnce() -> bool) -> bool {
+        let promised = Voice::Promised {
+            is_to_be_withdrawn: false,
+        };
+        if self.voice == Voice::Free && self.activity.1.is_none_or(|at| at + QUIET <= now) && is_idle() {
+            self.voice = promised;
+        }
+        self.holders.extend((self.voice == promised).then_some(to));
+        self.voice == promised
+    }
+
+    /// Notes that something waits to be published.
+    pub(super) fn want_to_publish(&mut self, now: Instant) {
+        if let Voice::Promised { is_to_be_withdrawn } = &mut self.voice {
+            (*is_to_be_withdrawn, self.activity.1) = (true, Some(now));
+        }
+    }
+
+    /// Begins a withdrawal, if one is due and `can_reach` says that other nodes would hear of it.
+    pub(super) fn begin_withdrawal(&mut self, can_reach: impl FnOnce() -> bool) -> bool {
+        let is_due = self.voice
+            == Voice::Promised {
+                is_to_be_withdrawn: true,
+            }
+            && can_reach();
+        if is_due {
+            self.voice = Voice::Withdrawing;
+        }
+        is_due
+    }
+
+    /// Takes the nodes that have confirmed a withdrawal, each as a `u64`. Returns the holders that have not.
+    pub(super) fn confirm(&mut self, mut answers: &[u8]) -> &BTreeSet<u64> {
+        while let Ok(node) = answers.try_get_u64_le() {
+            self.holders.remove(&node);
+        }
+        &self.holders
+    }
+
+    /// Ends a withdrawal. One that was not `heard` is repeated.
+    pub(super) fn end_withdrawal(&mut self, is_heard: bool) {
+        self.voice = Voice::Promised {
+            is_to_be_withdrawn: true,
+        };
+        if is_heard {
+            (self.voice, self.holders) = (Voice::Free, BTreeSet::new());
+        }
+    }
+}
+
+/// What other nodes have promised this core.
+#[derive(Debug, Default)]
+pub(super) struct Promises {
+    silent: BTreeSet<u64>,
+    asked_at: Option<Instant>,
+    /// While a question is under way: the nodes that have withdrawn since, whose answers may be older than that.
+    withdrawn: Option<BTreeSet<u64>>,
+}
+
+impl Promises {
+    /// Appends the answer of one of a node's cores.
+    pub(super) fn put_answer(out: &mut Vec<u8>, (node, cores): (u64, u16), is_silent: bool) {
+        out.put_u64_le(node);
+        out.put_u16_le(cores);
+        out.put_u8(is_silent.into());
+    }
+
+    /// Whether a node can owe no message.
+    pub(super) fn is_silent(&self, node: u64) -> bool {
+        self.silent.contains(&node)
+    }
+
+    /// Whether a question is to be sent now. A core without subscribers forgets the promises, which it does not keep
+    /// current.
+    pub(super) fn begin_question(&mut self, has_subscribers: bool, now: Instant) -> bool {
+        if !has_subscribers {
+            (self.silent, self.asked_at) = Default::default();
+        }
+        let is_due =
+            has_subscribers && self.withdrawn.is_none() && self.asked_at.is_none_or(|at| at + ASK_INTERVAL <= now);
+        if is_due {
+            (self.asked_at, self.withdrawn) = (Some(now), Some(BTreeSet::new()));
+        }
+        is_due
+    }
+
+    /// Takes the answers to the question. A node that has given none is bound by what it said before.
+    pub(super) fn end_question(&mut self, mut answers: &[u8]) {
+        let (mut missing, withdrawn) = (BTreeMap::new(), self.withdrawn.take().unwrap_or_default());
+        while let (Ok(node), Ok(cores), Ok(is_silent)) =
+            (answers.try_get_u64_le(), answers.try_get_u16_le(), answers.try_get_u8())
+        {
+            *missing.entry(node).or_insert(i32::from(cores)) -= i32::from(is_silent == 1);
+        }
+        for (node, cores) in missing {
+            if cores == 0 && !withdrawn.contains(&node) {
+                self.silent.insert(node);
+            } else {
+                self.silent.remove(&node);
+            }
+        }
+    }
+
+    /// Notes that a node may publish from here on.
+    pub(super) fn withdraw(&mut self, node: u64) {
+        self.silent.remove(&node);
+        if let Some(withdrawn) = &mut self.withdrawn {
+            withdrawn.insert(node);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
+    fn start() -> Instant {
+        Instant::now()
+    }
+
+    #[test]
+    fn a_node_is_silent_only_if_all_its_cores_have_promised_and_none_has_withdrawn() {
+        let (mut promises, now, mut answers) = (Promises::default(), start(), Vec::new());
+        for (node, is_silent) in [
+            (1, true),
+            (1, true),
+            (2, true),
+            (2, false),
+            (3, true),
+            (4, true),
+            (4, true),
+        ] {
+            Promises::put_answer(&mut answers, (node, 2), is_silent);
+        }
+        assert!(promises.begin_question(true, now));
+        // The withdrawal overtakes the answer.
+        promises.withdraw(4);
+        promises.end_question(&answers);
+        assert_eq!(
+            [1, 2, 3, 4].map(|node| promises.is_silent(node)),
+            [true, false, false, false]
+        );
+        assert!(!promises.begin_question(true, now) && promises.begin_question(true, now + ASK_INTERVAL));
+        promises.end_question(&[]);
+        assert!(promises.is_silent(1), "it may have failed");
+    }
+
+    #[test]
+    fn a_core_publishes_only_after_its_withdrawal_was_heard() {
+        let (mut silence, now) = (Silence::default(), start());
+        silence.start();
+        assert!(!silence.may_publish() && !silence.promise(2, now, || true));
+        assert!(!silence.begin_withdrawal(|| false) && silence.begin_withdrawal(|| true));
+        silence.end_withdrawal(true);
+        assert!(!silence.promise(2, now, || false) && silence.may_publish());
+        assert!(silence.promise(2, now, || true) && silence.promise(3, now, || false));
+        silence.want_to_publish(now);
+        for is_heard in [false, true] {
+            assert!(!silence.may_publish() && silence.begin_withdrawal(|| true));
+            assert_eq!(*silence.confirm(&2_u64.to_le_bytes()), [3].into());
+            silence.end_withdrawal(is_heard);
+        }
+        assert!(!silence.promise(2, now, || true) && silence.promise(2, now + QUIET, || true));
+    }
+}
