@@ -27,6 +27,7 @@ pub(super) struct Log {
     pub(super) base: Option<Checked>,
     /// In order. None is empty.
     pub(super) parts: Vec<Part>,
+    pub(super) has_manifest: bool,
 }
 
 /// The commands in one file.
@@ -94,7 +95,10 @@ impl Log {
             .first()
             .filter(|first| start_of(first, 0).is_ok_and(|start| is_dump(&start)));
         let base = base.map(|path| Checked::of_file(path)).transpose()?;
-        Self::new(path.display().to_string(), base, files).map(Some)
+        Ok(Some(Self {
+            has_manifest: !manifests.is_empty(),
+            ..Self::new(path.display().to_string(), base, files)?
+        }))
     }
 
     /// The log in `files`, the first of which begins with `base` if there is one.
@@ -111,7 +115,12 @@ impl Log {
                 parts.push(Part { path, start, end });
             }
         }
-        Ok(Self { name, base, parts })
+        Ok(Self {
+            name,
+            base,
+            parts,
+            has_manifest: false,
+        })
     }
 }
 

@@ -297,7 +297,7 @@ async fn start<'a>(source: &Server, target: &'a Target<'a>, is_anew: bool) -> Re
     for primary in &survey.primaries {
         let (server, address) = (source.clone(), primary.address.clone());
         let (link, (history, position), snapshot) = blocking(move || Link::synchronise(server, address)).await?;
-        let feed = feed(target, link, (history.clone(), position))?;
+        let feed = feed(target, (primary, link), (history.clone(), position))?;
         let dump = snapshot.admit(mapping, target.args, target.json)?;
         let replica = match &mut begun {
             Some(replica) => replica,
@@ -350,19 +350,30 @@ async fn resume<'a>(
                 "the source is failing over: run the same command again",
             ));
         }
-        replica.attach(checkpoint, furthest, feed(target, link, (history, position))?);
+        replica.attach(
+            checkpoint,
+            furthest,
+            feed(target, (primary, link), (history, position))?,
+        );
     }
     Ok(replica)
 }
 
 /// Starts the threads that read and translate a primary's stream. They end with its applier.
-fn feed(target: &Target<'_>, link: Link, (history, position): (String, Position)) -> Result<Feed, Failure> {
+fn feed(
+    target: &Target<'_>,
+    (primary, link): (&Primary, Link),
+    (history, position): (String, Position),
+) -> Result<Feed, Failure> {
     let spool = Arc::new(Spool::new(target.args.follow.max_buffer.unwrap_or(BUFFER_BYTES))?);
     let gauge = Arc::new(Gauge::new(history, position.offset));
     let (filled, shared, json) = (Arc::clone(&spool), Arc::clone(&gauge), target.json);
     spawn_blocking(move || link.run(position.offset, &filled, &shared, json));
     let (sender, batches) = std::sync::mpsc::sync_channel(QUEUED_BATCHES);
-    let (mut translator, ending) = (Translator::new(target.rules(), position), Arc::clone(&gauge));
+    let (mut translator, ending) = (
+        Translator::new(target.rules(primary.is_before_redis_7), position),
+        Arc::clone(&gauge),
+    );
     spawn_blocking(move || {
         let (mut piece, mut send) = (Vec::new(), |batch| sender.send(Ok(batch)).map_err(|_| stopped()));
         let failure = loop {
@@ -386,6 +397,7 @@ struct Primary {
     history: String,
     /// The one before its last failover, with the first offset that is not of that history.
     former: Option<(String, u64)>,
+    is_before_redis_7: bool,
 }
 
 impl Primary {
@@ -425,12 +437,16 @@ impl Survey {
             }
             let info: String = link.ask(&["INFO", "replication"])?;
             let field = |name| info_field(&info, name).map(str::to_owned);
+            let server: String = link.ask(&["INFO", "server"])?;
+            let major =
+                info_field(&server, "redis_version").and_then(|version| version.split('.').next()?.parse().ok());
             let ranges = slots.iter().flatten().filter(|(_, primary)| **primary == address);
             primaries.push(Primary {
                 slots: SlotRanges(ranges.map(|(range, _)| *range).collect()),
                 address,
                 history: field("master_replid").unwrap_or_else(|| "?".to_owned()),
                 former: field("master_replid2").zip(field("second_repl_offset").and_then(|offset| offset.parse().ok())),
+                is_before_redis_7: major.is_some_and(|major: u32| major < 7),
             });
         }
         Ok(Self { slots, primaries, used })

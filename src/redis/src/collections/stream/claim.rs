@@ -103,6 +103,8 @@ struct Claim<'a> {
     delivered_at_ms: u64,
     deliveries: Option<u64>,
     is_forced: bool,
+    /// Whether a pending entry that was deleted changes its owner and stays, as before Redis 7.
+    keeps_deleted: bool,
     wants_ids: bool,
 }
 
@@ -124,6 +126,7 @@ impl<'a> Claim<'a> {
             delivered_at_ms: call.setting.unix_ms,
             deliveries: None,
             is_forced: false,
+            keeps_deleted: false,
             wants_ids: false,
         })
     }
@@ -131,14 +134,15 @@ impl<'a> Claim<'a> {
     /// Claims an entry, and adds it to `taken` if it is given.
     fn take(&self, call: &mut Call<'_>, id: Id, taken: &mut Rows) -> Result<Claimed, Error> {
         call.pace()?;
-        if find(call, 0, id).is_none() {
+        let is_deleted = find(call, 0, id).is_none();
+        if is_deleted && !self.keeps_deleted {
             return self.group.acknowledge(call, id).map(|_| Claimed::Gone);
         }
         let deliveries = match self.group.pending(call, id) {
             Some((_, since_ms, deliveries)) if call.setting.unix_ms.saturating_sub(since_ms) >= self.least_idle_ms => {
                 deliveries
             }
-            None if self.is_forced => 1,
+            None if self.is_forced && !is_deleted => 1,
             _ => return Ok(Claimed::Left),
         };
         let pending = Pending {
@@ -179,7 +183,7 @@ pub(crate) fn claim(call: &mut Call<'_>) -> Outcome {
             })
         };
         let past = |ms: Option<u64>| ms.filter(|ms| *ms <= now_ms).unwrap_or(now_ms);
-        at += if matches!(option.as_str(), "force" | "justid") {
+        at += if matches!(option.as_str(), "force" | "justid" | "keepdeleted") {
             1
         } else {
             2
@@ -187,6 +191,8 @@ pub(crate) fn claim(call: &mut Call<'_>) -> Outcome {
         match (option.as_str(), value) {
             ("force", _) => claim.is_forced = true,
             ("justid", _) => claim.wants_ids = true,
+            // An import adds it to the claims of such a server.
+            ("keepdeleted", _) if call.keys.get().is_followed(0) => claim.keeps_deleted = true,
             ("idle", Some(value)) => claim.delivered_at_ms = past(now_ms.checked_sub_signed(number(value)?)),
             ("time", Some(value)) => claim.delivered_at_ms = past(number(value)?.try_into().ok()),
             ("retrycount", Some(value)) => claim.deliveries = number(value)?.try_into().ok(),

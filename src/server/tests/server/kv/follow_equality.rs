@@ -122,6 +122,29 @@ fn every_write_of_every_server_is_applied_in_a_sharded_database() {
     every_write_ends_as_on_a_replica("sharded");
 }
 
+/// The tests above show this for a live Redis 6.2, where there is one.
+#[test]
+fn a_claim_of_a_deleted_entry_is_applied_as_the_release_of_its_source_does() {
+    let node = Node::start(&["--shards", "1"]);
+    let mut log = redis::pipe();
+    let writes = "XADD s 1 f 1; XGROUP CREATE s g 0; XCLAIM s g ada 0 1 FORCE JUSTID; XDEL s 1; XCLAIM s g eve 0 1 2 RETRYCOUNT 2 FORCE JUSTID";
+    for write in writes.split(';') {
+        let words: Vec<&str> = write.split_whitespace().collect();
+        log.cmd(words[0]).arg(&words[1..]);
+    }
+    std::fs::write(node.directory().join("log.aof"), log.get_packed_pipeline()).unwrap();
+    std::fs::write(node.directory().join("log.manifest"), "file log.aof seq 1 type i\n").unwrap();
+    // Only the logs of Redis 7 and later have a manifest.
+    let kept = ("1-0".to_owned(), "eve".to_owned(), 2);
+    for (source, pending) in [("log.aof", vec![kept]), ("log.manifest", Vec::new())] {
+        node.must(&format!("kv import {source} --replace"));
+        assert_eq!(details(&mut node.redis(1, 0), "s"), pending, "{source}");
+    }
+    let mut claim = redis::cmd("XCLAIM");
+    claim.arg(&["s", "g", "eve", "0", "1", "KEEPDELETED"]);
+    assert!(claim.exec(&mut node.redis(1, 0)).is_err());
+}
+
 #[test]
 fn only_the_source_removes_keys_until_the_import_ends_or_is_given_up() {
     only_the_source_removes_keys(&["--shards", "2"]);

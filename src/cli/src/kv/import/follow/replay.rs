@@ -69,14 +69,17 @@ pub(in crate::kv::import) async fn run(
     })
 }
 
-async fn import(Log { name, base, parts }: Log, target: &Target<'_>) -> Result<Exit, Failure> {
+async fn import(log: Log, target: &Target<'_>) -> Result<Exit, Failure> {
+    // Every server since Redis 7 writes a manifest.
+    let source_rules = target.rules(!log.has_manifest);
+    let Log { name, base, parts, .. } = log;
     let Target {
         args, json, mapping, ..
     } = *target;
     let dump = base.map(|base| base.admit(mapping, args, json)).transpose()?;
     let quiet = Rules {
         warns: None,
-        ..target.rules()
+        ..source_rules.clone()
     };
     let (rules, checked) = (quiet.clone(), parts.clone());
     let (mut databases, flushed, translator) = blocking(move || {
@@ -121,7 +124,7 @@ async fn import(Log { name, base, parts }: Log, target: &Target<'_>) -> Result<E
         )
         .await?;
     let (sender, batches) = std::sync::mpsc::sync_channel(QUEUED_BATCHES);
-    let (gauge, rules) = (Arc::new(Gauge::new(String::new(), 0)), target.rules());
+    let (gauge, rules) = (Arc::new(Gauge::new(String::new(), 0)), source_rules);
     spawn_blocking(move || {
         if let Err(failure) = translate(&parts, rules, |batch| sender.send(Ok(batch)).map_err(|_| stopped())) {
             // The applier is gone only if it has failed too.

@@ -69,12 +69,13 @@ impl<'a> Target<'a> {
         Ok(())
     }
 
-    pub(super) fn rules(&self) -> Rules {
+    pub(super) fn rules(&self, claims_deleted: bool) -> Rules {
         Rules {
             placement: self.client.placement(),
             mapping: self.mapping,
             skipped: self.args.follow.skip_command.clone(),
             allows_loss: self.args.allow_loss,
+            claims_deleted,
             warns: Some(self.json),
         }
     }

@@ -182,6 +182,8 @@ pub(super) struct Rules {
     pub(super) skipped: Vec<String>,
     /// `--allow-loss`.
     pub(super) allows_loss: bool,
+    /// Whether the source is older than Redis 7, so that its claims take pending entries that were deleted, and do not drop them.
+    pub(super) claims_deleted: bool,
     /// Whether warnings are JSON. `None`: there are none.
     pub(super) warns: Option<bool>,
 }
@@ -278,6 +280,9 @@ impl Translator {
             (b"exec", _) => self.is_in_block = false,
             (b"select", [_, database]) => self.database = database_in(&name, database)?,
             _ if self.rules.skipped.iter().any(|skipped| is_any(&name, &[skipped])) => {}
+            (b"xclaim", _) if self.rules.claims_deleted => {
+                barrier = self.add_command(&name, &[words, &[b"KEEPDELETED"]].concat())?;
+            }
             _ => barrier = self.add_command(&name, words)?,
         }
         for (before_end, piece) in (0..).zip(self.open[start..].iter_mut().rev()) {
@@ -505,6 +510,7 @@ mod tests {
             mapping,
             skipped: vec!["GEOADD".to_owned()],
             allows_loss: false,
+            claims_deleted: false,
             warns: None,
         };
         Translator::new(
