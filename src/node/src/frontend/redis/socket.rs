@@ -8,10 +8,23 @@ use generation_env::types::identity::Credentials;
 use generation_redis::{ConnectionId, Gateway};
 use rustls::ServerConnection;
 
+/// The reply to a client that begins without TLS. An alert of TLS would reach its user as a reset or a few odd bytes.
+const NEEDS_TLS: &[u8] =
+    b"-ERR this port speaks TLS, and the client does not: use a rediss:// URL or --tls, and trust the cluster's ca.pem\r\n";
+
+/// How a client of a TLS listener has begun.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Opening {
+    Silent,
+    Tls,
+    Resp,
+}
+
 pub(super) struct Socket {
     pub(super) id: SocketId,
     pub(super) remote: SocketAddr,
     tls: Option<Box<ServerConnection>>,
+    opening: Opening,
     pub(super) is_sending: bool,
 }
 
@@ -26,6 +39,7 @@ impl Socket {
             id,
             remote,
             tls,
+            opening: Opening::Silent,
             is_sending: false,
         }
     }
@@ -62,6 +76,19 @@ impl Socket {
             .as_mut()
             .expect("invariant: plaintext goes straight to the gateway");
         let was_handshaking = tls.is_handshaking();
+        if was_handshaking {
+            if let (Opening::Silent, Some(first)) = (self.opening, bytes.first()) {
+                // No record of TLS begins with a printable character.
+                self.opening = if first.is_ascii_graphic() {
+                    Opening::Resp
+                } else {
+                    Opening::Tls
+                };
+            }
+            if self.opening == Opening::Resp {
+                return Err(io::Error::other("the client does not use TLS"));
+            }
+        }
         // Also without plaintext, the socket needs its next operations.
         gateway.received(connection, &[]);
         while !bytes.is_empty() && tls.read_tls(&mut bytes)? > 0 {
@@ -109,6 +136,9 @@ impl Socket {
     }
 
     pub(super) fn close(mut self, tcp: &dyn Tcp) {
+        if self.opening == Opening::Resp {
+            return tcp.close(self.id, NEEDS_TLS);
+        }
         self.tls.iter_mut().for_each(|tls| tls.send_close_notify());
         tcp.close(self.id, &self.records());
     }
