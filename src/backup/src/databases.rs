@@ -4,4 +4,4 @@ mod change;
 
 pub use generation_health::databases::{Listed, Report};
 
-pub use self::change::{ChangeError, change, change_worker_keys, set_followed};
+pub use self::change::{ChangeError, change, change_all, change_worker_keys, set_followed};

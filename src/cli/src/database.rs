@@ -20,7 +20,8 @@ use crate::{Exit, Failure, Globals, serve};
     generation database list\n  \
     generation database set 1 --unsharded --policy no-evict    # locks, sessions and jobs\n  \
     generation database set 0 --quota 4GiB --reads session     # a cache\n\n\
-    Without a controller, the same settings are under `[[databases]]` in the configuration file.")]
+    Without a controller, the same settings are under `[[databases]]` in the configuration file. A standalone node \
+    in memory also takes them from this command, until it stops.")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -140,14 +141,10 @@ impl Set {
             return print(client, &[(self.number, report.database(self.number))], &report, globals);
         }
         // A node keeps trying to reach the controller after the client's timeout, so a change that it is sent would end in doubt.
-        match client.ask_cluster(None, Verb::Progress, &[]).await {
-            Err(Error::Rejected(Rejected::InvalidArgument(_))) => {
-                let message = "this cluster has no controller: put the settings under `[[databases]]` in the configuration file of every \
-                    node, and restart the nodes";
-                return Err(Failure::new(Exit::Rejected, message));
-            }
-            answer => drop(answer.map_err(administrative)?),
-        }
+        let has_controller = match client.ask_cluster(None, Verb::Progress, &[]).await {
+            Err(Error::Rejected(Rejected::InvalidArgument(_))) => false,
+            answer => answer.map(|_| true).map_err(administrative)?,
+        };
         let placement = (self.unsharded || self.sharded).then_some(Setting::Unsharded(self.unsharded));
         let settings: Vec<Setting> = [placement, self.policy, self.quota, self.reads]
             .into_iter()
@@ -167,7 +164,15 @@ impl Set {
             let report = Report::take(client).await;
             Ok((listed, report.map_err(|error| ChangeError::InDoubt(error.to_string()))?))
         };
-        let (listed, report) = changing.await.map_err(unchanged)?;
+        let (listed, report) = changing.await.map_err(|error| match error {
+            // Without a controller, only a node that keeps nothing takes settings.
+            ChangeError::Failed(Error::Rejected(Rejected::InvalidArgument(_))) if !has_controller => {
+                let message = "this cluster has no controller: put the settings under `[[databases]]` in the configuration file of every \
+                    node, and restart the nodes";
+                Failure::new(Exit::Rejected, message)
+            }
+            error => unchanged(error),
+        })?;
         print(client, &[(self.number, listed)], &report, globals)
     }
 }
@@ -184,7 +189,7 @@ pub(crate) fn unchanged(error: ChangeError) -> Failure {
 }
 
 fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Globals) -> Result<Exit, Failure> {
-    let (map, mut text, mut footnotes) = (client.known_map(), String::new(), String::new());
+    let (map, mut text, mut footnotes) = (client.known_map(), String::new(), Footnotes::default());
     let titles = [
         "database",
         "placement",
@@ -206,11 +211,10 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         for role in KeyRole::ALL {
             json[role.name()] = keys.get(role).iter().collect();
             if is_for_queues {
-                let (name, patterns) = (role.name().replace('_', " "), keys.get(role).text());
-                // Writing to a string does not fail.
-                let _ = writeln!(footnotes, "{name} of database {number}: {patterns}");
+                footnotes.add(*number, role, keys.get(role).text());
             }
         }
+        // Writing to a string does not fail.
         let _ = writeln!(text, "{json}");
         let [placement, policy, quota, reads] = listed.settings.settings().map(|setting| setting.text().1);
         lines.push([
@@ -233,10 +237,33 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         let followed = rows
             .iter()
             .filter_map(|(number, listed)| Following::of(*number, listed));
-        text = table(&lines) + if footnotes.is_empty() { "" } else { "\n" } + &footnotes;
+        text = table(&lines) + &footnotes.text();
         text.extend(followed.map(|following| following.text() + "\n"));
     }
     serve::print(&text)
+}
+
+/// The key patterns below the table, each with the databases that have it.
+#[derive(Default)]
+struct Footnotes(Vec<((KeyRole, String), Vec<String>)>);
+
+impl Footnotes {
+    fn add(&mut self, number: u8, role: KeyRole, patterns: String) {
+        let note = (role, patterns);
+        match self.0.iter_mut().find(|(known, _)| *known == note) {
+            Some((_, numbers)) => numbers.push(number.to_string()),
+            None => self.0.push((note, vec![number.to_string()])),
+        }
+    }
+
+    fn text(&self) -> String {
+        let mut text = String::from(if self.0.is_empty() { "" } else { "\n" });
+        for ((role, patterns), numbers) in &self.0 {
+            let (name, plural) = (role.name().replace('_', " "), if numbers.len() > 1 { "s" } else { "" });
+            let _ = writeln!(text, "{name} of database{plural} {}: {patterns}", numbers.join(", "));
+        }
+        text
+    }
 }
 
 fn table<const N: usize>(lines: &[[String; N]]) -> String {

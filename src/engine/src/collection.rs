@@ -421,6 +421,11 @@ impl<'a> Elements<'a> {
     }
 }
 
+/// Whether a stored form is that of a list or a stream, in which applications keep their jobs.
+pub(crate) const fn is_queue(value: &[u8]) -> bool {
+    matches!(value[0], LIST | STREAM)
+}
+
 const fn order_of(kind: u8) -> Order {
     if kind == LIST { Order::Position } else { Order::Name }
 }

@@ -1044,15 +1044,17 @@ impl Shard {
         {
             self.remember_removal(hash, entry);
         }
-        let mut digest = 0;
-        let Some(database) = self
-            .store
-            .evict(hash, expected, |last| digest = view_digest(hash, last))
-        else {
+        let (mut digest, mut is_queue) = (0, false);
+        let Some(database) = self.store.evict(hash, expected, |last| {
+            digest = view_digest(hash, last);
+            is_queue = last.is_collection && crate::collection::is_queue(last.stored());
+        }) else {
             return Outcome::NotFound;
         };
         self.digests.subtract(database, digest);
-        self.by_database[usize::from(database % DATABASES)].evictions += 1;
+        let counters = &mut self.by_database[usize::from(database % DATABASES)];
+        counters.evictions += 1;
+        counters.queue_evictions += u64::from(is_queue);
         Outcome::Applied { version }
     }
 

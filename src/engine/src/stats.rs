@@ -44,4 +44,6 @@ pub struct DatabaseStats {
     pub misses: u64,
     /// Entries removed to make room.
     pub evictions: u64,
+    /// The lists and streams among those.
+    pub queue_evictions: u64,
 }

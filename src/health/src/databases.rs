@@ -28,6 +28,8 @@ pub struct Listed {
     pub misses: u64,
     /// Entries that were evicted.
     pub evictions: u64,
+    /// The lists and streams among those.
+    pub queue_evictions: u64,
     /// The thousandths of a shard's part of the quota that hold entries which cannot be evicted, in the fullest shard.
     pub quota_permille: u64,
     /// That shard.
@@ -146,6 +148,7 @@ impl Report {
                     "hits" => listed.hits = value,
                     "misses" => listed.misses = value,
                     "evictions" => listed.evictions = value,
+                    "queue_evictions" => listed.queue_evictions = value,
                     "quota_permille" => listed.quota_permille = value,
                     "revision" => listed.settings.revision = value,
                     "follower_seen_at_ms" => listed.follower_seen_at_ms = value,
@@ -209,11 +212,9 @@ impl Report {
             sum.hits += replicas.values().map(|replica| of(replica).hits).sum::<u64>();
             sum.misses += replicas.values().map(|replica| of(replica).misses).sum::<u64>();
             // Every replica evicts the same entries, but counts from its own start.
-            sum.evictions += replicas
-                .values()
-                .map(|replica| of(replica).evictions)
-                .max()
-                .unwrap_or(0);
+            let most = |counter: fn(Listed) -> u64| replicas.values().map(of).map(counter).max().unwrap_or(0);
+            sum.evictions += most(|listed| listed.evictions);
+            sum.queue_evictions += most(|listed| listed.queue_evictions);
         }
         sum
     }

@@ -6,6 +6,7 @@ mod backup_id;
 pub mod capacity;
 pub mod databases;
 pub mod diagnostics;
+mod evicted_queues;
 pub mod following;
 mod memory;
 pub mod monitor;

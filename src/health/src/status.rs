@@ -8,6 +8,7 @@ use generation_proto::map::{Map, Node};
 use serde_json::{Value, json};
 
 use crate::capacity;
+use crate::evicted_queues::{self, EvictedQueues};
 use crate::following::Following;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
@@ -23,6 +24,7 @@ pub struct Status {
     shards: Vec<Health>,
     backups: Schedules,
     quotas: Vec<FullQuota>,
+    evicted_queues: Vec<EvictedQueues>,
     followed: Vec<Following>,
 }
 
@@ -39,6 +41,7 @@ impl Status {
         Ok(Self {
             shards: survey.shards(&map),
             quotas: quotas::of(&databases),
+            evicted_queues: evicted_queues::of(&databases),
             followed: databases
                 .in_use()
                 .filter_map(|(number, listed)| Following::of(number, &listed))
@@ -178,6 +181,7 @@ impl Status {
             "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
             "broken_links": self.broken_links(),
             "quotas": self.quotas.iter().map(FullQuota::json).collect::<Value>(),
+            "evicted_queues": self.evicted_queues.iter().map(EvictedQueues::json).collect::<Value>(),
             "followed": self.followed.iter().map(Following::json).collect::<Value>(),
             "problems": self.problems(),
             "backup": self.backups.json(),
@@ -309,6 +313,9 @@ impl Status {
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
         for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {
             let _ = writeln!(text, "WARNING: {}", quota.text());
+        }
+        for evicted in &self.evicted_queues {
+            let _ = writeln!(text, "WARNING: {}", evicted.text());
         }
         text.extend(self.followed.iter().map(|following| following.text() + "\n"));
         for problem in self.problems() {

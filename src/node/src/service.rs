@@ -978,8 +978,11 @@ impl Service {
 
     /// Routes by the databases' newest settings. Only with the time can a change of placement end.
     fn follow_databases(&mut self, now: Option<Instant>) {
-        if self.shards.context().is_none() && self.databases.take_requests() {
+        if self.shards.context().is_none() && self.databases.take_standalone_record() {
             self.shards.set_standalone_rules(&self.databases);
+            if let Some(now) = now {
+                self.databases.cast_votes(self.shards.standalone_shards(), now);
+            }
         }
         if let Some((context, standings)) = self.shards.context().zip(self.map.standings()) {
             self.databases.follow(standings, &context.agreement.get(), now);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
+use generation_engine::DATABASES;
 use generation_engine::databases::{Database, KeyPatterns, KeyRole, Setting};
 use generation_placement::cluster::databases::{ASK_ALL, setting_name};
 use generation_proto::cluster::{Verb, encode_setting};
@@ -51,7 +52,7 @@ pub async fn change(
     wanted.check_quota(parts).map_err(ChangeError::Refused)?;
     let is_moving = wanted.is_unsharded != before.settings.is_unsharded;
     if is_moving && count_keys(client, number).await.map_err(ChangeError::Failed)? > 0 {
-        return Err(ChangeError::Refused(not_empty(number)));
+        return Err(ChangeError::Refused(not_empty(number, wanted.is_unsharded)));
     }
     let is_too_small = before
         .settings
@@ -90,6 +91,55 @@ pub async fn change(
         },
         |report| report.database(number),
     ))
+}
+
+/// Gives every database these settings, side by side. It returns when every node that answers and every shard applies them.
+///
+/// It is meant for a cluster that has just been formed, so it repeats what fails. It can be repeated itself.
+pub async fn change_all(client: &Client, settings: &[Setting], patience: Duration) -> Result<(), ChangeError> {
+    let deadline = Instant::now() + patience;
+    loop {
+        let obstacle = match advance_all(client, settings).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(laggard)) => laggard,
+            Err(refusal @ ChangeError::Refused(_)) => return Err(refusal),
+            Err(error) => error.to_string(),
+        };
+        if Instant::now() >= deadline {
+            return Err(ChangeError::InDoubt(format!(
+                "not all databases have their settings yet: {obstacle}"
+            )));
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Sends the settings that the databases lack. Returns what is not applied yet, if anything.
+async fn advance_all(client: &Client, settings: &[Setting]) -> Result<Option<String>, ChangeError> {
+    let report = Report::take(client).await.map_err(ChangeError::Failed)?;
+    let (shards, mut lacking, mut pending) = (client.known_map().shards.len() as u16, Vec::new(), None);
+    for number in 0..DATABASES {
+        let Listed {
+            settings: now, keys, ..
+        } = report.database(number);
+        let missing = settings.iter().filter(|setting| !now.settings().contains(setting));
+        for &setting in missing.filter(|_| !now.is_changing) {
+            if matches!(setting, Setting::Unsharded(_)) && keys > 0 {
+                return Err(ChangeError::Refused(not_empty(number, !now.is_unsharded)));
+            }
+            lacking.push((number, setting));
+        }
+        let laggard = report.laggard(number, shards);
+        let laggard = laggard.or_else(|| now.is_changing.then(|| "a shard".to_owned()));
+        pending = pending.or(laggard.map(|laggard| format!("{laggard} does not apply those of database {number}")));
+    }
+    for &(number, setting) in &lacking {
+        send(client, number, setting.text()).await?;
+    }
+    let sent = lacking
+        .first()
+        .map(|(number, _)| format!("those of database {number} are not recorded"));
+    Ok(pending.or(sent))
 }
 
 /// Gives a database's workers these key patterns. It returns when every node that answers has them.
@@ -168,10 +218,16 @@ fn request(number: u8, (name, value): &(&str, String)) -> BytesMut {
     body
 }
 
-fn not_empty(number: u8) -> String {
+/// The refusal of a change of placement, with the commands that take the keys across it.
+fn not_empty(number: u8, is_to_be_unsharded: bool) -> String {
+    let placement = if is_to_be_unsharded { "unsharded" } else { "sharded" };
     format!(
-        "database {number} has keys, and its placement changes only while it is empty: stop its writers and delete the keys, or use \
-         another database"
+        "database {number} has keys, and its placement changes only while it is empty. Use another database, or stop its clients and \
+         move the keys:\n  \
+         generation kv export database-{number}.ndjson --database {number} &&\n  \
+         generation kv delete --all --database {number} &&\n  \
+         generation database set {number} --{placement} &&\n  \
+         generation kv import database-{number}.ndjson --database {number}"
     )
 }
 
@@ -225,8 +281,8 @@ async fn applied(
                 Some(behind) if is_set => laggard = behind,
                 _ if now.revision > before && matches!(setting, Setting::Unsharded(_)) => {
                     let problem = format!(
-                        "{}. If it has none, a shard did not answer: see `generation status`",
-                        not_empty(number)
+                        "{}\nIf it has no keys, a shard did not answer: see `generation status`",
+                        not_empty(number, !now.is_unsharded)
                     );
                     return Err(ChangeError::Refused(problem));
                 }

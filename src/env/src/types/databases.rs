@@ -1,7 +1,8 @@
 //! What the cores of a node share about the databases' settings, and the databases' counters.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::BytesMut;
 use generation_engine::databases::{Database, Databases, KeyRole, Vote, WorkerKeys};
@@ -21,6 +22,8 @@ pub struct DatabasesConfig {
     pub answered: Answered,
     /// Shared by all clones.
     pub follow_requests: FollowRequests,
+    /// Shared by all clones.
+    pub standalone: SharedRecord,
 }
 
 impl DatabasesConfig {
@@ -33,7 +36,35 @@ impl DatabasesConfig {
     }
 }
 
-/// Without a controller: by database, the last request to this node that it be followed or not. Each names the revision that is to have
+/// The databases' settings on a standalone node, which has no log to keep them in.
+#[derive(Debug)]
+pub struct StandaloneRecord {
+    /// The settings.
+    pub databases: Databases,
+    /// The key patterns of each database's workers.
+    pub worker_keys: [WorkerKeys; DATABASES as usize],
+    /// By shard: its votes on the changes of placement.
+    pub votes: BTreeMap<u16, Vec<Vote>>,
+}
+
+/// The [`StandaloneRecord`] of all cores. It exists from the first change on, and only ticks and changes lock it.
+#[derive(Debug, Clone, Default)]
+pub struct SharedRecord(Arc<OnceLock<Mutex<StandaloneRecord>>>);
+
+impl SharedRecord {
+    /// The record, unless nothing was changed yet.
+    pub fn lock(&self) -> Option<MutexGuard<'_, StandaloneRecord>> {
+        Some(self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The record, which begins as `first`.
+    pub fn lock_or(&self, first: impl FnOnce() -> StandaloneRecord) -> MutexGuard<'_, StandaloneRecord> {
+        let record = self.0.get_or_init(|| Mutex::new(first()));
+        record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// With a fixed node list: by database, the last request to this node that it be followed or not. Each names the revision that is to have
 /// the change, so it cannot undo a later one.
 #[derive(Debug, Clone, Default)]
 pub struct FollowRequests(Arc<[AtomicU64; DATABASES as usize]>);
@@ -129,6 +160,10 @@ pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
             ("revision", rule.database.revision),
         ] {
             stats::encode_of_shard(number, &[(&format!("database.{database}.{name}"), value)], out);
+        }
+        if held.queue_evictions > 0 {
+            let name = format!("database.{database}.queue_evictions");
+            stats::encode_of_shard(number, &[(&name, held.queue_evictions)], out);
         }
         if rule.database.is_followed {
             let name = format!("database.{database}.follower_seen_at_ms");

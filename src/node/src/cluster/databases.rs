@@ -2,11 +2,11 @@
 //!
 //! | node | record | who ends a change of placement |
 //! |---|---|---|
-//! | standalone | its file | nobody: its shards start empty |
+//! | standalone | memory that its cores share, which begins as its file | the first core that sees all votes |
 //! | static | the log of shard 0, which follows the files of a majority | the leader of shard 0 |
 //! | managed | the controller's | the controller's leader |
 //!
-//! No file says whether a database is followed. Without a controller, that is requested of every node.
+//! No file says whether a database is followed. With a fixed node list, that is requested of every node.
 //!
 //! Not here: the rules of a change (`generation_engine::databases`).
 
@@ -15,11 +15,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::databases::{self, Database, Databases, KeyRole, Setting, Vote, WorkerKeys};
+use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Setting, Vote, WorkerKeys};
 use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
 use generation_engine::{DATABASES, Rule, Shard};
-use generation_env::types::databases::{Answered, DatabasesConfig, FollowRequests, Standing};
+use generation_env::types::databases::{
+    Answered, DatabasesConfig, FollowRequests, SharedRecord, StandaloneRecord, Standing,
+};
 use generation_env::types::mesh::Agreed;
 use generation_env::types::splits::Partition;
 use generation_proto::placement::{Placement, Routing};
@@ -66,6 +68,7 @@ pub(crate) struct KnownDatabases {
     ballots: Ballots,
     pub(crate) answered: Answered,
     follow_requests: FollowRequests,
+    standalone: SharedRecord,
     routing: Cell<Routing>,
     /// The databases that have a revision, and those that have a slot.
     set: Cell<u16>,
@@ -91,6 +94,7 @@ impl KnownDatabases {
             ballots: Ballots::default(),
             answered: config.answered.clone(),
             follow_requests: config.follow_requests.clone(),
+            standalone: config.standalone.clone(),
             routing: Cell::new(Routing {
                 node,
                 ..Routing::default()
@@ -217,24 +221,64 @@ impl KnownDatabases {
         );
     }
 
-    /// Without a controller: asks that a database be followed, or no longer. With a fixed node list only the leader of shard 0 acts on it.
+    /// With a fixed node list: asks that a database be followed, or no longer. Only the leader of shard 0 acts on it.
     pub(crate) fn request_following(&self, number: u8, is_followed: bool) {
         self.follow_requests
             .add(number, &self.current.borrow()[usize::from(number)], is_followed);
     }
 
-    /// On a standalone node: takes the changes that have been requested. Returns whether there were any.
-    pub(crate) fn take_requests(&self) -> bool {
-        let current = self.get();
-        let next: Databases = std::array::from_fn(|place| {
-            self.follow_requests
-                .next(place as u8, &current[place])
-                .unwrap_or(current[place])
-        });
-        if next != current {
-            self.replace(&next, 0);
+    /// On a standalone node: changes a database's setting, or begins to change its placement. The error is for the user.
+    pub(crate) fn set_standalone(&self, number: u8, (name, value): (&str, &str)) -> Result<(), String> {
+        if number >= DATABASES {
+            return Err(format!("there is no database {number}; they are 0 to 15"));
         }
-        next != current
+        let invalid = |expected: &str| format!("invalid {name} {value:?}: expected {expected}");
+        let mut record = self.standalone.lock_or(|| StandaloneRecord {
+            databases: self.get(),
+            worker_keys: self.worker_keys.borrow().clone(),
+            votes: BTreeMap::new(),
+        });
+        let place = usize::from(number);
+        if let Some(role) = KeyRole::find(name) {
+            let patterns = KeyPatterns::parse(role, value).map_err(invalid)?;
+            record.worker_keys[place].set(role, patterns);
+            return Ok(());
+        }
+        let setting = Setting::parse(name, value).map_err(invalid)?;
+        record.databases[place].with(setting).check_quota(self.shards)?;
+        if let Some(next) = databases::set(&record.databases, number, setting, &Slots::founded(self.shards), 0) {
+            record.databases[place] = next;
+        }
+        Ok(())
+    }
+
+    /// On a standalone node: takes the settings that its cores share. Returns whether any was ever changed.
+    pub(crate) fn take_standalone_record(&self) -> bool {
+        let Some(record) = self.standalone.lock() else {
+            return false;
+        };
+        if record.databases != self.get() {
+            self.replace(&record.databases, 0);
+        }
+        if record.worker_keys != *self.worker_keys.borrow() {
+            self.worker_keys.replace(record.worker_keys.clone());
+        }
+        true
+    }
+
+    /// On a standalone node: adds the votes of this core's shards, and ends the changes of placement that can end.
+    pub(crate) fn cast_votes<'a>(&self, shards: impl Iterator<Item = (u16, &'a Shard)>, now: Instant) {
+        let Some(mut record) = self.standalone.lock().filter(|_| self.routing().changing != 0) else {
+            return;
+        };
+        let StandaloneRecord { databases, votes, .. } = &mut *record;
+        votes.extend(shards.map(|(number, shard)| (number, shard.votes().collect())));
+        for (number, database) in (0..).zip(databases) {
+            let each = (0..self.shards).map(|shard| votes.get(&shard).map_or(&[][..], Vec::as_slice));
+            if let Some(settled) = self.ballots.settle((number, database), each, now) {
+                *database = settled;
+            }
+        }
     }
 
     /// Whether the files ask for a setting that the shards have yet to log.
@@ -350,9 +394,49 @@ mod tests {
         settle(&other_node, &mut shards, &files, |_| {});
         settle(&known, &mut shards, &files, |_| {});
         assert!(!shards.iter().any(|shard| shard.is_followed(3)));
+    }
 
-        let standalone = KnownDatabases::new(&config, (1, 2), true);
-        assert!(standalone.take_requests() && standalone.get()[3].is_followed && !standalone.take_requests());
+    #[test]
+    fn the_cores_of_a_standalone_node_change_a_placement_together_unless_one_has_a_key() {
+        for races in [false, true] {
+            let config = DatabasesConfig::default();
+            let mut cores = [(); 2].map(|()| {
+                let known = KnownDatabases::new(&config, (1, 2), true);
+                (known, Shard::new(ShardConfig::default()))
+            });
+            assert!(!cores[1].0.take_standalone_record());
+            assert!(cores[0].0.set_standalone(0, ("quota", "1KiB")).is_err());
+            for setting in [
+                ("placement", "unsharded"),
+                ("followed", "yes"),
+                ("result_keys", "done:*"),
+            ] {
+                cores[0].0.set_standalone(0, setting).unwrap();
+            }
+            if races {
+                cores[1].1.begin(1, 1);
+                cores[1].1.apply(&Command::Put {
+                    key: b"foo",
+                    value: b"v",
+                    expires_at_ms: 0,
+                    condition: Condition::None,
+                });
+            }
+            for _ in 0..2 {
+                for (number, (known, shard)) in (0..).zip(&mut cores) {
+                    assert!(known.take_standalone_record());
+                    if let Some((place, rule)) = known.next_rule(number, shard) {
+                        shard.set_rule(place, rule);
+                    }
+                    known.cast_votes([(number, &*shard)].into_iter(), test_origin());
+                }
+            }
+            for (known, _) in &cores {
+                let database = known.get()[0];
+                assert!(database.is_followed && !database.is_changing && database.is_unsharded != races);
+                assert_eq!(known.role_of(0, b"done:1"), Some(KeyRole::Result));
+            }
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use generation_engine::format::Feature;
 use generation_engine::settings::Key;
-use generation_placement::cluster::databases::{ASK_ALL, NO_FOLLOWING, followed_in};
+use generation_placement::cluster::databases::{ASK_ALL, NO_FOLLOWING, followed_in, parse_name};
 use generation_placement::cluster::preflight::Setting;
 use generation_proto::Status;
 use generation_proto::cluster::{Verb, decode_setting};
@@ -64,9 +64,13 @@ impl Admin {
         let Some(controller) = shards.context().and_then(|context| context.controller.clone()) else {
             if let (None, Question::Cluster(Verb::Configure)) = (shards.context(), question)
                 && let Some((name, value)) = decode_setting(&body)
-                && matches!(Setting::find(name), Ok(Setting::Shared(Key::Budget)))
+                && let Some(changed) = match parse_name(name) {
+                    Some((number, name)) => Some(self.databases.set_standalone(number, (name, value))),
+                    None => matches!(Setting::find(name), Ok(Setting::Shared(Key::Budget)))
+                        .then(|| shards.set_standalone_budget(value)),
+                }
             {
-                return match shards.set_standalone_budget(value) {
+                return match changed {
                     Ok(()) => replies.ok(origin, &[]),
                     Err(message) => replies.refuse(origin, Status::InvalidArgument, &message),
                 };

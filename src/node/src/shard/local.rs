@@ -128,10 +128,20 @@ impl LocalShards {
             while let Member::Standalone(standalone) = member
                 && let Some((place, rule)) = databases.next_rule(number, standalone.shard())
                 && rule.database != standalone.shard().rules()[usize::from(place)].database
+                // An open entry can be taken back, and bring keys back, so the shard votes after it.
+                && !(rule.database.is_changing && standalone.check_open())
             {
                 standalone.shard_mut().set_rule(place, rule);
             }
         }
+    }
+
+    /// The standalone shards, with their numbers.
+    pub(crate) fn standalone_shards(&self) -> impl Iterator<Item = (u16, &Shard)> {
+        (0..).zip(&self.members).filter_map(|(number, member)| match member {
+            Member::Standalone(standalone) => Some((number, standalone.shard())),
+            _ => None,
+        })
     }
 
     /// The budget that this node's replicas share, in bytes.

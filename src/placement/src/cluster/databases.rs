@@ -89,9 +89,15 @@ pub fn set_worker_keys(cluster: &Cluster, number: u8, role: KeyRole, value: &str
 
 /// The step that gives a database these settings.
 pub fn step(cluster: &Cluster, number: u8, database: Database, text: String) -> Step {
-    let (mut all, mut value) = (of(cluster), vec![RECORD_VERSION]);
+    let mut all = of(cluster);
     all[usize::from(number)] = database;
-    databases::encode_all(&all, &mut value);
+    step_of_all(cluster, &all, text)
+}
+
+/// The step that gives all databases these settings.
+pub fn step_of_all(cluster: &Cluster, all: &Databases, text: String) -> Step {
+    let mut value = vec![RECORD_VERSION];
+    databases::encode_all(all, &mut value);
     Step {
         key: KEY.to_vec(),
         expected_version: cluster.raw_record(KEY).map_or(0, |(_, version)| version),

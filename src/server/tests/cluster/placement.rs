@@ -134,7 +134,7 @@ fn a_backup_restores_the_settings_unless_they_are_in_a_file() {
     assert_restored(&new);
 
     let mut alone = Cluster::start(&["--durability", "memory", "--shards", "2"]);
-    assert_fails(&alone, "database set 1 --unsharded", 1, "[[databases]]");
+    assert_eq!(json(&alone, "database set 2 --unsharded")[0]["placement"], "unsharded");
     alone.stop();
     let file = alone.data().join("node-1.toml");
     let text = fs::read_to_string(&file).unwrap() + "\n[[databases]]\nnumber = 1\nunsharded = true\n";

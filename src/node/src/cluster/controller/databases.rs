@@ -35,7 +35,7 @@ pub(super) struct Placements {
 }
 
 impl Placements {
-    /// The step that ends a change of placement, if one can end. A vote is a committed fact, so a former leader's counts too.
+    /// The step that ends all changes of placement that can end. A vote is a committed fact, so a former leader's counts too.
     pub(super) fn settle(
         &self,
         cluster: &Cluster,
@@ -43,7 +43,7 @@ impl Placements {
         own_report: impl FnOnce() -> Report,
         now: Instant,
     ) -> Option<Step> {
-        let all = databases::of(cluster);
+        let mut all = databases::of(cluster);
         if all.iter().all(|database| !database.is_changing) {
             return None;
         }
@@ -60,22 +60,22 @@ impl Placements {
         };
         reports.for_each_recent(now, &mut add);
         add(0, &own_report());
-        (0..).zip(&all).find_map(|(number, database)| {
+        let mut texts = Vec::new();
+        for (number, database) in (0..).zip(&mut all) {
             let of_shards = cluster
                 .shards()
                 .map(|shard| votes.get(&shard.number).map_or(&[][..], Vec::as_slice));
-            let next = self.ballots.settle((number, database), of_shards, now)?;
+            let Some(next) = self.ballots.settle((number, database), of_shards, now) else {
+                continue;
+            };
             let text = match (next.is_unsharded, database.is_unsharded) {
                 (true, false) => "is unsharded",
                 (false, true) => "is sharded",
                 _ => "keeps its placement: it has keys, or a shard did not answer",
             };
-            Some(databases::step(
-                cluster,
-                number,
-                next,
-                format!("database {number} {text}"),
-            ))
-        })
+            texts.push(format!("database {number} {text}"));
+            *database = next;
+        }
+        (!texts.is_empty()).then(|| databases::step_of_all(cluster, &all, texts.join("; ")))
     }
 }
