@@ -159,6 +159,20 @@ find_nginx() {
         dpkg -x ./nginx_*.deb . && "$NGINX_BIN" -v) >"$logs/apt.log" 2>&1
 }
 
+# Sets HAPROXY_BIN. Debian's package is only unpacked, because installing it starts a system service.
+find_haproxy() {
+    local prefix
+    prefix=$(realpath "$logs")/haproxy
+    export HAPROXY_BIN=${HAPROXY_BIN:-$(command -v haproxy || echo "$prefix/usr/sbin/haproxy")}
+    "$HAPROXY_BIN" -v >/dev/null 2>&1 && return 0
+    command -v apt-get >/dev/null && mkdir -p "$prefix" || return 1
+    echo "unpacking haproxy"
+    (cd "$prefix" && { apt-get -qq download haproxy || { apt-get -qq update && apt-get -qq download haproxy; }; } &&
+        dpkg -x ./haproxy_*.deb .) >"$logs/apt.log" 2>&1 || return 1
+    mapfile -t missing < <(dpkg -f "$prefix"/haproxy_*.deb Depends | grep -oE 'lib(lua|opentracing|jemalloc)[^ ,]*')
+    install_missing
+}
+
 # Puts prometheus and promtool on the PATH. Debian's package is only unpacked, because installing it starts a system service.
 find_prometheus() {
     command -v prometheus >/dev/null && command -v promtool >/dev/null && return 0

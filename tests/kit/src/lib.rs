@@ -2,9 +2,10 @@
 //!
 //! [`processes::Cluster`] runs `generation dev`, and [`site::Site`] runs `generation serve` from files. Both are made of [`Process`]es,
 //! listen on reserved [`ports`], and end with their test. Whatever fails here panics.
-//! [`postgres`] and [`s3`] start the servers that backups go to, and [`nginx`] a proxy.
+//! [`postgres`] and [`s3`] start the servers that backups go to, and [`nginx`] and [`haproxy`] proxies.
 #![allow(clippy::missing_panics_doc, reason = "a panic is how a test fails")]
 
+pub mod haproxy;
 pub mod nginx;
 pub mod ports;
 pub mod postgres;

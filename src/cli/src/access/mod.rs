@@ -1,5 +1,6 @@
 //! `generation access`: shows and changes the access policy, in the controller or in a file.
 
+pub(crate) mod application;
 mod edit;
 mod show;
 mod store;

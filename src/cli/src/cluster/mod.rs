@@ -6,6 +6,7 @@
 mod can_stop;
 mod change;
 mod narrator;
+mod preset;
 mod recover;
 mod removal;
 mod seeds;
@@ -30,6 +31,7 @@ use super::{Exit, Failure, Globals, serve};
 use can_stop::CanStop;
 use change::{unfinished, unfinished_if};
 use narrator::Narrator;
+pub(crate) use preset::Preset;
 use recover::{Recover, RecoverShard};
 use removal::Decommission;
 pub use show::View;
@@ -108,6 +110,10 @@ struct Init {
     /// Number of shards, instead of deriving it from --nodes. `cluster split` raises it later.
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..=generation_proto::limits::MAX_SHARDS as i64))]
     shards: Option<u16>,
+    /// Make every database unsharded and `no-evict`, as on a Redis server, with one shard for each core of a node. After
+    /// `generation setup --as-redis` this is the default.
+    #[arg(long)]
+    as_redis: bool,
     /// Replicas per shard, once there are enough nodes: 1, 3 or 5.
     #[arg(long, value_name = "N", default_value_t = 3)]
     replication_factor: u8,
@@ -320,9 +326,16 @@ async fn describe_node(client: &Client, node: Option<u64>) -> Result<NodeInfo, F
 }
 
 impl Init {
+    /// What `generation setup` and the options give a new cluster.
+    fn preset(&self) -> Result<Preset, Failure> {
+        let mut preset = Preset::read(&self.connection.config()?)?;
+        preset.as_redis |= self.as_redis;
+        Ok(preset)
+    }
+
     /// Bootstraps a cluster on the node that `client` is connected to, and returns a client of it. `seeds` nodes are about to form it,
     /// if that is known.
-    async fn bootstrap(&self, client: Client, seeds: usize) -> Result<Client, Failure> {
+    async fn bootstrap(&self, client: Client, seeds: usize, preset: &Preset) -> Result<Client, Failure> {
         let seeds = u16::try_from(seeds).unwrap_or(u16::MAX);
         let sizing = Sizing {
             nodes: match self.nodes {
@@ -333,8 +346,21 @@ impl Init {
             shards: self.shards.unwrap_or(0),
             epoch: 0,
         };
-        let info = describe(&client).await?;
-        let client = sizing::apply(client, &self.connection.config()?, &info, sizing).await?;
+        let (info, config) = (describe(&client).await?, self.connection.config()?);
+        let client = if preset.as_redis && self.nodes.is_none() && self.shards.is_none() {
+            let by_cores = Sizing {
+                nodes: 0,
+                shards: info.cores,
+                epoch: 0,
+            };
+            match sizing::apply(client.clone(), &config, &info, by_cores).await {
+                // The node's own `shards`, its memory or its data allow no other count.
+                Err(failure) if failure.exit == Exit::Rejected => client,
+                sized => sized?,
+            }
+        } else {
+            sizing::apply(client, &config, &info, sizing).await?
+        };
         let founding = Founding {
             replication_factor: self.replication_factor,
             replace_after_ms: self.replace_after.as_millis() as u64,
@@ -344,8 +370,9 @@ impl Init {
     }
 
     fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        let preset = self.preset()?;
         if self.join_seeds {
-            let nodes = block_on(seeds::form(self, globals))?;
+            let nodes = block_on(seeds::form(self, &preset, globals))?;
             let (first, ids) = (&nodes[0], nodes.iter().map(|info| info.node).collect::<Vec<_>>());
             let json =
                 json!({ "cluster": first.cluster, "node": first.node, "joined": ids[1..], "shards": first.shards });
@@ -357,13 +384,14 @@ impl Init {
                     first.cluster,
                     ids.len(),
                     first.shards,
-                    self.explain(first.shards)
+                    self.explain(first.shards, &preset)
                 ),
             );
         }
         let info = block_on(async {
             let client = self.connection.connect().await?;
-            let client = self.bootstrap(client, 0).await?;
+            let client = self.bootstrap(client, 0, &preset).await?;
+            preset.apply(&client).await.map_err(unfinished)?;
             let info = describe(&client).await.map_err(unfinished)?;
             client.close().await;
             Ok(info)
@@ -376,17 +404,20 @@ impl Init {
             info.node,
             info.addr,
             info.shards,
-            self.explain(info.shards)
+            self.explain(info.shards, &preset)
         );
         done(globals, &json, &text)
     }
 
     /// Why the cluster has this many shards.
-    fn explain(&self, shards: u16) -> &'static str {
+    fn explain(&self, shards: u16, preset: &Preset) -> &'static str {
         match self.shards {
             Some(asked) if asked == shards => "`generation cluster split` adds shards later; they cannot be merged",
             Some(_) => {
                 "--shards was ignored: the cluster was already initialised; `generation cluster split` adds shards"
+            }
+            None if preset.as_redis && self.nodes.is_none() => {
+                "with --as-redis a node has one shard for each core by default; `generation database list` shows the databases"
             }
             None => {
                 "the shard count follows from the expected nodes (--nodes), their cores and their memory budget; `generation cluster \

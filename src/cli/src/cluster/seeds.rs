@@ -8,13 +8,13 @@ use generation_proto::map::NodeState;
 use tokio::time::{Instant, sleep};
 
 use super::change::{unfinished, unfinished_if};
-use super::{Init, PAUSE, View, connect_to, describe_node, join, wait_aloud};
+use super::{Init, PAUSE, Preset, View, connect_to, describe_node, join, wait_aloud};
 use crate::{Exit, Failure, Globals};
 
 /// Bootstraps on the first seed unless one is in a cluster already, and adds the others. Returns all nodes, that one first.
 ///
 /// Nothing is done before every seed has answered: one that is silent may belong to a cluster, and a second one would split it.
-pub(super) async fn form(init: &Init, globals: &Globals) -> Result<Vec<NodeInfo>, Failure> {
+pub(super) async fn form(init: &Init, preset: &Preset, globals: &Globals) -> Result<Vec<NodeInfo>, Failure> {
     let config = init.connection.config()?;
     let until = Instant::now() + init.wait;
     let (mut seeds, mut has_removed) = (Vec::new(), false);
@@ -41,7 +41,7 @@ pub(super) async fn form(init: &Init, globals: &Globals) -> Result<Vec<NodeInfo>
     }
     let (_, mut client, mut first) = seeds.remove(member.unwrap_or(0));
     if member.is_none() {
-        client = init.bootstrap(client, config.seeds.len()).await?;
+        client = init.bootstrap(client, config.seeds.len(), preset).await?;
         first = describe_node(&client, Some(first.node)).await.map_err(unfinished)?;
     }
     let mut nodes = vec![first];
@@ -53,6 +53,7 @@ pub(super) async fn form(init: &Init, globals: &Globals) -> Result<Vec<NodeInfo>
     }
     let is_done = |view: &View| nodes.iter().all(|info| view.responds(info.node)) && view.is_settled();
     wait_aloud(globals, &client, init.wait, is_done, |_| None).await?;
+    preset.apply(&client).await.map_err(unfinished)?;
     client.close().await;
     Ok(nodes)
 }

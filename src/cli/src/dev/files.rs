@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use generation_engine::DATABASES;
 use generation_host::config::gossip_port;
 use generation_host::tls::identity::Role;
 use generation_host::tls::issue::Authority;
@@ -229,6 +230,14 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     );
     if let Some(flags) = &args.notify_keyspace_events {
         let _ = writeln!(text, "notify_keyspace_events = {flags:?}");
+    }
+    if founding.as_redis && args.is_alone() {
+        for number in 0..DATABASES {
+            let _ = write!(
+                text,
+                "\n[[databases]]\nnumber = {number}\nunsharded = true\npolicy = \"no-evict\"\n"
+            );
+        }
     }
     // A filter is a free text; Rust's escapes are TOML's for what can stand on a command line.
     let _ = write!(text, "\n[log]\nfilter = {:?}\n", args.log);

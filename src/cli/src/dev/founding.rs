@@ -36,6 +36,9 @@ pub(super) struct Founding {
     pub(super) replication_factor: u8,
     /// How many zones the nodes are dealt out to; 0: nothing is said of zones.
     pub(super) zones: u16,
+    /// Whether its databases began as those of a Redis server.
+    #[serde(default)]
+    pub(super) as_redis: bool,
     /// Nodes that were added since.
     #[serde(default)]
     pub(super) added: Vec<Added>,
@@ -110,6 +113,7 @@ impl Founding {
             cores,
             durability,
             zones,
+            as_redis,
             ..
         } = args;
         Self {
@@ -121,6 +125,7 @@ impl Founding {
             durability,
             replication_factor: args.replication_factor(),
             zones,
+            as_redis,
             added: Vec::new(),
             ports,
             was_ready: false,
@@ -155,6 +160,13 @@ impl Founding {
 
     /// Refuses what the directory was not founded with.
     fn check(&self, data: &Path, args: &Args) -> Result<(), Failure> {
+        if args.as_redis && !self.as_redis {
+            return Err(Failure::usage(format!(
+                "{data} holds a cluster created without --as-redis; start it without, and run `generation database set 0 --unsharded \
+                 --policy no-evict`, choose another directory with --data, or delete {data} and all its data",
+                data = data.display(),
+            )));
+        }
         let number = |number: u16| number.to_string();
         let options = [
             ("--nodes", number(self.nodes), number(args.nodes)),
@@ -192,11 +204,13 @@ impl Founding {
             durability,
             replication_factor,
             zones,
+            as_redis,
             added,
             ports,
             was_ready,
         } = self;
-        let mut more = String::new();
+        // Earlier releases refuse a key that they do not know.
+        let mut more = String::from(if *as_redis { "as_redis = true\n" } else { "" });
         for Added { id, port, zone } in added {
             // Writing to a string cannot fail.
             let _ = write!(more, "\n[[added]]\nid = {id}\nport = {port}\nzone = {zone:?}\n");
@@ -309,6 +323,7 @@ mod tests {
             (&["--nodes", "1"][..], "--nodes 3, not 1"),
             (&["--nodes", "3", "--shards", "4"], "--shards 3, not 4"),
             (&["--nodes", "3", "--port", "9000"], "--port 7400, not 9000"),
+            (&["--nodes", "3", "--as-redis"], "without --as-redis"),
             (&["--nodes", "3", "--zones", "3"], "--zones 0, not 3"),
             (
                 &["--nodes", "3", "--durability", "memory"],
@@ -324,6 +339,15 @@ mod tests {
             );
         }
         assert_eq!(Founding::of(data, &args(&["--nodes", "3"]), ports).unwrap(), founded);
+    }
+
+    #[test]
+    fn as_redis_takes_the_cores_of_one_node_for_shards_and_is_kept() {
+        let (directory, line) = (tempfile::tempdir().unwrap(), ["--as-redis", "--nodes=3", "--cores=2"]);
+        let mut founded = Founding::of(directory.path(), &args(&line), ports).unwrap();
+        founded.note_ready(directory.path()).unwrap();
+        let kept = Founding::of(directory.path(), &args(&line[1..]), ports).unwrap();
+        assert_eq!((kept.shards, kept.as_redis), (2, true));
     }
 
     #[test]

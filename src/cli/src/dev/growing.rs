@@ -9,7 +9,7 @@ use generation_proto::cluster::Founding;
 
 use super::interrupt::Interrupt;
 use crate::Failure;
-use crate::cluster::{self, View, configure, describe, found, is_formed, is_settled, join, wait_until};
+use crate::cluster::{self, Preset, View, configure, describe, found, is_formed, is_settled, join, wait_until};
 use crate::connection::block_on;
 
 /// How long it may take until every shard has its leader and its replicas.
@@ -29,7 +29,7 @@ const REPLACE_AFTER_MS: u64 = 120_000;
 pub(super) fn grow(
     client_config: &Path,
     addrs: &[String],
-    replication_factor: u8,
+    kept: &super::founding::Founding,
     settings: &[(Key, String)],
     interrupt: &Interrupt,
 ) -> Result<(), Failure> {
@@ -52,7 +52,7 @@ pub(super) fn grow(
         } else {
             let first = connect(of(&config, &addrs[0])).await?;
             let founding = Founding {
-                replication_factor,
+                replication_factor: kept.replication_factor,
                 replace_after_ms: REPLACE_AFTER_MS,
             };
             found(&first, &founding).await?;
@@ -69,6 +69,11 @@ pub(super) fn grow(
         if existed && let Err(failure) = apply(&first, settings).await {
             tracing::warn!("cannot apply --memory and --max-records: {}", failure.message);
         }
+        let preset = Preset {
+            as_redis: kept.as_redis,
+            password_sha256: None,
+        };
+        preset.apply(&first).await?;
         // Nobody has to wait for that, but who begins to write is not to meet leaders that are handed over.
         let _ = wait_until(&first, SPREAD, View::is_at_home).await;
         first.close().await;

@@ -50,6 +50,7 @@ const STOP: Duration = Duration::from_millis(3_500);
     args_conflicts_with_subcommands = true,
     after_help = "Examples:\n  \
     generation dev                                   # one node, port 7400, runs until Ctrl-C\n  \
+    generation dev --as-redis                        # in place of a Redis server; prints the URL\n  \
     generation dev --nodes 3                         # three nodes, tolerates one failure\n  \
     generation dev --cores 2 --memory 1GiB --json    # prints one JSON line when ready\n  \
     generation kv put greeting hello                 # in another terminal, in the same directory\n  \
@@ -62,6 +63,10 @@ const STOP: Duration = Duration::from_millis(3_500);
 pub struct Args {
     #[command(subcommand)]
     command: Option<DevCommand>,
+    /// Stand in for a Redis server: every database is unsharded and does not evict, and there is one shard for each core of a
+    /// node. Without it, the databases are sharded caches.
+    #[arg(long)]
+    as_redis: bool,
     /// Number of nodes. Each shard has up to three replicas, or five with five nodes, and tolerates the failure of a
     /// minority of them.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_of_nodes)]
@@ -144,6 +149,9 @@ impl Args {
 
     /// The default shard count. A single node that nodes can be added to is sized for three.
     fn fitting_shards(&self) -> u16 {
+        if self.as_redis {
+            return fitting_shards(1, self.cores, self.memory.as_u64(), self.max_records).min(self.cores.max(1));
+        }
         let may_grow = self.nodes == 1 && !self.is_alone();
         let nodes = if may_grow { EXPECTED_NODES } else { self.nodes };
         fitting_shards(nodes, self.cores, self.memory.as_u64(), self.max_records)
@@ -300,7 +308,7 @@ impl Supervisor<'_> {
             growing::grow(
                 &client_config,
                 &seeds,
-                self.founding.replication_factor,
+                &self.founding,
                 &args.settings(),
                 &self.interrupt,
             )?;
@@ -310,7 +318,7 @@ impl Supervisor<'_> {
             &running,
             &shown,
             args,
-            self.founding.shards,
+            &self.founding,
             &access::token(&args.data)?,
             globals.json,
         ))
@@ -485,10 +493,12 @@ fn announcement(
     running: &[&Running],
     client_config: &Path,
     args: &Args,
-    shards: u16,
+    founding: &Founding,
     token: &str,
     json: bool,
 ) -> String {
+    let (shards, first) = (founding.shards, running.iter().find_map(|node| node.redis));
+    let url = first.map(|address| format!("redis://:{token}@{address}/0"));
     if json {
         let nodes: Vec<_> = running
             .iter()
@@ -501,7 +511,7 @@ fn announcement(
             .collect();
         return format!(
             "{}\n",
-            serde_json::json!({ "ready": true, "client_config": client_config, "nodes": nodes, "token": token })
+            serde_json::json!({ "ready": true, "client_config": client_config, "nodes": nodes, "token": token, "redis_url": url })
         );
     }
     // The configuration is found by itself in the default place only.
@@ -534,8 +544,14 @@ fn announcement(
          generation kv put{option} greeting hello\n  \
          generation kv get{option} greeting\n  \
          generation kv incr{option} visits\n  \
-         generation kv keys{option}\n",
+         generation kv keys{option}\n\n\
+         {redis_advice}\n",
         addresses.join(", "),
         client_config.display(),
+        redis_advice = match url.filter(|_| founding.as_redis) {
+            Some(url) => format!("The application's URL: {url}"),
+            None => "By default the databases are sharded caches, which evict. For queues, or in place of a Redis server, use --as-redis."
+                .to_owned(),
+        },
     )
 }

@@ -7,9 +7,10 @@ use std::str::FromStr;
 use generation_host::tls::issue::is_dns_name;
 
 const DEFAULT_PORT: u16 = 7400;
+const REDIS_PORT: u16 = 6379;
 
 /// Distance from a node's port to that of its Redis listener, which is 6379 by default.
-const REDIS_DISTANCE: u16 = DEFAULT_PORT - 6379;
+const REDIS_DISTANCE: u16 = DEFAULT_PORT - REDIS_PORT;
 
 /// Distance from that listener to the Sentinel, which is at 26379 by default.
 const SENTINEL_DISTANCE: u16 = 20_000;
@@ -62,18 +63,29 @@ impl FromStr for Host {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        Self::parse(text, DEFAULT_PORT)
+    }
+}
+
+impl Host {
+    /// Reads an address for Redis clients.
+    pub(super) fn of_redis(text: &str) -> Result<Self, String> {
+        Self::parse(text, REDIS_PORT)
+    }
+
+    fn parse(text: &str, default_port: u16) -> Result<Self, String> {
         let bare = text
             .strip_prefix('[')
             .and_then(|text| text.strip_suffix(']'))
             .unwrap_or(text);
         let (name, port) = if let Ok(ip) = bare.parse::<IpAddr>() {
-            (ip.to_string(), Some(DEFAULT_PORT))
+            (ip.to_string(), Some(default_port))
         } else if let Ok(address) = text.parse::<SocketAddr>() {
             (address.ip().to_string(), Some(address.port()))
         } else if let Some((name, port)) = text.split_once(':') {
             (name.to_ascii_lowercase(), port.parse().ok())
         } else {
-            (text.to_ascii_lowercase(), Some(DEFAULT_PORT))
+            (text.to_ascii_lowercase(), Some(default_port))
         };
         let is_host = match name.parse::<IpAddr>() {
             Ok(ip) => !ip.is_unspecified() && !ip.is_multicast(),

@@ -22,16 +22,16 @@ pub(super) struct Sizes {
 }
 
 impl Sizes {
-    pub(super) fn of(mut config: Config) -> Self {
+    pub(super) fn of(mut config: Config, as_redis: bool) -> Self {
         let usual = || USUAL_CORES.map(|processors| config.default_cores(processors)).to_vec();
         let mut all = config.cores.map_or_else(usual, |cores| vec![cores]);
         all.dedup();
         let (shards, is_budget_derived) = (config.shards, config.memory.budget.is_none());
         let size = |cores| {
-            config.shards = if shards == 0 {
-                config.default_shards(cores)
-            } else {
-                shards
+            config.shards = match shards {
+                0 if as_redis => cores,
+                0 => config.default_shards(cores),
+                _ => shards,
             };
             Size {
                 cores,

@@ -3,8 +3,11 @@
 //! `ca/` holds what must stay with the operator: the CA's key, and the record from which `--add` continues. Everything is checked before
 //! the first file is written, and no existing file is replaced except that record and the clients' seeds.
 
+mod application;
 mod host;
+mod listener_certificate;
 mod memory;
+mod password;
 mod seeds;
 
 use std::collections::BTreeSet;
@@ -24,7 +27,10 @@ use serde_json::json;
 use super::certs::{DAY, ensure_gossip_keys, load_authority, write_file};
 use super::serve::{exact_size, print};
 use super::{Exit, Failure, Globals};
+use crate::cluster::Preset;
+use application::{Application, Endpoint, URL_FILE};
 use host::Host;
+use listener_certificate::ListenerCertificate;
 
 const UNIT: &str = include_str!("generation.service");
 const INSTALL: &str = include_str!("install");
@@ -41,6 +47,7 @@ const MAX_SEEDS: usize = 8;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation setup --cluster prod --memory-limit 8GiB db1.example db2.example db3.example\n  \
+    generation setup --cluster prod --as-redis --load-balancer redis.example db1 db2 db3\n  \
     generation setup --cluster prod --add db4.example\n  \
     generation setup --cluster cache --set durability=memory --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n\n\
     No host is contacted. The command prints how to copy the directories and start the cluster. Keep the output \
@@ -85,6 +92,8 @@ pub struct Args {
     /// Validity period of the certificates in days.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36500))]
     days: u32,
+    #[command(flatten)]
+    application: application::Options,
 }
 
 /// What later nodes must share with the first.
@@ -95,6 +104,9 @@ struct Record {
     /// By node id, from 1.
     nodes: Vec<String>,
     settings: Vec<String>,
+    /// The names of load balancers, which are in every node's certificate.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    load_balancers: Vec<String>,
     ipv6: bool,
     /// The nodes listen for Redis clients.
     #[serde(default)]
@@ -107,8 +119,8 @@ struct Node<'a> {
     host: &'a Host,
     gossip_port: u16,
     config: String,
-    /// Where Redis clients reach it, and whether with TLS.
-    redis: Option<(Host, bool)>,
+    /// Where Redis clients reach it.
+    redis: Option<Endpoint>,
     sentinel: Option<Host>,
     memory: memory::Sizes,
 }
@@ -130,14 +142,20 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             path.display()
         )));
     }
+    let application = Application::new(&args.application, &out.join("ca"), nodes[0].redis.as_ref())?;
+    let own_certificate: Vec<_> = application
+        .certificate
+        .iter()
+        .flat_map(ListenerCertificate::files)
+        .collect();
     if !args.add {
-        write_authority(args, &out.join("ca"))?;
+        write_authority(args, &out.join("ca"), &own_certificate)?;
     }
     let (authority, trusted) = load_authority(&out.join("ca"))?;
     let gossip_keys = read(&out.join("ca/gossip.keys"))?;
     let issued = nodes.iter().map(|node| {
-        let hosts = std::slice::from_ref(&node.host.name);
-        authority.issue(Role::Node(node.id), hosts, DAY * args.days, SystemTime::now())
+        let hosts = [std::slice::from_ref(&node.host.name), &record.load_balancers].concat();
+        authority.issue(Role::Node(node.id), &hosts, DAY * args.days, SystemTime::now())
     });
     let issued = issued.collect::<Result<Vec<_>, _>>()?;
     // First, so that an interruption never lets an id be used twice.
@@ -158,26 +176,27 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             ("generation.service", UNIT, 0o644),
             ("install", INSTALL, 0o755),
         ];
-        write_directory(&node.directory(&out), &files)?;
+        write_directory(&node.directory(&out), &[&files[..], &own_certificate].concat())?;
     }
     let mut reseeded = Vec::new();
     if args.add {
         reseeded = seeds::add(&out, &args.hosts);
     } else {
-        write_clients(args, &out, &record, (&authority, &trusted))?;
+        write_clients(args, &out, (&record, &application), (&authority, &trusted))?;
     }
-    if let Some(warning) = nodes.first().and_then(|node| node.memory.warning()) {
+    let warnings = [nodes[0].memory.warning(), application.warning(&record.load_balancers)];
+    for warning in warnings.into_iter().flatten() {
         eprintln!("warning: {warning}");
     }
     if !globals.json {
-        return print(&(next_steps(&out, &nodes, args.add) + &seeds::advice(&reseeded)));
+        return print(&(next_steps(&out, &nodes, &application, args.add) + &seeds::advice(&reseeded)));
     }
     let path = |path: PathBuf| path.display().to_string();
     let nodes = nodes.iter().map(|node| {
         let bounds = node.memory.json();
         json!({
             "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)), "memory_bounds": bounds,
-            "redis": node.redis_url(""), "sentinel": node.sentinel.as_ref().map(Host::to_string),
+            "redis": node.redis.as_ref().map(|redis| redis.url("")), "sentinel": node.sentinel.as_ref().map(Host::to_string),
         })
     });
     let written = json!({
@@ -186,18 +205,20 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         "nodes": nodes.collect::<Vec<_>>(),
         "admin": path(out.join("admin/client.toml")),
         "client": path(out.join("client/client.toml")),
+        "redis_url": application.shown_url().filter(|_| !args.add),
     });
     print(&format!("{written}\n"))
 }
 
 impl Args {
-    /// `--memory-limit`, `--memory` and `--set`, as `KEY=VALUE`.
+    /// The options that set keys of the configuration, as `KEY=VALUE`.
     fn all_settings(&self) -> impl Iterator<Item = String> {
         let memory = self.memory.map(|size| format!("memory.budget={}", exact_size(size)));
         let limit = self
             .memory_limit
             .map(|size| format!("memory.limit={}", exact_size(size)));
-        limit.into_iter().chain(memory).chain(self.settings.iter().cloned())
+        let implied = limit.into_iter().chain(memory).chain(self.application.settings());
+        implied.chain(self.settings.iter().cloned())
     }
 }
 
@@ -218,6 +239,12 @@ impl Record {
                 .unwrap_or_else(|| format!("{:032x}", u128::from_le_bytes(id))),
             nodes: Vec::new(),
             settings: args.all_settings().collect(),
+            load_balancers: args
+                .application
+                .load_balancer
+                .iter()
+                .map(|host| host.name.clone())
+                .collect(),
             ipv6: args.ipv6,
             redis: !args.no_redis,
         })
@@ -245,17 +272,10 @@ impl Node<'_> {
     fn directory(&self, out: &Path) -> PathBuf {
         out.join(format!("node-{}", self.id))
     }
-
-    /// The URL of its Redis listener. `credentials` goes before the host.
-    fn redis_url(&self, credentials: &str) -> Option<String> {
-        let (host, is_tls) = self.redis.as_ref()?;
-        let scheme = if *is_tls { "rediss" } else { "redis" };
-        Some(format!("{scheme}://{credentials}{host}"))
-    }
 }
 
-/// Writes a new CA and gossip key to `directory`, or copies those of `--ca`.
-fn write_authority(args: &Args, directory: &Path) -> Result<(), Failure> {
+/// Writes a new CA and gossip key to `directory`, or copies those of `--ca`. `others` are further files for it.
+fn write_authority(args: &Args, directory: &Path, others: &[(&str, &str, u32)]) -> Result<(), Failure> {
     let (authority, trusted) = if let Some(existing) = &args.ca {
         load_authority(existing)?
     } else {
@@ -277,6 +297,7 @@ fn write_authority(args: &Args, directory: &Path) -> Result<(), Failure> {
     let gossip_keys = existing.as_deref().map(read).transpose()?;
     let mut files = vec![("ca.pem", &*trusted, 0o644), ("ca.key", authority.key_pem(), 0o600)];
     files.extend(gossip_keys.as_deref().map(|keys| ("gossip.keys", keys, 0o600)));
+    files.extend(others);
     write_directory(directory, &files)?;
     ensure_gossip_keys(&directory.join("gossip.keys"))
 }
@@ -285,13 +306,14 @@ fn write_authority(args: &Args, directory: &Path) -> Result<(), Failure> {
 fn write_clients(
     args: &Args,
     out: &Path,
-    record: &Record,
+    (record, application): (&Record, &Application<'_>),
     (authority, trusted): (&Authority, &str),
 ) -> Result<(), Failure> {
     let (cluster, seeds) = (&args.cluster, toml::Value::from(record.nodes.clone()));
-    for (name, role) in [
-        ("admin", Role::Admin("ops".into())),
-        ("client", Role::Client("app".into())),
+    let (preset, url) = (application.preset().text(), application.url().map(|url| url + "\n"));
+    for (name, role, (file, text)) in [
+        ("admin", Role::Admin("ops".into()), (Preset::FILE, preset)),
+        ("client", Role::Client("app".into()), (URL_FILE, url)),
     ] {
         let issued = authority.issue(role, &[], DAY * args.days, SystemTime::now())?;
         let config = format!(
@@ -303,7 +325,8 @@ fn write_clients(
             (&format!("{name}.pem"), &issued.certificate_pem, 0o644),
             (&format!("{name}.key"), &issued.key_pem, 0o600),
         ];
-        write_directory(&out.join(name), &files)?;
+        let own = text.as_deref().map(|text| (file, text, 0o600));
+        write_directory(&out.join(name), &[&files[..], own.as_slice()].concat())?;
     }
     Ok(())
 }
@@ -387,16 +410,16 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
         }
         let config = sources.config()?;
         config.validate()?;
-        let memory = memory::Sizes::of(config.clone());
+        let memory = memory::Sizes::of(config.clone(), args.application.as_redis);
         nodes.push(Node {
             id,
             host,
             gossip_port: gossip_port_of(host),
             config: sources.to_file(),
-            redis: config
-                .redis
-                .listen
-                .map(|listen| (host.at(listen.port()), config.redis.tls)),
+            redis: config.redis.listen.map(|listen| Endpoint {
+                host: host.at(listen.port()),
+                is_tls: config.redis.tls,
+            }),
             sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
             memory,
         });
@@ -430,7 +453,7 @@ fn quoted(path: &Path) -> String {
     }
 }
 
-fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
+fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_addition: bool) -> String {
     let mut text = format!(
         "Wrote {}. Keep it private: {} can sign certificates.\n\n1. Copy and start each node. Its host needs the `generation` binary.\n\n",
         out.display(),
@@ -471,7 +494,7 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
         );
     }
     let listeners = nodes.iter().filter_map(|node| node.redis.as_ref());
-    for port in listeners.map(|(host, _)| host.port).collect::<BTreeSet<_>>() {
+    for port in listeners.map(|redis| redis.host.port).collect::<BTreeSet<_>>() {
         let _ = writeln!(text, "   Open TCP port {port} to Redis clients.");
     }
     let sentinels = nodes.iter().filter_map(|node| node.sentinel.as_ref());
@@ -490,23 +513,14 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
     } else {
         writeln!(
             text,
-            "2. Form the cluster.\n\n   export GENERATION_CONFIG={admin}\n   generation cluster init --join-seeds --wait 1m\n\n\
-             Applications connect with the files in {}.",
+            "2. Form the cluster.\n\n   export GENERATION_CONFIG={admin}\n   generation cluster init --join-seeds --wait 1m\n\n   \
+             Rust clients connect with the files in {}.",
             out.join("client").display()
         )
     };
-    let url = nodes.first().and_then(|node| node.redis_url(":TOKEN@"));
-    if let Some(url) = url.filter(|_| !is_addition) {
-        let _ = writeln!(
-            text,
-            "\n3. Make a database for queues, and a token for Redis clients.\n\n   \
-             generation database set 1 --unsharded --policy no-evict --quota {}\n   \
-             generation access token create app --role client\n\n\
-             Their URL is {url}/1, or that of any other node. They must trust {}.",
-            // With its workers' reserve it fills the budget.
-            exact_size(ByteSize(nodes[0].memory.least_budget() / 4)),
-            out.join("client/ca.pem").display()
-        );
+    if !is_addition {
+        // With its workers' reserve it fills the budget.
+        text += &application.last_step(out, &exact_size(ByteSize(nodes[0].memory.least_budget() / 4)));
     }
     text
 }

@@ -1,6 +1,7 @@
 //! `generation kv` against a real node: every command, every exit code, files in and out. All through processes and pipes, as a
 //! shell would.
 
+mod as_redis;
 mod commands;
 mod configuration;
 mod dumps;

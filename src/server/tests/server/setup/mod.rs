@@ -1,5 +1,6 @@
 //! `generation setup` and what follows it: forming the cluster, renewing certificates, and the checks of a start.
 
+mod applications;
 mod checks;
 mod files;
 mod rotation;
