@@ -2,6 +2,12 @@
 #
 #   docker compose up --build --detach
 #   docker compose run --rm cli kv put greeting hello
+#
+# SETUP has further options of `generation setup` for the first start, and REDIS_PORT publishes node 1's Redis port on loopback.
+# In place of a Redis server:
+#
+#   SETUP='--as-redis --redis-plaintext --load-balancer localhost' REDIS_PORT=6379 docker compose up --build --detach
+#   docker compose logs setup    # ends with the URL
 name: generation
 
 x-generation: &generation
@@ -40,11 +46,12 @@ services:
     depends_on: {}
     entrypoint: [sh, -c]
     command:
-      - test -d /etc/generation/ca || generation setup --cluster compose --out /etc/generation --memory 256MiB node-1 node-2 node-3
+      - test -d /etc/generation/ca || generation setup --cluster compose --out /etc/generation --memory 256MiB ${SETUP:-} node-1 node-2 node-3
     volumes: ["setup:/etc/generation"]
 
   node-1:
     <<: *node
+    ports: ["127.0.0.1:${REDIS_PORT:-}:6379"]
     volumes:
       - {type: volume, source: setup, target: /etc/generation, read_only: true, volume: {subpath: node-1}}
       - data-1:/var/lib/generation

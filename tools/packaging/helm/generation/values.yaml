@@ -2,6 +2,9 @@
 cluster: ""
 # Each needs a certificate in the secret RELEASE-nodes. Decommission a node before you lower this.
 nodes: 3
+# Stand in for a Redis server: a new cluster's databases are unsharded and do not evict, and `redis.enabled` is on. For the application's
+# password, give `generation setup` the flag --as-redis too.
+asRedis: false
 
 image:
   # Built from tools/packaging/docker/Dockerfile.

@@ -18,7 +18,13 @@ app.kubernetes.io/component: node
 {{- toJson $all }}
 {{- end }}
 
+{{/* Sets the values that `asRedis` implies. Each template that reads `redis` includes it first. */}}
+{{- define "generation.imply" -}}
+{{- if .Values.asRedis }}{{ $_ := set .Values "redis" (merge (dict "enabled" true) (.Values.redis | default dict)) }}{{ end }}
+{{- end }}
+
 {{- define "generation.config" -}}
+{{- include "generation.imply" . }}
 {{- $any := ternary "[::]" "0.0.0.0" .Values.ipv6 }}
 {{- $own := dict
   "listen" (printf "%s:7400" $any) "data_dir" "/var/lib/generation" "cores" (int .Values.cores) "pin" false

@@ -20,7 +20,7 @@ template:
     containers:
       - name: init
         {{- include "generation.container" . | nindent 8 }}
-        args: [cluster, init, --join-seeds, --wait, 10m]
+        args: [cluster, init, --join-seeds, --wait, 10m{{ if .Values.asRedis }}, --as-redis{{ end }}]
         env:
           - {name: GENERATION_CONFIG, value: /etc/generation/config/client.toml}
         resources: {{ (.Values.job).resources | default dict | toJson }}

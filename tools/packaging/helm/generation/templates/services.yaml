@@ -1,3 +1,4 @@
+{{- include "generation.imply" . -}}
 # Gives each pod its host name. Nodes must find each other before they are ready.
 apiVersion: v1
 kind: Service

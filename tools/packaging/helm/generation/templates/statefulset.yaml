@@ -1,3 +1,4 @@
+{{- include "generation.imply" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
