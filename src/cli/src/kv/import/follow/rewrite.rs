@@ -48,6 +48,7 @@ pub(super) fn rewrite<'a>(name: &[u8], words: &[&'a [u8]]) -> Rewritten<'a> {
             )
         }
         (b"expire" | b"pexpire" | b"expireat" | b"pexpireat", [_, _, ..]) => vec![words[..3].to_vec()],
+        (b"delex", [key, ..]) => vec![joined(&[b"DEL", key], &[])],
         (b"renamenx", keys) => vec![joined(&[b"RENAME"], keys)],
         // `RESTORE` would drop a key whose time has passed.
         (b"restore" | b"restore-asking", [key, time, payload, options @ ..]) => {
@@ -167,6 +168,7 @@ mod tests {
         for (sent, expected, is_loss) in [
             ("set k ex ifne px get pxat 5", "SET k ex pxat 5", false),
             ("msetex 2 a 1 b 2 xx keepttl", "SET a 1 keepttl;SET b 2 keepttl", false),
+            ("delex k", "DEL k", false),
             ("pexpireat k 5 gt", "pexpireat k 5", false),
             ("restore k 5 p absttl", "RESTORE k 0 p REPLACE;PEXPIREAT k 5", false),
             ("hsetex h keepttl fields 1 px 1.25", "HSET h px 1.25", false),
