@@ -155,8 +155,8 @@ struct Leading {
     /// The replica's count of operations at the last tick.
     operations: u64,
     executed: Rate,
-    /// The end of the log at the last sample.
-    last_index: u64,
+    /// The end of the log at the last two samples, or 0. A request may be counted one sample after its write.
+    last_indexes: [u64; 2],
     /// The last sample in which the log grew while this node had sticky requests.
     written_at: Option<Instant>,
     /// This node's share in the latest samples.
@@ -220,7 +220,7 @@ impl Traffic {
             since: now,
             operations,
             executed: Rate::default(),
-            last_index,
+            last_indexes: [0; 2],
             written_at: None,
             // The other nodes have not reported yet. If they have clients too, the next samples outweigh this one.
             history: [Share {
@@ -233,7 +233,9 @@ impl Traffic {
         leading.executed.count += operations.saturating_sub(std::mem::replace(&mut leading.operations, operations));
         if let Some(elapsed) = sampled {
             leading.executed.sample(elapsed);
-            if std::mem::replace(&mut leading.last_index, last_index) < last_index && own > 0 {
+            let [earlier, later] = leading.last_indexes;
+            leading.last_indexes = [later, last_index];
+            if earlier < last_index && own > 0 {
                 leading.written_at = Some(now);
             }
         }
