@@ -217,6 +217,9 @@ impl<'a> Atomic<'a> {
             Request::Effects(Effects {
                 stage: Stage::Checked, ..
             }) => Feature::Procedures,
+            Request::Effects(Effects {
+                stage: Stage::Catalog, ..
+            }) => Feature::Functions,
             Request::Effects(_) => Feature::LongUnits,
         }
     }

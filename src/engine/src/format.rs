@@ -111,6 +111,10 @@ pub enum Feature {
     /// The broadcasts by which Redis listeners promise silence, prepare a planned move, and redirect invalidations to
     /// another node.
     ListenerNotices,
+    /// A shard's catalog, and calls of Redis functions in procedures.
+    Functions,
+    /// The broadcast that collects commands for `MONITOR`.
+    Monitors,
     /// Brief reads and plain requests in procedures.
     MixedChains,
     /// Values that are longer than a log entry, and edits of a part of a string.
@@ -163,6 +167,8 @@ impl Feature {
             | Self::MixedChains
             | Self::ReadReports
             | Self::ListenerNotices
+            | Self::Functions
+            | Self::Monitors
             | Self::LongValues
             | Self::BlockGuards
             | Self::WorkerCredit

@@ -18,6 +18,7 @@
 //! Not here: replication itself, disks, clocks, and the cluster's records (`generation-placement`).
 
 mod arena;
+mod catalog;
 mod census;
 mod classes;
 mod command;
@@ -58,6 +59,7 @@ pub mod slots;
 pub mod snapshot_file;
 pub mod split;
 
+pub use catalog::Catalog;
 pub use census::KeyCount;
 pub use collection::pages::{Pages, Text};
 pub use command::{Command, Condition, Outcome, Victim};

@@ -198,6 +198,8 @@ mutants! {
     DirtyMiss = "dirty-miss",
     /// Taking changes back leaves the oldest of them.
     UndoSkipped = "undo-skipped",
+    /// A catalog stays although its log entry is taken back.
+    CatalogNotUndone = "catalog-not-undone",
     /// A paused procedure goes on, and an entry is proposed, although the leader's term has changed since they ran.
     ProposalAcrossTerms = "proposal-across-terms",
     /// The retry of a procedure is not logged if it writes nothing.

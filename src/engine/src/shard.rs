@@ -1,6 +1,7 @@
 //! A shard: the meaning of commands over the [`Store`].
 
 mod ahead;
+mod catalog;
 mod changes;
 mod collections;
 mod effects;
@@ -30,6 +31,7 @@ use self::long::{Hold, Long};
 use self::rules::{Delta, Rules};
 use self::undo::{Old, Stamp};
 use crate::arena::{NIL, Ref};
+use crate::catalog::Catalog;
 use crate::collection::Size;
 use crate::collection::pages::{FLAT_BYTES, Text};
 use crate::command::{Command, Condition, Outcome, Victim};
@@ -155,6 +157,7 @@ pub struct Shard {
     counters: ShardStats,
     by_database: [DatabaseStats; DATABASES as usize],
     rules: Rules,
+    catalog: Catalog,
     readers: Readers,
     ownership: Ownership,
     /// 0 exactly while it has the default.
@@ -205,6 +208,7 @@ impl Shard {
             counters: ShardStats::default(),
             by_database: Default::default(),
             rules: Rules::default(),
+            catalog: Catalog::default(),
             readers: Readers::default(),
             ownership: Ownership::default(),
             ownership_digest: 0,
@@ -783,6 +787,7 @@ impl Shard {
             tolerated: self.tolerated,
             has_databases: self.key_counts()[0].keys < self.store.len(),
             rules: self.rules.each,
+            catalog: self.catalog.clone(),
             ownership: self.ownership,
         })
     }

@@ -21,7 +21,7 @@ use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// What a snapshot begins with: the replicated state that is not in entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotHead {
     /// The last log entry it contains.
     pub index: u64,
@@ -39,6 +39,8 @@ pub struct SnapshotHead {
     pub has_databases: bool,
     /// The databases' rules.
     pub rules: [crate::Rule; crate::DATABASES as usize],
+    /// The catalog.
+    pub catalog: crate::Catalog,
     /// Which slots the shard has.
     pub ownership: crate::split::Ownership,
 }

@@ -712,7 +712,7 @@ impl Shared {
     /// What an image begins with; `None` if the state was replaced since.
     fn heads(&self, image: &Image) -> Option<(SnapshotHead, Head, u128)> {
         let state = self.state.borrow();
-        state.heads.filter(|_| state.generation == image.generation)
+        state.heads.clone().filter(|_| state.generation == image.generation)
     }
 
     /// Takes a slice of an image; `None` if the state was replaced since.

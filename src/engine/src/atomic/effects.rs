@@ -9,6 +9,7 @@
 //!            u32 length and units, u8 1 if the reply follows, [u32 length and reply]
 //!            From format 8 on, a part may have bytes of a long, encoded element in the place of a reply. They are *staged*.
 //! stage      u8 0 whole, 1 first part, 2 later part, 3 end, 4 abort; of a part: u16 slot, u16 databases
+//!            From format 8 on, 13 catalog: the shard's new catalog stands in the place of the units.
 //! unit       u32 length, effects
 //! effect     u8 kind (0 delete, 1 write, 2 write of expiry and pin alone, 3 collection, 4 patched string), u8 database,
 //!            u16 key length, key,
@@ -80,6 +81,8 @@ pub enum Stage {
     End,
     /// One step of taking the long unit back.
     Abort,
+    /// All of a procedure that replaces the [catalog](crate::Catalog). Needs [`crate::format::Feature::Functions`].
+    Catalog,
 }
 
 /// A procedure's effects, checked from end to end. They hold only in the entry directly after the one that the procedure read.
@@ -176,6 +179,20 @@ impl<'a> Effects<'a> {
         }
     }
 
+    /// The effects of replacing the catalog by `bytes`. The other arguments are those of [`Effects::empty`].
+    pub const fn of_catalog(bytes: &'a [u8], read_index: u64, reply: Option<&'a [u8]>) -> Self {
+        Self {
+            bytes,
+            changes: 1,
+            ..Self::empty(Stage::Catalog, read_index, reply)
+        }
+    }
+
+    /// The new catalog, at [`Stage::Catalog`].
+    pub(crate) const fn catalog(&self) -> &'a [u8] {
+        self.bytes
+    }
+
     /// Effects that are valid in no entry, so that only a procedure's session answers them. They ask for so many bytes and entries.
     pub fn void((bytes, records): (u64, u64)) -> Self {
         let clamp = |amount: u64| u32::try_from(amount).unwrap_or(u32::MAX);
@@ -187,7 +204,8 @@ impl<'a> Effects<'a> {
 
     /// The first key that it changes.
     pub fn first_key(&self) -> Option<(u8, &'a [u8])> {
-        self.all().next().map(|effect| (effect.database, effect.key))
+        let first = (self.stage != Stage::Catalog).then(|| self.all().next())?;
+        first.map(|effect| (effect.database, effect.key))
     }
 
     pub(crate) fn units(&self) -> impl Iterator<Item = impl Iterator<Item = Effect<'a>> + Clone + use<'a>> + use<'a> {
@@ -220,6 +238,7 @@ impl<'a> Effects<'a> {
             }
             Stage::End => out.push(3),
             Stage::Abort => out.push(4),
+            Stage::Catalog => out.push(13),
         }
         out.extend(self.read_index.to_le_bytes());
         out.extend(self.growth.0.to_le_bytes());
@@ -239,6 +258,7 @@ impl<'a> Effects<'a> {
             Some(Some(2)) => Stage::Part(Scope::decode(reader)?),
             Some(Some(3)) => Stage::End,
             Some(Some(4)) => Stage::Abort,
+            Some(Some(13)) => Stage::Catalog,
             Some(_) => return None,
         };
         let (read_index, growth) = (reader.u64()?, (reader.u32()?, reader.u32()?));
@@ -248,6 +268,9 @@ impl<'a> Effects<'a> {
             1 => Some(counted(reader)?),
             _ => return None,
         };
+        if stage == Stage::Catalog {
+            return Some(Self::of_catalog(units, read_index, reply));
+        }
         let (mut rest, mut count, mut changes, mut has_copies) = (Reader::new(units), 0, 0, false);
         while rest.remaining() > 0 {
             let mut unit = Reader::new(counted(&mut rest)?);

@@ -51,6 +51,7 @@ impl Shard {
             }
             Stage::End => (version, applied) = (self.end_long(tell)?, 1),
             Stage::Abort => self.abort_part(),
+            Stage::Catalog => (version, applied) = (self.replace_catalog(effects.catalog()), 1),
         }
         Some((Answer::of_procedure(version, applied, None, effects.reply), true))
     }

@@ -46,7 +46,8 @@ impl Shard {
 
     /// The state hash without the ownership.
     pub(crate) fn content_hash(&self) -> u128 {
-        digest::shard(self.digests.total().wrapping_add(self.rules.digest), self.time_ms)
+        let beside = self.rules.digest.wrapping_add(self.catalog.digest());
+        digest::shard(self.digests.total().wrapping_add(beside), self.time_ms)
     }
 
     /// Whether an entry of this key only waits to be pruned.

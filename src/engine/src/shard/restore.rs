@@ -46,6 +46,7 @@ impl Shard {
         shard.time_ms = head.time_ms;
         shard.tolerated = head.tolerated;
         shard.rules.each = head.rules;
+        shard.catalog = head.catalog.clone();
         shard.set_ownership(head.ownership);
         shard.follow_rules();
         if !head.has_databases {

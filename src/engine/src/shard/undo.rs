@@ -58,6 +58,8 @@ pub(super) enum Old {
     },
     /// No key's record: the database had what the store keeps of its last flush.
     Flushed,
+    /// No key's record: the shard had the catalog in the record's bytes.
+    Catalog,
 }
 
 #[derive(Debug, Clone)]
@@ -281,6 +283,7 @@ impl Shard {
                     shard.put_collection((hash, key, old), collection, stamp);
                 }
                 Old::Flushed => shard.unflush(earlier.database, bytes),
+                Old::Catalog => shard.reinstate_catalog(bytes),
                 Old::Retimed => {
                     let Some(entry) = found else { return };
                     let entry = shard.store.set_lifetime(hash, entry, stamp.version, stamp.lifetime);

@@ -12,6 +12,7 @@
 //!   48  [u8 64, if any entry is in a database other than 0]
 //!       [u8 69 and the rule of each database (`shard::rules`), if any was ever set]
 //!       [u8 77, the ownership (`crate::split`) and u64 the shard's index, if it took part in a split]
+//!       [u8 67 and the catalog (`crate::Catalog`), from format 8 on, if it was ever replaced]
 //!       the rest of the state, as `crate::machine` has it
 //!
 //! entries chunk: one after the other
@@ -33,7 +34,7 @@ use crate::mutants::{Mutant, active};
 pub use crate::snapshot::fragments::Fragments;
 pub use crate::snapshot::record::{ENTRY_BYTES, decode_entry, encode_entry};
 use crate::split::Ownership;
-use crate::{DATABASES, Rule, SnapshotHead, Tolerated};
+use crate::{Catalog, DATABASES, Rule, SnapshotHead, Tolerated};
 
 /// What the state chunk begins with.
 const STATE_BYTES: usize = 48;
@@ -47,6 +48,9 @@ const HAS_RULES: u8 = 69;
 
 /// Precedes the ownership. A release without splits refuses the image, and so cannot take entries that wait to be pruned for current.
 const HAS_OWNERSHIP: u8 = 77;
+
+/// Precedes the catalog.
+const HAS_CATALOG: u8 = 67;
 
 /// Appends the payload of the state chunk.
 pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
@@ -64,6 +68,10 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
         out.push(HAS_OWNERSHIP);
         entries.ownership.encode(out);
         out.extend(entries.index.to_le_bytes());
+    }
+    if entries.catalog.revision() > 0 {
+        out.push(HAS_CATALOG);
+        entries.catalog.encode(out);
     }
     head.encode(out);
 }
@@ -92,6 +100,12 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
         );
         head = &rest[rest.len() - reader.remaining()..];
     }
+    let mut catalog = Catalog::default();
+    if let Some(rest) = head.strip_prefix(&[HAS_CATALOG]) {
+        let mut reader = Reader::new(rest);
+        catalog = Catalog::decode(&mut reader).ok_or(HeadError::Malformed)?;
+        head = &rest[rest.len() - reader.remaining()..];
+    }
     let head = Head::decode(head)?;
     let index = head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?;
     let (ownership, index) = split.unwrap_or((Ownership::default(), index));
@@ -108,6 +122,7 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
         },
         has_databases: marked.is_some(),
         rules,
+        catalog,
     };
     Ok((entries, head))
 }

@@ -463,7 +463,7 @@ fn a_restored_shard_is_the_same_state() {
             leader.shard.get(&random.below(entries / 10).to_le_bytes());
         }
         let head = leader.shard.snapshot_begin().expect("none is under way");
-        let mut restore = Shard::restore(config, head);
+        let mut restore = Shard::restore(config, head.clone());
         let mut first: Option<Vec<u8>> = None;
         while leader.shard.snapshot_slice(100, |entry| {
             assert_eq!(restore.push(&[entry]), Ok(()));
@@ -499,7 +499,7 @@ fn a_restored_shard_is_the_same_state() {
             recency: 9,
             part: None,
         };
-        let mut restore = Shard::restore(config, head);
+        let mut restore = Shard::restore(config, head.clone());
         assert_eq!(restore.push(&[entry(&key)]), Ok(()));
         assert_eq!(restore.push(&[entry(b"")]), Err(crate::RestoreError::Entry));
         assert!(matches!(restore.finish(), Err(crate::RestoreError::Mismatch)));

@@ -111,7 +111,7 @@ fn reclaim_all(machine: &mut Machine) -> usize {
 fn finish_snapshot(machine: &mut Machine, head: &SnapshotHead, mut bytes: Vec<u8>) {
     let shard = machine.shard_mut();
     while shard.snapshot_slice(500, |entry| encode_entry(&entry, &mut bytes)) == Progress::More {}
-    let (mut restore, mut rest) = (Shard::restore(*shard.config(), *head), &bytes[..]);
+    let (mut restore, mut rest) = (Shard::restore(*shard.config(), head.clone()), &bytes[..]);
     while let Some((entry, after)) = decode_entry(rest) {
         restore.push(&[entry]).unwrap();
         rest = after;
