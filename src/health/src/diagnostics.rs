@@ -31,7 +31,8 @@ pub struct Diagnostics {
     pub hot: Vec<(HotKey, Detail)>,
     /// Largest first.
     pub large: Vec<(LargeKey, Detail)>,
-    /// Those of them that are lists, sorted sets or streams.
+    /// Those of them that are lists, sorted sets or streams: the longest of each kind, then the second longest, and so
+    /// on.
     queues: Vec<(LargeKey, Detail)>,
     /// The groups with the most unfinished entries first.
     groups: Vec<ConsumerGroup>,
@@ -117,13 +118,7 @@ impl Diagnostics {
         all.groups
             .sort_by_key(|group| Reverse(group.lag.saturating_add(group.pending)));
         all.audiences.sort_by_key(|audience| Reverse(audience.clients));
-        let is_queue = |kind| matches!(kind, Some(Kind::List | Kind::SortedSet | Kind::Stream));
-        all.queues = all
-            .large
-            .iter()
-            .filter(|(_, detail)| is_queue(detail.kind))
-            .cloned()
-            .collect();
+        all.queues = queues(&all.large);
         all
     }
 
@@ -220,6 +215,24 @@ impl Diagnostics {
             "unreachable": unreachable.collect::<Value>(),
         })
     }
+}
+
+/// The kinds of each database take turns, so that many keys of one hide no backlog of another.
+fn queues(large: &[(LargeKey, Detail)]) -> Vec<(LargeKey, Detail)> {
+    let is_queue = |kind| matches!(kind, Some(Kind::List | Kind::SortedSet | Kind::Stream));
+    let mut queues: Vec<_> = large.iter().filter(|(_, detail)| is_queue(detail.kind)).collect();
+    queues.sort_by_key(|(_, detail)| Reverse(detail.length));
+    let mut counts = BTreeMap::new();
+    let mut placed: Vec<_> = queues
+        .into_iter()
+        .map(|queue| {
+            let count: &mut usize = counts.entry((queue.1.database, type_name(&queue.1))).or_default();
+            *count += 1;
+            (*count, queue)
+        })
+        .collect();
+    placed.sort_by_key(|(place, _)| *place);
+    placed.into_iter().map(|(_, queue)| queue.clone()).collect()
 }
 
 /// The Redis type of a large key.

@@ -17,6 +17,8 @@ const REFRESH_MS = 2000;
 const HISTORY_MS = 3_600_000;
 const SHORTEST_SPAN_MS = 60_000;
 const MAX_ROWS = 20;
+/** While fewer queues of a type are listed, the nodes have left none out. */
+const COMPLETE_BELOW = 16;
 const MAX_LABEL = 32;
 const COLORS = /** @type {const} */ (["blue", "teal", "violet", "amber", "red"]);
 
@@ -102,7 +104,7 @@ function activity(database, signal) {
       if (signal.aborted) return;
       const silent = unreachable.map(({ node }) => `node ${node}`).join(", ");
       patch(notice, silent !== "" && message("warning", `These lists lack what ${silent} would report.`));
-      const history = record(database, queues);
+      const history = record(database, queues, unreachable.length === 0);
       draw(history);
       patch(
         tables,
@@ -123,23 +125,30 @@ function activity(database, signal) {
 }
 
 /**
- * A queue's field in the samples. No key can be taken for `at_ms`.
+ * A queue's field in the samples: the first letter of its type, and its key. No key can be taken for `at_ms`.
  * @param {LargeKey} queue
  */
 function fieldOf(queue) {
-  return `:${escape(api.bytesOf(queue, "key") ?? new Uint8Array())}`;
+  return `${queue.type[0]}${escape(api.bytesOf(queue, "key") ?? new Uint8Array())}`;
 }
 
 /**
- * Adds a sample to a database's history. A queue that was drained has no key, so it goes on at 0.
+ * Adds a sample to a database's history. A queue that was drained has no key, so it goes on at 0. One that may only
+ * be missing from the list gets a gap.
  * @param {number} database
  * @param {LargeKey[]} queues
+ * @param {boolean} hasAllNodes
  */
-function record(database, queues) {
+function record(database, queues, hasAllNodes) {
   const now = Date.now();
   const history = (histories.get(database) ?? []).filter(({ at_ms: at }) => at >= now - HISTORY_MS);
-  const drained = longest(history).map((field) => [field, 0]);
-  const lengths = queues.slice(0, MAX_ROWS).map((queue) => [fieldOf(queue), queue.length]);
+  const drawn = longest(history);
+  const isComplete = (/** @type {string} */ field) =>
+    hasAllNodes && queues.filter(({ type }) => type[0] === field[0]).length < COMPLETE_BELOW;
+  const drained = drawn.filter(isComplete).map((field) => [field, 0]);
+  const lengths = queues
+    .filter((queue, place) => place < MAX_ROWS || drawn.includes(fieldOf(queue)))
+    .map((queue) => [fieldOf(queue), queue.length]);
   history.push({ ...Object.fromEntries([...drained, ...lengths]), at_ms: now });
   histories.set(database, history);
   return history;

@@ -1,11 +1,12 @@
-//! The largest entries of one core, in each database. Lists, sorted sets and streams are ranked apart, so that other keys hide no queue.
+//! The largest entries of one core, in each database. Lists, sorted sets and streams are also ranked by their
+//! length, each kind apart, so that other keys hide no queue.
 //!
 //! The key of a long write or of a sampled procedure is a *suspect*, which the next tick or report looks up. A slow scan finds the rest:
 //! short values, and what was replicated or restored. It rests while a shard is unchanged. Candidates are looked up before they are
 //! reported, so a deleted entry is never shown.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -20,7 +21,7 @@ use crate::shard::local::LocalShards;
 
 /// Candidates of one ranking, and those of all that are reported.
 const KEPT: usize = 32;
-const REPORTED: usize = 160;
+const REPORTED: usize = 256;
 
 /// Consumer groups that are reported of one stream, and of all.
 const GROUPS_PER_STREAM: u64 = 16;
@@ -49,19 +50,22 @@ struct Suspect {
 struct Candidate {
     shard: u16,
     hash: u64,
-    len_bytes: u64,
+    /// What its ranking measures.
+    size: u64,
     checked: Instant,
 }
 
-/// A database, and whether the ranking is that of its lists, sorted sets and streams.
-type Ranking = (u8, bool);
+/// A database, and the code of the kind whose lengths are ranked. Without one, all its keys are ranked by their bytes.
+type Ranking = (u8, Option<u8>);
 
-fn ranking(entry: &Surveyed<'_>) -> Ranking {
-    let kind = entry.elements.map(lengths::kind);
-    (
-        entry.database,
-        matches!(kind, Some(Kind::List | Kind::SortedSet | Kind::Stream)),
-    )
+/// The rankings that an entry belongs into, each with its size there.
+fn rankings(entry: &Surveyed<'_>) -> impl Iterator<Item = (Ranking, u64)> + use<> {
+    let by_length = entry.elements.and_then(|elements| {
+        let kind = lengths::kind(elements);
+        let is_queue = matches!(kind, Kind::List | Kind::SortedSet | Kind::Stream);
+        is_queue.then(|| ((entry.database, Some(kind as u8)), lengths::length(elements)))
+    });
+    std::iter::once(((entry.database, None), entry.len_bytes)).chain(by_length)
 }
 
 /// See the module.
@@ -94,7 +98,7 @@ impl LargeKeys {
     #[inline(never)]
     fn note_long(&mut self, shard: u16, database: u8, key: &[u8], len_bytes: u64) {
         let is_full = self.written.len() == SUSPECTS;
-        if self.is_too_small((database, false), len_bytes) || (is_full && self.written[SUSPECTS - 1].1 >= len_bytes) {
+        if self.is_too_small((database, None), len_bytes) || (is_full && self.written[SUSPECTS - 1].1 >= len_bytes) {
             return;
         }
         self.written
@@ -117,19 +121,16 @@ impl LargeKeys {
         }
     }
 
-    fn is_too_small(&self, ranking: Ranking, len_bytes: u64) -> bool {
+    fn is_too_small(&self, ranking: Ranking, size: u64) -> bool {
         let last = self.rankings.get(&ranking).and_then(|kept| kept.get(KEPT - 1));
-        last.is_some_and(|last| last.len_bytes >= len_bytes)
+        last.is_some_and(|last| last.size >= size)
     }
 
     fn offer(&mut self, ranking: Ranking, candidate: Candidate) {
-        if !self.is_too_small(ranking, candidate.len_bytes) {
+        if !self.is_too_small(ranking, candidate.size) {
             let kept = self.rankings.entry(ranking).or_default();
             kept.retain(|known| (known.shard, known.hash) != (candidate.shard, candidate.hash));
-            kept.insert(
-                kept.partition_point(|known| known.len_bytes >= candidate.len_bytes),
-                candidate,
-            );
+            kept.insert(kept.partition_point(|known| known.size >= candidate.size), candidate);
             kept.truncate(KEPT);
         }
     }
@@ -146,15 +147,15 @@ impl LargeKeys {
             shards.member_mut(shard).with(|state| {
                 let hash = state.hash_in(database, &key);
                 // A write may not be applied yet.
-                let found = written_bytes.map(|len_bytes| ((database, false), len_bytes));
-                let stored = || state.surveyed(hash).map(|entry| (ranking(&entry), entry.len_bytes));
-                if let Some((ranking, len_bytes)) = found.or_else(stored) {
+                let found = written_bytes.map(|len_bytes| ((database, None), len_bytes));
+                let stored = state.surveyed(hash).filter(|_| found.is_none());
+                for (ranking, size) in found.into_iter().chain(stored.iter().flat_map(rankings)) {
                     self.offer(
                         ranking,
                         Candidate {
                             shard,
                             hash,
-                            len_bytes,
+                            size,
                             checked,
                         },
                     );
@@ -171,12 +172,12 @@ impl LargeKeys {
                 if now.saturating_duration_since(known.checked) < RECHECK {
                     return true;
                 }
-                let stored = known.with(*own, shards, |entry| entry.len_bytes);
-                has_shrunk |= stored < Some(known.len_bytes);
-                (known.len_bytes, known.checked) = (stored.unwrap_or(0), now);
+                let stored = known.with(*own, shards, |_, size| size);
+                has_shrunk |= stored < Some(known.size);
+                (known.size, known.checked) = (stored.unwrap_or(0), now);
                 stored.is_some()
             });
-            kept.sort_by_key(|known| Reverse(known.len_bytes));
+            kept.sort_by_key(|known| Reverse(known.size));
         }
         if has_shrunk {
             // What was too small before may count now.
@@ -205,16 +206,17 @@ impl LargeKeys {
             if cursor.is_some() || self.scanned.insert(shard, index) != Some(index) {
                 self.cursor = state.survey(cursor.unwrap_or(0), |hash, entry| {
                     self.ahead += 1;
-                    let len_bytes = entry.len_bytes;
-                    self.offer(
-                        ranking(&entry),
-                        Candidate {
-                            shard,
-                            hash,
-                            len_bytes,
-                            checked,
-                        },
-                    );
+                    for (ranking, size) in rankings(&entry) {
+                        self.offer(
+                            ranking,
+                            Candidate {
+                                shard,
+                                hash,
+                                size,
+                                checked,
+                            },
+                        );
+                    }
                 });
             }
         });
@@ -228,9 +230,12 @@ impl LargeKeys {
                 .iter()
                 .filter_map(move |(own, kept)| Some((*own, kept.get(place)?)))
         };
-        let mut groups_left = REPORTED_GROUPS;
-        for (own, known) in (0..KEPT).flat_map(at).take(REPORTED) {
-            known.with(own, shards, |entry| {
+        let (mut groups_left, mut reported) = (REPORTED_GROUPS, BTreeSet::new());
+        let distinct = (0..KEPT)
+            .flat_map(at)
+            .filter(|(_, known)| reported.insert((known.shard, known.hash)));
+        for (own, known) in distinct.take(REPORTED) {
+            known.with(own, shards, |entry, _| {
                 let large = LargeKey {
                     shard: known.shard,
                     value_bytes: entry.len_bytes.try_into().unwrap_or(u32::MAX),
@@ -250,15 +255,13 @@ impl LargeKeys {
 }
 
 impl Candidate {
-    /// Works with its entry, if that is present and still belongs into this ranking.
-    fn with<T>(&self, own: Ranking, shards: &mut LocalShards, work: impl FnOnce(&Surveyed<'_>) -> T) -> Option<T> {
+    /// Works with its entry and the size of that, if that is present and still belongs into this ranking.
+    fn with<T>(&self, own: Ranking, shards: &mut LocalShards, work: impl FnOnce(&Surveyed<'_>, u64) -> T) -> Option<T> {
         let member = shards.member_mut(self.shard);
         member.with(|state| {
-            state
-                .surveyed(self.hash)
-                .filter(|entry| ranking(entry) == own)
-                .as_ref()
-                .map(work)
+            let entry = state.surveyed(self.hash)?;
+            let (_, size) = rankings(&entry).find(|(ranking, _)| *ranking == own)?;
+            Some(work(&entry, size))
         })?
     }
 }
