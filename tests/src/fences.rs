@@ -150,7 +150,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-proto",
         ],
     ),
-    // The engine is for reading the snapshot files of a stopped node.
+    // The engine is for reading the snapshot files of a stopped node, and Redis for the libraries of functions.
     (
         "generation-backup",
         &[
@@ -160,6 +160,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-health",
             "generation-placement",
             "generation-proto",
+            "generation-redis",
             "generation-testkit",
         ],
     ),

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt as _, stream};
 use generation_client::{Client, Map};
+use generation_engine::Catalog;
 use generation_engine::databases::Databases;
 use generation_engine::slots::{SLOTS, Slots};
 use tokio::sync::mpsc;
@@ -24,7 +25,7 @@ use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
 use crate::restore::settings;
 use crate::survey::Survey;
-use crate::{BackupId, Entry, Error, access};
+use crate::{BackupId, Entry, Error, access, libraries};
 
 /// Shards whose snapshots are written while an earlier one is copied, unless the rate is limited.
 const LOOK_AHEAD: u16 = 3;
@@ -97,6 +98,7 @@ pub(crate) async fn take(
         started: BTreeMap::new(),
         failed_nodes: BTreeSet::new(),
         databases: Databases::default(),
+        catalog: Catalog::default(),
         collections: 0,
         founding: client.founding_shards(),
         copied: Vec::new(),
@@ -126,6 +128,8 @@ struct Copier<'a> {
     failed_nodes: BTreeSet<u64>,
     /// The newest settings in the images so far.
     databases: Databases,
+    /// The newest catalog in the images so far.
+    catalog: Catalog,
     /// The collections in the images so far.
     collections: u64,
     /// How many shards the cluster was founded with.
@@ -171,6 +175,7 @@ impl Copier<'_> {
                 .into_iter()
                 .chain([(origin::SECTION.to_owned(), Section::of_origin(&origin))])
                 .chain(settings::section(&self.databases).map(|section| (settings::SECTION.to_owned(), section)))
+                .chain(libraries::section(&self.catalog))
                 .chain(Section::of_collections(self.collections))
                 .collect(),
         };
@@ -271,6 +276,7 @@ impl Copier<'_> {
         };
         let (index, node, progressed_at) = (download.index(), download.node, download.progressed_at);
         settings::merge(&mut self.databases, download.databases());
+        self.catalog = libraries::newer(&self.catalog, download.catalog()).clone();
         let collections = self.collections + download.collections();
         let slots = download
             .slots()

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use futures_util::{StreamExt as _, stream};
 use generation_access::Policy;
 use generation_access::messages::{self, Versioned};
+use generation_engine::Catalog;
 use generation_engine::databases::Databases;
 use generation_engine::machine::Head;
 use generation_engine::slots::Slots;
@@ -37,6 +38,7 @@ pub(crate) struct Snapshot {
     epoch: u32,
     pub(crate) head: Head,
     pub(crate) databases: Databases,
+    pub(crate) catalog: Catalog,
     ownership: Ownership,
     /// The slots that were split off it later, and come from their own shards' snapshots.
     taken: Vec<Slots>,
@@ -167,6 +169,7 @@ impl Snapshot {
                         epoch,
                         head,
                         databases: parser.databases,
+                        catalog: parser.catalog.clone(),
                         ownership: parser.ownership,
                         taken: Vec::new(),
                     },

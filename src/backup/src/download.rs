@@ -126,6 +126,11 @@ impl Download {
         &self.parser.databases
     }
 
+    /// The shard's catalog in the image, once entries have come.
+    pub(crate) const fn catalog(&self) -> &generation_engine::Catalog {
+        &self.parser.catalog
+    }
+
     /// The number of collections that have come.
     pub(crate) const fn collections(&self) -> u64 {
         self.parser.collections

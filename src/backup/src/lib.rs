@@ -21,6 +21,7 @@ mod download;
 mod entry;
 mod error;
 mod incarnation;
+pub mod libraries;
 mod listed;
 mod long;
 pub mod manifest;

@@ -23,6 +23,9 @@ use crate::{BackupId, Entry, Error};
 /// The name of the section that holds the access policy.
 pub(crate) const ACCESS_SECTION: &str = "access";
 
+/// The name of the section that holds the libraries of Redis functions, if there are any.
+pub(crate) const FUNCTIONS_SECTION: &str = "functions";
+
 /// The name of the section that holds the number of collections, if there are any.
 pub(crate) const COLLECTIONS_SECTION: &str = "collections";
 
@@ -194,7 +197,8 @@ impl Manifest {
         if !(1..=generation_proto::limits::MAX_SHARDS).contains(&manifest.shards.len()) {
             return Err(corrupt(format!("it lists {} shards", manifest.shards.len())));
         }
-        let mut unknown = manifest.sections.iter().filter(|(name, _)| *name != ACCESS_SECTION);
+        let is_known = |name: &str| [ACCESS_SECTION, FUNCTIONS_SECTION].contains(&name);
+        let mut unknown = manifest.sections.iter().filter(|(name, _)| !is_known(name));
         match unknown.find(|(_, section)| section.required) {
             Some((name, _)) => Err(newer(format!("has a section {name:?} that this release does not know"))),
             None => Ok(manifest),

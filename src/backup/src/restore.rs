@@ -1,7 +1,8 @@
 //! Restores a backup into a cluster of any shape.
 //!
 //! ```text
-//! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced ─▶ set databases ─▶ write
+//! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced
+//!   ─▶ set databases and libraries ─▶ write
 //! ```
 //! Nothing is changed before the third step. Strings are written as ordinary puts and large collections through a [`crate::Staging`] key. Both can be repeated, so a restore that was
 //! interrupted continues with the shards of the source that it had not finished.
@@ -21,6 +22,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::Client;
 use generation_proto::Map;
 use generation_proto::backup::Backup;
+use generation_redis::libraries::{Change, Policy};
 use serde::{Deserialize, Serialize};
 
 use self::capacity::{Demand, max_value_len};
@@ -31,7 +33,7 @@ use self::writer::Writer;
 use crate::access::{Plan, PolicyChoice, PolicyOutcome};
 use crate::cluster::{REQUEST_TIMEOUT, RETRY_PAUSE, Shard, named, persist};
 use crate::progress::Observer;
-use crate::{Error, Source};
+use crate::{Error, Source, libraries};
 
 /// Shards of the source that are written at once. Where the cluster has as many shards as the source, each goes to one leader.
 const CONCURRENT_SHARDS: usize = 4;
@@ -172,6 +174,7 @@ pub async fn restore(
         .as_ref()
         .map_or(options.existing == Existing::Replace, |resumed| resumed.has_to_delete);
     let settings = settings::Plan::new(client, source, options, deletes).await?;
+    let functions = library_change(source, options)?;
     let demand = capacity::measure(map, source, &shards, options, (&target, &settings), observer).await?;
     let evicts = resumed.is_none() && demand.check(client, source, options, &target, observer).await?;
     let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
@@ -220,7 +223,14 @@ pub async fn restore(
         (demand.entries(), max_value_len(&target)),
         observer,
     );
-    let written = write(&writer, source, &shards, checkpoint, settings.apply(client, options)).await;
+    let prepare = async {
+        settings.apply(client, options).await?;
+        match functions {
+            Some(change) => libraries::change(client, change, options.patience).await,
+            None => Ok(()),
+        }
+    };
+    let written = write(&writer, source, &shards, checkpoint, prepare).await;
     written.map_err(|error| RestoreError {
         error,
         is_partial: true,
@@ -234,6 +244,19 @@ pub async fn restore(
         set_databases: settings.changed(),
         ..writer.counts()
     })
+}
+
+/// What becomes of the cluster's libraries of functions. They serve all keys, so a restore of some leaves them alone.
+fn library_change(source: &Source, options: &RestoreOptions) -> Result<Option<Change>, Error> {
+    let policy = match options.existing {
+        Existing::Replace => Policy::Flush,
+        Existing::Refuse | Existing::Merge => Policy::Replace,
+    };
+    let (held, is_whole) = (
+        libraries::of_source(source)?,
+        options.prefix.is_empty() && options.database.is_none(),
+    );
+    Ok((is_whole && !held.is_empty()).then_some(Change::Add(held, policy)))
 }
 
 /// A map and all of its shards, once every node supports restores.
@@ -310,14 +333,14 @@ async fn write(
     source: &Source,
     shards: &[u16],
     mut checkpoint: Checkpoint,
-    set_databases: impl Future<Output = Result<(), Error>>,
+    prepare: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
     if checkpoint.has_to_delete {
         writer.delete_existing().await?;
         checkpoint.has_to_delete = false;
         checkpoint.save()?;
     }
-    set_databases.await?;
+    prepare.await?;
     let written = stream::iter(shards).map(async |&shard| {
         writer.write(source.read(shard).await?).await?;
         Ok::<u16, Error>(shard)

@@ -2,7 +2,6 @@
 //! A script or block that was under way when it began is left out as a whole.
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::SnapshotEntry;
 use generation_engine::collection::STRING;
 use generation_engine::databases::Databases;
 use generation_engine::machine::Head;
@@ -10,6 +9,7 @@ use generation_engine::slots::{Slots, slot_of};
 use generation_engine::snapshot_file::payload::Fragments;
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Contents, ReadFault, Reader, SnapshotHeader, chunk_len};
 use generation_engine::split::Ownership;
+use generation_engine::{Catalog, SnapshotEntry};
 use generation_proto::collection::Kind;
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
 
@@ -26,6 +26,8 @@ pub(crate) struct Parser {
     head: Option<Head>,
     /// The databases' settings, once the head has come.
     pub(crate) databases: Databases,
+    /// The shard's catalog, once the head has come.
+    pub(crate) catalog: Catalog,
     /// Which slots the shard has, once the head has come.
     pub(crate) ownership: Ownership,
     /// The slots whose entries come from other snapshots, on the other side of a split.
@@ -47,6 +49,7 @@ impl Parser {
             reader: Reader::settled(),
             head: None,
             databases: Databases::default(),
+            catalog: Catalog::default(),
             ownership: Ownership::default(),
             taken: Vec::new(),
             sequence: Sequence::default(),
@@ -89,7 +92,7 @@ impl Parser {
                     let (state, head) = *heads;
                     self.head = Some(head);
                     self.databases = state.rules.map(|rule| rule.database);
-                    self.ownership = state.ownership;
+                    (self.ownership, self.catalog) = (state.ownership, state.catalog);
                 }
                 (Contents::Entries(found), Some(head)) => {
                     let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms.cast_signed());

@@ -109,6 +109,7 @@ use generation_raft::history::Histories;
 
 use self::map::ShardMap;
 use self::observe::Observer;
+pub(crate) use self::observe::SLOW_REQUESTS;
 use self::principal::Principal;
 use self::procedures::Procedures;
 use self::replies::Replies;

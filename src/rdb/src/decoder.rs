@@ -38,7 +38,7 @@ pub enum Loss {
     ModuleData(String),
     /// A module's note on a key. The key itself is read.
     KeyMetadata,
-    /// A library of functions.
+    /// A library of functions, beyond what a reader keeps of those.
     Function,
     /// The expiry time of a hash's field. The field itself is read.
     FieldExpiry,

@@ -25,6 +25,7 @@ mod encoder;
 mod error;
 mod format;
 mod input;
+pub mod libraries;
 mod lzf;
 mod packed;
 pub mod payload;

@@ -8,6 +8,9 @@ use crate::error::{Error, Problem};
 use crate::format::{FIRST_WITH_CHECKSUM, HEADER_LEN, VALKEY, is_known, opcode, version_of};
 use crate::input::Input;
 
+/// The most memory that the libraries of functions in one file take.
+const MAX_LIBRARY_BYTES: u64 = 16 << 20;
+
 /// What a file has before a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
@@ -32,6 +35,9 @@ pub struct Reader<R> {
     unread: Option<Encoding>,
     /// The last database that had an empty key.
     with_empty_key: Option<u32>,
+    libraries: Vec<Vec<u8>>,
+    /// The memory of all libraries so far.
+    library_bytes: u64,
 }
 
 impl<R: Read> Reader<R> {
@@ -51,6 +57,8 @@ impl<R: Read> Reader<R> {
             is_log_base: false,
             unread: None,
             with_empty_key: None,
+            libraries: Vec::new(),
+            library_bytes: 0,
         })
     }
 
@@ -72,6 +80,11 @@ impl<R: Read> Reader<R> {
     /// Takes the counts of what was left out since the last call.
     pub fn take_losses(&mut self) -> BTreeMap<Loss, u64> {
         std::mem::take(&mut self.decoder.losses)
+    }
+
+    /// Takes the sources of the libraries of functions that have been read since the last call.
+    pub fn take_libraries(&mut self) -> Vec<Vec<u8>> {
+        std::mem::take(&mut self.libraries)
     }
 
     /// Reads up to the next value, and puts its key into `name`. A value that was not read is passed over. `None`: the file has ended, and
@@ -106,10 +119,7 @@ impl<R: Read> Reader<R> {
                 opcode::DATABASE_SIZES => input.skip_lengths(2)?,
                 opcode::SLOT_SIZES => input.skip_lengths(3)?,
                 opcode::ATTRIBUTE => self.attribute(name)?,
-                opcode::FUNCTION => {
-                    input.skip_string()?;
-                    self.decoder.lose(Loss::Function, 1)?;
-                }
+                opcode::FUNCTION => self.library()?,
                 opcode::MODULE_DATA => {
                     let name = self.decoder.module_name()?;
                     self.decoder.skip_module_value()?;
@@ -150,6 +160,17 @@ impl<R: Read> Reader<R> {
                 .map_err(|error| self.blame_version(error))?;
         }
         Ok(self.decoder.input.too_long)
+    }
+
+    fn library(&mut self) -> Result<(), Error> {
+        let mut source = Vec::new();
+        let is_whole = self.decoder.input.string(&mut source)?;
+        self.library_bytes += (source.len() + size_of::<Vec<u8>>()) as u64;
+        if !is_whole || self.library_bytes > MAX_LIBRARY_BYTES {
+            return self.decoder.lose(Loss::Function, 1);
+        }
+        self.libraries.push(source);
+        Ok(())
     }
 
     fn attribute(&mut self, buffer: &mut Vec<u8>) -> Result<(), Error> {

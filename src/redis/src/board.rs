@@ -1,5 +1,6 @@
 //! What the gateways of a node's cores tell each other through memory. A command of the usual kind touches none of it.
 
+pub(crate) mod gauges;
 mod traffic;
 
 use std::collections::VecDeque;
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use generation_proto::keyspace::{DATABASES, databases_in};
 
+use self::gauges::Gauges;
 pub use self::traffic::{Departure, Traffic};
 use crate::notifications::KeyspaceEvents;
 use crate::usage::Usage;
@@ -33,6 +35,7 @@ struct Inner {
     suspended: AtomicU16,
     suspended_until: Mutex<[Option<Instant>; DATABASES as usize]>,
     usage: Mutex<Usage>,
+    gauges: Mutex<Gauges>,
     /// The master names that clients have asked for, the latest first.
     master_names: Mutex<VecDeque<Arc<str>>>,
     /// The flags that `CONFIG SET` has given a node without a cluster.
@@ -108,6 +111,10 @@ impl Board {
     /// The sum of what the cores have reported.
     pub(crate) fn usage(&self) -> MutexGuard<'_, Usage> {
         lock(&self.0.usage)
+    }
+
+    pub(crate) fn gauges(&self) -> MutexGuard<'_, Gauges> {
+        lock(&self.0.gauges)
     }
 
     pub(crate) fn slowlog_reset_ms(&self) -> u64 {

@@ -85,7 +85,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
     ),
     ("modules", "module"),
-    ("functions", "fcall fcall_ro function"),
 ];
 
 impl Command {
@@ -109,6 +108,10 @@ impl Command {
 
     pub(crate) fn subscribes(self) -> bool {
         self.has(Flags::SUBSCRIBES)
+    }
+
+    pub(crate) const fn calls_function(self) -> bool {
+        matches!(self, Self::Fcall | Self::FcallRo)
     }
 
     /// Whether a script that only reads is denied it.

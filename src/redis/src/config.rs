@@ -100,6 +100,8 @@ pub struct Node {
     pub is_durable: bool,
     /// How long a script may run.
     pub script_time: Duration,
+    /// The time from which a request is slow, and how many of those the node's log keeps.
+    pub slow_log: (Duration, usize),
     /// Bytes that all connections of this core may buffer. Above it, those with the most are closed.
     pub buffer_bytes: usize,
     /// Random bits for session ids.

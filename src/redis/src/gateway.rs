@@ -22,8 +22,10 @@ mod delivery;
 mod discovery;
 mod dispatch;
 mod events;
+mod fill;
 mod flush;
 mod frames;
+mod functions;
 mod gate;
 mod gather;
 mod hold;
@@ -35,6 +37,8 @@ mod legacy;
 mod listing;
 mod long;
 mod mobility;
+mod monitor;
+mod monitoring;
 mod moves;
 mod notices;
 mod outbox;
@@ -88,6 +92,7 @@ use self::shared::Shared;
 pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
 use generation_proto::submission::Submission;
 
+use crate::board::gauges::{Sample, Speedometer, UsedBytes};
 use crate::config::{Config, Node};
 use crate::procedure::Runner;
 use crate::script::{Clock, ScriptOwner};
@@ -141,6 +146,7 @@ pub struct Gateway {
     sequencer: Sequencer,
     blindness: Blindness,
     rounds: Rounds,
+    speedometer: Speedometer,
     /// Connections that can start commands, and those whose output or state may have changed.
     runnable: VecDeque<ConnectionId>,
     changed: Vec<ConnectionId>,
@@ -166,6 +172,7 @@ impl Gateway {
             deliveries: Deliveries::default(),
             sequencer: Sequencer::default(),
             blindness: Blindness::default(),
+            speedometer: Speedometer::new(moment.now),
             rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
             shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
             runnable: VecDeque::new(),
@@ -209,9 +216,10 @@ impl Gateway {
         counters.accepted += 1;
         let entry = self.connections.vacant_entry();
         let id = entry.key();
-        entry
-            .insert(Connection::new(id, number, remote, self.shared.now))
-            .mobility = Mobility::new(node.cores);
+        let mobility = Mobility::new(node.cores);
+        let connection = entry.insert(Connection::new(id, number, remote, self.shared.now));
+        connection.mobility = mobility;
+        connection.client.modes.set_recorded(self.shared.recorder.is_on());
         self.numbers.insert(number, id);
         self.touch(id);
         Some(id)
@@ -502,6 +510,7 @@ impl Gateway {
         if connection.client.modes.is_tracking() {
             self.shared.tracking.stop(id);
         }
+        self.shared.monitors.remove(id, &mut self.shared.outbox);
         self.buffered -= connection.accounted;
         if self.shared.remote_targets.remove(&id) | connection.client.subscriptions.any() {
             self.shared.registry.forget(id);
@@ -514,6 +523,7 @@ impl Gateway {
         self.rounds.tick(self.shared.now);
         self.shared.report_usage();
         self.shared.outbox.tick();
+        self.tick_monitors();
         self.shared.config.board.resume_session_reads(self.shared.now);
         let granted: usize = self.ticked.iter().map(|id| self.connections[*id].granted_bytes()).sum();
         self.shared.pressure.renew_spare(self.buffered + granted);
@@ -562,6 +572,23 @@ impl Gateway {
     /// The channels and patterns that have the most subscribers on this core.
     pub fn audiences(&self) -> Vec<generation_proto::diagnostics::Audience> {
         audiences::largest(&self.shared.registry)
+    }
+
+    /// Reports this core's rates and memory to its node, if that is due. `used_bytes` gives the latter by database.
+    pub fn sample(&mut self, used_bytes: impl FnOnce() -> UsedBytes) {
+        let Shared {
+            counters, node, now, ..
+        } = &self.shared;
+        let totals = [counters.commands, counters.received_bytes, counters.sent_bytes];
+        if let Some(rates) = self.speedometer.read(totals, *now) {
+            let sample = Sample {
+                rates,
+                used_bytes: used_bytes(),
+                tracking_clients: self.shared.tracking.len() as u64,
+                shard_channels: self.shared.registry.audiences(Topic::ShardChannel).len() as u64,
+            };
+            self.shared.config.board.gauges().report(node.core, sample);
+        }
     }
 
     /// This core's counters.

@@ -24,6 +24,7 @@ mod collections;
 mod command;
 mod config;
 mod gateway;
+pub mod libraries;
 mod message;
 mod notifications;
 mod number;
@@ -39,6 +40,7 @@ mod usage;
 mod value;
 mod word;
 
+pub use board::gauges::UsedBytes;
 pub use board::{Board, Departure, Traffic};
 pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::WriteLayout;

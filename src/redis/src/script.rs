@@ -8,6 +8,7 @@ mod cache;
 mod convert;
 mod counts;
 mod library;
+mod registration;
 mod reply;
 mod source;
 mod task;
@@ -16,10 +17,11 @@ use std::rc::Rc;
 
 pub use generation_lua::Clock;
 pub(crate) use generation_lua::MEMORY_BYTES;
-use generation_lua::{Event, Machine};
+use generation_lua::{Event, Machine, Stack};
 
 pub(crate) use self::cache::{CACHE_BYTES, ScriptOwner, Tenure};
 pub use self::cache::{ScriptCache, Sharing};
+pub(crate) use self::registration::Function;
 pub(crate) use self::source::{Digest, Script};
 use self::task::Host;
 use crate::parser::Args;
@@ -54,11 +56,12 @@ pub(crate) trait Commands {
     fn permits(&mut self, args: Args<'_>) -> Result<bool, Error>;
 }
 
-/// One `EVAL`, or one of its variants.
+/// One `EVAL` or `FCALL`, or one of their variants.
 #[derive(Clone, Copy)]
 pub(crate) struct Invocation<'a> {
     pub(crate) script: &'a Script,
     /// The whole command: its name, the script or its SHA-1, the number of keys, the keys and the other arguments.
+    /// `FCALL` has the SHA-1 of the library and the name of the function as one word.
     pub(crate) args: Args<'a>,
     /// The client's. The reply may be encoded in no other.
     pub(crate) protocol: Protocol,
@@ -133,14 +136,48 @@ impl Interpreter {
         }
     }
 
+    /// Loads a library, and returns its functions. It cannot pause, so it takes from `slices` and fails without any.
+    pub(crate) fn functions_of(&mut self, library: &Script, slices: &mut usize) -> Result<Vec<Function>, Error> {
+        let mut sandbox = self.sandbox()?;
+        sandbox.host.set_script(library);
+        let mut event = sandbox.machine.start(task::check_library, 0);
+        while event == Event::Paused && *slices > 0 {
+            *slices -= 1;
+            event = sandbox.machine.resume();
+        }
+        let functions = sandbox.host.registration.take_functions();
+        match self.settle(sandbox, event) {
+            Progress::Done(Value::Error(error)) | Progress::Stopped(error) => Err(error),
+            Progress::Done(_) => Ok(functions),
+            Progress::Paused(_) => Err(Error::new(
+                "ERR Error registering functions: loading took too long; do the work inside the functions",
+            )),
+        }
+    }
+
     /// Runs a script for at most one slice: 2 ms, or a fixed amount of work if that is done sooner.
+    #[inline]
     pub(crate) fn start(&mut self, invocation: Invocation<'_>, commands: &mut dyn Commands) -> Progress {
+        self.start_task(task::run, invocation, commands)
+    }
+
+    /// [`Interpreter::start`] for a function of a library.
+    pub(crate) fn start_function(&mut self, invocation: Invocation<'_>, commands: &mut dyn Commands) -> Progress {
+        self.start_task(task::run_function, invocation, commands)
+    }
+
+    fn start_task(
+        &mut self,
+        task: fn(&Stack<'_>),
+        invocation: Invocation<'_>,
+        commands: &mut dyn Commands,
+    ) -> Progress {
         let mut sandbox = match self.sandbox() {
             Ok(sandbox) => sandbox,
             Err(error) => return Progress::Stopped(error),
         };
         sandbox.host.set_invocation(invocation);
-        let event = sandbox.machine.start(task::run, invocation.seed);
+        let event = sandbox.machine.start(task, invocation.seed);
         self.serve(sandbox, event, commands)
     }
 

@@ -375,7 +375,7 @@ impl Link {
         Ok(info.lines().filter_map(database).collect())
     }
 
-    fn try_ask<T: FromRedisValue>(&mut self, words: &[&str]) -> RedisResult<T> {
+    pub(crate) fn try_ask<T: FromRedisValue>(&mut self, words: &[&str]) -> RedisResult<T> {
         redis::cmd(words[0]).arg(&words[1..]).query(&mut *self.connection)
     }
 

@@ -43,7 +43,7 @@ use self::mover::Mover;
 use self::peers::{Peers, Seat};
 use self::sharing::Exchanges;
 use self::socket::Socket;
-use crate::service::{Frontend, Intake, Listener, Moment, Service};
+use crate::service::{Frontend, Intake, Listener, Moment, SLOW_REQUESTS, Service};
 use crate::shard::group::GroupContext;
 
 /// For how long the verdict on being cut off is reused.
@@ -126,6 +126,10 @@ impl RedisFrontend {
             shards: config.shards,
             is_replicated: replication.is_some(),
             script_time: config.node_limits.script_time,
+            slow_log: (
+                config.node_limits.slow_request,
+                SLOW_REQUESTS * usize::from(env.cores()),
+            ),
             is_durable: replication.is_some_and(|replication| replication.durability == Durability::Sync),
             buffer_bytes: config
                 .node_limits
@@ -376,6 +380,7 @@ impl RedisFrontend {
             }
         }
         gateway.tick();
+        gateway.sample(|| service.used_bytes());
         self.mover.tick(&mover_context!(self, gateway, service));
         self.tcp.resume();
     }
@@ -639,6 +644,15 @@ impl Host for NodeHost<'_> {
     fn admit_flush(&mut self, connection: ConnectionId, operation: &str, database: Option<u8>) -> Result<(), String> {
         self.service
             .admit_flush(self.peers.client(connection), operation, database)
+    }
+
+    fn admit_library_change(&mut self, connection: ConnectionId) -> Result<(), String> {
+        self.service.admit_library_change(self.peers.client(connection))
+    }
+
+    fn has_monitors(&self) -> bool {
+        let groups = self.service.groups();
+        groups.is_none_or(|groups| groups.agreement.get().supports(Feature::Monitors))
     }
 
     fn audit(&mut self, connection: ConnectionId, operation: &str) {

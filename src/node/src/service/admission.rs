@@ -11,10 +11,12 @@ use generation_env::types::config::CoreConfig;
 use generation_env::types::ids::CoreId;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
+use generation_proto::procedure::Procedure;
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
 use generation_proto::shares::Holder;
 use generation_proto::{Limits, MAJOR, MINOR, OpcodeKind, Operation, ReplyOptions, Request, Status, close_code};
+use generation_redis::libraries;
 use generation_redis::procedure::is_followers;
 
 use super::access::{Access, Decision};
@@ -141,7 +143,7 @@ impl Admission {
             cx.stats.requests_shutting_down += 1;
             (Status::ShuttingDown, "the node is stopping")
         } else if client.frontend == Frontend::Quic
-            && matches!(operation, Operation::Job(procedure) if !is_followers(procedure.program) || !procedure.caller.is_empty())
+            && matches!(operation, Operation::Job(procedure) if !is_for_tools(procedure))
         {
             // It would bring a program or grants of its own making.
             cx.stats.requests_rejected += 1;
@@ -246,4 +248,9 @@ impl Admission {
         cx.replies.reply(origin, &meta, &ReplyOptions::message(&reason), &body);
         cx.clients.close(client, close_code::VERSION, &reason);
     }
+}
+
+/// Whether a native client may send a procedure.
+fn is_for_tools(procedure: &Procedure<'_>) -> bool {
+    (is_followers(procedure.program) || libraries::is_request(procedure.program)) && procedure.caller.is_empty()
 }

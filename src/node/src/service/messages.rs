@@ -140,6 +140,29 @@ impl Service {
             .admit_flush(who, (operation, database), &mut self.counters.stats)
     }
 
+    /// Decides whether a client may change the libraries of functions. The error is the reason for refusing it.
+    pub(crate) fn admit_library_change(&mut self, client: ClientId) -> Result<(), String> {
+        let found = self.clients.get(client);
+        if found.is_some_and(|found| super::access::may_change_libraries(&found.principal).is_ok()) {
+            return Ok(());
+        }
+        let action = "change the libraries of functions: that needs `read` and `write` on every key of every database";
+        Err(self.refuse_action(client, "Libraries", action))
+    }
+
+    /// The bytes of the entries in this core's replicas, by database.
+    pub(crate) fn used_bytes(&mut self) -> generation_redis::UsedBytes {
+        let mut sums = generation_redis::UsedBytes::default();
+        for member in self.shards.members_mut() {
+            member.with(|shard| {
+                for (database, sum) in (0..).zip(&mut sums) {
+                    *sum += shard.database_stats(database).used_bytes;
+                }
+            });
+        }
+        sums
+    }
+
     /// Audits an administrator's command.
     pub(crate) fn audit_action(&mut self, client: ClientId, operation: &str) {
         if let Some(client) = self.clients.get(client) {

@@ -36,6 +36,7 @@ use self::large::LargeKeys;
 pub(super) use self::procedures::EndedProcedure;
 use self::readiness::Readiness;
 use self::sampler::Sampler;
+pub(crate) use self::slow::KEPT as SLOW_REQUESTS;
 use self::slow::SlowLog;
 pub(super) use self::subject::Subject;
 use generation_env::types::config::NodeLimits;

@@ -19,11 +19,13 @@
 //! | `lines`, `fairness` | the procedures that wait, and how they share the core |
 //! | `round` | the procedures of one entry |
 //! | `running`, `draft` | one procedure, and the shard as it sees it |
+//! | `catalog` | a request about the libraries of functions |
 //! | `long`, `appetite` | a procedure that spans entries, and the memory that it takes |
 //!
 //! Not here: what a procedure's commands do (`generation_redis::procedure`).
 
 mod appetite;
+mod catalog;
 mod draft;
 mod fairness;
 mod lines;

@@ -454,6 +454,12 @@ commands! {
     EvalShaRo "evalsha_ro" -3 Script Counted Long [];
     /// <LOAD script|EXISTS sha1...|FLUSH|KILL>: Manages scripts.
     Script "script" -2 Server None Long [IN_BLOCKS];
+    /// function #numkeys [$key]... [argument]...: Runs a function of a library.
+    Fcall "fcall" -3 Script Counted Long [];
+    /// function #numkeys [$key]... [argument]...: Runs a function that only reads.
+    FcallRo "fcall_ro" -3 Script Counted Long [];
+    /// <LOAD|DELETE|FLUSH|LIST|DUMP|RESTORE|STATS|KILL> [argument]...: Manages libraries of functions.
+    Function "function" -2 Server None Long [];
 }
 "transactions" {
     /// : Starts a block.
@@ -473,9 +479,9 @@ commands! {
     /// message: Returns its argument.
     Echo "echo" 2 Constant None Short [];
     /// [#protocol [AUTH user token] [SETNAME name]]: Chooses the protocol, and describes the server.
-    Hello "hello" -1 Server None Short [ANONYMOUS];
+    Hello "hello" -1 Server None Short [ANONYMOUS SECRET];
     /// [user] token: Authenticates the connection.
-    Auth "auth" -2 Server None Short [ANONYMOUS];
+    Auth "auth" -2 Server None Short [ANONYMOUS SECRET];
     /// : Closes the connection.
     Quit "quit" -1 Server None Short [ANONYMOUS ENDS_BLOCK];
     /// : Returns the connection to its first state.
@@ -493,7 +499,7 @@ commands! {
     /// [COUNT|LIST|INFO name...|DOCS name...|GETKEYS word...|GETKEYSANDFLAGS word...]: Describes commands.
     Describe "command" -1 Server None Long [IN_BLOCKS];
     /// <GET parameter...|SET parameter value>: Reads or changes settings.
-    Config "config" -2 Server None Long [];
+    Config "config" -2 Server None Long [SECRET];
     /// [section]...: Returns figures of the node.
     Info "info" -1 Server None Long [IN_BLOCKS IN_SCRIPTS];
     /// : Counts the keys of the database.
@@ -508,6 +514,12 @@ commands! {
     Slowlog "slowlog" -2 Server None Long [];
     /// <LATEST|HISTORY event|HISTOGRAM|RESET>: Answers as a server without a latency monitor.
     Latency "latency" -2 Server None Short [];
+    /// : Shows the commands that the cluster's Redis clients send.
+    Monitor "monitor" 1 Server None Long [];
+    /// WHOAMI: Returns the identity of the connection.
+    Acl "acl" -2 Server None Short [IN_BLOCKS SECRET];
+    /// : Returns the time up to which all writes are on disk.
+    LastSave "lastsave" 1 Server None Short [IN_BLOCKS];
 }
 "pubsub" {
     /// channel...: Subscribes to channels.
@@ -541,6 +553,6 @@ commands! {
 }
 "sentinel" {
     /// subcommand [argument]...: Names nodes to a Sentinel client.
-    Sentinel "sentinel" -2 Server None Short [];
+    Sentinel "sentinel" -2 Server None Short [SECRET];
 }
 }

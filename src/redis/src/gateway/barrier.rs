@@ -1,6 +1,7 @@
 //! The command that a connection's later commands wait for.
 
 use super::blocked::Blocked;
+use super::functions::Errand;
 use super::tasks::Task;
 use super::transfer::Transfer;
 use crate::value::Value;
@@ -15,6 +16,8 @@ pub(super) enum Barrier {
     Transfer(Box<Transfer>),
     /// It waits for other nodes' script caches, and then gets this reply. Without one, it is offered again.
     Sharing(Option<Box<Value<'static>>>),
+    /// It reads or changes the libraries of functions.
+    Libraries(Box<Errand>),
 }
 
 impl Barrier {
@@ -22,7 +25,7 @@ impl Barrier {
     #[inline]
     pub(super) fn size(&self) -> usize {
         match self {
-            Self::None | Self::Sharing(_) => 0,
+            Self::None | Self::Sharing(_) | Self::Libraries(_) => 0,
             Self::Task(task) => task.size(),
             Self::Blocked(blocked) => blocked.size(),
             Self::Transfer(transfer) => transfer.size(),

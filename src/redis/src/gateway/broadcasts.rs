@@ -10,8 +10,8 @@ use super::Gateway;
 use super::calls::ConnectionId;
 use super::clients::{Action, Filter};
 use super::outbox::{
-    ASK_SILENCE, Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, HOLD, LABELS, LISTENERS, LOOK_UP, MATCH, MATCH_WITHIN,
-    Question, REDIRECT, REDIRECT_REMOTE, WITHDRAW, Waiting,
+    ASK_SILENCE, Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, HOLD, LABELS, LIBRARIES, LISTENERS, LOOK_UP, MATCH,
+    MATCH_WITHIN, MONITOR, Question, REDIRECT, REDIRECT_REMOTE, WITHDRAW, Waiting,
 };
 use super::registry::{Audience, Topic};
 use super::shared::Host;
@@ -63,6 +63,8 @@ impl Gateway {
                     self.visit_clients(&filter, &mut answer);
                 }
             }
+            [LIBRARIES] => self.shared.functions.drop_lease(),
+            [MONITOR, request @ ..] => self.answer_monitor(request, &mut answer),
             [LABELS, labels @ ..] => self.take_labels(labels),
             [verb @ (REDIRECT | REDIRECT_REMOTE), rest @ ..] => {
                 self.take_redirected(*verb == REDIRECT_REMOTE, rest, &mut answer);
@@ -99,7 +101,8 @@ impl Gateway {
             }
             Some(Waiting::Redirect(connection)) => self.redirected(connection, !answers.is_empty()),
             Some(Waiting::Notice(notice)) => self.notice_ended(notice, answers, host),
-            None => {}
+            Some(Waiting::Monitor(connection, number)) => self.feed_monitor((connection, number), answers, host),
+            Some(Waiting::Nobody) | None => {}
         }
     }
 
@@ -115,6 +118,8 @@ impl Gateway {
             Question::ListClients => Value::Verbatim(String::from_utf8_lossy(answers).into_owned()),
             Question::ActOnClients { is_single: false } => Value::count(answers.len()),
             Question::ActOnClients { .. } if answers.is_empty() => Error::new("ERR No such client").into(),
+            Question::Libraries(reply) => reply,
+            Question::Monitor(scope) => self.begin_monitor(id, scope, answers),
             Question::KillScript if answers.is_empty() => NOT_BUSY.into(),
             Question::Redirect(_) if answers.is_empty() => NO_TARGET.into(),
             Question::Redirect(options) => {

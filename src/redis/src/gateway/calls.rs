@@ -41,6 +41,8 @@ pub(super) enum Owner {
     Part(u64),
     /// The connection's task, for this shard.
     Task(u16),
+    /// The connection's request about the libraries of functions.
+    Libraries,
     /// The round of this slot.
     Round(u16),
     /// Nobody: it only lets a shard forget the replies that its session has kept.

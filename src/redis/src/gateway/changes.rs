@@ -148,7 +148,7 @@ impl Gateway {
         let entries = match call.owner {
             Owner::Entry(seq) | Owner::Part(seq) => seq..=seq,
             Owner::Chain(first, _) => first..=u64::MAX,
-            Owner::Round(_) | Owner::Task(_) | Owner::Nobody => return,
+            Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
         };
         // The reads of a legacy round have no reply of their own, so those of other commands say nothing about them.
         let index = if self.shared.leaders == Leaders::RunJobs {

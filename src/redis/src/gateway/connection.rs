@@ -3,6 +3,7 @@
 mod chains;
 mod describe;
 mod held;
+mod libraries;
 mod long;
 mod memory;
 mod messages;
@@ -538,6 +539,7 @@ impl Connection {
                     self.advance_task(advance, shared);
                 }
             }
+            Owner::Libraries => self.errand_ended(reply, ending, shared),
             Owner::Nobody => {}
             Owner::Round(_) => unreachable!("invariant: the gateway hands those to the rounds"),
         }
@@ -560,7 +562,7 @@ impl Connection {
         match self.client.barrier.take() {
             _ if self.is_ended() => {}
             Barrier::Sharing(Some(reply)) => self.pipeline.push_reply(&reply),
-            _ => self.client.has_fetched = true,
+            _ => self.client.fetched.scripts = true,
         }
     }
 

@@ -8,6 +8,7 @@ mod bulk;
 mod client;
 mod cluster;
 mod configure;
+mod functions;
 mod gated;
 mod handshake;
 mod labels;
@@ -23,6 +24,7 @@ mod transaction;
 use generation_proto::placement::Placement;
 use generation_proto::txn::{Compare, Test};
 
+use self::client::Fetched;
 pub(super) use self::client::{Client, Settings};
 use generation_proto::submission::Submission;
 
@@ -99,7 +101,9 @@ impl Dispatcher<'_> {
     fn conclude(&mut self, progress: Result<Progress, Error>) -> Progress {
         let progress = progress.unwrap_or_else(|error| self.reply(&error.into()));
         self.client.awaits_idle |= progress == Progress::Postponed;
-        self.client.has_fetched &= progress == Progress::Postponed;
+        if progress != Progress::Postponed {
+            self.client.fetched = Fetched::default();
+        }
         progress
     }
 
@@ -218,7 +222,7 @@ impl Dispatcher<'_> {
                 block.allow(args.len_bytes().min(self.shared.config.long_request_bytes));
                 input = self.shared.frames.input.as_ref();
             }
-            let room = (self.shared.config.max_request_bytes, !self.client.modes.any());
+            let room = (self.shared.config.max_request_bytes, !self.client.modes.is_tracking());
             block.add(command, (args, input), is_unsharded, room)?;
             return Ok(self.reply(&Value::Encoded(b"+QUEUED\r\n".into())));
         }
@@ -228,7 +232,12 @@ impl Dispatcher<'_> {
             Kind::Script if self.fetches(std::iter::once((command, args))) => Ok(Progress::Postponed),
             Kind::Script => {
                 let mut unit = Unit::command(self.client.database);
-                unit.add_script(command, args, self.script(command, args)?);
+                if command.calls_function() {
+                    let (command, library) = self.function(command, args)?;
+                    unit.add_function(command, args, library);
+                } else {
+                    unit.add_script(command, args, self.script(command, args)?);
+                }
                 self.procedure(unit, self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?)
             }
             Kind::Server => self.server(command, args),
@@ -420,6 +429,8 @@ impl Dispatcher<'_> {
             }
             Command::Script => return self.script_command(args),
             Command::Publish | Command::Spublish => return self.publish(command, args),
+            Command::Acl => self.acl(args)?,
+            Command::LastSave => Value::count(self.shared.last_save_s()),
             Command::Latency => tools::latency(args)?,
             Command::Client => return self.client_command(args),
             Command::Describe => describe(args)?,
@@ -430,6 +441,8 @@ impl Dispatcher<'_> {
             }
             _ if !self.is_idle => return Ok(Progress::Postponed),
             _ if command.subscribes() => return self.change_subscriptions(command, args),
+            Command::Function => return self.function_command(args),
+            Command::Monitor => return self.monitor(),
             Command::Pubsub => return self.pubsub(args),
             Command::Wait | Command::WaitAof => self.wait(command, args)?,
             Command::DbSize | Command::Keys | Command::Scan | Command::Info
@@ -440,7 +453,10 @@ impl Dispatcher<'_> {
             Command::Info if self.asks_for_primary(args) && self.awaits_topology() => return Ok(Progress::Postponed),
             Command::Hello => return handshake::hello(self, args).map(|value| self.reply_as_new_identity(&value)),
             Command::Auth => return handshake::auth(self, args).map(|value| self.reply_as_new_identity(&value)),
-            Command::Reset => handshake::reset(self),
+            Command::Reset => {
+                self.stop_monitoring();
+                handshake::reset(self)
+            }
             _ => {
                 if command == Command::Config
                     && let Some(progress) = self.configure(args)?

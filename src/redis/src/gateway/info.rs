@@ -7,15 +7,22 @@ use generation_proto::keyspace::KeyCounts;
 use generation_proto::reply::Stat;
 
 use super::discovery::run_id;
+use super::fill::{Fill, Holdings};
 use super::shared::Shared;
 pub(super) use crate::about::{REDIS_VERSION, sections};
 use crate::topology::Endpoint;
 use crate::value::Value;
 
+/// The memory for entries below which none counts as fragmented. Every shard holds a few pages, however little is in
+/// them.
+const LEAST_HELD_BYTES: u64 = 64 << 20;
+
 /// A node's counters: its own by name, and the sums over its replicas by `shard.NAME`.
 #[derive(Debug)]
 pub(super) struct Figures {
     counters: BTreeMap<String, u64>,
+    /// Those of the selected database.
+    holdings: Holdings,
     /// That of the selected database.
     eviction_policy: String,
     /// They are for a client of the Redis Cluster port.
@@ -25,27 +32,42 @@ pub(super) struct Figures {
 }
 
 impl Figures {
-    pub(super) const fn new(eviction_policy: String, is_cluster: bool) -> Self {
+    pub(super) fn new(eviction_policy: String, is_cluster: bool) -> Self {
         Self {
             counters: BTreeMap::new(),
+            holdings: Holdings::default(),
             eviction_policy,
             is_cluster,
             master: None,
         }
     }
 
+    /// The same for a client that has selected this database.
+    pub(super) fn of_database(self, database: u8) -> Self {
+        let holdings = Holdings::of(database);
+        Self { holdings, ..self }
+    }
+
     /// Reads the reply to `Stats`.
     pub(super) fn read(&mut self, body: &[u8]) {
         let figures = &mut self.counters;
         figures.clear();
+        self.holdings = Holdings::of(self.holdings.database);
         for Stat { name, value } in Stat::decode_all(body).flatten() {
             if let Some(name) = name.strip_prefix("node.") {
                 figures.insert(name.to_owned(), value);
-            } else if let Some((_, name)) = name.strip_prefix("shard.").and_then(|rest| rest.split_once('.')) {
+            } else if let Some((shard, name)) = name.strip_prefix("shard.").and_then(|rest| rest.split_once('.')) {
+                self.holdings.add(shard, name, value);
                 let sum: &mut u64 = figures.entry(format!("shard.{name}")).or_default();
                 *sum = sum.wrapping_add(value);
+            } else if name.starts_with("core.") && name.ends_with(".journal_bytes") {
+                *figures.entry("journal_bytes".to_owned()).or_default() += value;
             }
         }
+    }
+
+    pub(super) fn fill(&self, shared: &Shared) -> Fill {
+        self.holdings.fill(|name| self.get(name), shared.node.shards)
     }
 
     pub(super) fn get(&self, name: &str) -> u64 {
@@ -94,6 +116,8 @@ pub(super) fn info(
 fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
     let figure = |name| figures.get(name).to_string();
     let uptime_s = shared.now.saturating_duration_since(shared.started).as_secs();
+    let sample = shared.config.board.gauges().sum();
+    let [commands, received, sent] = sample.rates;
     match section {
         "Server" => vec![
             ("redis_version", REDIS_VERSION.to_owned()),
@@ -104,6 +128,15 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             ("os", "Linux".to_owned()),
             ("run_id", run_id(shared.node.id)),
             ("arch_bits", usize::BITS.to_string()),
+            (
+                "multiplexing_api",
+                if figures.get("io_uring") == 1 {
+                    "io_uring"
+                } else {
+                    "epoll"
+                }
+                .to_owned(),
+            ),
             ("process_id", shared.config.process_id.to_string()),
             ("tcp_port", shared.config.port.to_string()),
             ("server_time_usec", (shared.context.unix_ms * 1_000).to_string()),
@@ -113,34 +146,31 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
         "Clients" => vec![
             ("connected_clients", figure("redis_connections")),
             ("maxclients", shared.config.max_connections.to_string()),
+            ("tracking_clients", sample.tracking_clients.to_string()),
             ("pubsub_clients", figure("redis_subscribers")),
             ("blocked_clients", figure("redis_blocked_clients")),
         ],
-        "Memory" => vec![
-            ("used_memory", figure("shard.used_bytes")),
-            ("used_memory_human", human(figures.get("shard.used_bytes"))),
-            ("used_memory_rss", figure("memory.resident_bytes")),
-            ("used_memory_rss_human", human(figures.get("memory.resident_bytes"))),
-            ("maxmemory", figure("memory_budget_bytes")),
-            ("maxmemory_human", human(figures.get("memory_budget_bytes"))),
-            ("maxmemory_policy", eviction_policy(figures)),
-        ],
-        "Persistence" => vec![
-            ("loading", "0".to_owned()),
-            ("aof_enabled", u8::from(shared.node.is_durable).to_string()),
-        ],
+        "Memory" => memory(figures, shared),
+        "Persistence" => persistence(figures, shared),
         "Stats" => vec![
             ("total_connections_received", figure("redis_connections_accepted")),
             ("total_commands_processed", figure("redis_commands")),
+            ("instantaneous_ops_per_sec", commands.to_string()),
             ("total_net_input_bytes", figure("redis_received_bytes")),
             ("total_net_output_bytes", figure("redis_sent_bytes")),
+            ("instantaneous_input_kbps", ratio(received, 1_024)),
+            ("instantaneous_output_kbps", ratio(sent, 1_024)),
             ("rejected_connections", figure("redis_connections_refused")),
             ("expired_keys", figure("shard.expirations")),
             ("evicted_keys", figure("shard.evictions")),
+            ("evicted_clients", figure("redis_connections_overloading")),
             ("keyspace_hits", figure("shard.hits")),
             ("keyspace_misses", figure("shard.misses")),
             ("pubsub_channels", figure("redis_channels")),
             ("pubsub_patterns", figure("redis_patterns")),
+            ("pubsubshard_channels", sample.shard_channels.to_string()),
+            ("eventloop_cycles", figure("turns")),
+            ("acl_access_denied_key", figure("requests_denied")),
         ],
         // The process's time is not known by mode.
         "CPU" => vec![(
@@ -151,6 +181,96 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
         "Cluster" => vec![("cluster_enabled", u8::from(figures.is_cluster).to_string())],
         _ => Vec::new(),
     }
+}
+
+fn memory(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
+    let Fill {
+        used_bytes,
+        max_bytes,
+        database,
+    } = figures.fill(shared);
+    let peak = shared.config.board.gauges().peak(database, used_bytes);
+    let (resident, limit) = (figures.get("memory.resident_bytes"), figures.get("memory.limit_bytes"));
+    let (entries, held) = (
+        figures.get("shard.used_bytes"),
+        figures.get("memory.entries.used_bytes"),
+    );
+    let (scripts, script_bytes) = shared.config.scripts.size();
+    let sizes = [
+        ("used_memory", "used_memory_human", used_bytes),
+        ("used_memory_rss", "used_memory_rss_human", resident),
+        ("used_memory_peak", "used_memory_peak_human", peak),
+        ("total_system_memory", "total_system_memory_human", limit),
+        ("used_memory_scripts", "used_memory_scripts_human", script_bytes as u64),
+        ("maxmemory", "maxmemory_human", max_bytes),
+    ];
+    let sizes = sizes
+        .into_iter()
+        .flat_map(|(name, for_people, bytes)| [(name, bytes.to_string()), (for_people, human(bytes))]);
+    let others = [
+        ("maxmemory_policy", eviction_policy(figures)),
+        ("used_memory_peak_perc", format!("{}%", ratio(100 * used_bytes, peak))),
+        ("used_memory_dataset", used_bytes.to_string()),
+        ("used_memory_overhead", resident.saturating_sub(entries).to_string()),
+        ("number_of_cached_scripts", scripts.to_string()),
+        (
+            "mem_fragmentation_ratio",
+            ratio(held.max(LEAST_HELD_BYTES), entries.max(LEAST_HELD_BYTES)),
+        ),
+        (
+            "mem_fragmentation_bytes",
+            (held.cast_signed() - entries.cast_signed()).to_string(),
+        ),
+        (
+            "mem_replication_backlog",
+            figures.get("memory.logs.used_bytes").to_string(),
+        ),
+        (
+            "mem_clients_normal",
+            figures.get("memory.buffers.used_bytes").to_string(),
+        ),
+        ("generation_node_used_memory", entries.to_string()),
+        (
+            "generation_node_maxmemory",
+            figures.get("memory_budget_bytes").to_string(),
+        ),
+    ];
+    sizes.chain(others).collect()
+}
+
+/// The journal stands for Redis's append-only file, and the snapshots of shards for its dump and for rewrites.
+fn persistence(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
+    let is_durable = shared.node.is_durable;
+    let unsaved = if is_durable { 0 } else { figures.get("writes") };
+    let is_saving = u8::from(figures.get("shard.snapshotting") > 0);
+    let has_failed = ["journal_failed", "disk_full", "disk_hung"]
+        .iter()
+        .any(|name| figures.get(name) > 0);
+    let status = if has_failed { "err" } else { "ok" };
+    let mut fields = vec![
+        ("loading", "0".to_owned()),
+        ("async_loading", "0".to_owned()),
+        ("rdb_changes_since_last_save", unsaved.to_string()),
+        ("rdb_bgsave_in_progress", is_saving.to_string()),
+        ("rdb_last_save_time", shared.last_save_s().to_string()),
+        ("rdb_last_bgsave_status", status.to_owned()),
+        ("rdb_saves", figures.get("snapshots").to_string()),
+        ("aof_enabled", u8::from(is_durable).to_string()),
+        (
+            "aof_rewrite_in_progress",
+            (is_saving & u8::from(is_durable)).to_string(),
+        ),
+        ("aof_last_bgrewrite_status", status.to_owned()),
+        ("aof_last_write_status", status.to_owned()),
+    ];
+    fields.extend(is_durable.then(|| ("aof_current_size", figures.get("journal_bytes").to_string())));
+    fields
+}
+
+/// A quotient with two decimals; 0 without a divisor.
+fn ratio(dividend: u64, divisor: u64) -> String {
+    let hundredths = (100 * u128::from(dividend)).checked_div(divisor.into()).unwrap_or(0);
+    format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
 
 fn replication(master: Option<&Endpoint>) -> Vec<(&'static str, String)> {

@@ -82,6 +82,7 @@ impl Gateway {
         connection.client.restore(moved.settings);
         connection.set_protocol(moved.protocol);
         connection.mobility = moved.mobility;
+        connection.client.modes.set_recorded(self.shared.recorder.is_on());
         self.connections.insert(connection);
         self.numbers.insert(number, id);
         self.imported += 1;

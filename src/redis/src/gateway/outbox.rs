@@ -17,6 +17,8 @@
 //!                 u16 databases and a prefix as a string
 //! 7 redirect      see super::invalidations                 likewise
 //! 8 flags         u16 flags of keyspace notifications      one byte from each core that does not apply them yet
+//! 18 libraries    nothing: they have changed (format 8)    none
+//! 19 monitor      see super::monitor (format 8)            likewise
 //! ```
 //! The verbs from 26 need format 8.
 //! ```text
@@ -38,6 +40,7 @@ use super::silence::Promises;
 use super::tracking::Options;
 use crate::message::Message;
 use crate::notifications::{KeyspaceEvents, Label};
+use crate::value::Value;
 
 pub(super) const DELIVER: u8 = 0;
 pub(super) const MATCH: u8 = 1;
@@ -50,6 +53,8 @@ pub(super) const REDIRECT: u8 = 7;
 pub(super) const FLAGS: u8 = 8;
 /// Followed by the name of the identity whose scripts are meant, unless all are.
 pub(super) const KILL: u8 = 9;
+pub(super) const LIBRARIES: u8 = 18;
+pub(super) const MONITOR: u8 = 19;
 pub(super) const REDIRECT_REMOTE: u8 = 26;
 pub(super) const LISTENERS: u8 = 27;
 pub(super) const HOLD: u8 = 28;
@@ -187,6 +192,10 @@ pub(super) enum Question {
     },
     /// Whether any core has stopped a script.
     KillScript,
+    /// None: all cores know that the libraries have changed, and this is the reply.
+    Libraries(Value<'static>),
+    /// Whether the cores of this scope record for a new monitor.
+    Monitor(Scope),
     /// Whether the target of these options exists.
     Redirect(Options),
     /// Whether all cores apply these flags. It is repeated until they do, or until this time.
@@ -214,6 +223,9 @@ pub(super) enum Waiting {
     /// A connection whose invalidations are on their way to another.
     Redirect(ConnectionId),
     Notice(Notice),
+    /// A monitor, with the id of its client.
+    Monitor(ConnectionId, u64),
+    Nobody,
 }
 
 /// See the module.

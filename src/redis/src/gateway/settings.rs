@@ -68,7 +68,12 @@ impl Request {
 fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Remedy)> {
     use Remedy::{Edit, Fixed, Run};
     let (config, flag) = (&shared.config, |is_set| if is_set { "yes" } else { "no" }.to_owned());
-    let budget = Run("generation cluster config set memory_budget SIZE");
+    let fill = figures.fill(shared);
+    let budget = Run(match fill.database {
+        Some(_) => "generation database set N --quota SIZE",
+        None => "generation cluster config set memory_budget SIZE",
+    });
+    let (slow_time, slow_len) = shared.node.slow_log;
     let policy = Run("generation database set N --policy evict|volatile|no-evict");
     let max_value = Run("generation cluster config set max_value SIZE");
     let events = Run("CONFIG SET notify-keyspace-events FLAGS");
@@ -95,7 +100,7 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
             config.max_connections.to_string(),
             Edit("redis.max_connections"),
         ),
-        ("maxmemory", figures.get("memory_budget_bytes").to_string(), budget),
+        ("maxmemory", fill.max_bytes.to_string(), budget),
         ("maxmemory-policy", eviction_policy(figures), policy),
         ("notify-keyspace-events", shared.events.current.to_string(), events),
         ("port", config.port.to_string(), Edit("redis.listen")),
@@ -105,6 +110,12 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
             max_value,
         ),
         ("save", String::new(), Run("generation backup create DESTINATION")),
+        (
+            "slowlog-log-slower-than",
+            slow_time.as_micros().to_string(),
+            Edit("monitoring.slow_request"),
+        ),
+        ("slowlog-max-len", slow_len.to_string(), Fixed),
         ("timeout", "0".to_owned(), Fixed),
     ]
 }

@@ -7,7 +7,9 @@ use std::time::Instant;
 use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
+use super::functions::Functions;
 use super::gate::Gate;
+use super::monitor::{Monitors, Recorder};
 use super::outbox::{Notice, Outbox, REDIRECT, REDIRECT_REMOTE, Scope, WITHDRAW, Waiting};
 use super::pressure::Pressure;
 use super::registry::Registry;
@@ -79,6 +81,16 @@ pub trait Host {
     /// Decides and logs a connection's flush of one database, or with `None` of all. The error is the reason for refusing it.
     fn admit_flush(&mut self, _id: ConnectionId, _operation: &str, _database: Option<u8>) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Decides whether a connection may change the libraries of functions. The error is the reason for refusing it.
+    fn admit_library_change(&mut self, _id: ConnectionId) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Whether every node records commands for `MONITOR`.
+    fn has_monitors(&self) -> bool {
+        true
     }
 
     /// Audits an administrator's command.
@@ -233,6 +245,8 @@ pub(super) struct Shared {
     pub(super) context: Context,
     pub(super) now: Instant,
     pub(super) started: Instant,
+    /// The same in milliseconds since the Unix epoch.
+    started_ms: u64,
     /// The deadline of what starts in this turn.
     pub(super) deadline: Instant,
     pub(super) pressure: Pressure,
@@ -247,6 +261,9 @@ pub(super) struct Shared {
     pub(super) timers: BTreeSet<(Instant, ConnectionId)>,
     /// Compiles new scripts.
     pub(super) interpreter: Interpreter,
+    pub(super) functions: Functions,
+    pub(super) recorder: Recorder,
+    pub(super) monitors: Monitors,
     pub(super) counters: Counters,
     /// Since the last report to the board.
     pub(super) usage: Usage,
@@ -291,6 +308,7 @@ impl Shared {
             },
             now,
             started: now,
+            started_ms: unix_ms,
             deadline: now,
             pressure: Pressure::new(config.max_output_bytes, node.buffer_bytes),
             calls: Calls::new(&node),
@@ -302,6 +320,9 @@ impl Shared {
             waits: Vec::new(),
             timers: BTreeSet::new(),
             interpreter: Interpreter::new(Rc::clone(&clock)),
+            functions: Functions::default(),
+            recorder: Recorder::new(node.cores),
+            monitors: Monitors::default(),
             usage: Usage::default(),
             clock,
             registry: Registry::default(),
@@ -382,6 +403,16 @@ impl Shared {
         let mut request = [&[verb][..], &target.to_le_bytes()].concat();
         put_string(&mut request, identity.as_bytes());
         (scope, request)
+    }
+
+    /// The Unix time in seconds up to which all acknowledged writes are on disk. Without durability, it is the start.
+    pub(super) fn last_save_s(&self) -> u64 {
+        let unix_ms = if self.node.is_durable {
+            self.context.unix_ms
+        } else {
+            self.started_ms
+        };
+        unix_ms / 1_000
     }
 
     pub(super) fn report_usage(&mut self) {

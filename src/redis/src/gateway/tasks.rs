@@ -86,7 +86,8 @@ impl Task {
             Command::Slowlog => Goal::Slowlog(Slowlog::new(args)?, None),
             _ => Goal::Config(settings::Request::new(args)?),
         };
-        Ok(Self::of(goal, database, Figures::new(policy, is_cluster), shared))
+        let figures = Figures::new(policy, is_cluster).of_database(database);
+        Ok(Self::of(goal, database, figures, shared))
     }
 
     /// Lists so many keys of a slot, or counts them.

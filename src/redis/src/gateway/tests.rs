@@ -183,6 +183,7 @@ impl Core {
             shards: 1,
             is_replicated: true,
             is_durable: true,
+            slow_log: (Duration::ZERO, 0),
             script_time: Duration::from_secs(5),
             buffer_bytes: 1 << 20,
             seed: u128::from(core) << 64,

@@ -241,6 +241,11 @@ impl Tracking {
         self.trackers.is_empty()
     }
 
+    /// The connections that track keys.
+    pub(super) fn len(&self) -> usize {
+        self.trackers.len()
+    }
+
     pub(super) fn get(&self, id: ConnectionId) -> Option<&Tracker> {
         self.trackers.get(&id)
     }

@@ -6,6 +6,7 @@
 //!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
 //!          from format 8 on, the flag 8: it wants the keys that its scripts read
 //!          and the flag 128: it is a [follower](super::follower)'s, and has no other flag and no sources
+//!          The flag 4 marks a request about [libraries](crate::libraries), which has a format of its own.
 //! source   40 digits of the SHA-1, the script as a string. A first one of 40 dashes, without a script, marks a [retry](is_retry).
 //! unit     u8 kind, from format 8 on plus 128 for a [brief read](super::run), u8 database, then by kind:
 //!          0 transaction  its body, as in the native protocol
@@ -15,7 +16,8 @@
 //!          3 load         its body, as in the native protocol
 //!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
 //!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
-//! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1
+//! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1,
+//!                and from format 8 on a function by the SHA-1 of its library and its own name, as one word
 //!          u8 1, u8 database: SELECT
 //!          u8 2, string: a reply that is known beforehand
 //!          u8 3, u8 shape with two i64, string: from format 8 on, a command as the body of a transaction with its steps
@@ -257,6 +259,14 @@ impl Unit {
         let head = [name.spec().name.as_bytes(), script.digest.as_bytes()];
         put_command(&mut self.bytes, args.len(), head.into_iter().chain(args.from(2)));
         self.scripts.push(script);
+    }
+
+    /// Adds `FCALL` of a function of this library. `command` says whether it may write.
+    pub(crate) fn add_function(&mut self, command: Command, args: Args<'_>, library: Arc<Script>) {
+        let word = [library.digest.as_bytes(), args.at(1)].concat();
+        let head = [command.spec().name.as_bytes(), &word];
+        put_command(&mut self.bytes, args.len(), head.into_iter().chain(args.from(2)));
+        self.scripts.push(library);
     }
 
     pub(crate) fn add_select(&mut self, database: u8) {
@@ -707,7 +717,7 @@ pub(crate) enum UnitResult<'a> {
 }
 
 impl<'a> UnitResult<'a> {
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
         let (slot, offset);
         let (kind, bytes) = match self {
             Self::Transaction(body) => (0, body),

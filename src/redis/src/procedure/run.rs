@@ -30,10 +30,10 @@ use crate::parser::{Args, Span};
 use crate::plan::{Context, is_too_large};
 use crate::rope::{Insert, Rope};
 use crate::script::{
-    Clock, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
+    Clock, Digest, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
     ScriptCache, ScriptOwner, Tenure,
 };
-use crate::value::{Protocol, Value, out_of_memory, put_length};
+use crate::value::{Error, Protocol, Value, out_of_memory, put_length};
 
 /// Procedures of one core that may be under way at once. Each has an interpreter, so one slow script holds up no other shard's.
 const LANES: usize = 2;
@@ -708,7 +708,10 @@ impl<'a> Slice<'a> {
     /// Starts a script. Returns its reply, unless it has paused.
     fn script(&mut self, command: Command, args: Args<'_>) -> Result<Option<Value<'static>>, Halt> {
         counted_keys(args).map_err(Halt::Failed)?;
-        let script = self.source(args.at(1))?;
+        if command.calls_function() {
+            return self.function(command, args);
+        }
+        let script = self.source(args.at(1), Script::new)?;
         let is_read_only = script.flags().no_writes || command == Command::EvalShaRo;
         let invocation = Invocation {
             script: &script,
@@ -719,7 +722,22 @@ impl<'a> Slice<'a> {
         self.lua(is_read_only, |lua, calls| lua.start(invocation, calls))
     }
 
-    fn source(&mut self, digest: &[u8]) -> Result<Arc<Script>, Halt> {
+    /// Starts a function of a library. Returns its reply, unless it has paused.
+    fn function(&mut self, command: Command, args: Args<'_>) -> Result<Option<Value<'static>>, Halt> {
+        let digest = args.at(1).get(..Digest::LEN).ok_or_else(Halt::malformed)?;
+        let library = self.source(digest, |source| Ok(Script::library(source)?.1))?;
+        let invocation = Invocation {
+            script: &library,
+            args,
+            protocol: self.program.protocol,
+            seed: self.runner.draw_seed(),
+        };
+        self.lua(command == Command::FcallRo, |lua, calls| {
+            lua.start_function(invocation, calls)
+        })
+    }
+
+    fn source(&mut self, digest: &[u8], parse: fn(&[u8]) -> Result<Script, Error>) -> Result<Arc<Script>, Halt> {
         if let Some(known) = self.runner.sources.get(digest) {
             return Ok(known);
         }
@@ -729,7 +747,7 @@ impl<'a> Slice<'a> {
         let source = self.program.source(digest).ok_or(Halt::NeedsFullProcedure)?;
         self.calls.work += source.len() / 2;
         Ok(self.runner.sources.insert(
-            Script::new(source).map_err(Halt::Failed)?,
+            parse(source).map_err(Halt::Failed)?,
             ScriptOwner::of(None),
             Tenure::Passing,
         ))

@@ -8,6 +8,7 @@ use generation_proto::{Limits, Opcode};
 
 use super::program::{Item, Kind as UnitKind, Parsed, Program, take_string};
 use crate::command::{Command, Kind};
+use crate::script::Digest;
 
 /// One key of one command.
 #[derive(Debug, Clone, Copy)]
@@ -18,7 +19,7 @@ pub struct Use<'a> {
     pub database: u8,
     /// The command's name.
     pub command: &'static str,
-    /// The SHA-1 of the command's script, or nothing.
+    /// The SHA-1 of the command's script or library, or nothing.
     pub script: &'a [u8],
     /// Empty for a script without keys.
     pub key: &'a [u8],
@@ -115,8 +116,12 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
                 let spec = command.spec();
                 let own = Use {
                     command: spec.name,
-                    script: if spec.kind == Kind::Script { args.at(1) } else { &[] },
-                    is_write: spec.kind != Kind::Read && command != Command::EvalShaRo,
+                    script: if spec.kind == Kind::Script {
+                        args.at(1).get(..Digest::LEN).unwrap_or(args.at(1))
+                    } else {
+                        &[]
+                    },
+                    is_write: spec.kind != Kind::Read && !matches!(command, Command::EvalShaRo | Command::FcallRo),
                     ..base
                 };
                 let mut keys = command.keys(args).peekable();

@@ -249,6 +249,12 @@ impl ScriptCache {
         }
     }
 
+    /// How many scripts it has, and the bytes that they count for.
+    pub(crate) fn size(&self) -> (usize, usize) {
+        let scripts = self.scripts.read().unwrap_or_else(PoisonError::into_inner);
+        (scripts.by_digest.len(), scripts.bytes)
+    }
+
     pub(crate) fn get(&self, hex: &[u8]) -> Option<Arc<Script>> {
         let scripts = self.scripts.read().unwrap_or_else(PoisonError::into_inner);
         let known = scripts.by_digest.get(&Digest::parse(hex)?)?;

@@ -22,6 +22,9 @@ const FUNCTIONS: &[(&str, Function)] = &[
     ("debug", |_| 0),
 ];
 
+/// What the table has beside those while a library is loaded.
+const LOADING_FUNCTIONS: &[(&str, Function)] = &[("register_function", register_function)];
+
 const CONSTANTS: [(&str, u32); 10] = [
     ("LOG_DEBUG", 0),
     ("LOG_VERBOSE", 1),
@@ -40,8 +43,19 @@ const HASHED_PIECE_BYTES: usize = 4 << 10;
 const HASHED_BYTES_PER_STEP: usize = 2;
 
 pub(super) fn open(stack: &Stack<'_>) {
+    let [usual, loading] = [&[][..], LOADING_FUNCTIONS].map(|more| {
+        push_table(stack, more);
+        stack.keep()
+    });
+    stack.host::<Host>().open(stack, usual, loading);
+    stack.push_function(protected_call);
+    stack.set_global("pcall");
+}
+
+fn push_table(stack: &Stack<'_>, more: &[(&str, Function)]) {
     stack.push_table(0);
     stack.set_functions(FUNCTIONS);
+    stack.set_functions(more);
     for (name, number) in CONSTANTS {
         stack.push_number(number.into());
         stack.set_field(-2, name);
@@ -49,11 +63,13 @@ pub(super) fn open(stack: &Stack<'_>) {
     stack.push_string("7.2.4");
     stack.set_field(-2, "REDIS_VERSION");
     stack.seal();
-    stack.push_copy(-1);
-    stack.set_global("redis");
-    stack.set_global("server");
-    stack.push_function(protected_call);
-    stack.set_global("pcall");
+}
+
+fn register_function(stack: &Stack<'_>) -> Index {
+    if let Err(error) = stack.host::<Host>().registration.register(stack) {
+        raise(stack, error);
+    }
+    0
 }
 
 fn call(stack: &Stack<'_>, raises: bool) -> Index {

@@ -1,4 +1,4 @@
-//! A script's text, with its SHA-1 and the flags of its `#!lua` line.
+//! The text of a script or of a library of functions, with its SHA-1 and what its `#!lua` line says.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -8,11 +8,29 @@ use crate::value::{Error, shown};
 /// The longest script, in bytes.
 const MAX_SCRIPT_BYTES: usize = 256 << 10;
 
+/// The longest name of a library or a function, in bytes.
+const MAX_NAME_BYTES: usize = 255;
+
+/// Checks a name of this kind: `Library` or `Function`.
+pub(super) fn check_name(kind: &str, name: &[u8]) -> Result<String, Error> {
+    if name.is_empty() || !name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
+        let rule = "can only contain letters, numbers, or underscores(_) and must be at least one character long";
+        return Err(format!("ERR {kind} names {rule}").into());
+    }
+    if name.len() > MAX_NAME_BYTES {
+        return Err(format!("ERR {kind} names may have {MAX_NAME_BYTES} bytes").into());
+    }
+    Ok(String::from_utf8_lossy(name).into_owned())
+}
+
 /// A SHA-1 in lower-case hexadecimal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Digest([u8; 40]);
 
 impl Digest {
+    /// The number of its digits.
+    pub(crate) const LEN: usize = 40;
+
     pub(super) fn of<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut hasher = sha1_smol::Sha1::new();
         for piece in pieces {
@@ -101,13 +119,48 @@ impl Script {
             shebang_len = end.ok_or(Error::new("ERR Invalid script shebang"))?;
             flags = Flags::parse(&source[..shebang_len])?;
         }
-        Ok(Self {
+        Ok(Self::of(source, shebang_len, flags))
+    }
+
+    /// A library of functions, with its name.
+    pub(crate) fn library(source: &[u8]) -> Result<(String, Self), Error> {
+        if source.len() > MAX_SCRIPT_BYTES {
+            return Err(format!("ERR a library may have {MAX_SCRIPT_BYTES} bytes").into());
+        }
+        if !source.starts_with(b"#!") {
+            return Err(Error::new("ERR Missing library metadata"));
+        }
+        let end = source.iter().position(|&byte| byte == b'\n');
+        let shebang_len = end.ok_or(Error::new("ERR Invalid library metadata"))?;
+        let mut words = source[2..shebang_len].split(u8::is_ascii_whitespace);
+        let (engine, mut name) = (words.next().unwrap_or_default(), None);
+        for word in words.filter(|word| !word.is_empty()) {
+            let named = word.split_at_checked(5);
+            let Some((_, given)) = named.filter(|(key, _)| key.eq_ignore_ascii_case(b"name=")) else {
+                return Err(format!("ERR Invalid metadata value given: {}", shown(word)).into());
+            };
+            let quoted = given.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\""));
+            if name.replace(quoted.unwrap_or(given)).is_some() {
+                return Err(Error::new(
+                    "ERR Invalid metadata value, name argument was given multiple times",
+                ));
+            }
+        }
+        let name = check_name("Library", name.ok_or(Error::new("ERR Library name was not given"))?)?;
+        if !engine.eq_ignore_ascii_case(b"lua") {
+            return Err(format!("ERR Engine '{}' not found", shown(engine)).into());
+        }
+        Ok((name, Self::of(source, shebang_len, Flags::default())))
+    }
+
+    fn of(source: &[u8], shebang_len: usize, flags: Flags) -> Self {
+        Self {
             digest: Digest::of([source]),
             source: source.to_vec(),
             shebang_len,
             flags,
             ignores_counts: OnceLock::new(),
-        })
+        }
     }
 
     /// The whole text, with its `#!lua` line.

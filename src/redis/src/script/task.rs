@@ -1,15 +1,17 @@
-//! What a sandbox does for one `EVAL`, and the state through which it talks to its interpreter.
+//! What a sandbox does for one `EVAL` or `FCALL`, and the state through which it talks to its interpreter.
 //!
 //! No `RefCell` is borrowed across a call into Lua, which may pause.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use generation_lua::{Index, Reference, Stack, Type};
 
+use super::registration::Registration;
 use super::{Commands, Digest, Invocation, Script, convert, reply};
 use crate::command::counted_keys;
-use crate::parser::OwnedArgs;
+use crate::parser::{Args, OwnedArgs};
 use crate::value::{Error, Protocol, Value};
 
 /// Steps of a call beside its arguments and its reply: two switches of stacks, finding the command, and a reading of the clock. The command's
@@ -30,6 +32,7 @@ pub(super) enum Request {
 
 #[derive(Default)]
 pub(super) struct Host {
+    /// The chunk of each script, and the table of callbacks of each library.
     compiled: RefCell<BTreeMap<Digest, Reference>>,
     /// The handler of errors that a script does not catch.
     handler: Cell<Option<Reference>>,
@@ -43,6 +46,20 @@ pub(super) struct Host {
     command: Cell<(Request, OwnedArgs)>,
     /// The reply to a command, and at the end the script's.
     reply: Cell<Option<Value<'static>>>,
+    pub(super) registration: Registration,
+    /// The table `redis`: as usual, and while a library is loaded.
+    tables: Cell<Option<(Reference, Reference)>>,
+    /// The name of the function that was called last.
+    function: RefCell<String>,
+}
+
+/// Inside the machine.
+impl Host {
+    /// Takes the two forms of the table `redis`.
+    pub(super) fn open(&self, stack: &Stack<'_>, usual: Reference, loading: Reference) {
+        self.tables.set(Some((usual, loading)));
+        set_table(stack, usual);
+    }
 }
 
 /// Outside the machine.
@@ -105,17 +122,51 @@ pub(super) fn check(stack: &Stack<'_>) {
         .set(push_script(stack).err().map(Value::Error));
 }
 
+/// Only loads the library. The reply is its error, if it has one.
+pub(super) fn check_library(stack: &Stack<'_>) {
+    let error = callbacks(stack).err();
+    stack.host::<Host>().reply.set(error.map(Value::Error));
+}
+
 /// Compiles the script and runs it.
 pub(super) fn run(stack: &Stack<'_>) {
+    push_keys_and_arguments(stack, stack.host::<Host>().eval.take().args());
+    stack.set_global("ARGV");
+    stack.set_global("KEYS");
     let host = stack.host::<Host>();
-    set_keys_and_arguments(stack, &host.eval.take());
     let handler = host.handler.get().unwrap_or_else(|| {
-        stack.push_function(describe);
+        stack.push_function(|stack| describe(stack, &stack.host::<Host>().digest(), "user_script"));
         stack.keep()
     });
     host.handler.set(Some(handler));
     stack.push_kept(handler);
-    let reply = match push_script(stack) {
+    run_protected(stack, push_script);
+}
+
+/// Loads the library, and calls one of its functions.
+pub(super) fn run_function(stack: &Stack<'_>) {
+    // They are another client's, and a library could keep them.
+    for name in ["KEYS", "ARGV"] {
+        stack.push_nil();
+        stack.set_global(name);
+    }
+    let prepare = |stack: &Stack<'_>| {
+        callbacks(stack)?;
+        stack.push_function(call_function);
+        Ok(())
+    };
+    stack.push_function(|stack| {
+        let name = stack.host::<Host>().function.borrow().clone();
+        describe(stack, &name, "user_function")
+    });
+    run_protected(stack, prepare);
+}
+
+/// Calls what `push` pushes, and makes its result or its error the reply. The first cell has the handler of errors.
+#[inline]
+fn run_protected(stack: &Stack<'_>, push: impl FnOnce(&Stack<'_>) -> Result<(), Error>) {
+    let host = stack.host::<Host>();
+    let reply = match push(stack) {
         Err(error) => error.into(),
         Ok(()) if stack.protected_call(Some(1)) => {
             reply::from_lua(stack, host.client_protocol.get(), host.script_protocol.get())
@@ -128,6 +179,9 @@ pub(super) fn run(stack: &Stack<'_>) {
 /// Pops all arguments, and asks the interpreter about them as a command.
 pub(super) fn request(stack: &Stack<'_>, request: Request) -> Value<'static> {
     let host = stack.host::<Host>();
+    if host.registration.is_open() {
+        return Error::new("ERR a library cannot call commands while it is loaded").into();
+    }
     let (_, mut command) = host.command.take();
     let read = convert::to_command(stack, &mut command);
     stack.truncate(0);
@@ -162,21 +216,59 @@ fn push_script(stack: &Stack<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn set_keys_and_arguments(stack: &Stack<'_>, eval: &OwnedArgs) {
-    let args = eval.args();
+/// The table of the library's callbacks. It is loaded unless this sandbox has done that.
+fn callbacks(stack: &Stack<'_>) -> Result<Reference, Error> {
+    let host = stack.host::<Host>();
+    let known = host.compiled.borrow().get(&host.digest()).copied();
+    if let Some(callbacks) = known {
+        return Ok(callbacks);
+    }
+    let (usual, loading) = host.tables.get().expect("invariant: the sandbox is open");
+    set_table(stack, loading);
+    let loaded = host.registration.load(stack, &host.body.take());
+    set_table(stack, usual);
+    loaded.inspect(|callbacks| _ = host.compiled.borrow_mut().insert(host.digest(), *callbacks))
+}
+
+fn set_table(stack: &Stack<'_>, table: Reference) {
+    for name in ["redis", "server"] {
+        stack.push_kept(table);
+        stack.set_global(name);
+    }
+}
+
+/// Calls the function of a library that is loaded.
+fn call_function(stack: &Stack<'_>) -> Index {
+    let host = stack.host::<Host>();
+    let call = host.eval.take();
+    let name = String::from_utf8_lossy(&call.args().at(1)[Digest::LEN..]).into_owned();
+    let key = name.to_ascii_lowercase();
+    host.function.replace(name);
+    let callbacks = host.compiled.borrow()[&host.digest()];
+    stack.push_kept(callbacks);
+    if stack.get_field(-1, &key) != Type::Function {
+        stack.raise("Function not found: its library registers other functions each time it is loaded");
+    }
+    push_keys_and_arguments(stack, call.args());
+    drop(call);
+    stack.call(2, 1);
+    1
+}
+
+/// Pushes a table of each.
+fn push_keys_and_arguments(stack: &Stack<'_>, args: Args<'_>) {
     let split = 3 + counted_keys(args).unwrap_or(0);
-    for (name, indexes) in [("KEYS", 3..split), ("ARGV", split..args.len())] {
+    for indexes in [3..split, split..args.len()] {
         stack.push_table(indexes.len());
         for (position, index) in (1..).zip(indexes) {
             stack.push_string(args.at(index));
             stack.set_item(-2, position);
         }
-        stack.set_global(name);
     }
 }
 
 /// Turns what a script has raised into the text of its reply, while its position is still known.
-fn describe(stack: &Stack<'_>) -> Index {
+fn describe(stack: &Stack<'_>, name: &dyn Display, chunk: &str) -> Index {
     let message = match stack.kind(1) {
         Type::Table if matches!(stack.get_field(1, "err"), Type::String | Type::Number) => convert::line(stack, -1),
         Type::Table => "ERR unknown error".to_owned(),
@@ -191,8 +283,7 @@ fn describe(stack: &Stack<'_>) -> Index {
     let position = positions.find(|position| !position.is_empty());
     let position = position
         .as_deref()
-        .map_or("user_script", |text| text.trim_end_matches([':', ' ']));
-    let digest = stack.host::<Host>().digest();
-    stack.push_string(format!("{message} script: {digest}, on @{position}."));
+        .map_or(chunk, |text| text.trim_end_matches([':', ' ']));
+    stack.push_string(format!("{message} script: {name}, on @{position}."));
     1
 }

@@ -8,7 +8,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, BufWriter, Seek as _, Write};
 
 use generation_client::Client;
-use generation_rdb::{NEWEST_WRITTEN, OLDEST_WRITTEN, put_database, put_key, write_file};
+use generation_rdb::{NEWEST_WRITTEN, OLDEST_WRITTEN, libraries, put_database, put_key, write_file};
 
 use super::{Args, Summary, output_failed, values};
 use crate::kv::output::{Stop, spool_failed, warn};
@@ -28,6 +28,12 @@ pub(super) async fn write(
     let (mut version, mut selected, mut start) = (OLDEST_WRITTEN, None, Vec::new());
     // A scan may return a key twice, and a server refuses a file that has one twice.
     let (mut written, hashers) = (HashSet::new(), [RandomState::new(), RandomState::new()]);
+    let newest = args.rdb_version.unwrap_or(NEWEST_WRITTEN);
+    for (_, source) in values::libraries(client, args, newest, json).await?.sources() {
+        libraries::put(&mut start, source);
+        version = libraries::VERSION;
+    }
+    spool.write_all(&start).map_err(failed)?;
     let add = |value: values::Value<'_>| {
         start.clear();
         if selected.replace(value.database) != Some(value.database) {
@@ -54,13 +60,7 @@ pub(super) async fn write(
             .map(|()| true)
     };
     let databases = values::databases(client, args).await?;
-    let summary = values::read(
-        client,
-        args,
-        (&databases, args.rdb_version.unwrap_or(NEWEST_WRITTEN)),
-        add,
-    )
-    .await?;
+    let summary = values::read(client, args, (&databases, newest), add).await?;
     let mut spool = spool.into_inner().map_err(|error| failed(error.into_error()))?;
     spool.rewind().map_err(failed)?;
     write_file(version, BufReader::with_capacity(BUFFER_BYTES, spool), out).map_err(|error| output_failed(&error))?;

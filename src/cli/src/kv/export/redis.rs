@@ -71,6 +71,18 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
         let message = "there is no key to export, so --replace would only delete; check --database, or empty the server with FLUSHDB";
         return Err(Failure::usage(message).into());
     }
+    let libraries = values::libraries(client, args, newest, json).await?;
+    for primary in primaries.values_mut().filter(|_| !libraries.is_empty()) {
+        let mut restore = redis::pipe();
+        restore
+            .cmd("FUNCTION")
+            .arg("RESTORE")
+            .arg(libraries.dump())
+            .arg("REPLACE");
+        if let Some(Err(error)) = primary.link.ask_all::<()>("FUNCTION", &mut restore)?.pop() {
+            return Err(primary.link.failure("FUNCTION RESTORE", &error).into());
+        }
+    }
     let emptied = to_be_emptied(client, args, drained, json).await;
     for primary in primaries.values_mut().filter(|_| args.replace) {
         for database in targets.union(&emptied) {

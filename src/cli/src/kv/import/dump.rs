@@ -13,10 +13,11 @@ use bytes::{Bytes, BytesMut};
 use generation_client::CollectionItem;
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_rdb::{HEADER_LEN, Loss, Problem, Reader, Shape, is_dump};
+use generation_redis::libraries::Libraries;
 use indicatif::HumanCount;
 
 use super::keys::{Chunk, Mapping, Sender};
-use super::{Args, BATCH_BYTES};
+use super::{Args, BATCH_BYTES, libraries};
 use crate::kv::output::{now_ms, spool_failed, warn};
 use crate::kv::progress::Progress;
 use crate::kv::records::{Collected, Expiry};
@@ -178,6 +179,8 @@ pub(super) struct Survey {
     databases: BTreeSet<u32>,
     /// By database, if they are in one.
     losses: BTreeMap<(Option<u32>, Loss), u64>,
+    /// The sources of its libraries of functions.
+    libraries: Vec<Vec<u8>>,
     pub(super) len_bytes: u64,
     /// See [`Reader::stream_database`].
     pub(super) stream_database: u32,
@@ -211,7 +214,7 @@ impl Survey {
         }
         progress.finish();
         (survey.len_bytes, survey.stream_database) = (reader.offset(), reader.stream_database());
-        survey.is_log_base = reader.is_log_base();
+        (survey.is_log_base, survey.libraries) = (reader.is_log_base(), reader.take_libraries());
         Ok(survey)
     }
 
@@ -325,10 +328,14 @@ impl Checked {
                 *losses.entry(loss).or_default() += count;
             }
         }
-        let losses: Vec<String> = losses
+        let mut losses: Vec<String> = losses
             .iter()
             .map(|(loss, count)| format!("{loss} ({})", HumanCount(*count)))
             .collect();
+        let libraries = libraries::compile(&self.survey.libraries).unwrap_or_else(|refusal| {
+            losses.push(format!("libraries of functions ({refusal})"));
+            Libraries::default()
+        });
         if !losses.is_empty() {
             let message = format!("{} has what Generation cannot hold: {}", self.name, losses.join(", "));
             if !args.allow_loss && !args.verify {
@@ -341,6 +348,7 @@ impl Checked {
             checked: self,
             mapping,
             used,
+            libraries,
             skips_collections: args.skip_collections,
             keeps_expired: false,
         })
@@ -353,6 +361,7 @@ pub(super) struct Dump {
     mapping: Mapping,
     /// The databases that receive keys.
     pub(super) used: Vec<u8>,
+    pub(super) libraries: Libraries,
     skips_collections: bool,
     /// Whether fields that have expired are read too.
     keeps_expired: bool,
@@ -376,8 +385,9 @@ impl Dump {
         self.checked.survey.len_bytes
     }
 
-    /// Sends its keys. It blocks.
+    /// Sends its libraries and its keys. It blocks.
     pub(super) fn read(self, sender: &Sender) -> Result<(), Failure> {
+        sender.send(Chunk::of_libraries(Ok(self.libraries)))?;
         let failure = |error| unreadable(&self.checked.name, &error);
         let now_ms = if self.keeps_expired { 0 } else { now_ms() };
         let mut reader = Reader::new(self.checked.input, MAX_STRING_BYTES, now_ms).map_err(failure)?;

@@ -19,6 +19,7 @@
 mod applier;
 mod crossing;
 mod destination;
+mod functions;
 mod lag;
 mod leaders;
 mod link;

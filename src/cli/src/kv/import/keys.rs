@@ -12,11 +12,13 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use generation_client::{Client, Error, Rejected};
 use generation_proto::keyspace::DATABASES;
+use generation_redis::libraries::{Libraries, Refusal};
 use indicatif::{HumanBytes, HumanCount};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::evictions::Evictions;
+use super::libraries;
 use super::queue::{Write, len_bytes};
 use super::store::{Outcome, Store};
 use super::{Args, BATCH_BYTES, BATCH_ENTRIES, READ_AHEAD, REPORTED, WINDOW};
@@ -97,6 +99,8 @@ pub(super) struct Chunk {
     pub(super) vanished: u64,
     /// The code and the message of each warning about the source.
     pub(super) warnings: Vec<(&'static str, String)>,
+    /// The source's libraries of functions, or why they cannot be loaded.
+    pub(super) libraries: Option<Result<Libraries, Refusal>>,
     /// How much of a dump has been read, in bytes.
     pub(super) offset: u64,
 }
@@ -105,6 +109,14 @@ impl Chunk {
     pub(super) fn new(database: u8) -> Self {
         Self {
             database,
+            ..Self::default()
+        }
+    }
+
+    /// One that has only libraries.
+    pub(super) fn of_libraries(libraries: Result<Libraries, Refusal>) -> Self {
+        Self {
+            libraries: Some(libraries),
             ..Self::default()
         }
     }
@@ -240,7 +252,7 @@ pub(super) async fn store(
         summary: Summary::default(),
         failure: None,
     };
-    import.pump(&Store::new(client, args), receiver).await;
+    import.pump(client, receiver).await;
     import.progress.finish();
     let Import {
         mut summary, failure, ..
@@ -264,7 +276,8 @@ struct Import<'a> {
 
 impl Import<'_> {
     /// Sends until the source ends or something fails, then waits for the requests in flight.
-    async fn pump(&mut self, store: &Store<'_>, mut receiver: Receiver) {
+    async fn pump(&mut self, client: &Client, mut receiver: Receiver) {
+        let store = &Store::new(client, self.args);
         let mut in_flight = FuturesUnordered::new();
         let (mut open, mut interrupted) = (true, false);
         let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
@@ -279,6 +292,11 @@ impl Import<'_> {
                 }
                 Some((writes, outcomes)) = in_flight.next() => self.complete(writes, outcomes),
                 read = receiver.next(), if open && in_flight.len() < WINDOW => match read {
+                    Ok(Some(Chunk { libraries: Some(found), .. })) => {
+                        if let Err(failure) = libraries::store(client, found, self.args, self.json).await {
+                            self.fail(failure);
+                        }
+                    }
                     Ok(Some(chunk)) => match store.read_clock().await {
                         Ok(now_ms) => in_flight.push(store.write(chunk.database, self.accept(chunk, now_ms))),
                         Err(error) => self.fail(error.into()),

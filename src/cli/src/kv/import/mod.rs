@@ -14,6 +14,7 @@ mod dump;
 mod evictions;
 mod follow;
 mod keys;
+mod libraries;
 mod queue;
 mod redis;
 mod store;
@@ -100,7 +101,8 @@ pub(crate) struct Args {
     /// Redis: copy only strings, and count the keys of other types.
     #[arg(long)]
     skip_collections: bool,
-    /// Redis: import a dump or later writes without what Generation cannot hold, such as modules' keys, functions and the expiry of fields.
+    /// Redis: import a dump or later writes without what Generation cannot hold, such as modules' keys and the expiry
+    /// of fields.
     #[arg(long)]
     allow_loss: bool,
     /// Redis: copy nothing, but compare both sides and list the keys that differ.

@@ -11,6 +11,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use generation_client::CollectionKind;
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
+use generation_redis::libraries::Libraries;
 use redis::{FromRedisValue as _, RedisError, Value};
 
 use self::collections::Fetched;
@@ -32,6 +33,27 @@ pub(super) fn read(server: &Server, mapping: Mapping, skips_collections: bool, s
         sender,
     };
     reader.read_all()
+}
+
+/// The chunk of a primary's libraries of functions. A server before Redis 7 has none.
+fn libraries_of(link: &mut Link) -> Chunk {
+    match link.try_ask::<Vec<u8>>(&["FUNCTION", "DUMP"]) {
+        Ok(payload) => Chunk::of_libraries(Libraries::of_dump(&payload, Instant::now())),
+        Err(error)
+            if error
+                .detail()
+                .is_some_and(|detail| detail.starts_with("unknown command")) =>
+        {
+            Chunk::new(0)
+        }
+        Err(error) => {
+            let mut chunk = Chunk::new(0);
+            let message =
+                format!("if the source has libraries of functions, they are left out: FUNCTION DUMP failed: {error}");
+            chunk.warnings.push(("unknown_libraries", message));
+            chunk
+        }
+    }
 }
 
 struct Reader<'a> {
@@ -75,6 +97,9 @@ impl Reader<'_> {
                         .map(|into| (primary, database, into)),
                 );
             }
+        }
+        for primary in &primaries {
+            self.sender.send(libraries_of(&mut server.connect(primary, 0)?))?;
         }
         for (primary, database, destination) in sources {
             let mut link = server.connect(primary, database)?;

@@ -79,7 +79,7 @@ impl fmt::Display for Differing<'_> {
 struct Summary {
     /// Keys of the source that were compared.
     compared: u64,
-    /// Keys of either side that differ.
+    /// Keys of either side that differ, and libraries of the source that do.
     different: u64,
     /// Keys of the source that were not compared, because of their type.
     skipped: u64,
@@ -118,7 +118,10 @@ pub(super) async fn run(
         json,
     };
     while let Some(chunk) = receiver.next().await? {
-        verifier.compare(&client.in_database(chunk.database), &chunk).await?;
+        match chunk.libraries {
+            Some(found) => verifier.summary.different += super::libraries::compare(client, found, args, json).await?,
+            None => verifier.compare(&client.in_database(chunk.database), &chunk).await?,
+        }
     }
     // Counting the keys of all databases needs a permission for all.
     let occupied = generation_backup::occupied_databases(client, args.bulk.timeout)

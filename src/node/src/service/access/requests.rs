@@ -8,6 +8,7 @@ use generation_access::messages::{self, Versioned, Whoami};
 use generation_env::types::stats::NodeStats;
 use generation_proto::access::Verb;
 use generation_proto::{Operation, Request, Status};
+use generation_redis::libraries::is_change;
 
 use super::rules::{self, Lack};
 use super::{Access, Principal, Proof};
@@ -52,6 +53,19 @@ impl Access {
                     |reason| Decision::Refuse(Status::PermissionDenied, reason),
                     |()| Decision::Execute,
                 )
+            }
+            Operation::Job(procedure)
+                if is_change(procedure.program) && !matches!(principal.proof, Proof::Forwarder) =>
+            {
+                let who = (principal.name.as_str(), remote);
+                self.audit.change(
+                    self.now,
+                    who,
+                    "Libraries",
+                    "a change of the libraries of functions",
+                    stats,
+                );
+                Decision::Execute
             }
             _ if operation.opcode().is_administrative() => {
                 if let Some(detail) = rules::audited(operation) {

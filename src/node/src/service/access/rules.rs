@@ -8,6 +8,7 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::{Step, Txn};
 use generation_proto::{Operation, Watch};
+use generation_redis::libraries;
 use generation_redis::procedure::is_followers;
 
 use super::{Principal, Proof};
@@ -17,7 +18,7 @@ const SHOWN_BYTES: usize = 64;
 
 /// The first permission that an operation needs and does not have.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Lack<'a> {
+pub(in crate::service) struct Lack<'a> {
     permission: Permission,
     scope: Scope<'a>,
     database: u8,
@@ -59,6 +60,7 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         Operation::Job(procedure) if is_followers(procedure.program) => databases_in(procedure.databases)
             .try_for_each(|database| may_follow(principal, database))
             .and_then(|()| any(Write)),
+        Operation::Job(procedure) if libraries::is_change(procedure.program) => may_change_libraries(principal),
         // The leader checks each key that it uses.
         Operation::Job(procedure) => procedure.slot.map_or(Ok(()), |_| any(Read).or_else(|_| any(Write))),
         Operation::DeletePrefix(step) => need(grants, Write, Scope::Prefix(step.prefix)),
@@ -116,6 +118,12 @@ fn may_follow(principal: &Principal, database: u8) -> Result<(), Lack<'static>> 
     [Permission::Write, Permission::Read]
         .into_iter()
         .try_for_each(|permission| need(grants, permission, Scope::Prefix(&[])))
+}
+
+/// A function runs with the grants of its caller, so whoever changes one can reach every key that any caller may.
+#[cold]
+pub(in crate::service) fn may_change_libraries(principal: &Principal) -> Result<(), Lack<'static>> {
+    databases_in(u16::MAX).try_for_each(|database| may_follow(principal, database))
 }
 
 /// Checks both lists of a transaction, so that a refusal reveals nothing about the comparisons.

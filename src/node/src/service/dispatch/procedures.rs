@@ -8,6 +8,7 @@ use generation_env::types::origin::Origin;
 use generation_proto::collection::{Load, LoadPiece};
 use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
+use generation_redis::libraries;
 use generation_redis::procedure::{follower, is_followers, is_retry, program_of_load, program_of_load_piece, units_in};
 
 use super::{Admitted, Dispatcher};
@@ -30,6 +31,14 @@ impl Dispatcher<'_, '_> {
             };
             // Its client may have sent it to the parent of a shard that was split off.
             may_forward |= self.router.is_split_off(shard) || self.asks_to_forward(admitted.incoming);
+        }
+        if libraries::is_request(procedure.program) {
+            if !self.keeps_libraries(origin, procedure) {
+                return;
+            }
+            may_forward |= own.is_some()
+                && (shard.is_some_and(|shard| self.router.is_split_off(shard))
+                    || self.asks_to_forward(admitted.incoming));
         }
         if let Some(shard) = shard {
             if !self.runs_procedures(origin) {
@@ -142,6 +151,24 @@ impl Dispatcher<'_, '_> {
             self.replies.refuse(origin, Status::Busy, message);
         }
         is_upgraded
+    }
+
+    /// Whether a request about the libraries of functions can be executed. If not, it has been refused.
+    #[cold]
+    fn keeps_libraries(&mut self, origin: Origin, procedure: Procedure<'_>) -> bool {
+        if !self.runs_procedures(origin) {
+            return false;
+        }
+        let context = self.shards.context();
+        let problem = if context.is_some_and(|context| !context.agreement.get().supports(Feature::Functions)) {
+            "functions need every node to run this release: finish the upgrade first"
+        } else if procedure.slot != Some(libraries::SLOT) {
+            "the libraries of functions are in another slot"
+        } else {
+            return true;
+        };
+        self.reject(origin, Status::InvalidArgument, problem);
+        false
     }
 
     /// What is appended to the procedure of a client of this core.

@@ -11,7 +11,7 @@ use generation_proto::diagnostics::{Detail, SlowRequest};
 use super::Subject;
 
 /// Entries that a core keeps.
-const KEPT: usize = 64;
+pub(crate) const KEPT: usize = 64;
 
 /// See the module.
 #[derive(Debug)]

@@ -17,6 +17,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
+use generation_redis::libraries;
 use generation_redis::procedure::{Finished, is_retry, statuses, stopped, visit_uses};
 
 use super::draft::{FULL_KEYS, Fate, Work};
@@ -24,7 +25,7 @@ use super::fairness::Permit;
 use super::lines::Lines;
 use super::long::{Basis, Long, Step, overtime};
 use super::running::{Running, Tools, decide};
-use super::{Queued, answer_at_once};
+use super::{Queued, answer_at_once, catalog};
 use crate::service::execute::BULK_BYTES;
 use crate::shard::entry::Entry;
 use crate::shard::group::{Refused, Token};
@@ -160,6 +161,12 @@ impl Round {
         }
         if standing == Some(Standing::Decided) {
             self.landings.push(decide(&procedure, entry));
+            return None;
+        }
+        if libraries::is_request(&procedure.program) {
+            let (landing, result_bytes) = catalog::execute(&procedure, entry, terms, turn.tools.executor.replies)?;
+            self.landings.push(landing);
+            self.result_bytes += result_bytes;
             return None;
         }
         if procedure.need.as_mut().is_some_and(|need| !entry.evict(need)) || entry.extent().1 >= 2 * FULL_KEYS {

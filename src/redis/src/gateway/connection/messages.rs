@@ -23,6 +23,9 @@ use crate::value::{Protocol, Value};
 /// The output up to which a message is copied into it. Beyond that, subscribers share the message.
 const COPIED_BYTES: usize = 4 << 10;
 
+/// The unsent output of a monitor above which commands are left out.
+const UNSENT_LINE_BYTES: usize = 4 << 20;
+
 impl Connection {
     /// Whether it takes commands and messages.
     pub(in crate::gateway) fn is_open(&self) -> bool {
@@ -68,6 +71,17 @@ impl Connection {
         }
         self.pipeline.keep_output();
         true
+    }
+
+    /// Whether it has room for more lines as a monitor.
+    pub(in crate::gateway) fn takes_lines(&self) -> bool {
+        self.is_idle() && !self.client.is_busy() && self.unsent() <= UNSENT_LINE_BYTES
+    }
+
+    pub(in crate::gateway) fn add_lines(&mut self, lines: Vec<u8>) {
+        if !lines.is_empty() {
+            self.pipeline.push_message(&Value::Encoded(lines.into()));
+        }
     }
 
     fn is_amid_reply(&self) -> bool {

@@ -128,7 +128,7 @@ impl Connection {
                 }
                 self.start_from(first, shared);
             }
-            Barrier::None | Barrier::Task(_) | Barrier::Sharing(_) => {}
+            Barrier::None | Barrier::Task(_) | Barrier::Sharing(_) | Barrier::Libraries(_) => {}
         }
     }
 

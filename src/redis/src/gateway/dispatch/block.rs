@@ -43,7 +43,8 @@ const ONE_DATABASE: Error = Error::new("ERR the watched keys must be in one data
 enum Part<'a> {
     /// With its database.
     Command(&'a Stored, u8, Plan<'a>),
-    Script(&'a Stored, Arc<Script>),
+    /// With its script or library, and the command that its leader runs.
+    Script(&'a Stored, Arc<Script>, Command),
     /// A command about all keys of its database, or one that publishes.
     Keyspace(&'a Stored),
     Bulk(&'a Bulk),
@@ -344,9 +345,14 @@ impl Dispatcher<'_> {
             Command::Script => self.local_script_command(args).map(Part::Reply),
             Command::Unwatch => Ok(Part::Reply(Value::OK)),
             _ if command.is_keyspace() || command.publishes() => Ok(Part::Keyspace(stored)),
-            _ if command.spec().kind == Kind::Script => {
-                self.script(command, args).map(|script| Part::Script(stored, script))
-            }
+            Command::Acl => self.acl(args).map(Part::Reply),
+            Command::LastSave => Ok(Part::Reply(Value::count(self.shared.last_save_s()))),
+            Command::Fcall | Command::FcallRo => self
+                .function(command, args)
+                .map(|(command, library)| Part::Script(stored, library, command)),
+            _ if command.spec().kind == Kind::Script => self
+                .script(command, args)
+                .map(|script| Part::Script(stored, script, command)),
             _ => {
                 // Only a block of plain steps may span slots.
                 let mut context = self.shared.context;
@@ -431,7 +437,12 @@ impl Dispatcher<'_> {
                 Part::Command(stored, ..) | Part::Keyspace(stored) => {
                     unit.add_command(stored.command, stored.args.args());
                 }
-                Part::Script(stored, script) => unit.add_script(stored.command, stored.args.args(), Arc::clone(script)),
+                Part::Script(stored, library, command) if command.calls_function() => {
+                    unit.add_function(*command, stored.args.args(), Arc::clone(library));
+                }
+                Part::Script(stored, script, command) => {
+                    unit.add_script(*command, stored.args.args(), Arc::clone(script));
+                }
                 Part::Bulk(bulk) => unit.add_item(bulk.items()),
                 Part::Select(database) => unit.add_select(*database),
                 Part::Reply(value) => unit.add_reply(value, self.pipeline.protocol),

@@ -16,6 +16,16 @@ use crate::gateway::clients::Interruption;
 use crate::gateway::gather::Gathers;
 use crate::gateway::subscriber::{Publications, Subscriptions};
 use crate::topology::Port;
+use crate::value::Error;
+
+/// What has been asked for on behalf of a client's next command.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::gateway) struct Fetched {
+    /// Its scripts, of other nodes.
+    pub(in crate::gateway) scripts: bool,
+    /// The libraries of functions.
+    pub(in crate::gateway) libraries: bool,
+}
 
 /// See the module. What outlasts a command is in its [`Settings`], or [keeps it on its core](Client::has_only_settings).
 #[derive(Debug)]
@@ -42,8 +52,9 @@ pub(in crate::gateway) struct Client {
     pub(in crate::gateway) timed: Option<(Command, u64, Instant)>,
     /// A broadcast has started and is not yet in its connection's `pending`.
     pub(in crate::gateway) has_asked: bool,
-    /// Other nodes have been asked for the scripts of its next command.
-    pub(in crate::gateway) has_fetched: bool,
+    pub(in crate::gateway) fetched: Fetched,
+    /// Why its last read of the libraries of functions has failed, if it has.
+    pub(in crate::gateway) libraries_failure: Option<Box<Error>>,
     /// Its next command waits until all earlier ones are answered.
     pub(in crate::gateway) awaits_idle: bool,
     /// Its next command waits for the next tick: its credentials were refused, its database's placement is changing, or the nodes'
@@ -97,7 +108,8 @@ impl Client {
             database: 0,
             timed: None,
             has_asked: false,
-            has_fetched: false,
+            fetched: Fetched::default(),
+            libraries_failure: None,
             awaits_idle: false,
             is_throttled: false,
             held_since: None,
@@ -111,7 +123,7 @@ impl Client {
     /// Whether it has authenticated, and its [settings](Self::settings) are all the state that it has between commands.
     pub(in crate::gateway) fn has_only_settings(&self) -> bool {
         self.identity.is_some()
-            && !(self.modes.any() || self.subscriptions.any() || self.is_throttled)
+            && !(self.modes.any_own() || self.subscriptions.any() || self.is_throttled)
             && self.publications.is_empty()
             && self.gathers.is_empty()
             && self.transaction.block().is_none()

@@ -75,7 +75,8 @@ impl Dispatcher<'_> {
 
 fn may_publish(command: Command) -> bool {
     command.publishes()
-        || (command.spec().kind == Kind::Script && !matches!(command, Command::EvalRo | Command::EvalShaRo))
+        || (command.spec().kind == Kind::Script
+            && !matches!(command, Command::EvalRo | Command::EvalShaRo | Command::FcallRo))
 }
 
 fn may_write(command: Command) -> bool {

@@ -1,5 +1,5 @@
-//! What changes how every command of a connection is dispatched: the Sentinel's port, `CLIENT REPLY` and `CLIENT TRACKING`. A connection
-//! with none of them pays one branch.
+//! What changes how every command of a connection is dispatched: the Sentinel's port, `CLIENT REPLY`, `CLIENT TRACKING`
+//! and `MONITOR`. A connection with none of them pays one branch.
 
 use crate::topology::Port;
 
@@ -16,11 +16,15 @@ pub(super) enum Replies {
 
 /// See the module.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(in crate::gateway) struct Modes {
     is_any: bool,
     port: Port,
     replies: Replies,
     is_tracking: bool,
+    /// Its core records commands for a monitor.
+    is_recorded: bool,
+    is_monitor: bool,
     /// The memory of its tracked keys, as of when it was last settled.
     tracked_bytes: usize,
     /// `CLIENT CACHING` applies to its next command or block.
@@ -34,6 +38,8 @@ impl Modes {
             port: Port::Standalone,
             replies: Replies::All,
             is_tracking: false,
+            is_recorded: false,
+            is_monitor: false,
             tracked_bytes: 0,
             has_chosen: false,
         }
@@ -82,7 +88,30 @@ impl Modes {
         self.tracked_bytes = bytes;
     }
 
+    pub(super) const fn is_recorded(&self) -> bool {
+        self.is_recorded
+    }
+
+    pub(in crate::gateway) fn set_recorded(&mut self, is_recorded: bool) {
+        self.is_recorded = is_recorded;
+        self.update();
+    }
+
+    pub(super) const fn is_monitor(&self) -> bool {
+        self.is_monitor
+    }
+
+    pub(in crate::gateway) fn set_monitor(&mut self, is_monitor: bool) {
+        self.is_monitor = is_monitor;
+        self.update();
+    }
+
+    /// Whether it has a mode that its own client has chosen.
+    pub(super) fn any_own(&self) -> bool {
+        self.port == Port::Sentinel || self.replies != Replies::All || self.is_tracking || self.is_monitor
+    }
+
     fn update(&mut self) {
-        self.is_any = self.port == Port::Sentinel || self.replies != Replies::All || self.is_tracking;
+        self.is_any = self.any_own() || self.is_recorded;
     }
 }

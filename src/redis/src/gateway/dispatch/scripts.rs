@@ -31,21 +31,27 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Asks other nodes for the scripts that these commands name and this node lacks. Returns whether they must be offered again.
-    pub(super) fn fetches<'c>(&mut self, commands: impl Iterator<Item = (Command, Args<'c>)>) -> bool {
-        if self.client.has_fetched {
-            return false;
-        }
-        let named = commands.flat_map(|(command, args)| {
+    /// Asks for the scripts and functions that these commands name and this core lacks. Returns whether they must be
+    /// offered again.
+    pub(super) fn fetches<'c>(&mut self, commands: impl Iterator<Item = (Command, Args<'c>)> + Clone) -> bool {
+        let mut has_calls = false;
+        let named = commands.clone().flat_map(|(command, args)| {
             let (first, count) = match command {
                 Command::EvalSha | Command::EvalShaRo => (1, 1),
                 Command::Script if Word::new(args.at(1)).as_str() == "exists" => (2, usize::MAX),
+                Command::Fcall | Command::FcallRo => {
+                    has_calls = true;
+                    (0, 0)
+                }
                 _ => (0, 0),
             };
             args.from(first).take(count)
         });
         let request = self.shared.config.scripts.request_missing(named);
-        request.is_some_and(|request| self.share(&request, None))
+        // A request that is full has not looked at all commands.
+        has_calls |= request.is_some();
+        request.is_some_and(|request| !self.client.fetched.scripts && self.share(&request, None))
+            || (has_calls && self.fetches_functions(commands))
     }
 
     /// Executes `SCRIPT`, and answers it once the other nodes know.
@@ -54,11 +60,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         if args.len() == 2 && Word::new(args.at(1)).as_str() == "kill" {
-            let is_administrator = self.host.is_administrator(self.client.id);
-            let only = self.client.identity.as_deref().filter(|_| !is_administrator);
-            let request = [&[KILL], only.unwrap_or_default().as_bytes()].concat();
-            self.host.audit(self.client.id, "ScriptKill");
-            return Ok(self.ask(Scope::Cluster, request, Question::KillScript));
+            return Ok(self.kill_scripts());
         }
         let value = self.local_script_command(args)?;
         let scripts = self.shared.config.scripts.clone();
@@ -78,6 +80,15 @@ impl Dispatcher<'_> {
             _ => false,
         };
         Ok(if is_shared { Progress::Taken } else { self.reply(&value) })
+    }
+
+    /// Stops the client's scripts and functions on all nodes, or everybody's for an administrator.
+    pub(super) fn kill_scripts(&mut self) -> Progress {
+        let is_administrator = self.host.is_administrator(self.client.id);
+        let only = self.client.identity.as_deref().filter(|_| !is_administrator);
+        let request = [&[KILL], only.unwrap_or_default().as_bytes()].concat();
+        self.host.audit(self.client.id, "ScriptKill");
+        self.ask(Scope::Cluster, request, Question::KillScript)
     }
 
     /// Executes `SCRIPT` on this node alone.

@@ -30,6 +30,11 @@ impl Dispatcher<'_> {
         }
         let progress = self.dispatch_plainly(args);
         if progress != Progress::Postponed {
+            if let Some(command) = command.filter(|_| self.client.modes.is_recorded() && self.client.identity.is_some())
+            {
+                let (unix_ms, client) = (self.shared.context.unix_ms, (self.client.database, self.client.remote));
+                self.shared.recorder.record(unix_ms, client, command, args);
+            }
             let (is_client, modes) = (command == Some(Command::Client), &mut self.client.modes);
             modes.has_chosen &= is_client || self.client.transaction.block().is_some();
             let has_switched = is_client && Word::new(args.at(1)).as_str() == "reply";

@@ -1,14 +1,17 @@
-//! What tools ask a server about itself: `CLIENT LIST`, `KILL` and `UNBLOCK`, `WAIT`, `WAITAOF` and `LATENCY`.
+//! What tools ask a server about itself: `CLIENT LIST`, `KILL` and `UNBLOCK`, `WAIT`, `WAITAOF`, `LATENCY`, `MONITOR`
+//! and `ACL`.
 
 use std::time::Duration;
 
 use super::{Client, Dispatcher, Progress};
 use crate::command::{Command, Word, integer};
 use crate::gateway::clients::Filter;
+use crate::gateway::monitor::Monitors;
 use crate::gateway::outbox::{Question, Scope};
 use crate::gateway::registry::Topic;
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
+use crate::procedure::NEEDS_UPGRADE;
 use crate::value::{Error, Protocol, Value};
 use crate::word::timeout_ms;
 
@@ -34,13 +37,51 @@ impl Dispatcher<'_> {
                 .refuse(id, "ClientKill", "close connections: that needs the `admin` permission");
             return Err(format!("NOPERM {reason}").into());
         };
-        // Redis Cluster clients ask every master.
-        let scope = if self.client.is_cluster() {
+        Ok(self.ask(self.scope(), request, question))
+    }
+
+    /// Answers `MONITOR` once all cores record for it.
+    pub(super) fn monitor(&mut self) -> Result<Progress, Error> {
+        let id = self.client.id;
+        if !self.host.is_administrator(id) {
+            let action = "see the commands of other clients: that needs the `admin` permission";
+            return Err(format!("NOPERM {}", self.host.refuse(id, "Monitor", action)).into());
+        }
+        if !self.host.has_monitors() {
+            return Err(Error::new(NEEDS_UPGRADE));
+        }
+        if self.client.modes.is_monitor() {
+            return Ok(self.reply(&Value::OK));
+        }
+        self.host.audit(id, "Monitor");
+        let (scope, request) = (self.scope(), Monitors::request(self.client.number, true));
+        Ok(self.ask(scope, request, Question::Monitor(scope)))
+    }
+
+    pub(super) fn stop_monitoring(&mut self) {
+        self.client.modes.set_monitor(false);
+        self.shared.monitors.remove(self.client.id, &mut self.shared.outbox);
+    }
+
+    /// The cores whose connections a command is about. Redis Cluster clients ask every master.
+    const fn scope(&self) -> Scope {
+        if self.client.is_cluster() {
             Scope::Node
         } else {
             Scope::Cluster
-        };
-        Ok(self.ask(scope, request, question))
+        }
+    }
+
+    /// `ACL WHOAMI`. The rest of `ACL` is `generation access`.
+    pub(super) fn acl(&self, args: Args<'_>) -> Result<Value<'static>, Error> {
+        match (Word::new(args.at(1)).as_str(), args.len()) {
+            ("whoami", 2) => Ok(Value::bulk(self.client.identity.as_deref().unwrap_or_default())),
+            ("whoami", _) => Err(Error::arity("acl|whoami")),
+            _ => {
+                let unknown = Error::subcommand(args.at(1)).0;
+                Err(format!("{unknown}; roles and tokens are managed with `generation access`").into())
+            }
+        }
     }
 
     /// An acknowledged write is on a majority already, and nothing more is ever known of it. So neither command waits.

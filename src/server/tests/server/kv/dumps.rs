@@ -156,7 +156,7 @@ fn a_dump_is_checked_whole_before_anything_is_written() {
         assert!(run.code == code && run.stderr.contains(part), "{run:?}");
     }
     let extras = format!("{RELEASES}/redis-8.8-extras.rdb");
-    let named = "libraries of functions (1), expiry times of hash fields (2), keys of the type array (1), idempotent producers of streams (1)";
+    let named = "expiry times of hash fields (2), keys of the type array (1), idempotent producers of streams (1)";
     assert!(import(&node, &extras, &[], 1).stderr.contains(named));
     assert_eq!(node.must("kv keys").text(), "");
 

@@ -17,6 +17,7 @@ use super::leaders::{Call, Leaders, Outcome};
 use super::state::{Checkpoint, Lane, Store};
 use super::writes::{Barrier, Batch, Crossing, Write};
 use crate::Failure;
+use crate::kv::import::libraries::Librarian;
 use crate::kv::output::warn;
 
 /// The writes, and the bytes of the stream, after which a round takes no further batch.
@@ -47,6 +48,7 @@ pub(super) struct Applier {
     /// The offset beyond which no earlier process has applied a write.
     pub(super) resumed_offset: u64,
     pub(super) leaders: Leaders,
+    pub(super) librarian: Librarian,
     pub(super) gauge: Arc<Gauge>,
     pub(super) runtime: Handle,
     pub(super) json: bool,
@@ -66,13 +68,21 @@ impl Applier {
                     self.gauge.changes.fetch_add(1, Ordering::SeqCst);
                 }
                 Some(Barrier::Crossing(crossing)) => self.cross(crossing)?,
+                Some(Barrier::Functions(edit)) => {
+                    for change in edit.changes(&mut self.checkpoint.libraries) {
+                        self.runtime
+                            .block_on(self.librarian.change(self.leaders.client(), change))?;
+                    }
+                    self.gauge.changes.fetch_add(1, Ordering::SeqCst);
+                }
                 None => {}
             }
             let offset = round.end.offset;
             self.checkpoint.position = round.end;
-            // No marker covers a flush, so no later write may be applied before a checkpoint does.
-            let has_flushed = matches!(round.barrier, Some(Barrier::Flush(_)));
-            let is_due = has_flushed || failure.is_some() || saved_at.elapsed() >= CHECKPOINT_INTERVAL;
+            // No marker covers a flush or a change of the libraries, so no later write may be applied before a
+            // checkpoint does.
+            let is_unmarked = matches!(round.barrier, Some(Barrier::Flush(_) | Barrier::Functions(_)));
+            let is_due = is_unmarked || failure.is_some() || saved_at.elapsed() >= CHECKPOINT_INTERVAL;
             if is_due && offset != saved_offset {
                 self.save()?;
                 (saved_at, saved_offset) = (Instant::now(), offset);

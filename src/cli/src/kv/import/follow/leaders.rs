@@ -63,6 +63,10 @@ impl Leaders {
         }
     }
 
+    pub(super) const fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Runs calls of different lanes, and returns the outcome of each.
     pub(super) fn apply(&self, calls: &[Call<'_>]) -> Result<Vec<Outcome>, Failure> {
         let outcomes = stream::iter(calls).map(|call| self.apply_one(call)).buffered(WINDOW);

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 
 use super::applier::Applier;
 use super::destination::{Destination, has_keys};
+use super::functions::names;
 use super::lag::Gauge;
 use super::leaders::Leaders;
 use super::state::{Checkpoint, Position, SlotRanges, Store};
@@ -22,6 +23,7 @@ use crate::kv::bulk::Bulk;
 use crate::kv::import::Args;
 use crate::kv::import::dump::Dump;
 use crate::kv::import::keys::{self, Expired, Mapping};
+use crate::kv::import::libraries::Librarian;
 use crate::kv::progress::Progress;
 use crate::{Exit, Failure};
 
@@ -164,6 +166,7 @@ impl<'a> Replica<'a> {
         (history, position): (String, Position),
     ) -> Result<Checkpoint, Failure> {
         let Target { client, args, json, .. } = self.target;
+        let libraries = dump.as_ref().map(|dump| names(&dump.libraries)).unwrap_or_default();
         if let Some(dump) = dump {
             let used = dump.used.clone();
             self.with(move |destination| used.into_iter().try_for_each(|database| destination.add(database)))
@@ -185,6 +188,7 @@ impl<'a> Replica<'a> {
             }
         }
         let checkpoint = Checkpoint {
+            libraries,
             run: self.destination.run.clone(),
             source,
             slots,
@@ -203,6 +207,7 @@ impl<'a> Replica<'a> {
             destination: Arc::clone(&self.destination),
             checkpoint,
             resumed_offset,
+            librarian: Librarian::new(self.target.args, self.target.json),
             leaders: Leaders::new(&self.target.client),
             gauge: Arc::clone(&gauge),
             runtime: Handle::current(),

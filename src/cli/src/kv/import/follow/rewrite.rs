@@ -73,7 +73,6 @@ pub(super) fn rewrite<'a>(name: &[u8], words: &[&'a [u8]]) -> Rewritten<'a> {
         (b"xackdel", [key, group, rest @ ..]) => vec![deletion(&[b"XACKDEL", key, group], rest)],
         (b"hexpire" | b"hpexpire" | b"hexpireat" | b"hpexpireat", _) => return lost(FIELD_EXPIRY),
         (b"xcfgset" | b"xidmprecord", _) => return lost(PRODUCERS),
-        (b"function", [verb, ..]) if is_any(verb, &["load", "restore"]) => return lost("libraries of functions"),
         (b"arset" | b"armset" | b"arinsert" | b"arring" | b"arseek" | b"ardel" | b"ardelrange", _) => {
             return lost("keys of the type array");
         }
@@ -81,7 +80,7 @@ pub(super) fn rewrite<'a>(name: &[u8], words: &[&'a [u8]]) -> Rewritten<'a> {
             return lost("keys of modules' types");
         }
         // These remove what is not here, change only an encoding or a cached count, or change no key.
-        (b"hpersist" | b"function" | b"pfcount" | b"pfdebug" | b"publish" | b"spublish" | b"script", _) => Vec::new(),
+        (b"hpersist" | b"pfcount" | b"pfdebug" | b"publish" | b"spublish" | b"script", _) => Vec::new(),
         _ => vec![words.to_vec()],
     };
     Rewritten { commands, loss: None }

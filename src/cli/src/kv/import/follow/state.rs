@@ -106,6 +106,9 @@ pub(super) struct Checkpoint {
     pub(super) flush_offset: u64,
     /// The databases of the cluster that may have been written.
     pub(super) databases: BTreeSet<u8>,
+    /// The names of the libraries of functions that it has stored.
+    #[serde(default)]
+    pub(super) libraries: BTreeSet<String>,
 }
 
 /// The first and the last slot of each range of a primary; none outside a cluster.

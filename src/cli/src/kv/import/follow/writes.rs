@@ -6,9 +6,11 @@ use generation_proto::limits::MAX_LONG_VALUE_LEN;
 use generation_proto::placement::Placement;
 use generation_redis::{ParseLimits, Parser, WriteLayout};
 
+use super::functions::Edit;
 use super::rewrite::{Rewritten, is_any, number, rewrite};
 use super::state::{Lane, Position};
 use crate::kv::import::keys::Mapping;
+use crate::kv::import::libraries::unloadable;
 use crate::kv::output::{escape, quoted, warn};
 use crate::{Exit, Failure, State};
 
@@ -139,6 +141,7 @@ pub(super) enum Barrier {
     /// A database is emptied, or all are.
     Flush(Option<u8>),
     Crossing(Crossing),
+    Functions(Edit),
 }
 
 /// A stretch of the stream.
@@ -325,6 +328,17 @@ impl Translator {
         let (mapping, selected) = (self.rules.mapping, self.database);
         let named = |word| mapping.destination(database_in(name, word)?);
         match (name, &words[1..]) {
+            (b"function", words) => match Edit::new(words) {
+                Ok(edit) => Ok(Some(Barrier::Functions(edit))),
+                Err(refusal) if self.rules.allows_loss => {
+                    self.warn_once("unsupported", "libraries", || unloadable(&refusal));
+                    Ok(None)
+                }
+                Err(refusal) => Err(stop(
+                    name,
+                    &format!("because {refusal}\nWith --allow-loss the import goes on without it"),
+                )),
+            },
             (b"flushall", _) => Ok(Some(Barrier::Flush(None))),
             (b"flushdb", _) => Ok(mapping
                 .destination(selected)?
