@@ -1,5 +1,6 @@
 //! The command line: what is asked, translated into the library's settings.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::compare::Row;
 use crate::engine::{Mode, RunSettings};
+use crate::floor::MAX_WRITE_BYTES;
 use crate::peers::{Durability, Kind, Reads};
 use crate::schedule::{Arrival, LatenessLimit};
 use crate::workload::{KeyDistribution, Mix, SizeDistribution, TraceFormat, WorkloadSpec};
@@ -50,7 +52,13 @@ A/A is the difference between two runs of the same server. A ratio marked ~ is w
 
 const SWEEP_EXAMPLES: &str = "Examples:
   generation-bench sweep --target redis --bound 1ms --seconds 3 --report knee.html
-  generation-bench sweep --target generation --mix get --rate 100000 --precision 2";
+  generation-bench sweep --target generation --mix get --rate 100000 --precision 2
+  generation-bench sweep --target redis --percentile 99 --bound 10ms --wait-for-replica";
+
+const RELAY_EXAMPLES: &str = "Example, with a network namespace for each host:
+  generation-bench relay --round-trip 1ms 192.0.2.1 192.0.2.2 &
+  ip link set relay-1 netns one up && ip -n one address add 192.0.2.1/24 dev relay-1
+  ip link set relay-2 netns two up && ip -n two address add 192.0.2.2/24 dev relay-2";
 
 /// Latency benchmark of Generation and its peers.
 ///
@@ -73,11 +81,16 @@ pub enum Command {
     /// Start servers and measure them in alternating rounds.
     #[command(after_help = COMPARE_EXAMPLES)]
     Compare(CompareArgs),
-    /// Find the highest rate at which the 99.9th percentile stays under a bound.
+    /// Find the highest rate at which a percentile of latency stays under a bound.
     #[command(after_help = SWEEP_EXAMPLES)]
     Sweep(SweepArgs),
     /// Run the canonical workload (the default): 90 % reads, 10 % writes, zipf, 20,000/s.
     Canonical(CanonicalArgs),
+    /// Connect hosts through TUN devices, with a delay. Needs root.
+    #[command(after_help = RELAY_EXAMPLES)]
+    Relay(RelayArgs),
+    /// Measure the median round trip to a host and the median sync of a disk, and print them as JSON.
+    Floor(FloorArgs),
     /// Show what changed between two JSON reports.
     Diff {
         /// The earlier report.
@@ -152,6 +165,9 @@ pub struct TargetArgs {
     /// Send each incr to a Redis server as the script of a rate limit
     #[arg(long)]
     pub rate_limit: bool,
+    /// Follow each write to a Redis server with WAIT 1, so that it ends when a replica has it. Loading does not wait
+    #[arg(long, conflicts_with = "cluster")]
+    pub wait_for_replica: bool,
     /// Use TLS and trust this CA certificate (PEM)
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
@@ -167,6 +183,9 @@ pub struct TargetArgs {
     /// Process ids of the server, to measure its CPU time
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub server_pid: Vec<u32>,
+    /// Process id of the relay between the server's nodes, to measure its CPU time separately
+    #[arg(long, value_name = "PID", requires = "server_pid")]
+    pub relay_pid: Option<u32>,
 }
 
 impl TargetArgs {
@@ -302,7 +321,8 @@ pub struct LoadArgs {
     /// Percentage of late sends that makes a run invalid
     #[arg(long, value_name = "PER CENT", default_value_t = 1.0)]
     pub late_limit: f64,
-    /// Maximum operations in flight per thread in an open loop
+    /// Maximum operations in flight per thread in an open loop. With as many connections, each request takes an idle
+    /// one, as from a pool
     #[arg(long, value_name = "N", default_value_t = 65_536)]
     pub max_in_flight: usize,
 }
@@ -415,7 +435,10 @@ pub struct SweepArgs {
     /// Where results go.
     #[command(flatten)]
     pub output: OutputArgs,
-    /// Upper bound for the 99.9th percentile of latency
+    /// Percentile of latency that must stay under the bound
+    #[arg(long, value_name = "PER CENT", value_parser = percentile, default_value_t = 99.9)]
+    pub percentile: f64,
+    /// Upper bound for that percentile
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1ms")]
     pub bound: Duration,
     /// Highest rate to try
@@ -427,6 +450,37 @@ pub struct SweepArgs {
     /// Do not load the data set first
     #[arg(long)]
     pub no_load: bool,
+}
+
+fn percentile(text: &str) -> Result<f64, &'static str> {
+    let number = text.parse().ok().filter(|number| (1.0..100.0).contains(number));
+    number.ok_or("expected a number from 1 to below 100, such as 99.9")
+}
+
+/// Arguments of `relay`.
+#[derive(Debug, Args)]
+pub struct RelayArgs {
+    /// Addresses of the hosts. The first gets the device relay-1, and so on
+    #[arg(value_name = "ADDRESS", required = true, num_args = 2..)]
+    pub hosts: Vec<Ipv4Addr>,
+    /// Delay of both directions together
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1ms")]
+    pub round_trip: Duration,
+}
+
+/// Arguments of `floor`.
+#[derive(Debug, Args)]
+pub struct FloorArgs {
+    /// A TCP port of the other host. Nothing has to listen there
+    #[arg(long, value_name = "HOST:PORT")]
+    pub peer: String,
+    /// A directory on the disk
+    #[arg(long, value_name = "DIR")]
+    pub files: PathBuf,
+    /// Bytes written before each sync
+    #[arg(long, value_name = "BYTES", default_value_t = 100)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_WRITE_BYTES)))]
+    pub value_size: u32,
 }
 
 /// Arguments of `compare`.

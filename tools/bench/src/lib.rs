@@ -12,8 +12,10 @@ pub mod cli;
 pub mod clock;
 pub mod compare;
 pub mod engine;
+pub mod floor;
 mod measurement;
 pub mod peers;
+pub mod relay;
 pub mod report;
 pub mod result;
 pub mod scenario;
@@ -45,6 +47,14 @@ pub enum BenchError {
     /// Somebody stopped it before there was anything to measure.
     #[error("stopped while {0}: nothing was measured")]
     Stopped(String),
+    /// The operating system refused a step of `relay` or `floor`.
+    #[error("cannot {action}: {source}")]
+    System {
+        /// The step that failed.
+        action: String,
+        /// The system's error.
+        source: std::io::Error,
+    },
     /// A report cannot be read or written.
     #[error("{path}: {message}")]
     Report {

@@ -8,27 +8,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use generation_bench::BenchError;
 use generation_bench::cli::{
-    self, CanonicalArgs, Cli, ClosedArgs, Command, CompareArgs, OutputArgs, RunArgs, Scenario, SweepArgs, TargetKind,
+    self, CanonicalArgs, Cli, ClosedArgs, Command, CompareArgs, FloorArgs, OutputArgs, RelayArgs, RunArgs, Scenario,
+    SweepArgs, TargetKind,
 };
 use generation_bench::compare::{self, CompareSettings, Comparison, Observer, Row, RowResult};
 use generation_bench::engine::{Mode, Progress, RunContext, RunSettings, run};
 use generation_bench::peers::{DevSettings, Durability, Features, Kind, Server, generation_program};
+use generation_bench::relay::Relay;
 use generation_bench::report::{FORMAT, Report, diff as differences, hdr_log, html, summary, table};
 use generation_bench::result::RunResult;
 use generation_bench::scenario::{self, ScenarioSettings, Watch};
 use generation_bench::schedule::Arrival;
-use generation_bench::sweep::{SweepSettings, Verdict, conclusion, sweep};
-use generation_bench::system::{self, Environment, Probe, ProcessProbe};
+use generation_bench::sweep::{SweepContext, SweepSettings, Verdict, conclusion, sweep};
+use generation_bench::system::{self, Environment, Probe, ProcessProbe, RelayedProbe};
 use generation_bench::target::etcd::EtcdConnector;
 use generation_bench::target::generation::GenerationConnector;
 use generation_bench::target::memcached::MemcachedConnector;
 use generation_bench::target::native::NativeConnector;
 use generation_bench::target::resp::{RespConnector, RespOptions};
 use generation_bench::target::tls::TlsFiles;
-use generation_bench::target::{Connector, TargetError};
+use generation_bench::target::{Connector, TargetError, resolve};
 use generation_bench::workload::{KeyDistribution, Mix, WorkloadSpec};
+use generation_bench::{BenchError, floor};
 use indicatif::{ProgressBar, ProgressStyle};
 
 #[global_allocator]
@@ -51,6 +53,8 @@ fn main() -> ExitCode {
         Some(Command::Run(args)) => run_one(&args, &stop),
         Some(Command::Compare(args)) => compare_all(&args, &stop),
         Some(Command::Sweep(args)) => sweep_rates(&args, &stop),
+        Some(Command::Relay(args)) => relay(&args, &stop),
+        Some(Command::Floor(args)) => measure_floor(&args),
         Some(Command::Diff { before, after }) => diff(&before, &after),
         Some(Command::Report { json, html }) => show(&json, html.as_deref()),
         Some(Command::Summary { reports, chart }) => summarise(&reports, chart.as_deref()),
@@ -78,11 +82,13 @@ fn connector(args: &cli::TargetArgs) -> Result<Box<dyn Connector>, BenchError> {
     };
     let options = RespOptions {
         password: args.password_file.as_ref().map(read).transpose()?,
-        waits_for_replica: false,
+        waits_for_replica: args.wait_for_replica,
         rate_limit: args.rate_limit,
     };
-    if args.target != TargetKind::Redis && (options.password.is_some() || options.rate_limit) {
-        let message = "--password-file and --rate-limit need --target redis";
+    if args.target != TargetKind::Redis
+        && (options.password.is_some() || options.rate_limit || options.waits_for_replica)
+    {
+        let message = "--password-file, --rate-limit and --wait-for-replica need --target redis";
         return Err(BenchError::Settings(message.to_owned()));
     }
     let tls = args.ca.as_ref().map(|ca| TlsFiles {
@@ -108,6 +114,26 @@ fn connector(args: &cli::TargetArgs) -> Result<Box<dyn Connector>, BenchError> {
             config: args.config.clone(),
         }),
     })
+}
+
+/// Returns the connector that loads keys. It sends no `WAIT`, behind which Valkey 9.1 can leave a pipeline unanswered.
+fn loader(args: &cli::TargetArgs) -> Result<Box<dyn Connector>, BenchError> {
+    connector(&cli::TargetArgs {
+        wait_for_replica: false,
+        ..args.clone()
+    })
+}
+
+/// Returns the reader of the server's CPU time, if its processes are named.
+fn probe(args: &cli::TargetArgs) -> Option<Box<dyn Probe>> {
+    let server = ProcessProbe {
+        pids: args.server_pid.clone(),
+    };
+    match args.relay_pid {
+        _ if server.pids.is_empty() => None,
+        Some(relay_pid) => Some(Box::new(RelayedProbe { server, relay_pid })),
+        None => Some(Box::new(server)),
+    }
 }
 
 /// Exit code of what a signal has ended, as shells have it.
@@ -220,13 +246,10 @@ fn run_one(args: &RunArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     }
     let mut screen = Screen::new(args.output.quiet);
     if !args.no_load && !spec.refill {
-        prepare(&*connector, &spec, &settings, stop, &mut screen)?;
+        prepare(&*loader(&args.target)?, &spec, &settings, stop, &mut screen)?;
     }
-    let probe = ProcessProbe {
-        pids: args.target.server_pid.clone(),
-    };
-    let probe = (!probe.pids.is_empty()).then_some(&probe as &dyn Probe);
-    let result = measure(&*connector, &spec, &settings, probe, stop, &mut screen)?;
+    let probe = probe(&args.target);
+    let result = measure(&*connector, &spec, &settings, probe.as_deref(), stop, &mut screen)?;
     print!("{}", table::machine(&environment));
     let code = exit_code(&result);
     write_report(
@@ -394,14 +417,15 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
     let search = SweepSettings {
         start_per_s: args.load.rate,
         max_per_s: args.max_rate.clamp(1.0, 1e9),
-        min_per_s: SweepSettings::lowest(settings.duration.as_secs_f64()),
+        min_per_s: SweepSettings::lowest(settings.duration.as_secs_f64(), args.percentile),
+        percentile: args.percentile,
         bound_us: args.bound.as_secs_f64() * 1e6,
         precision: (args.precision / 100.0).clamp(0.001, 1.0),
         arrival: args.load.arrival,
     };
     let mut screen = Screen::new(args.output.quiet);
     if !args.no_load && !spec.refill {
-        prepare(&*connector, &spec, &settings, stop, &mut screen)?;
+        prepare(&*loader(&args.target)?, &spec, &settings, stop, &mut screen)?;
     }
     screen.step(&connector.name());
     let bar = screen.bar.clone();
@@ -414,21 +438,26 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
             Verdict::Bad => "over the bound",
             Verdict::GeneratorTooSlow => "the generator is too slow for this rate",
         };
-        let (p50, p999) = (
+        let (p50, tail) = (
             table::time(result.latency_us(0.5)),
-            table::time(result.latency_us(0.999)),
+            table::time(search.latency_us(result)),
         );
         bar.suspend(|| {
             println!(
-                "{:>10}/s  p50 {p50:>10}  p99.9 {p999:>10}  failed {}  {word}",
+                "{:>10}/s  p50 {p50:>10}  p{} {tail:>10}  failed {}  {word}",
                 table::short(rate_per_s),
+                search.percentile,
                 result.failed()
             );
         });
     };
-    let found = sweep(&*connector, &spec, &settings, &search, stop, each, &mut |progress| {
-        screen.progress(progress);
-    })?;
+    let probe = probe(&args.target);
+    let context = SweepContext {
+        stop,
+        probe: probe.as_deref(),
+        progress: &mut |progress| screen.progress(progress),
+    };
+    let found = sweep(&*connector, &spec, &settings, &search, context, each)?;
     screen.bar.finish_and_clear();
     let bound = table::time(search.bound_us);
     let lost = found.runs.iter().find_map(|run| run.error.clone());
@@ -438,7 +467,13 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
         let knee = found.knee_per_s.map(table::short);
         println!(
             "{}",
-            conclusion(&connector.name(), &bound, knee.as_deref(), found.limit)
+            conclusion(
+                &connector.name(),
+                search.percentile,
+                &bound,
+                knee.as_deref(),
+                found.limit
+            )
         );
     }
     print!("{}", table::machine(&environment));
@@ -457,6 +492,32 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
     } else {
         u8::from(found.knee_per_s.is_none())
     }))
+}
+
+fn cannot(action: impl Into<String>) -> impl FnOnce(std::io::Error) -> BenchError {
+    |source| BenchError::System {
+        action: action.into(),
+        source,
+    }
+}
+
+fn relay(args: &RelayArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
+    let relay = Relay::new(&args.hosts, args.round_trip).map_err(cannot("create TUN devices, which needs root"))?;
+    if !relay.batches_udp() {
+        eprintln!("warning: before Linux 6.2 each UDP datagram passes singly, which makes QUIC cost more than TCP");
+    }
+    println!("relaying between {} hosts", args.hosts.len());
+    relay.run(stop).map_err(cannot("pass packets"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn measure_floor(args: &FloorArgs) -> Result<ExitCode, BenchError> {
+    let round_trip = floor::round_trip(resolve(&args.peer)?).map_err(cannot(format!("reach {}", args.peer)))?;
+    let sync = floor::sync(&args.files, args.value_size);
+    let sync = sync.map_err(cannot(format!("sync a file in {}", args.files.display())))?;
+    let (round_trip_us, sync_us) = (round_trip.as_micros(), sync.as_micros());
+    println!(r#"{{"round_trip_us":{round_trip_us},"sync_us":{sync_us}}}"#);
+    Ok(ExitCode::SUCCESS)
 }
 
 /// CPUs of servers and client: as given, else the first and the last that the other side has not; not pinned where there is one alone.

@@ -59,6 +59,9 @@ pub struct RunResult {
     pub classes: Vec<ClassResult>,
     /// The server's processor time, where its processes are known.
     pub server_cpu: Option<ServerCpu>,
+    /// Processor time of the relay between the server's nodes, where its process is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay_cpu: Option<ServerCpu>,
     /// The generator's processor time, in microseconds an operation.
     pub client_cpu_us_per_operation: f64,
     /// Share of the measured time in which the generator had something to do, 0 to 1. Near 1, rates and latencies are its own.
@@ -75,6 +78,9 @@ pub struct RunResult {
     /// What a scenario concludes from the run.
     #[serde(default)]
     pub findings: Vec<Finding>,
+    /// The sweep's verdict, if the run is a step of one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verdict: Option<Verdict>,
     /// Every operation, where the run was asked to keep them; not part of reports.
     #[serde(skip)]
     pub ended: Vec<Ended>,
@@ -107,12 +113,14 @@ impl RunResult {
             lateness: Lateness::default(),
             classes: Vec::new(),
             server_cpu: None,
+            relay_cpu: None,
             client_cpu_us_per_operation: 0.0,
             client_busy: 0.0,
             stolen: 0.0,
             intervals: Vec::new(),
             events: Vec::new(),
             findings: Vec::new(),
+            verdict: None,
             ended: Vec::new(),
         }
     }
@@ -150,6 +158,18 @@ impl RunResult {
     pub fn latency_us(&self, quantile: f64) -> f64 {
         self.latency().value_at_quantile(quantile) as f64 / 1e3
     }
+}
+
+/// How one rate of a sweep did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// The percentile stayed under the bound.
+    Good,
+    /// It did not, or operations failed or went unanswered.
+    Bad,
+    /// The generator could not keep the rate; nothing is known of the server there.
+    GeneratorTooSlow,
 }
 
 /// Something that happened at a point of the timeline.

@@ -63,7 +63,7 @@ pub struct RunSettings {
     pub punctual: bool,
     /// What counts as falling behind.
     pub lateness: LatenessLimit,
-    /// Most operations unanswered at a time on one thread, in an open loop.
+    /// Most operations unanswered at a time on one thread, in an open loop. With as many connections, they are a pool.
     pub max_in_flight: usize,
     /// Ends a closed loop after so many operations instead of at its time.
     pub operations: Option<u64>,

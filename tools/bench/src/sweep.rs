@@ -4,12 +4,14 @@
 //! the last good and the first bad rate until it is small enough. A generator that falls behind at every rate is no finding about the
 //! server: the search ends, and says so.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::BenchError;
 use crate::engine::{Mode, Progress, RunContext, RunSettings, run};
 use crate::result::RunResult;
+pub use crate::result::Verdict;
 use crate::schedule::Arrival;
+use crate::system::Probe;
 use crate::target::Connector;
 use crate::workload::WorkloadSpec;
 
@@ -22,7 +24,9 @@ pub struct SweepSettings {
     pub max_per_s: f64,
     /// No rate below this one is tried: its runs have too few operations for a percentile.
     pub min_per_s: f64,
-    /// Bound on the 99.9th percentile, in microseconds.
+    /// Percentile of latency that is bounded, such as 99.9.
+    pub percentile: f64,
+    /// Bound on that percentile, in microseconds.
     pub bound_us: f64,
     /// The gap between good and bad at which to stop (0.05 = 5 %).
     pub precision: f64,
@@ -30,24 +34,28 @@ pub struct SweepSettings {
     pub arrival: Arrival,
 }
 
-/// How one rate did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The percentile stayed under the bound.
-    Good,
-    /// It did not, or operations failed or went unanswered.
-    Bad,
-    /// The generator could not keep the rate; nothing is known of the server there.
-    GeneratorTooSlow,
+/// Everything outside the workload that a sweep needs.
+pub struct SweepContext<'a> {
+    /// Set from outside to end the sweep early.
+    pub stop: &'a AtomicBool,
+    /// Reads the server's processor time, where its processes are known.
+    pub probe: Option<&'a dyn Probe>,
+    /// Called once an interval of each run.
+    pub progress: &'a mut dyn FnMut(Progress),
 }
 
 impl SweepSettings {
+    /// The bounded percentile of a run, in microseconds.
+    pub fn latency_us(&self, result: &RunResult) -> f64 {
+        result.latency_us(self.percentile / 100.0)
+    }
+
     /// Judges one run.
     pub fn judge(&self, result: &RunResult) -> Verdict {
         if !result.invalid.is_empty() {
             return Verdict::GeneratorTooSlow;
         }
-        let good = result.error.is_none() && result.failed() == 0 && result.latency_us(0.999) <= self.bound_us;
+        let good = result.error.is_none() && result.failed() == 0 && self.latency_us(result) <= self.bound_us;
         if good { Verdict::Good } else { Verdict::Bad }
     }
 
@@ -68,9 +76,9 @@ impl SweepSettings {
         (!(known && next < self.min_per_s) && good.is_none_or(|good| next > good)).then_some(next)
     }
 
-    /// The lowest rate whose runs of `seconds` have a 99.9th percentile worth the name: ten operations beyond it.
-    pub fn lowest(seconds: f64) -> f64 {
-        (10_000.0 / seconds).max(1.0)
+    /// The lowest rate whose runs of `seconds` have a `percentile` worth the name: ten operations beyond it.
+    pub fn lowest(seconds: f64, percentile: f64) -> f64 {
+        ((1_000.0 / (100.0 - percentile)).round() / seconds).max(1.0)
     }
 }
 
@@ -91,18 +99,20 @@ pub struct Found {
 /// What a search came to, in a sentence.
 ///
 /// `good` is the fastest rate that stayed under the bound, `limit` why the slowest of the rates above it did not.
-pub fn conclusion(target: &str, bound: &str, good: Option<&str>, limit: Option<Verdict>) -> String {
+pub fn conclusion(target: &str, percentile: f64, bound: &str, good: Option<&str>, limit: Option<Verdict>) -> String {
     match (good, limit) {
-        (Some(good), Some(Verdict::Bad)) => format!("{target}: p99.9 stays under {bound} up to {good} operations/s"),
+        (Some(good), Some(Verdict::Bad)) => {
+            format!("{target}: p{percentile} stays under {bound} up to {good} operations/s")
+        }
         (Some(good), _) => format!(
-            "{target}: p99.9 stays under {bound} up to at least {good} operations/s; the generator reached its limit (--threads, --max-rate)"
+            "{target}: p{percentile} stays under {bound} up to at least {good} operations/s; the generator reached its limit (--threads, --max-rate)"
         ),
         (None, Some(Verdict::GeneratorTooSlow)) => format!(
             "no result for {target}: the generator fell behind at every rate; is the machine busy? Give the client a \
              dedicated core (--client-cpus)"
         ),
         (None, _) => format!(
-            "{target}: p99.9 is over {bound} at every rate tried; lower rates give too few samples per run (raise --seconds)"
+            "{target}: p{percentile} is over {bound} at every rate tried; lower rates give too few samples per run (raise --seconds)"
         ),
     }
 }
@@ -114,10 +124,10 @@ pub fn sweep(
     spec: &WorkloadSpec,
     settings: &RunSettings,
     sweep: &SweepSettings,
-    stop: &std::sync::atomic::AtomicBool,
+    context: SweepContext<'_>,
     mut each: impl FnMut(&RunResult, Verdict),
-    progress: &mut dyn FnMut(Progress),
 ) -> Result<Found, BenchError> {
+    let SweepContext { stop, probe, progress } = context;
     let mut found = Found::default();
     let (mut bad, mut doubted) = (None::<f64>, None::<f64>);
     let mut behind = 0;
@@ -130,8 +140,13 @@ pub fn sweep(
             mode,
             ..settings.clone()
         };
-        let result = run(connector, spec, &settings, RunContext::plain(stop, &mut *progress))?;
+        let context = RunContext {
+            probe,
+            ..RunContext::plain(stop, &mut *progress)
+        };
+        let mut result = run(connector, spec, &settings, context)?;
         let verdict = sweep.judge(&result);
+        result.verdict = Some(verdict);
         let over = result.error.is_some() || stop.load(Ordering::Relaxed);
         each(&result, verdict);
         found.runs.push(result);
@@ -160,15 +175,39 @@ pub fn sweep(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::measurement::new_histogram;
+    use crate::result::ClassResult;
+    use crate::workload::Class;
+
+    #[test]
+    fn only_the_chosen_percentile_is_bounded() {
+        let mut latency = new_histogram();
+        latency.record_n(1_000_000, 995).unwrap();
+        latency.record_n(50_000_000, 5).unwrap();
+        let mut result = RunResult::empty("x", &WorkloadSpec::default(), &RunSettings::default());
+        result.classes.push(ClassResult::new(Class::Get, &latency, &latency));
+        for (percentile, verdict) in [(99.0, Verdict::Good), (99.9, Verdict::Bad)] {
+            let settings = SweepSettings {
+                start_per_s: 1.0,
+                max_per_s: 1.0,
+                min_per_s: 1.0,
+                percentile,
+                bound_us: 10_000.0,
+                precision: 0.05,
+                arrival: Arrival::Poisson,
+            };
+            assert_eq!(settings.judge(&result), verdict);
+        }
+    }
 
     #[test]
     fn what_limits_the_generator_is_not_said_of_the_server() {
-        let say = |good, limit| conclusion("x", "1 ms", good, limit);
+        let say = |good, limit| conclusion("x", 99.0, "1 ms", good, limit);
         assert!(say(Some("9 k"), Some(Verdict::Bad)).ends_with("up to 9 k operations/s"));
         assert!(say(Some("9 k"), Some(Verdict::GeneratorTooSlow)).contains("at least 9 k"));
         assert!(say(Some("9 k"), None).contains("at least 9 k"));
         assert!(say(None, Some(Verdict::GeneratorTooSlow)).contains("no result for x"));
-        assert!(say(None, Some(Verdict::Bad)).contains("over 1 ms at every rate"));
+        assert!(say(None, Some(Verdict::Bad)).contains("p99 is over 1 ms at every rate"));
     }
 
     #[test]
@@ -177,6 +216,7 @@ mod tests {
             start_per_s: 1_000.0,
             max_per_s: 1e6,
             min_per_s: 100.0,
+            percentile: 99.9,
             bound_us: 1_000.0,
             precision: 0.05,
             arrival: Arrival::Poisson,
@@ -203,11 +243,13 @@ mod tests {
 
     #[test]
     fn a_rate_without_operations_beyond_its_percentile_is_not_tried() {
-        assert!((SweepSettings::lowest(2.0) - 5_000.0).abs() < 1e-9);
+        assert!((SweepSettings::lowest(2.0, 99.9) - 5_000.0).abs() < 1e-9);
+        assert!((SweepSettings::lowest(2.0, 99.0) - 500.0).abs() < 1e-9);
         let settings = SweepSettings {
             start_per_s: 10.0,
             max_per_s: 1e6,
-            min_per_s: SweepSettings::lowest(2.0),
+            min_per_s: SweepSettings::lowest(2.0, 99.9),
+            percentile: 99.9,
             bound_us: 1_000.0,
             precision: 0.05,
             arrival: Arrival::Poisson,

@@ -253,9 +253,8 @@ impl<'a> Generator<'a> {
 
     /// Sends what is due, whatever is still unanswered. Returns whether it was interrupted.
     fn open_loop(&mut self, mut schedule: Schedule) -> Result<bool, TargetError> {
-        let connections = self.target.connections();
         let max_in_flight = self.settings.max_in_flight;
-        let mut connection = 0;
+        let mut connection = self.outstanding.len() - 1;
         let mut held_before_ns = 0;
         let mut idle = false;
         loop {
@@ -280,12 +279,8 @@ impl<'a> Generator<'a> {
                     self.lateness.record(&self.settings.lateness, intended_ns, now_ns, held);
                 }
                 let operation = self.workload.next_operation();
+                connection = self.connection_after(connection);
                 self.send(connection, operation, intended_ns, now_ns)?;
-                connection = if connection + 1 == connections {
-                    0
-                } else {
-                    connection + 1
-                };
                 now_ns = self.clock.now_ns();
             }
             self.target.flush()?;
@@ -304,12 +299,8 @@ impl<'a> Generator<'a> {
                 );
             }
             let operation = self.workload.next_operation();
+            connection = self.connection_after(connection);
             self.send(connection, operation, intended_ns, now_ns)?;
-            connection = if connection + 1 == connections {
-                0
-            } else {
-                connection + 1
-            };
         }
         // Arrivals that never found a place were still asked for: they are unanswered, not absent.
         let drained = self.drain();
@@ -321,6 +312,17 @@ impl<'a> Generator<'a> {
             self.unanswered(class, intended_ns, now_ns, now_ns, Failure::Unanswered);
         }
         drained.map(|()| false)
+    }
+
+    /// Chooses the next connection in turn. With one for each operation in flight, they are a pool,
+    /// which skips busy ones.
+    fn connection_after(&self, last: usize) -> usize {
+        let connections = self.outstanding.len();
+        let is_pool = self.settings.max_in_flight <= connections;
+        (last + 1..connections)
+            .chain(0..=last)
+            .find(|connection| !is_pool || self.outstanding[*connection] == 0)
+            .unwrap_or(last)
     }
 
     /// Keeps `depth` operations on each connection: one for one (`window`), or a whole batch when the last

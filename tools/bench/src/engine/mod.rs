@@ -311,6 +311,13 @@ fn merge(
             ns as f64 / 1e3 / in_window as f64
         }
     };
+    let used = |start_ns: u64, end_ns: u64| {
+        let used_ns = end_ns.saturating_sub(start_ns);
+        ServerCpu {
+            us_per_operation: per_operation(used_ns),
+            cores: used_ns as f64 / (measured_s * 1e9).max(1.0),
+        }
+    };
     RunResult {
         valid: invalid.is_empty() && error.is_none(),
         invalid,
@@ -338,14 +345,8 @@ fn merge(
                 histograms.map(|(latency, service)| ClassResult::new(class, &latency, &service))
             })
             .collect(),
-        server_cpu: server.map(|(start, end)| {
-            let used_ns = end.cpu_ns.saturating_sub(start.cpu_ns);
-            let cores = used_ns as f64 / (measured_s * 1e9).max(1.0);
-            ServerCpu {
-                us_per_operation: per_operation(used_ns),
-                cores,
-            }
-        }),
+        server_cpu: server.map(|(start, end)| used(start.cpu_ns, end.cpu_ns)),
+        relay_cpu: server.and_then(|(start, end)| Some(used(start.relay_ns?, end.relay_ns?))),
         client_cpu_us_per_operation: per_operation(client_cpu_ns),
         client_busy: if generating_s > 0.0 {
             (busy_s / generating_s).clamp(0.0, 1.0)

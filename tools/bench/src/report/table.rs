@@ -86,6 +86,9 @@ pub fn yielded(result: &RunResult) -> String {
             cpu.us_per_operation, cpu.cores
         );
     }
+    if let Some(cpu) = result.relay_cpu {
+        let _ = write!(text, ", relay CPU {:.2} cores", cpu.cores);
+    }
     let _ = write!(text, ", client busy {:.0} %", result.client_busy * 100.0);
     let _ = write!(text, ", client CPU {:.2} µs/op", result.client_cpu_us_per_operation);
     if result.stolen >= 0.001 {

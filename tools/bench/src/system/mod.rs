@@ -13,6 +13,8 @@ pub use environment::Environment;
 pub struct CpuSample {
     /// Nanoseconds over all its threads.
     pub cpu_ns: u64,
+    /// Nanoseconds of the relay between its nodes, if there is one.
+    pub relay_ns: Option<u64>,
 }
 
 /// Reads a server's processor time.
@@ -39,7 +41,25 @@ impl Probe for ProcessProbe {
             // A child may end between the listing and the reading.
             cpu_ns += children(*pid).into_iter().filter_map(process_cpu_ns).sum::<u64>();
         }
-        Some(CpuSample { cpu_ns })
+        Some(CpuSample { cpu_ns, relay_ns: None })
+    }
+}
+
+/// The processes of a server whose nodes reach each other through a relay.
+#[derive(Clone, Debug)]
+pub struct RelayedProbe {
+    /// The server's processes.
+    pub server: ProcessProbe,
+    /// Process id of the relay.
+    pub relay_pid: u32,
+}
+
+impl Probe for RelayedProbe {
+    fn sample(&self) -> Option<CpuSample> {
+        Some(CpuSample {
+            relay_ns: process_cpu_ns(self.relay_pid),
+            ..self.server.sample()?
+        })
     }
 }
 

@@ -14,8 +14,8 @@ use generation_bench::peers::Certificates;
 use generation_bench::report::{FORMAT, Report};
 use generation_bench::result::RunResult;
 use generation_bench::schedule::{Arrival, LatenessLimit};
-use generation_bench::sweep::{Found, SweepSettings, Verdict, sweep};
-use generation_bench::system::Environment;
+use generation_bench::sweep::{Found, SweepContext, SweepSettings, Verdict, sweep};
+use generation_bench::system::{Environment, ProcessProbe, RelayedProbe};
 use generation_bench::target::etcd::EtcdConnector;
 use generation_bench::target::generation::GenerationConnector;
 use generation_bench::target::memcached::MemcachedConnector;
@@ -643,6 +643,66 @@ impl Target for Echo {
     }
 }
 
+/// Never answers on its first connection, which must get one request at most, and answers at once on the second.
+#[derive(Default)]
+struct FirstIsStuck {
+    is_stuck: bool,
+    pending: Vec<Completion>,
+}
+
+impl Connector for FirstIsStuck {
+    fn name(&self) -> String {
+        "stuck".to_owned()
+    }
+
+    fn connect(&self, _: usize) -> Result<Box<dyn Target>, TargetError> {
+        Ok(Box::new(Self::default()))
+    }
+}
+
+impl Target for FirstIsStuck {
+    fn connections(&self) -> usize {
+        2
+    }
+
+    fn submit(&mut self, connection: usize, token: Token, _: &Request<'_>) -> Result<(), TargetError> {
+        if connection == 0 {
+            assert!(!self.is_stuck, "a request was sent behind the unanswered one");
+            self.is_stuck = true;
+        }
+        self.pending.extend((connection > 0).then_some(Completion {
+            token,
+            connection,
+            outcome: Outcome::Miss,
+        }));
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), TargetError> {
+        Ok(())
+    }
+
+    fn poll(&mut self, _: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
+        completions.append(&mut self.pending);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_pool_sends_nothing_behind_an_unanswered_request() {
+    let mode = Mode::Open {
+        rate_per_s: 10_000.0,
+        arrival: Arrival::Constant,
+    };
+    let pool = RunSettings {
+        max_in_flight: 2,
+        drain: Duration::from_millis(10),
+        ..settings(mode, Duration::from_millis(300))
+    };
+    let result = measure(&FirstIsStuck::default(), &pool).unwrap();
+    assert!(result.completed > 0 && result.unfinished > 0, "{result:?}");
+}
+
 /// Is busy when a key is first written, has no leader the second time, and stores it the third.
 #[derive(Clone, Default)]
 struct Reluctant {
@@ -760,22 +820,33 @@ fn search(outcomes: Vec<Outcome>) -> Found {
         start_per_s: 500.0,
         max_per_s: 1_000.0,
         min_per_s: 500.0,
+        percentile: 99.9,
         bound_us: 3.6e9,
         precision: 2.0,
         arrival: Arrival::Constant,
     };
     let stop = AtomicBool::new(false);
     let echoes = Echoes::new(outcomes);
-    sweep(
-        &echoes,
-        &WorkloadSpec::default(),
-        &settings,
-        &rates,
-        &stop,
-        |_, _| {},
-        &mut |_| {},
-    )
-    .unwrap()
+    let pid = std::process::id();
+    let context = SweepContext {
+        stop: &stop,
+        probe: Some(&RelayedProbe {
+            server: ProcessProbe { pids: vec![pid] },
+            relay_pid: pid,
+        }),
+        progress: &mut |_| {},
+    };
+    sweep(&echoes, &WorkloadSpec::default(), &settings, &rates, context, |_, _| {}).unwrap()
+}
+
+#[test]
+fn each_run_of_a_sweep_reports_its_verdict_and_the_cpu_time_of_server_and_relay() {
+    let found = search(vec![Outcome::Hit { version: 0 }, Outcome::Failed(Failure::Busy)]);
+    for (run, verdict) in found.runs.iter().zip(["good", "bad", "bad"]) {
+        let json = serde_json::to_value(run).unwrap();
+        assert_eq!(json["verdict"], verdict);
+        assert!(json["server_cpu"]["cores"].is_f64() && json["relay_cpu"]["cores"].is_f64());
+    }
 }
 
 #[test]
