@@ -26,6 +26,8 @@ class Store(abc.ABC):
     name: str
     password: str
     sentinels: list[Address]
+    # Whether the clients of a leader that is cut off find the new one before the cut ends.
+    clients_leave_when_cut_off = True
 
     def __init__(self) -> None:
         self.rules: list[str] = []
@@ -134,10 +136,16 @@ class Generation(Store):
 
 
 class Valkey(Store):
-    """A primary and two replicas that sync every write. Their Sentinels give up a primary after a second."""
+    """A primary and two replicas that sync every write. Their Sentinels give up a primary after a second.
+
+    A primary refuses writes once it has heard no replica for two seconds. Replicas report once a second, and their lag
+    is counted in whole seconds, so a shorter limit would refuse some writes without a fault.
+    """
 
     name = "Valkey"
     password = "trial"
+    # They get NOREPLICAS, after which not every library asks a Sentinel again.
+    clients_leave_when_cut_off = False
 
     def __init__(self) -> None:
         super().__init__()
@@ -159,6 +167,7 @@ class Valkey(Store):
         host, primary = self.address(node)[0], "{} {}".format(*self.address(1))
         common = [f"bind {host}", f"bind-source-addr {host}", f"requirepass {self.password}"]
         server = [f"port {self.port}", f"primaryauth {self.password}", "appendonly yes", "appendfsync always"]
+        server += ["min-replicas-to-write 1", "min-replicas-max-lag 2"]
         server += ['save ""', "repl-diskless-sync-delay 0", *([f"replicaof {primary}"] if node > 1 else [])]
         sentinel = [f"port {self.sentinels[0][1]}", f"sentinel monitor {MASTER} {primary} 2"]
         for key, value in (("auth-pass", self.password), ("down-after-milliseconds", 1000), ("failover-timeout", 3000)):

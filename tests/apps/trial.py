@@ -226,7 +226,7 @@ def settle(applications: Sequence[Application]) -> None:
 
 
 def inflict(store: Store, fault: str, applications: Sequence[Application]) -> tuple[float, float]:
-    """Takes the leader away until the applications work without it. Returns when that began and ended."""
+    """Takes the leader away until the applications work without it, if they can. Returns when that began and ended."""
     wait_until("all nodes", store.is_whole)
     while (victim := store.leader()) is None:
         wait_until("a leader", store.leader)
@@ -239,7 +239,8 @@ def inflict(store: Store, fault: str, applications: Sequence[Application]) -> tu
         others = [node for node in NODES if node != victim]
         wait_until("another leader", lambda: store.leader(others) in others)
         time.sleep(0 if fault == "kill" else HOLD)
-        advance([one for one in applications if fault != "freeze" or not one.library.waits_for_frozen], 10)
+        if fault != "cut" or store.clients_leave_when_cut_off:
+            advance([one for one in applications if fault != "freeze" or not one.library.waits_for_frozen], 10)
     finally:
         store.join()
         if fault == "freeze":
