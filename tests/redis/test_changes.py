@@ -129,7 +129,8 @@ class Changes(Base):
     @attempted
     def test_cluster_clients_get_each_event_from_one_master(self) -> None:
         self.set_flags("E$")
-        wires = [subscribed(self.cluster.connect(n, listener="redis_cluster"), "__keyevent@0__:set") for n in NODES]
+        nodes = [self.cluster.connect(n, listener="redis_cluster") for n in NODES]
+        wires = [subscribed(wire, "__keyevent@0__:set") for wire in nodes if wire("ROLE")[0] == b"master"]
         keys, got = [b"event:%d" % n for n in range(30)], list[bytes]()
         self.cluster.connect()("MSET", *(word for key in keys for word in (key, b"1")))
 
@@ -139,6 +140,23 @@ class Changes(Base):
 
         wait_until("the events", has_all)
         self.assertCountEqual(got, keys)
+
+    @attempted
+    def test_a_listed_replica_has_the_events_of_its_master(self) -> None:
+        self.set_flags("E$")
+        wires = [subscribed(self.cluster.connect(n, listener="redis_cluster"), "__keyevent@1__:set") for n in NODES]
+        self.cluster.connect().pipeline([["SELECT", 1], ["SET", "everywhere", 1]])
+        self.assertEqual([wire.read()[2] for wire in wires], [b"everywhere"] * 3)
+
+    @attempted
+    def test_an_application_only_adds_events(self) -> None:
+        self.set_flags("Eg")
+        application = self.cluster.connect(2, self.cluster.tenant("application", "read,write,watch"))
+        narrow = self.cluster.connect(1, self.cluster.tenant("narrow", "read,write,watch@0"))
+        name = "notify-keyspace-events"
+        for wire, flags, after in ((narrow, "E", b"gE"), (application, "Ex", b"gxE"), (application, "", b"gxE")):
+            self.assertEqual([wire("CONFIG", "SET", name, flags), narrow("CONFIG", "GET", name)[1]], ["OK", after])
+        self.assertRegex(narrow("CONFIG", "SET", name, "K"), "^NOPERM ")
 
     @attempted
     def test_any_change_invalidates_once(self) -> None:

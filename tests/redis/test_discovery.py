@@ -29,8 +29,8 @@ class Base(unittest.TestCase):
     def settle(self) -> None:
         wait_until("even leaders", lambda: sorted(self.cluster.leaders()) == [1, 1, 2, 2, 3, 3])
 
-    def address(self, node: int) -> list[bytes]:
-        return [b"127.0.0.1", b"%d" % self.cluster.port(node)]
+    def address(self, node: int, listener: str = "redis") -> list[bytes]:
+        return [b"127.0.0.1", b"%d" % self.cluster.port(node, listener)]
 
     def wait_for_address(self, wire: Wire, name: str, node: int) -> None:
         wait_until(name, lambda: wire("SENTINEL", "get-master-addr-by-name", name) == self.address(node))
@@ -54,12 +54,12 @@ class Replies(Base):
         for node in NODES:
             wire = self.cluster.connect(node)
             old = self.wait_for_master(wire)
-            for name in ("mymaster", "db0", "db01", "anything"):
-                self.wait_for_address(wire, name, node)
+            for name in ("mymaster", "db0", "db01", "db2", "anything"):
+                self.wait_for_address(wire, name, self.cluster.leaders()[0])
             names = [master[1].decode() for master in wire("SENTINEL", "masters")]
             self.assertEqual(names, [*(f"db{n}" for n in range(16)), "mymaster"])
             wait_until("both other sentinels", lambda w=wire: len(w("SENTINEL", "sentinels", "db1")) == 2)  # type: ignore[misc]
-            self.assertEqual(wire.pipeline([["ROLE"], ["SENTINEL", "replicas", "db1"]]), [[b"master", 0, []], []])
+            self.assertEqual([wire("ROLE")[0], len(wire("SENTINEL", "replicas", "db1"))], [b"master", 2])
             self.assertRegex(wire("SENTINEL", "failover", "db1"), "^ERR unknown subcommand")
             self.assertRegex(wire("CLUSTER", "SLOTS"), "^ERR This instance has cluster support disabled")
 
@@ -110,7 +110,7 @@ class Replies(Base):
         self.assertEqual(ports, [self.cluster.port(node, "sentinel") for node in (2, 3)])
         leader = self.wait_for_master(guest)
         replicas = [[replica[3], replica[5]] for replica in guest("SENTINEL", "replicas", "db1")]
-        self.assertCountEqual(replicas, [self.address(node) for node in NODES if node != leader])
+        self.assertCountEqual(replicas, [self.address(node, "redis_role") for node in NODES if node != leader])
 
         def role(node: int, *command: str) -> bytes:
             info: bytes = self.cluster.connect(node).pipeline([["SELECT", 1], command])[1]
@@ -124,16 +124,65 @@ class Replies(Base):
         reader = self.cluster.connect()
         self.assertEqual(reader.pipeline([["AUTH", "replica", self.cluster.token], ["ROLE"]])[1][0], b"slave")
 
-        # The client may have any node as its master, under any name, and hears nothing of the data.
-        guest.pipeline([["SENTINEL", "get-master-addr-by-name", "own-name"], ["PSUBSCRIBE", "*"]])
+        # The client may use any name, and hears nothing of the data.
+        lost, names = self.cluster.leaders()[0], (b"own-name", b"mymaster", b"db0")
+        guest = Wire(self.cluster.dial(2 if lost == 1 else 1, "sentinel"))
+        self.wait_for_address(guest, "own-name", lost)
+        guest("PSUBSCRIBE", "*")
         self.assertEqual(reader("PUBLISH", "news", "secret"), 0)
-        self.cluster.signal(2, signal.SIGKILL)
-        awaited = {b"own-name", b"mymaster", b"db0"}
+        self.cluster.signal(lost, signal.SIGKILL)
+        awaited = {(channel, name) for channel in (b"+switch-master", b"+sdown") for name in names}
         while awaited:
             channel, text = guest.read()[2:]
-            if channel == b"+switch-master" and text.split()[1:3] == self.address(2):
-                self.assertIn(text.split()[3:], [self.address(1), self.address(3)])
-                awaited.discard(text.split()[0])
+            words = text.split()
+            if channel == b"+switch-master" and words[1:3] == self.address(lost):
+                self.assertIn(words[3:], [self.address(node) for node in NODES if node != lost])
+                awaited.discard((channel, words[0]))
+            elif words[0] == b"slave" and words[2:4] == self.address(lost, "redis_role"):
+                awaited.discard((channel, words[5]))
+
+    def test_the_role_follows_from_the_port(self) -> None:
+        self.settle()
+        wires = {node: self.cluster.connect(node, listener="redis_role") for node in NODES}
+        for database, shard in ((0, 0), (1, self.home)):
+            master = self.cluster.leaders()[shard]
+            replicas = [[*self.address(node, "redis_role"), b"0"] for node in NODES if node != master]
+            as_replica = [b"slave", b"127.0.0.1", self.cluster.port(master, "redis_role"), b"connected", 0]
+            for node, wire in wires.items():
+                wire.pipeline([["AUTH", "replica", self.cluster.token], ["SELECT", database]])
+                role = [b"master", 0, replicas] if node == master else as_replica
+                wait_until("its role", lambda w=wire, r=role: w("ROLE") == r)  # type: ignore[misc]
+                self.assertEqual(wire("HELLO", 2)[11], b"master" if node == master else b"replica")
+                self.assertIn(wire("INFO", "replication"), wire("INFO"))
+                self.assertIn(b"role:%s" % role[0], wire("INFO"))
+                self.assertEqual([wire("INCR", "n"), self.cluster.connect(node)("ROLE")[0]], [node, b"master"])
+            listed = re.findall(rb"slave\d:ip=(.*),port=(\d+),state=online,offset=(0)", wires[master]("INFO"))
+            self.assertEqual([list(fields) for fields in listed], replicas)
+
+        # The majority may have another master.
+        for node in set(NODES) - {master}:
+            self.cluster.signal(node, signal.SIGKILL)
+        wait_until("a link that is down", lambda: b"master_link_status:down" in wires[master]("INFO", "replication"))
+
+    def test_a_sentinel_takes_what_libraries_send(self) -> None:
+        guest = Wire(self.cluster.dial(1, "sentinel"))
+        self.wait_for_master(guest)
+        for mode in (["OPTIN"], ["BCAST", "PREFIX", "a"]):
+            commands: list[Command] = [["CLIENT", "TRACKING", "OFF"], ["CLIENT", "TRACKING", "ON", *mode]]
+            self.assertEqual(guest.pipeline(commands), ["OK", "OK"])
+        guest("HELLO", 3)
+        self.assertEqual([self.cluster.connect()("SET", "a", 1), guest("PING")], ["OK", "PONG"])
+        self.assertRegex(guest("SENTINEL", "ckquorum", "db1"), r"^OK \d usable")
+        self.assertEqual(guest("SENTINEL", "is-master-down-by-addr", *self.address(1), 0, "*"), [0, b"*", 0])
+        port = self.address(1, "sentinel")[1]
+        self.assertEqual(guest("SENTINEL", "config", "get", "*-port"), ("%", [b"announce-port", port]))
+        name, cached = guest("SENTINEL", "info-cache", "db1")
+        self.assertEqual([name, cached[0][1].split()[2]], [b"db1", b"role:master"])
+        self.assertIn("CKQUORUM <name>", guest("SENTINEL", "help"))
+        self.assertRegex(guest("SENTINEL", "ckquorum"), "wrong number")
+        channels = [f"+event-{letter}" for letter in "abcdefghijklm"]
+        guest.send([["SUBSCRIBE", *channels]])
+        self.assertEqual([guest.read()[1][2] for _ in channels], list(range(1, 14)))
 
     def test_the_cluster_port_redirects_to_leaders_and_counts_its_own_keys(self) -> None:
         self.settle()
@@ -188,10 +237,24 @@ class Replies(Base):
             [[first, last, master, *replicas]] = wire("CLUSTER", "SLOTS")
             self.assertEqual((first, last, master[1], len(replicas)), (0, 16_383, ports[leader], 2))
             self.assertEqual(isinstance(wire("INCR", "a"), Error), node != leader)
-            self.assertEqual(wire.pipeline([["DBSIZE"], ["READONLY"]]), [int(node == leader), "OK"])
-            self.assertEqual(wire("KEYS", "*"), [b"a"] * (node == leader))
+            self.assertEqual(wire("READONLY"), "OK")
             self.assertNotIsInstance(wire("EXISTS", "a"), Error)
             self.assertIn(b"cluster_enabled:1", wire("INFO", "cluster"))
+
+        # A node that is listed as a replica answers as one.
+        for node, wire in wires.items():
+            self.assertEqual(wire.pipeline([["DBSIZE"], ["KEYS", "*"], ["SCAN", 0]]), [1, [b"a"], [b"0", [b"a"]]])
+            if node != leader:
+                self.assertEqual(wire("ROLE")[:3], [b"slave", b"127.0.0.1", ports[leader]])
+        master_id, slot = wires[leader]("CLUSTER", "MYID"), wires[1]("CLUSTER", "KEYSLOT", "a")
+        listed = [line for line in wires[1]("CLUSTER", "NODES").splitlines() if b"slave" in line]
+        self.assertEqual([wires[1]("CLUSTER", "REPLICAS", master_id), len(listed)], [listed, 2])
+        self.assertRegex(wires[1]("CLUSTER", "REPLICAS", listed[0].split()[0]), "not a master")
+        self.assertRegex(wires[1]("CLUSTER", "COUNT-FAILURE-REPORTS", "nobody"), "^ERR Unknown node")
+        self.assertEqual(len({wire("CLUSTER", "MYSHARDID") for wire in wires.values()}), 1)
+        fullest = wires[leader]("CLUSTER", "SLOT-STATS", "ORDERBY", "key-count", "LIMIT", 2)
+        self.assertEqual(fullest, [[slot, [b"key-count", 1]], [0, [b"key-count", 0]]])
+        self.assertEqual(wires[leader]("CLUSTER", "SLOT-STATS", "SLOTSRANGE", slot, slot), fullest[:1])
 
         cli = [str(VALKEY.with_name("valkey-cli")), "--no-auth-warning", "-a", self.cluster.token]
         said = subprocess.check_output([*cli, "--cluster", "check", f"127.0.0.1:{ports[1]}"], text=True)

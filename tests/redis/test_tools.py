@@ -10,7 +10,7 @@ import unittest
 import urllib.request
 from typing import ClassVar
 
-from harness import VALKEY, Cluster, Wire, wait_until
+from harness import VALKEY, Cluster, Valkey, Wire, wait_until
 
 # The series that the panels of redis_exporter's dashboard query.
 DASHBOARD = """
@@ -74,6 +74,32 @@ class Tools(unittest.TestCase):
         own = self.wire("CLIENT", "ID")
         self.assertEqual(self.wire("CLIENT", "KILL", "ID", own), 0)
         self.assertEqual([self.wire("CLIENT", "KILL", "ID", own, "SKIPME", "no"), self.wire.rest()], [1, b""])
+
+    def test_options_of_a_connection_are_listed_and_filtered(self) -> None:
+        other = self.cluster.connect(2)
+        options = ["SETNAME picky", "NO-EVICT on", "NO-TOUCH off", "CAPA redirect other", "IMPORT-SOURCE off"]
+        self.assertEqual(other.pipeline([["CLIENT", *option.split()] for option in options]), ["OK"] * 5)
+        self.assertRegex(other("CLIENT", "NO-TOUCH", "on"), "no-evict")
+        self.assertRegex(other("CLIENT", "NO-EVICT", "maybe"), "^ERR syntax")
+        own = self.wire("CLIENT", "ID")
+        for words in ("NAME picky", "FLAGS e", "CAPA r DB 0", f"NOT-ID {own} 0 NOT-NAME  IP 127.0.0.1"):
+            listed = self.wire("CLIENT", "LIST", *words.split(" "))
+            self.assertRegex(listed, rb"^id=\d+ \S+ name=picky .* flags=e capa=r .*\n$")
+        self.assertEqual(self.wire("CLIENT", "LIST", "NAME", "picky", "IDLE", 1_000), b"")
+
+    def test_commands_have_the_routing_tips_of_valkey(self) -> None:
+        valkey = Valkey()
+        self.addCleanup(valkey.stop)
+
+        def policies(wire: Wire) -> dict[bytes, set[bytes]]:
+            rows = [one for row in wire("COMMAND") for one in (row, *row[9])]
+            return {row[0]: {tip for tip in row[7] if b"_policy:" in tip} for row in rows}
+
+        ours, theirs = policies(self.wire), policies(valkey.connect())
+        shared = ours.keys() & theirs.keys()
+        self.assertLessEqual({b"keys", b"script|load"}, shared)
+        self.assertEqual({name: ours[name] for name in shared if ours[name] != theirs[name]}, {})
+        self.assertEqual(self.wire("COMMAND", "INFO", "script|load")[0][:2], [b"script|load", 3])
 
     def test_slowlog_shows_slow_requests(self) -> None:
         def is_logged() -> bool:

@@ -48,6 +48,9 @@ pub struct Args {
     /// Address and TCP port for Redis Cluster clients.
     #[arg(long, value_name = "ADDR:PORT")]
     redis_cluster_listen: Option<SocketAddr>,
+    /// Address and TCP port for Redis clients that tell replicas from their master.
+    #[arg(long, value_name = "ADDR:PORT")]
+    redis_role_listen: Option<SocketAddr>,
     /// Address and TCP port for Sentinel clients.
     #[arg(long, value_name = "ADDR:PORT")]
     redis_sentinel_listen: Option<SocketAddr>,
@@ -117,6 +120,11 @@ pub fn load(args: &Args) -> Result<Loaded, Failure> {
             "--redis-sentinel-listen",
             "redis.sentinel_listen",
             text(args.redis_sentinel_listen.as_ref()),
+        ),
+        (
+            "--redis-role-listen",
+            "redis.role_listen",
+            text(args.redis_role_listen.as_ref()),
         ),
         ("--data-dir", "data_dir", data_dir),
         ("--cores", "cores", text(args.cores.as_ref())),

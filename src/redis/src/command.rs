@@ -7,6 +7,7 @@ mod keys;
 mod spec;
 pub(crate) mod syntax;
 mod table;
+mod tips;
 
 pub(crate) use self::describe::describe;
 pub(crate) use self::events::Change;

@@ -55,6 +55,7 @@ mod sessions;
 mod settings;
 mod shared;
 mod silence;
+mod slot_stats;
 mod slowlog;
 mod split;
 mod subscriber;
@@ -63,6 +64,7 @@ mod tasks;
 mod tests;
 mod tracking;
 mod transfer;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -648,12 +650,13 @@ impl Gateway {
 
     #[cold]
     fn heaviest(&self) -> Option<ConnectionId> {
-        let mut identities: BTreeMap<Option<&str>, (usize, (usize, ConnectionId))> = BTreeMap::new();
+        let mut identities = BTreeMap::<_, (usize, (bool, usize, ConnectionId))>::new();
         for (id, connection) in &self.connections {
             let (total, heaviest) = identities.entry(connection.client.identity.as_deref()).or_default();
             *total += connection.accounted;
-            *heaviest = (*heaviest).max((connection.accounted, id));
+            let goes_first = connection.accounted > 0 && !connection.client.preferences.is_spared;
+            *heaviest = (*heaviest).max((goes_first, connection.accounted, id));
         }
-        identities.into_values().max().map(|(_, (_, id))| id)
+        identities.into_values().max().map(|(_, (.., id))| id)
     }
 }

@@ -53,12 +53,27 @@ pub struct KeyspaceEvents(pub(crate) u16);
 impl KeyspaceEvents {
     pub(crate) const ALL: Self = Self(u16::MAX);
 
+    /// The name of the cluster's setting.
+    pub(crate) const SETTING: &str = "notify_keyspace_events";
+
+    /// The flags that a change of a setting adds to the cluster's, if it is such a change: its value has them after a
+    /// `+`.
+    pub fn added_by((name, value): (&str, &str)) -> Option<Self> {
+        value.strip_prefix('+').filter(|_| name == Self::SETTING)?.parse().ok()
+    }
+
     pub(crate) const fn is_on(self) -> bool {
         self.0 & const { bits(b"KE") } != 0 && self.0 & (ALL_CLASSES | NEW) != 0
     }
 
     pub(crate) const fn has(self, flag: u8) -> bool {
         self.0 & bits(&[flag]) != 0
+    }
+
+    /// These flags and those of `other`.
+    #[must_use]
+    pub const fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
     }
 
     pub(crate) const fn has_collections(self) -> bool {

@@ -42,6 +42,8 @@ pub enum Port {
     Cluster,
     /// It names nodes, and serves no data.
     Sentinel,
+    /// It serves every key, and reports the node's true role.
+    Role,
 }
 
 /// The Redis listeners of one node.
@@ -53,20 +55,35 @@ pub struct Endpoints {
     pub cluster: Option<Endpoint>,
     /// The Sentinel's own.
     pub sentinel: Option<Endpoint>,
+    /// For clients that tell replicas from their master.
+    pub role: Option<Endpoint>,
 }
 
 impl Endpoints {
-    /// What a node tells its peers: a line `standalone HOST PORT`, and ones that start with `cluster` and `sentinel`. Others are ignored.
+    /// What a node tells its peers: a line `standalone HOST PORT`, and ones that start with `cluster`, `sentinel` and
+    /// `role`. Others are ignored.
     pub fn encode(&self) -> String {
         let line = |name, Endpoint { host, port }: &Endpoint| format!("{name} {host} {port}\n");
         let cluster = self.cluster.as_ref().map(|endpoint| line("cluster", endpoint));
         let sentinel = self.sentinel.as_ref().map(|endpoint| line("sentinel", endpoint));
-        line("standalone", &self.standalone) + &cluster.unwrap_or_default() + &sentinel.unwrap_or_default()
+        let role = self.role.as_ref().map(|endpoint| line("role", endpoint));
+        let lines = [Some(line("standalone", &self.standalone)), cluster, sentinel, role];
+        lines.into_iter().flatten().collect()
+    }
+
+    /// Where the node is named to a client that tells replicas from their master.
+    pub(crate) fn role_or_standalone(&self) -> &Endpoint {
+        self.role.as_ref().unwrap_or(&self.standalone)
     }
 
     /// The kinds of its listeners, in the order in which they are bound.
     pub fn ports(&self) -> Vec<Port> {
-        let others = [(&self.cluster, Port::Cluster), (&self.sentinel, Port::Sentinel)].into_iter();
+        let others = [
+            (&self.cluster, Port::Cluster),
+            (&self.sentinel, Port::Sentinel),
+            (&self.role, Port::Role),
+        ]
+        .into_iter();
         let others = others.filter_map(|(endpoint, port)| endpoint.is_some().then_some(port));
         std::iter::once(Port::Standalone).chain(others).collect()
     }
@@ -82,6 +99,7 @@ impl Endpoints {
             standalone: find("standalone ")?,
             cluster: find("cluster "),
             sentinel: find("sentinel "),
+            role: find("role "),
         })
     }
 }
@@ -111,6 +129,7 @@ mod tests {
             let endpoints = Endpoints {
                 standalone: endpoint("db1.example"),
                 sentinel: cluster.clone(),
+                role: cluster.clone(),
                 cluster,
             };
             let later = endpoints.encode() + "something else\n";

@@ -458,6 +458,11 @@ impl Node {
         self.redis.as_ref()?.0.cluster_address
     }
 
+    /// Where it gives its true role to Redis clients, if it does.
+    pub fn redis_role_address(&self) -> Option<SocketAddr> {
+        self.redis.as_ref()?.0.role_address
+    }
+
     /// Where its Sentinel listens, if it has one.
     pub fn sentinel_address(&self) -> Option<SocketAddr> {
         self.redis.as_ref()?.0.sentinel_address

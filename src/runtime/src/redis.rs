@@ -17,6 +17,7 @@ use crate::env::CoreEnv;
 const LISTEN: &str = "redis.listen";
 const CLUSTER_LISTEN: &str = "redis.cluster_listen";
 const SENTINEL_LISTEN: &str = "redis.sentinel_listen";
+const ROLE_LISTEN: &str = "redis.role_listen";
 
 /// Why a Redis listener did not start.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +33,7 @@ pub(crate) struct Listener {
     pub(crate) address: SocketAddr,
     pub(crate) cluster_address: Option<SocketAddr>,
     pub(crate) sentinel_address: Option<SocketAddr>,
+    pub(crate) role_address: Option<SocketAddr>,
     /// By core: its socket of each port.
     sockets: Mutex<Vec<Vec<TcpListener>>>,
     tls: Option<Arc<ServerConfig>>,
@@ -54,6 +56,8 @@ impl Listener {
         let cluster_address = redis.cluster_listen.map(bind_cluster).transpose()?;
         let bind_sentinel = |address| bind(address, &mut sockets).map_err(failed(SENTINEL_LISTEN, address));
         let sentinel_address = redis.sentinel_listen.map(bind_sentinel).transpose()?;
+        let bind_role = |address| bind(address, &mut sockets).map_err(failed(ROLE_LISTEN, address));
+        let role_address = redis.role_listen.map(bind_role).transpose()?;
         let tls = certificates.server_config().map_err(io::Error::other);
         let mut tls = Arc::unwrap_or_clone(tls.map_err(failed(LISTEN, address))?);
         tls.alpn_protocols.clear();
@@ -66,6 +70,7 @@ impl Listener {
             standalone: endpoint(redis.advertise.as_ref(), address, node),
             cluster: cluster_address.map(|address| endpoint(redis.cluster_advertise.as_ref(), address, node)),
             sentinel: sentinel_address.map(|address| endpoint(redis.sentinel_advertise.as_ref(), address, node)),
+            role: role_address.map(|address| endpoint(redis.role_advertise.as_ref(), address, node)),
         };
         tracing::info!(%address, advertised = %endpoints.standalone, tls = redis.tls, max_connections = files, "{LISTEN}");
         if let Some((address, advertised)) = cluster_address.zip(endpoints.cluster.as_ref()) {
@@ -74,10 +79,14 @@ impl Listener {
         if let Some((address, advertised)) = sentinel_address.zip(endpoints.sentinel.as_ref()) {
             tracing::info!(%address, %advertised, auth = redis.sentinel_auth, "{SENTINEL_LISTEN}");
         }
+        if let Some((address, advertised)) = role_address.zip(endpoints.role.as_ref()) {
+            tracing::info!(%address, %advertised, "{ROLE_LISTEN}");
+        }
         Ok(Some(Arc::new(Self {
             address,
             cluster_address,
             sentinel_address,
+            role_address,
             sockets: Mutex::new(sockets),
             tls: redis.tls.then(|| Arc::new(tls)),
             config: generation_node::RedisConfig {
@@ -108,6 +117,7 @@ pub(crate) fn probe(redis: &Redis) -> Result<(), ListenError> {
         (LISTEN, redis.listen),
         (CLUSTER_LISTEN, redis.cluster_listen),
         (SENTINEL_LISTEN, redis.sentinel_listen),
+        (ROLE_LISTEN, redis.role_listen),
     ] {
         if let Some(address) = address {
             bound(address, false).map_err(failed(key, address))?;

@@ -34,5 +34,6 @@ pub(crate) fn endpoints(ip: IpAddr) -> RedisEndpoints {
         standalone: endpoint(Port::Standalone),
         cluster: Some(endpoint(Port::Cluster)),
         sentinel: Some(endpoint(Port::Sentinel)),
+        role: None,
     }
 }

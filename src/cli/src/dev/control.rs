@@ -54,6 +54,9 @@ pub(super) enum Answer {
         /// Its Redis Cluster port.
         #[serde(default)]
         redis_cluster: Option<String>,
+        /// Its role port.
+        #[serde(default)]
+        redis_role: Option<String>,
         /// Its Sentinel port.
         #[serde(default)]
         sentinel: Option<String>,

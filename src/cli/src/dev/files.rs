@@ -244,11 +244,11 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     text
 }
 
-/// Where a node would like to listen for Redis, Redis Cluster and Sentinel clients: from 6379, 7000 and 26379 on beside the default ports,
-/// and otherwise on any free port.
-pub(super) fn redis_addresses(listen: SocketAddr) -> [SocketAddr; 3] {
+/// Where a node would like to listen for Redis, Redis Cluster and Sentinel clients, and with its role port: from 6379,
+/// 7000, 26379 and 16379 on beside the default ports, and otherwise on any free port.
+pub(super) fn redis_addresses(listen: SocketAddr) -> [SocketAddr; 4] {
     let place = listen.port().checked_sub(7_400).filter(|place| *place < 100);
-    [6_379, 7_000, 26_379].map(|first| SocketAddr::new(listen.ip(), place.map_or(0, |place| first + place)))
+    [6_379, 7_000, 26_379, 16_379].map(|first| SocketAddr::new(listen.ip(), place.map_or(0, |place| first + place)))
 }
 
 /// Records the URL of the first node's HTTP listener, for scripts.

@@ -237,13 +237,14 @@ fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failu
             http,
             redis,
             redis_cluster,
+            redis_role,
             sentinel,
         } => serve::print(&if globals.json {
             format!(
                 "{}\n",
                 serde_json::json!({
                     "id": id, "addr": addr, "pid": pid, "http": http,
-                    "redis": redis, "redis_cluster": redis_cluster, "sentinel": sentinel,
+                    "redis": redis, "redis_cluster": redis_cluster, "sentinel": sentinel, "redis_role": redis_role,
                 })
             )
         } else {
@@ -277,7 +278,7 @@ struct Supervisor<'a> {
     tell: mpsc::Sender<Happened>,
     interrupt: Interrupt,
     /// By place: where a node has listened for Redis clients, so that a restart keeps the ports.
-    redis: BTreeMap<usize, [SocketAddr; 3]>,
+    redis: BTreeMap<usize, [SocketAddr; 4]>,
     args: &'a Args,
     founding: Founding,
 }
@@ -338,10 +339,13 @@ impl Supervisor<'_> {
         }
         for (place, started) in starting {
             let running = self.nodes[place].1.insert(started.wait(&self.interrupt)?);
-            if let [Some(redis), Some(cluster), Some(sentinel)] =
-                [running.redis, running.redis_cluster, running.sentinel]
-            {
-                self.redis.insert(place, [redis, cluster, sentinel]);
+            if let [Some(redis), Some(cluster), Some(sentinel), Some(role)] = [
+                running.redis,
+                running.redis_cluster,
+                running.sentinel,
+                running.redis_role,
+            ] {
+                self.redis.insert(place, [redis, cluster, sentinel, role]);
             }
             if let Some(url) = running.http.as_ref().filter(|_| place == 0) {
                 files::write_http_url(&self.args.data, url)?;
@@ -403,6 +407,7 @@ impl Supervisor<'_> {
                     http: running.http.clone(),
                     redis: running.redis.map(|address| address.to_string()),
                     redis_cluster: running.redis_cluster.map(|address| address.to_string()),
+                    redis_role: running.redis_role.map(|address| address.to_string()),
                     sentinel: running.sentinel.map(|address| address.to_string()),
                 },
                 None => Answer::Refused(format!("node {id} exited right after starting")),
@@ -459,6 +464,7 @@ impl Supervisor<'_> {
                 http: running.http.clone(),
                 redis: running.redis.map(|address| address.to_string()),
                 redis_cluster: running.redis_cluster.map(|address| address.to_string()),
+                redis_role: running.redis_role.map(|address| address.to_string()),
                 sentinel: running.sentinel.map(|address| address.to_string()),
             }),
             None => Ok(Answer::Refused(format!("node {id} exited right after starting"))),
@@ -506,6 +512,7 @@ fn announcement(
                 serde_json::json!({
                     "id": node.id, "addr": node.addr.to_string(), "pid": node.pid, "http": node.http,
                     "redis": node.redis, "redis_cluster": node.redis_cluster, "sentinel": node.sentinel,
+                    "redis_role": node.redis_role,
                 })
             })
             .collect();
@@ -532,6 +539,8 @@ fn announcement(
     let cluster = cluster.unwrap_or_default();
     let sentinel = running.iter().find_map(|node| Some(node.sentinel?.to_string()));
     let sentinel = sentinel.unwrap_or_default();
+    let role = running.iter().find_map(|node| Some(node.redis_role?.to_string()));
+    let role = role.unwrap_or_default();
     let http = running.iter().find_map(|node| node.http.as_deref()).unwrap_or_default();
     format!(
         "Generation is listening on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability \
@@ -539,7 +548,7 @@ fn announcement(
          Client configuration: {}\n\
          Administrator's token: {token}\n\
          HTTP API: {http}/v1, web console: {http}/console/\n\
-         Redis: {redis} (the password is the token), Redis Cluster: {cluster}, Sentinel: {sentinel}\n\n\
+         Redis: {redis} (the password is the token), Redis Cluster: {cluster}, Sentinel: {sentinel}, role port: {role}\n\n\
          Try, in another terminal:\n  \
          generation kv put{option} greeting hello\n  \
          generation kv get{option} greeting\n  \

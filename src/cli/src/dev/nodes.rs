@@ -33,6 +33,8 @@ pub(super) struct Running {
     pub(super) redis: Option<SocketAddr>,
     /// Its Redis Cluster port.
     pub(super) redis_cluster: Option<SocketAddr>,
+    /// Its role port.
+    pub(super) redis_role: Option<SocketAddr>,
     /// Its Sentinel port.
     pub(super) sentinel: Option<SocketAddr>,
     /// Its process.
@@ -55,6 +57,7 @@ struct ReadyNode {
     http: Option<String>,
     redis: Option<SocketAddr>,
     redis_cluster: Option<SocketAddr>,
+    redis_role: Option<SocketAddr>,
     sentinel: Option<SocketAddr>,
 }
 
@@ -70,11 +73,11 @@ pub(super) struct Starting {
 }
 
 /// Starts the node of `plan`. `on_end` is called on a thread of its own when it has ended, however it ends. Must be called on a
-/// thread that lives as long as this process: the node dies with the thread that started it. `redis` is where the node listened for Redis,
-/// Redis Cluster and Sentinel clients before.
+/// thread that lives as long as this process: the node dies with the thread that started it. `redis` is where the node
+/// had its [Redis listeners](redis_addresses) before.
 pub(super) fn start(
     plan: &NodePlan,
-    redis: Option<[SocketAddr; 3]>,
+    redis: Option<[SocketAddr; 4]>,
     on_end: impl FnOnce(u64) + Send + 'static,
 ) -> Result<Starting, Failure> {
     let id = plan.id;
@@ -87,10 +90,11 @@ pub(super) fn start(
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
     // HTTP has the TCP port with the number of the node's UDP port, or any free one.
     let is_taken = TcpListener::bind(plan.listen).is_err();
-    let [redis, redis_cluster, sentinel] = redis.unwrap_or_else(|| redis_addresses(plan.listen)).map(|wanted| {
-        let is_free = generation_host::tcp::bind_alone(wanted).is_ok();
-        SocketAddr::new(wanted.ip(), if is_free { wanted.port() } else { 0 })
-    });
+    let [redis, redis_cluster, sentinel, redis_role] =
+        redis.unwrap_or_else(|| redis_addresses(plan.listen)).map(|wanted| {
+            let is_free = generation_host::tcp::bind_alone(wanted).is_ok();
+            SocketAddr::new(wanted.ip(), if is_free { wanted.port() } else { 0 })
+        });
     let mut command = Command::new(program);
     // Its configuration file decides everything but its limits and its I/O backend.
     let is_passed_on = |name: &str| name.starts_with("GENERATION_LIMITS_") || name == "GENERATION_IO_BACKEND";
@@ -110,6 +114,7 @@ pub(super) fn start(
         .arg(format!("--redis-listen={redis}"))
         .arg(format!("--redis-cluster-listen={redis_cluster}"))
         .arg(format!("--redis-sentinel-listen={sentinel}"))
+        .arg(format!("--redis-role-listen={redis_role}"))
         // The filter is in the file; the environment's would win over it.
         .env_remove("GENERATION_LOG")
         .stdin(Stdio::null())
@@ -177,10 +182,16 @@ impl Starting {
     /// as it is, to be stopped with the others.
     pub(super) fn wait(self, interrupt: &Interrupt) -> Result<Running, Failure> {
         let until = Instant::now() + START;
-        let (addr, http, [redis, redis_cluster, sentinel]) = loop {
+        let (addr, http, [redis, redis_cluster, sentinel, redis_role]) = loop {
             match self.ready.recv_timeout(POLL) {
-                Ok(Some(node)) => break (node.addr, node.http, [node.redis, node.redis_cluster, node.sentinel]),
-                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None, [None; 3]),
+                Ok(Some(node)) => {
+                    break (
+                        node.addr,
+                        node.http,
+                        [node.redis, node.redis_cluster, node.sentinel, node.redis_role],
+                    );
+                }
+                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None, [None; 4]),
                 Err(mpsc::RecvTimeoutError::Timeout) if Instant::now() < until => {}
                 Ok(None) | Err(mpsc::RecvTimeoutError::Timeout) => {
                     signal(&self.process, Signal::KILL);
@@ -207,6 +218,7 @@ impl Starting {
             http,
             redis,
             redis_cluster,
+            redis_role,
             sentinel,
             pid: self.pid,
             process: self.process,

@@ -15,6 +15,9 @@ const REDIS_DISTANCE: u16 = DEFAULT_PORT - REDIS_PORT;
 /// Distance from that listener to the Sentinel, which is at 26379 by default.
 const SENTINEL_DISTANCE: u16 = 20_000;
 
+/// Distance from that listener to the role port, which is 16379 by default.
+const ROLE_DISTANCE: u16 = 10_000;
+
 /// `HOST` or `HOST:PORT`, where the host is a name or an IP address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Host {
@@ -38,12 +41,20 @@ impl Host {
         self.at(below.unwrap_or_else(|| self.port + REDIS_DISTANCE))
     }
 
-    /// Its Sentinel. The port is above that of its Redis listener, unless there is none so high.
+    /// Its Sentinel.
     pub(super) fn sentinel(&self) -> Self {
+        self.beside_redis(SENTINEL_DISTANCE)
+    }
+
+    /// Its role port.
+    pub(super) fn role(&self) -> Self {
+        self.beside_redis(ROLE_DISTANCE)
+    }
+
+    /// The port so far above that of its Redis listener, or below if there is none so high.
+    fn beside_redis(&self, distance: u16) -> Self {
         let redis = self.redis().port;
-        self.at(redis
-            .checked_add(SENTINEL_DISTANCE)
-            .unwrap_or_else(|| redis - SENTINEL_DISTANCE))
+        self.at(redis.checked_add(distance).unwrap_or_else(|| redis - distance))
     }
 
     /// Where its node listens: on every address, unless the host is a loopback address.

@@ -52,6 +52,7 @@ const MAX_SEEDS: usize = 8;
     generation setup --cluster cache --set durability=memory --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n\n\
     No host is contacted. The command prints how to copy the directories and start the cluster. Keep the output \
     directory private: its ca/ subdirectory can sign certificates, and is needed to add nodes and to renew.")]
+#[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
 pub struct Args {
     /// The nodes, by the names or addresses at which clients and other nodes reach them. The default port is 7400.
     #[arg(required = true, value_name = "HOST[:PORT]")]
@@ -83,6 +84,10 @@ pub struct Args {
     /// Write no Redis listener and no Sentinel. Otherwise they have ports 6379 and 26379, or for another node port ones as far from it.
     #[arg(long)]
     no_redis: bool,
+    /// Also write the role port, 10000 above the Redis port, for Redis clients that read from replicas or take a list
+    /// of servers.
+    #[arg(long, conflicts_with = "no_redis")]
+    redis_role: bool,
     /// Use the CA in this directory, and its gossip.keys if it has any, instead of creating them.
     #[arg(long, value_name = "DIR", conflicts_with = "add")]
     ca: Option<PathBuf>,
@@ -111,6 +116,9 @@ struct Record {
     /// The nodes listen for Redis clients.
     #[serde(default)]
     redis: bool,
+    /// The nodes have a role port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    redis_role: bool,
 }
 
 /// A node that is about to be written.
@@ -122,6 +130,7 @@ struct Node<'a> {
     /// Where Redis clients reach it.
     redis: Option<Endpoint>,
     sentinel: Option<Host>,
+    role: Option<Host>,
     memory: memory::Sizes,
 }
 
@@ -197,6 +206,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         json!({
             "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)), "memory_bounds": bounds,
             "redis": node.redis.as_ref().map(|redis| redis.url("")), "sentinel": node.sentinel.as_ref().map(Host::to_string),
+            "redis_role": node.role.as_ref().map(Host::to_string),
         })
     });
     let written = json!({
@@ -247,6 +257,7 @@ impl Record {
                 .collect(),
             ipv6: args.ipv6,
             redis: !args.no_redis,
+            redis_role: args.redis_role,
         })
     }
 
@@ -377,10 +388,12 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
             sources.set(key, value, &host.to_string())?;
         }
         if record.redis && !args.no_redis {
-            for (key, listener) in [
+            let role = (record.redis_role || args.redis_role).then(|| ("redis.role_listen", host.role()));
+            let usual = [
                 ("redis.listen", host.redis()),
                 ("redis.sentinel_listen", host.sentinel()),
-            ] {
+            ];
+            for (key, listener) in usual.into_iter().chain(role) {
                 let listen = listener.listen(args.ipv6 || record.ipv6);
                 sources.set(key, &listen.to_string(), &host.to_string())?;
             }
@@ -421,6 +434,7 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
                 is_tls: config.redis.tls,
             }),
             sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
+            role: config.redis.role_listen.map(|listen| host.at(listen.port())),
             memory,
         });
     }
@@ -500,6 +514,13 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_
     let sentinels = nodes.iter().filter_map(|node| node.sentinel.as_ref());
     for port in sentinels.map(|host| host.port).collect::<BTreeSet<_>>() {
         let _ = writeln!(text, "   Open TCP port {port} to Sentinel clients.");
+    }
+    let roles = nodes.iter().filter_map(|node| node.role.as_ref());
+    for port in roles.map(|host| host.port).collect::<BTreeSet<_>>() {
+        let _ = writeln!(
+            text,
+            "   Open TCP port {port} to Redis clients that read from replicas."
+        );
     }
     text.push('\n');
     let admin = quoted(&out.join("admin/client.toml"));

@@ -107,6 +107,8 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "master_names",
             "cluster_listen",
             "cluster_advertise",
+            "role_listen",
+            "role_advertise",
             "sentinel_listen",
             "sentinel_advertise",
             "sentinel_auth",

@@ -28,6 +28,10 @@ pub struct Redis {
     pub cluster_listen: Option<SocketAddr>,
     /// Where those are told to reach it; `None` = the node's advertised host.
     pub cluster_advertise: Option<Address>,
+    /// The listener on which the node gives its true role.
+    pub role_listen: Option<SocketAddr>,
+    /// Where clients are told to reach it; `None` = the node's advertised host.
+    pub role_advertise: Option<Address>,
     /// The Sentinel's listener.
     pub sentinel_listen: Option<SocketAddr>,
     /// Where its clients are told to reach it; `None` = the node's advertised host.
@@ -69,6 +73,8 @@ impl Default for Redis {
             master_names: defaults.master_names,
             cluster_listen: None,
             cluster_advertise: None,
+            role_listen: None,
+            role_advertise: None,
             sentinel_listen: None,
             sentinel_advertise: None,
             sentinel_auth: defaults.sentinel_auth,
@@ -121,7 +127,7 @@ impl Redis {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        for listen in [self.listen, self.cluster_listen, self.sentinel_listen] {
+        for listen in [self.listen, self.cluster_listen, self.sentinel_listen, self.role_listen] {
             listener::check_plaintext("redis.tls", listen, self.tls || self.allow_plaintext)?;
         }
         self.validate_discovery()?;
@@ -155,6 +161,7 @@ impl Redis {
             ("redis.listen", self.listen),
             ("redis.cluster_listen", self.cluster_listen),
             ("redis.sentinel_listen", self.sentinel_listen),
+            ("redis.role_listen", self.role_listen),
         ];
         for (place, &(key, address)) in listeners.iter().enumerate() {
             let Some(address) = address else { continue };
@@ -170,6 +177,7 @@ impl Redis {
             ("redis.advertise", self.advertise.as_ref()),
             ("redis.cluster_advertise", self.cluster_advertise.as_ref()),
             ("redis.sentinel_advertise", self.sentinel_advertise.as_ref()),
+            ("redis.role_advertise", self.role_advertise.as_ref()),
         ];
         for (place, &(key, address)) in advertised.iter().enumerate() {
             let Some(address) = address else { continue };
@@ -221,6 +229,8 @@ mod tests {
                 "must differ from `redis.cluster_listen`",
             ),
             ("advertise = 'a:1'\nsentinel_advertise = 'a:1'", "must differ"),
+            ("role_listen = '[::1]:16379'", "needs `redis.listen`"),
+            ("advertise = 'a:1'\nrole_advertise = 'a:1'", "must differ"),
             ("cluster_advertise = '0.0.0.0:1'", "redis.cluster_advertise"),
             ("advertise = 'a:1'\ncluster_advertise = 'a:1'", "must differ"),
             ("advertise = 'redis://a:1'", "HOST:PORT"),

@@ -589,6 +589,10 @@ impl Host for NodeHost<'_> {
         client.is_some_and(|(client, _)| self.service.is_administrator(client))
     }
 
+    fn may_add_events(&self, connection: ConnectionId) -> bool {
+        self.service.may_add_events(self.peers.client(connection))
+    }
+
     fn eviction_policy(&self, database: u8) -> String {
         self.service.eviction_policy(database)
     }

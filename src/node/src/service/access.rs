@@ -28,7 +28,7 @@ pub(super) use self::caller::Caller;
 pub(super) use self::flush::UNKNOWN_ADDRESS;
 pub(super) use self::requests::Decision;
 use self::review::Reverification;
-pub(super) use self::rules::{may_change_libraries, publishing};
+pub(super) use self::rules::{may_add_events, may_change_libraries, publishing};
 use generation_env::types::access::AccessConfig;
 use generation_env::types::config::{CoreConfig, Membership};
 use generation_env::types::identity::{Authorize, Credentials, Role};

@@ -167,10 +167,10 @@ impl Admission {
                 Verdict::Execute
             };
         } else {
-            let is_logged = client.frontend == Frontend::Redis;
+            let is_redis = client.frontend == Frontend::Redis;
             match cx
                 .access
-                .decide((&mut client.principal, client.remote), (request, is_logged), cx.stats)
+                .decide((&mut client.principal, client.remote), (request, is_redis), cx.stats)
             {
                 Decision::Execute
                     if client.frontend == Frontend::Quic && operation.opcode().kind() == OpcodeKind::Session =>

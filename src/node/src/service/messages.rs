@@ -30,6 +30,12 @@ impl Service {
         allowed.fold(0, |all, database| all | 1 << database)
     }
 
+    /// Whether a client may turn on keyspace events.
+    pub(crate) fn may_add_events(&self, client: ClientId) -> bool {
+        let client = self.clients.get(client);
+        client.is_some_and(|client| super::access::may_add_events(&client.principal))
+    }
+
     /// The prefixes that a client may watch, each with its databases.
     pub(crate) fn watchable(&self, client: ClientId) -> Vec<(u16, Vec<u8>)> {
         let Some(client) = self.clients.get(client) else {

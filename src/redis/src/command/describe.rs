@@ -2,6 +2,7 @@
 
 use super::keys::Keys;
 use super::syntax::Argument;
+use super::tips::Subcommand;
 use super::{Command, Flags, Kind, Price, Spec};
 use crate::collections::Access;
 use crate::parser::Args;
@@ -18,8 +19,8 @@ pub(crate) fn describe(args: Args<'_>) -> Result<Value<'static>, Error> {
     let (all, named) = (Command::ALL.iter().copied(), args.from(2).map(Command::find));
     let documented = |command: Command| [Value::bulk(command.spec().name), documents(command.spec())];
     Ok(match (Word::new(args.get(1).unwrap_or(b"info")).as_str(), args.len()) {
-        ("info", ..=2) => Value::Array(all.map(information).collect()),
-        ("info", ..=MAX_NAMES) => Value::Array(named.map(|found| found.map_or(Value::Nil, information)).collect()),
+        ("info", ..=2) => Value::Array(all.map(|command| information(command, None)).collect()),
+        ("info", ..=MAX_NAMES) => Value::Array(args.from(2).map(|name| look_up(name).unwrap_or(Value::Nil)).collect()),
         ("docs", 2) => Value::Map(all.flat_map(documented).collect()),
         ("docs", ..=MAX_NAMES) => Value::Map(named.flatten().flat_map(documented).collect()),
         ("count", 2) => Value::count(all.len()),
@@ -59,7 +60,19 @@ fn words(words: &[(bool, &'static str)]) -> Value<'static> {
     Value::Set(chosen.map(|(_, word)| Value::status(word)).collect())
 }
 
-fn information(command: Command) -> Value<'static> {
+/// The row of a command, or of a subcommand such as `script|load`.
+fn look_up(name: &[u8]) -> Option<Value<'static>> {
+    let mut parts = name.splitn(2, |byte| *byte == b'|');
+    let command = Command::find(parts.next()?)?;
+    let Some(verb) = parts.next() else {
+        return Some(information(command, None));
+    };
+    let mut subcommands = command.spec().subcommands.iter();
+    let found = subcommands.find(|(name, ..)| verb.eq_ignore_ascii_case(name.as_bytes()))?;
+    Some(information(command, Some(*found)))
+}
+
+fn information(command: Command, subcommand: Option<Subcommand>) -> Value<'static> {
     let spec = command.spec();
     let (first, last, step) = match spec.keys {
         Keys::None | Keys::Counted | Keys::CountedFirst | Keys::CountedPairs | Keys::Streams => (0, 0, 0),
@@ -104,11 +117,21 @@ fn information(command: Command) -> Value<'static> {
     ];
     let categories = categories.into_iter().filter(|(holds, _)| *holds);
     let categories = categories.map(|(_, name)| Value::Status(name.to_owned().into()));
-    let mut fields = vec![Value::bulk(spec.name), Value::Integer(spec.arity.into()), flags];
+    let (name, arity, tips, subcommands) = match subcommand {
+        Some((verb, arity, tips)) => (format!("{}|{verb}", spec.name), arity, tips, &[][..]),
+        None => (spec.name.to_owned(), spec.arity, spec.tips, spec.subcommands),
+    };
+    let mut fields = vec![Value::bulk(name), Value::Integer(arity.into()), flags];
     fields.extend([first, last, step].map(Value::Integer));
-    // Tips and subcommands are not described.
+    let tips = Value::Set(tips.iter().map(|tip| Value::bulk(*tip)).collect());
+    let subcommands = subcommands.iter().map(|one| information(command, Some(*one)));
     let specifications = Value::Set(key_specifications(spec, (first, last, step)));
-    fields.extend([Value::Set(categories.collect()), words(&[]), specifications, words(&[])]);
+    fields.extend([
+        Value::Set(categories.collect()),
+        tips,
+        specifications,
+        Value::Set(subcommands.collect()),
+    ]);
     Value::Array(fields)
 }
 

@@ -2,6 +2,7 @@
 
 use super::events::Event;
 use super::keys::{Keys, Permission};
+use super::tips::{Subcommand, Tips};
 use crate::collections::Handler;
 use crate::collections::waiting::Blocking;
 use crate::parser::Args;
@@ -80,6 +81,10 @@ pub(crate) struct Spec {
     pub(crate) group: &'static str,
     /// Its syntax and its summary.
     pub(super) manual: &'static str,
+    /// How cluster clients route it.
+    pub(super) tips: Tips,
+    /// Those of its subcommands that have tips.
+    pub(super) subcommands: &'static [Subcommand],
     flags: Flags,
 }
 
@@ -113,6 +118,8 @@ impl Spec {
             events: &[],
             group,
             manual,
+            tips: &[],
+            subcommands: &[],
             flags: match kind {
                 Kind::Read | Kind::Write | Kind::Constant => Flags(Flags::IN_SCRIPTS.0 | Flags::IN_BLOCKS.0),
                 Kind::Script => Flags::IN_BLOCKS,
@@ -146,6 +153,18 @@ impl Spec {
     /// Its keyspace events.
     pub(super) const fn emits(mut self, events: &'static [Event]) -> Self {
         self.events = events;
+        self
+    }
+
+    /// How cluster clients route it.
+    pub(super) const fn routed(mut self, tips: Tips) -> Self {
+        self.tips = tips;
+        self
+    }
+
+    /// How cluster clients route its subcommands.
+    pub(super) const fn routes(mut self, subcommands: &'static [Subcommand]) -> Self {
+        self.subcommands = subcommands;
         self
     }
 

@@ -11,6 +11,7 @@ use generation_proto::collection::Kind::{List, SortedSet};
 use super::events::{self, DELETED, generic, hashes, lists, sets, sorted, streams, strings};
 use super::keys::{Keys, Permission};
 use super::spec::{Flags, Price, Spec};
+use super::tips;
 use crate::collections::End::{Back, Front};
 use crate::collections::Operation::{Difference, Intersection, Union};
 use crate::collections::geo::search::{Form, search};
@@ -55,7 +56,7 @@ commands! {
     /// $key #start #end: Returns a part of a string.
     Substr "substr" 4 Read First Short [] .runs(bits::substring);
     /// $key...: Returns several strings.
-    Mget "mget" -2 Read All Short [];
+    Mget "mget" -2 Read All Short [] .routed(tips::BY_SLOT);
     /// $key value [NX|XX|IFEQ expected] [GET] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores a string.
     Set "set" -3 Write First Short [GROWS] .emits(&[strings("set"), generic("expire").named(events::expiry_of_set)]);
     /// $key #seconds value: Stores a string with an expiry.
@@ -87,11 +88,11 @@ commands! {
     /// $key #offset value: Overwrites a part of a string.
     SetRange "setrange" 4 Write First Short [GROWS] .emits(&[strings("setrange")]);
     /// <$key value>...: Stores several strings.
-    Mset "mset" -3 Write Pairs Short [GROWS] .cuts((1, 2)) .emits(&[strings("set")]);
+    Mset "mset" -3 Write Pairs Short [GROWS] .routed(tips::BY_SLOT_OK) .cuts((1, 2)) .emits(&[strings("set")]);
     /// <$key value>...: Stores several strings if all their keys are absent.
     MsetNx "msetnx" -3 Write Pairs Short [GROWS] .emits(&[strings("set")]);
     /// #numkeys <$key value>... [NX|XX] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores several strings with an expiry.
-    MsetEx "msetex" -4 Write CountedPairs Short [GROWS FORMAT_7] .emits(&[strings("set"), generic("expire").named(events::expiry_of_pairs)]);
+    MsetEx "msetex" -4 Write CountedPairs Short [GROWS FORMAT_7] .routed(tips::BY_SLOT_OK) .emits(&[strings("set"), generic("expire").named(events::expiry_of_pairs)]);
 }
 "hyperloglog" {
     /// $key [element]...: Adds elements to those that are counted.
@@ -129,9 +130,9 @@ commands! {
     /// $key: Returns when a key expires, in Unix milliseconds.
     PexpireTime "pexpiretime" 2 Read First Short [];
     /// $key...: Counts the keys that are present.
-    Exists "exists" -2 Read All Short [];
+    Exists "exists" -2 Read All Short [] .routed(tips::BY_SLOT_SUM);
     /// $key...: Counts the keys that are present, as a use of them.
-    Touch "touch" -2 Read All Short [];
+    Touch "touch" -2 Read All Short [] .routed(tips::BY_SLOT_SUM);
     /// $key #seconds [NX|XX|GT|LT]: Lets a key expire after some seconds.
     Expire "expire" -3 Write First Short [] .emits(&[generic("expire").if_present(), DELETED]);
     /// $key #milliseconds [NX|XX|GT|LT]: Lets a key expire after some milliseconds.
@@ -147,9 +148,9 @@ commands! {
     /// $key $newkey: Renames a key if the new one is absent.
     RenameNx "renamenx" 3 Write Two Short [] .emits(&[generic("rename_from").at(0), generic("rename_to").at(1)]);
     /// $key...: Deletes keys.
-    Del "del" -2 Write All Short [] .cuts((1, 1)) .emits(&[DELETED]);
+    Del "del" -2 Write All Short [] .routed(tips::BY_SLOT_SUM) .cuts((1, 1)) .emits(&[DELETED]);
     /// $key...: Deletes keys.
-    Unlink "unlink" -2 Write All Short [] .cuts((1, 1)) .emits(&[DELETED]);
+    Unlink "unlink" -2 Write All Short [] .routed(tips::BY_SLOT_SUM) .cuts((1, 1)) .emits(&[DELETED]);
     /// $source $destination [DB #database] [REPLACE]: Copies a key.
     Copy "copy" -3 Copy Two Short [GROWS] .runs(keys::copy) .targets(keys::database_of_copy) .emits(&[generic("copy_to").at(1)]);
     /// $key #database: Moves a key to another database.
@@ -167,15 +168,15 @@ commands! {
     /// <ENCODING|REFCOUNT> $key: Describes how a value is stored.
     Object "object" -2 Read Second Short [] .runs(keys::object);
     /// #cursor [MATCH pattern] [COUNT #count] [TYPE type]: Returns a page of the database's keys.
-    Scan "scan" -2 Server None Long [KEYSPACE];
+    Scan "scan" -2 Server None Long [KEYSPACE] .routed(tips::CURSOR);
     /// pattern: Returns the keys that match a pattern.
-    Keys "keys" 2 Server None Long [KEYSPACE];
+    Keys "keys" 2 Server None Long [KEYSPACE] .routed(tips::MASTERS);
     /// : Returns a key at random.
-    RandomKey "randomkey" 1 Server None Long [KEYSPACE];
+    RandomKey "randomkey" 1 Server None Long [KEYSPACE] .routed(tips::MASTERS_SPECIAL);
     /// #replicas #timeout: Returns how many other replicas have the connection's writes.
-    Wait "wait" 3 Server None Short [];
+    Wait "wait" 3 Server None Short [] .routed(tips::MASTERS_LEAST);
     /// #local #replicas #timeout: Returns how many replicas have the connection's writes on disk.
-    WaitAof "waitaof" 4 Server None Short [];
+    WaitAof "waitaof" 4 Server None Short [] .routed(tips::MASTERS_LEAST);
 }
 "hash" {
     /// $key <field value>...: Sets fields, and counts the new ones.
@@ -453,7 +454,7 @@ commands! {
     /// sha1 #numkeys [$key]... [argument]...: Runs a Lua script that has been loaded, and only reads.
     EvalShaRo "evalsha_ro" -3 Script Counted Long [];
     /// <LOAD script|EXISTS sha1...|FLUSH|KILL>: Manages scripts.
-    Script "script" -2 Server None Long [IN_BLOCKS];
+    Script "script" -2 Server None Long [IN_BLOCKS] .routes(tips::SCRIPT);
     /// function #numkeys [$key]... [argument]...: Runs a function of a library.
     Fcall "fcall" -3 Script Counted Long [];
     /// function #numkeys [$key]... [argument]...: Runs a function that only reads.
@@ -475,7 +476,7 @@ commands! {
 }
 "connection" {
     /// [message]: Checks the connection and its node.
-    Ping "ping" -1 Constant None Short [];
+    Ping "ping" -1 Constant None Short [] .routed(tips::MASTERS_OK);
     /// message: Returns its argument.
     Echo "echo" 2 Constant None Short [];
     /// [#protocol [AUTH user token] [SETNAME name]]: Chooses the protocol, and describes the server.
@@ -489,7 +490,7 @@ commands! {
     /// #database: Selects a database.
     Select "select" 2 Server None Short [IN_BLOCKS IN_SCRIPTS];
     /// subcommand [argument]...: Describes and manages connections.
-    Client "client" -2 Server None Long [IN_BLOCKS];
+    Client "client" -2 Server None Long [IN_BLOCKS] .routes(tips::CLIENT);
 }
 "server" {
     /// : Returns the time.
@@ -499,21 +500,21 @@ commands! {
     /// [COUNT|LIST|INFO name...|DOCS name...|GETKEYS word...|GETKEYSANDFLAGS word...]: Describes commands.
     Describe "command" -1 Server None Long [IN_BLOCKS];
     /// <GET parameter...|SET parameter value>: Reads or changes settings.
-    Config "config" -2 Server None Long [SECRET];
+    Config "config" -2 Server None Long [SECRET] .routes(tips::CONFIG);
     /// [section]...: Returns figures of the node.
-    Info "info" -1 Server None Long [IN_BLOCKS IN_SCRIPTS];
+    Info "info" -1 Server None Long [IN_BLOCKS IN_SCRIPTS] .routed(tips::MASTERS_SPECIAL);
     /// : Counts the keys of the database.
-    DbSize "dbsize" 1 Server None Short [KEYSPACE];
+    DbSize "dbsize" 1 Server None Short [KEYSPACE] .routed(tips::MASTERS_SUM);
     /// [ASYNC|SYNC]: Deletes all keys of the database.
-    FlushDb "flushdb" -1 Server None Long [KEYSPACE FLUSHES];
+    FlushDb "flushdb" -1 Server None Long [KEYSPACE FLUSHES] .routed(tips::MASTERS_OK);
     /// [ASYNC|SYNC]: Deletes all keys of all databases.
-    FlushAll "flushall" -1 Server None Long [FLUSHES];
+    FlushAll "flushall" -1 Server None Long [FLUSHES] .routed(tips::MASTERS_OK);
     /// : Returns the role of the node.
     Role "role" 1 Server None Short [];
     /// <GET [#count]|LEN|RESET>: Returns the node's slow requests.
-    Slowlog "slowlog" -2 Server None Long [];
+    Slowlog "slowlog" -2 Server None Long [] .routes(tips::SLOWLOG);
     /// <LATEST|HISTORY event|HISTOGRAM|RESET>: Answers as a server without a latency monitor.
-    Latency "latency" -2 Server None Short [];
+    Latency "latency" -2 Server None Short [] .routes(tips::LATENCY);
     /// : Shows the commands that the cluster's Redis clients send.
     Monitor "monitor" 1 Server None Long [];
     /// WHOAMI: Returns the identity of the connection.
@@ -543,7 +544,7 @@ commands! {
 }
 "cluster" {
     /// subcommand [argument]...: Describes the cluster to a Redis Cluster client.
-    Cluster "cluster" -2 Server None Long [];
+    Cluster "cluster" -2 Server None Long [] .routes(tips::CLUSTER);
     /// : Does nothing, since no slot is ever on two nodes.
     Asking "asking" 1 Server None Short [];
     /// : Lets this node serve the connection's reads of any slot.

@@ -59,7 +59,7 @@ impl Gateway {
 
     /// Tells the clients that may have missed a change of a database in a shard.
     pub fn changes_missed(&mut self, database: u8, shard: u16) {
-        let is_own = self.shared.discovery.announces(shard);
+        let is_own = self.shared.announces(database, shard);
         if self.shared.events.current.is_on() {
             self.close_subscribers(|reach| {
                 reach.notifications >> database & 1 == 1 && (is_own || !reach.is_per_master)

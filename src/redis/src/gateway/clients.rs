@@ -5,6 +5,8 @@
 //! answer   the lines of the list, or one byte for each connection that is closed or unblocked
 //! ```
 
+use std::net::SocketAddr;
+
 use bytes::Buf as _;
 
 use super::outbox::CLIENTS;
@@ -19,10 +21,18 @@ const MAX_ARGUMENTS: usize = 1_024;
 /// What a filter looks at.
 pub(super) struct Facts<'a> {
     pub(super) number: u64,
-    pub(super) address: String,
+    pub(super) address: SocketAddr,
     pub(super) identity: &'a str,
     pub(super) is_subscriber: bool,
     pub(super) age_s: u64,
+    pub(super) idle_s: u64,
+    pub(super) database: u8,
+    /// Its name, and its library's name and version.
+    pub(super) labels: &'a [String; 3],
+    /// The letters of its flags in `CLIENT LIST`.
+    pub(super) flags: String,
+    /// The letters of its capabilities there.
+    pub(super) capabilities: &'static str,
 }
 
 #[derive(Debug)]
@@ -33,6 +43,56 @@ enum Condition<'a> {
     /// `None`: a type of which there are no connections.
     Subscriber(Option<bool>),
     OlderThan(i64),
+    IdleFor(i64),
+    Ip(&'a [u8]),
+    Database(i64),
+    /// With its place in [`Facts::labels`].
+    Label(usize, &'a [u8]),
+    Flags(&'a [u8]),
+    Capabilities(&'a [u8]),
+    Not(Box<Self>),
+}
+
+impl<'a> Condition<'a> {
+    /// That of an option which has one value.
+    fn new(name: &str, value: &'a [u8]) -> Result<Self, Error> {
+        Ok(match (name, Word::new(value).as_str()) {
+            ("addr", _) => Self::Address(value),
+            ("laddr", _) => return Err(Error::new("ERR LADDR is not supported: use ID, ADDR, IP, NAME or USER")),
+            ("ip", _) => Self::Ip(value),
+            ("user", _) => Self::Identity(value),
+            ("maxage", _) => Self::OlderThan(integer(value)?),
+            ("idle", _) => Self::IdleFor(integer(value)?),
+            ("db", _) => Self::Database(integer(value)?),
+            ("name", _) => Self::Label(0, value),
+            ("lib-name", _) => Self::Label(1, value),
+            ("lib-ver", _) => Self::Label(2, value),
+            ("flags", _) => Self::Flags(value),
+            ("capa", _) => Self::Capabilities(value),
+            ("type", kind @ ("normal" | "pubsub")) => Self::Subscriber(Some(kind == "pubsub")),
+            ("type", "master" | "primary" | "replica" | "slave") => Self::Subscriber(None),
+            ("type", _) => return Err(format!("ERR Unknown client type '{}'", shown(value)).into()),
+            _ => return Err(Error::SYNTAX),
+        })
+    }
+
+    fn holds(&self, facts: &Facts<'_>) -> bool {
+        let has_all = |own: &str, letters: &[u8]| letters.iter().all(|letter| own.as_bytes().contains(letter));
+        match self {
+            Self::Ids(ids) => ids.contains(&facts.number.cast_signed()),
+            Self::Address(address) => *address == facts.address.to_string().as_bytes(),
+            Self::Identity(identity) => *identity == facts.identity.as_bytes(),
+            Self::Subscriber(is_subscriber) => *is_subscriber == Some(facts.is_subscriber),
+            Self::OlderThan(age_s) => facts.age_s.cast_signed() >= *age_s,
+            Self::IdleFor(idle_s) => facts.idle_s.cast_signed() >= *idle_s,
+            Self::Ip(ip) => *ip == facts.address.ip().to_string().as_bytes(),
+            Self::Database(database) => *database == i64::from(facts.database),
+            Self::Label(place, label) => *label == facts.labels[*place].as_bytes(),
+            Self::Flags(letters) => has_all(&facts.flags, letters),
+            Self::Capabilities(letters) => has_all(facts.capabilities, letters),
+            Self::Not(condition) => !condition.holds(facts),
+        }
+    }
 }
 
 /// How `CLIENT UNBLOCK` ends a wait.
@@ -90,23 +150,13 @@ impl<'a> Filter<'a> {
             _ if Word::new(verb).as_str() == "unblock" => filter.unblock(options)?,
             [] if kills => return Err(Error::arity("client|kill")),
             [address] if kills => filter.conditions.push(Condition::Address(address)),
-            [name, _, _, ..] if !kills && Word::new(name).as_str() == "id" => {
-                let ids = options[1..].iter().map(|id| integer(id)).collect::<Result<_, _>>()?;
-                filter.conditions.push(Condition::Ids(ids));
-            }
-            _ => options.chunks(2).try_for_each(|option| filter.add(option))?,
+            _ => filter.add_all(options)?,
         }
         Ok(filter)
     }
 
     pub(super) fn matches(&self, facts: &Facts<'_>) -> bool {
-        let holds = |condition: &Condition<'_>| match condition {
-            Condition::Ids(ids) => ids.contains(&facts.number.cast_signed()),
-            Condition::Address(address) => *address == facts.address.as_bytes(),
-            Condition::Identity(identity) => *identity == facts.identity.as_bytes(),
-            Condition::Subscriber(is_subscriber) => *is_subscriber == Some(facts.is_subscriber),
-            Condition::OlderThan(age_s) => facts.age_s.cast_signed() >= *age_s,
-        };
+        let holds = |condition: &Condition<'_>| condition.holds(facts);
         !(self.skips_asker && facts.number == self.asker) && self.conditions.iter().all(holds)
     }
 
@@ -125,30 +175,29 @@ impl<'a> Filter<'a> {
         Ok(())
     }
 
-    fn add(&mut self, option: &[&'a [u8]]) -> Result<(), Error> {
-        let [name, value] = *option else {
-            return Err(Error::SYNTAX);
-        };
-        let condition = match (Word::new(name).as_str(), Word::new(value).as_str()) {
-            ("id", _) => Condition::Ids(vec![integer(value)?]),
-            ("addr", _) => Condition::Address(value),
-            ("laddr", _) => {
-                return Err(Error::new(
-                    "ERR LADDR is not supported: use ID, ADDR, USER, TYPE or MAXAGE",
-                ));
-            }
-            ("user", _) => Condition::Identity(value),
-            ("maxage", _) => Condition::OlderThan(integer(value)?),
-            ("type", kind @ ("normal" | "pubsub")) => Condition::Subscriber(Some(kind == "pubsub")),
-            ("type", "master" | "primary" | "replica" | "slave") => Condition::Subscriber(None),
-            ("type", _) => return Err(format!("ERR Unknown client type '{}'", shown(value)).into()),
-            ("skipme", answer @ ("yes" | "no")) => {
-                self.skips_asker = answer == "yes";
-                return Ok(());
-            }
-            _ => return Err(Error::SYNTAX),
-        };
-        self.conditions.push(condition);
-        Ok(())
+    fn add_all(&mut self, mut options: &[&'a [u8]]) -> Result<(), Error> {
+        while let [name, value, rest @ ..] = options {
+            let name = Word::new(name);
+            let negated = name.as_str().strip_prefix("not-");
+            options = rest;
+            let condition = match (negated.unwrap_or(name.as_str()), Word::new(value).as_str()) {
+                ("skipme", answer @ ("yes" | "no")) if negated.is_none() => {
+                    self.skips_asker = answer == "yes";
+                    continue;
+                }
+                ("id", _) => {
+                    let more = rest.iter().map_while(|id| integer(id).ok());
+                    let ids: Vec<_> = [integer(value)?].into_iter().chain(more).collect();
+                    options = &rest[ids.len() - 1..];
+                    Condition::Ids(ids)
+                }
+                (name, _) => Condition::new(name, value)?,
+            };
+            self.conditions.push(match negated {
+                Some(_) => Condition::Not(Box::new(condition)),
+                None => condition,
+            });
+        }
+        if options.is_empty() { Ok(()) } else { Err(Error::SYNTAX) }
     }
 }

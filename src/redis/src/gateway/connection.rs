@@ -43,6 +43,12 @@ use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::query::is_long;
 use crate::value::{Error, Value};
 
+/// What a client of a Sentinel's port that asks for no password may send in one command.
+const GUEST: ParseLimits = ParseLimits {
+    arguments: 128,
+    ..ANONYMOUS
+};
+
 /// What a client may send in one command before it has authenticated.
 const ANONYMOUS: ParseLimits = ParseLimits {
     arguments: 10,
@@ -366,6 +372,8 @@ impl Connection {
             };
             let limits = if self.client.identity.is_some() {
                 trusted
+            } else if self.client.is_admitted(&shared.config) {
+                GUEST
             } else {
                 ANONYMOUS
             };

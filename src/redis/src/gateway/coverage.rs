@@ -18,7 +18,9 @@ impl Coverage {
         for shard in shared.shards_of(database) {
             let feed = host.feed(database, shard);
             all = all.max(feed);
-            if shared.discovery.announces(shard) {
+            // Cluster clients connect to any node that is listed, so one that is listed as a replica refuses none.
+            if shared.discovery.announces(shard) || (feed == Feed::Starting && shared.is_of_own_group(database, shard))
+            {
                 own = own.max(feed);
             }
         }

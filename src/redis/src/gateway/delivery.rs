@@ -109,7 +109,7 @@ impl Gateway {
             && let Some(due) = self.sequencer.next_due()
         {
             let source = Source::Change {
-                is_own: self.shared.discovery.announces(due.shard),
+                is_own: self.shared.announces(due.database, due.shard),
                 key: due.event().key,
             };
             self.deliveries.work += 1;

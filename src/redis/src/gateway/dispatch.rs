@@ -11,9 +11,12 @@ mod configure;
 mod functions;
 mod gated;
 mod handshake;
+mod help;
 mod labels;
+mod legacy;
 mod modes;
 mod pubsub;
+mod role;
 mod scripts;
 mod sentinel;
 mod special;
@@ -434,7 +437,7 @@ impl Dispatcher<'_> {
             Command::Latency => tools::latency(args)?,
             Command::Client => return self.client_command(args),
             Command::Describe => describe(args)?,
-            Command::Role => return Ok(self.role()),
+            Command::Role => return Ok(self.role_command()),
             Command::Sentinel => return self.sentinel(args),
             Command::Cluster | Command::Asking | Command::ReadOnly | Command::ReadWrite => {
                 return self.cluster(command, args);
@@ -450,7 +453,8 @@ impl Dispatcher<'_> {
             {
                 return Ok(Progress::Postponed);
             }
-            Command::Info if self.asks_for_primary(args) && self.awaits_topology() => return Ok(Progress::Postponed),
+            Command::Info if self.info_awaits_role(args) => return Ok(Progress::Postponed),
+            Command::Hello if self.hello_awaits_role() => return Ok(Progress::Postponed),
             Command::Hello => return handshake::hello(self, args).map(|value| self.reply_as_new_identity(&value)),
             Command::Auth => return handshake::auth(self, args).map(|value| self.reply_as_new_identity(&value)),
             Command::Reset => {
@@ -467,7 +471,7 @@ impl Dispatcher<'_> {
                 let mut task = Task::new(command, args, (database, self.client.is_cluster()), policy, self.shared)?;
                 task.admit(self.client.id, self.host)?;
                 if command == Command::Info {
-                    task.name_master(self.master_in_info(args));
+                    task.set_role(self.role(Some(args)));
                 }
                 self.client.barrier = Barrier::Task(Box::new(task));
                 return Ok(Progress::Taken);

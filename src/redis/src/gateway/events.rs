@@ -1,8 +1,7 @@
-//! The masters of a Sentinel, and its events.
+//! A Sentinel's events: the changes of the [views](super::view).
 //!
-//! None is queued. A subscriber remembers the masters that it was told, and gets the difference once it has read everything else.
-//!
-//! Any node may have been named as the master of what is not an unsharded database. So the loss of any node switches all those names.
+//! None is queued. A subscriber remembers the nodes that it was told of, and gets the difference once it has read
+//! everything else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,9 +10,11 @@ use std::time::{Duration, Instant};
 use generation_proto::keyspace::DATABASES;
 
 use super::shared::Shared;
+use super::view::{View, database_of, master_names};
 use crate::topology::Endpoint;
 
-/// For how long a node is down before its clients are sent on. A node that is cut off takes about so long to notice that.
+/// For how long a replica is down before its clients are sent on. A node that is cut off takes about so long to notice
+/// that.
 const DOWN_FOR: Duration = Duration::from_millis(500);
 
 /// An event's channel and text.
@@ -22,9 +23,9 @@ type Event = (&'static str, String);
 /// What a subscriber has been told.
 #[derive(Debug)]
 pub(super) struct Masters {
-    /// By database.
-    leaders: [Option<(u64, Endpoint)>; DATABASES as usize],
-    /// The other nodes that it may be connected to, each with since when it is down.
+    /// The master of each database.
+    by_database: [(u64, Endpoint); DATABASES as usize],
+    /// The other nodes, each with its address as a replica and since when it is down.
     nodes: BTreeMap<u64, (Endpoint, Option<Instant>)>,
     /// The names that clients had asked for when it subscribed.
     names: Vec<Arc<str>>,
@@ -33,9 +34,9 @@ pub(super) struct Masters {
 impl Masters {
     pub(super) fn new(shared: &Shared) -> Self {
         let mut masters = Self {
-            leaders: std::array::from_fn(|database| {
-                let leader = shared.leader_of_database(database as u8);
-                leader.map(|(node, endpoint)| (node, endpoint.clone()))
+            by_database: std::array::from_fn(|database| {
+                let (node, endpoints) = View::of(database as u8, shared).master();
+                (node, endpoints.standalone.clone())
             }),
             nodes: BTreeMap::new(),
             names: shared.config.board.master_names(),
@@ -44,98 +45,71 @@ impl Masters {
         masters
     }
 
-    /// The events about the masters that have changed.
+    /// The events about the masters and the replicas that have changed.
     pub(super) fn catch_up(&mut self, shared: &Shared) -> Vec<Event> {
         if shared.discovery.is_cut_off() {
             self.nodes.values_mut().for_each(|(_, since)| *since = None);
             return Vec::new();
         }
-        let mut events = self.follow_leaders(shared);
-        events.extend(self.follow_nodes(shared));
+        let mut events = self.follow_masters(shared);
+        for (channel, node, replica) in self.follow_nodes(shared) {
+            for name in self.names(shared) {
+                let (master, Endpoint { host, port }) = &self.by_database[usize::from(database_of(name.as_bytes()))];
+                if *master != node {
+                    let text = format!(
+                        "slave {replica} {} {} @ {name} {host} {port}",
+                        replica.host, replica.port
+                    );
+                    events.push((channel, text));
+                }
+            }
+        }
         events
     }
 
-    fn follow_nodes(&mut self, shared: &Shared) -> Vec<Event> {
+    fn follow_masters(&mut self, shared: &Shared) -> Vec<Event> {
+        let mut events = Vec::new();
+        for database in 0..DATABASES {
+            let (node, endpoints) = View::of(database, shared).master();
+            let (told, new) = (&mut self.by_database[usize::from(database)], &endpoints.standalone);
+            if told.1 == *new {
+                continue;
+            }
+            let (former, old) = std::mem::replace(told, (node, new.clone()));
+            let names = self.names(shared).into_iter();
+            for name in names.filter(|name| database_of(name.as_bytes()) == database) {
+                if shared.discovery.member(former).is_none() {
+                    events.push(("+sdown", format!("master {name} {} {}", old.host, old.port)));
+                }
+                let text = format!("{name} {} {} {} {}", old.host, old.port, new.host, new.port);
+                events.push(("+switch-master", text));
+            }
+        }
+        events
+    }
+
+    /// Returns the nodes that have come or gone, each after the channel of its event.
+    fn follow_nodes(&mut self, shared: &Shared) -> Vec<(&'static str, u64, Endpoint)> {
+        let mut changes = Vec::new();
         for (node, endpoints) in shared.discovery.others() {
-            if self
-                .nodes
-                .get(&node)
-                .is_none_or(|(known, since)| *known != endpoints.standalone || since.is_some())
-            {
-                self.nodes.insert(node, (endpoints.standalone.clone(), None));
+            let current = endpoints.role_or_standalone();
+            if let Some((_, since)) = self.nodes.get_mut(&node).filter(|(known, _)| known == current) {
+                *since = None;
+            } else {
+                self.nodes.insert(node, (current.clone(), None));
+                changes.push(("+slave", node, current.clone()));
             }
         }
         let lost = self.nodes.extract_if(.., |node, (_, since)| {
-            !shared.discovery.is_up(*node) && *since.get_or_insert(shared.now) + DOWN_FOR <= shared.now
+            shared.discovery.member(*node).is_none() && *since.get_or_insert(shared.now) + DOWN_FOR <= shared.now
         });
-        let mut events = Vec::new();
-        for (_, (old, _)) in lost {
-            let asked = self.names.iter().cloned().chain(shared.config.board.master_names());
-            let (configured, mut seen) = (shared.config.master_names.iter().cloned(), BTreeSet::new());
-            let mut names: Vec<_> = asked
-                .chain(configured.chain(master_names(shared)).map(Arc::from))
-                .collect();
-            names.retain(|name| seen.insert(Arc::clone(name)));
-            let is_unsharded = |name: &str| {
-                database_of(name.as_bytes())
-                    .and_then(|database| shared.home_shard(database))
-                    .is_some()
-            };
-            let new = &shared.discovery.any_leader().1.standalone;
-            events.extend(
-                names
-                    .iter()
-                    .filter(|name| !is_unsharded(name))
-                    .map(|name| switch(name, &old, new)),
-            );
-        }
-        events
+        changes.extend(lost.map(|(node, (endpoint, _))| ("+sdown", node, endpoint)));
+        changes
     }
 
-    fn follow_leaders(&mut self, shared: &Shared) -> Vec<Event> {
-        let mut events = Vec::new();
-        for (database, told) in (0..).zip(&mut self.leaders) {
-            let Some((node, new)) = shared.leader_of_database(database) else {
-                continue;
-            };
-            if told.as_ref().is_some_and(|(_, old)| old == new) {
-                continue;
-            }
-            // Without a leader, a stand-in has been named.
-            let (stand_in, endpoints) = shared.discovery.any_leader();
-            let named = || (stand_in, endpoints.standalone.clone());
-            let (former, old) = told.replace((node, new.clone())).unwrap_or_else(named);
-            if former != shared.node.id && !shared.discovery.is_up(former) {
-                events.push(("+sdown", format!("master db{database} {} {}", old.host, old.port)));
-            }
-            if old != *new {
-                events.push(switch(&format!("db{database}"), &old, new));
-            }
-        }
-        events
+    /// Every name that the subscriber may use.
+    fn names(&self, shared: &Shared) -> BTreeSet<Arc<str>> {
+        let asked = self.names.iter().cloned().chain(shared.config.board.master_names());
+        asked.chain(master_names(shared).map(Arc::from)).collect()
     }
-}
-
-/// The names that `SENTINEL MASTERS` lists.
-pub(super) fn master_names(shared: &Shared) -> impl Iterator<Item = String> {
-    let databases = (0..DATABASES).map(|database| format!("db{database}"));
-    databases.chain(shared.config.master_names.iter().cloned())
-}
-
-/// The leader of the unsharded database that a name stands for, or else that of any shard.
-pub(super) fn master<'a>(name: &[u8], shared: &'a Shared) -> (u64, &'a Endpoint) {
-    let leader = database_of(name).and_then(|database| shared.leader_of_database(database));
-    let (node, endpoints) = shared.discovery.any_leader();
-    leader.unwrap_or((node, &endpoints.standalone))
-}
-
-fn database_of(name: &[u8]) -> Option<u8> {
-    (0..DATABASES).find(|database| name == format!("db{database}").as_bytes())
-}
-
-fn switch(name: &str, old: &Endpoint, new: &Endpoint) -> Event {
-    (
-        "+switch-master",
-        format!("{name} {} {} {} {}", old.host, old.port, new.host, new.port),
-    )
 }

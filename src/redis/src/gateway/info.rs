@@ -9,8 +9,8 @@ use generation_proto::reply::Stat;
 use super::discovery::run_id;
 use super::fill::{Fill, Holdings};
 use super::shared::Shared;
+use super::view::Role;
 pub(super) use crate::about::{REDIS_VERSION, sections};
-use crate::topology::Endpoint;
 use crate::value::Value;
 
 /// The memory for entries below which none counts as fragmented. Every shard holds a few pages, however little is in
@@ -27,8 +27,8 @@ pub(super) struct Figures {
     eviction_policy: String,
     /// They are for a client of the Redis Cluster port.
     pub(super) is_cluster: bool,
-    /// The master whose replica the node says that it is.
-    pub(super) master: Option<Endpoint>,
+    /// The role that the node reports.
+    pub(super) role: Role,
 }
 
 impl Figures {
@@ -38,7 +38,7 @@ impl Figures {
             holdings: Holdings::default(),
             eviction_policy,
             is_cluster,
-            master: None,
+            role: Role::Master(Vec::new()),
         }
     }
 
@@ -92,6 +92,9 @@ pub(super) fn info(
         let _ = write!(text, "{}# {section}\r\n", if text.is_empty() { "" } else { "\r\n" });
         for (name, value) in fields(section, figures, shared) {
             let _ = write!(text, "{name}:{value}\r\n");
+        }
+        if *section == "Replication" {
+            text.push_str(&figures.role.lines());
         }
         if *section == "Commandstats" {
             for (name, value) in shared.config.board.usage().fields() {
@@ -177,7 +180,6 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             "used_cpu_user",
             format!("{}.{:03}", figures.get("cpu_ms") / 1_000, figures.get("cpu_ms") % 1_000),
         )],
-        "Replication" => replication(figures.master.as_ref()),
         "Cluster" => vec![("cluster_enabled", u8::from(figures.is_cluster).to_string())],
         _ => Vec::new(),
     }
@@ -271,21 +273,6 @@ fn persistence(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)
 fn ratio(dividend: u64, divisor: u64) -> String {
     let hundredths = (100 * u128::from(dividend)).checked_div(divisor.into()).unwrap_or(0);
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
-}
-
-fn replication(master: Option<&Endpoint>) -> Vec<(&'static str, String)> {
-    let mut fields = match master {
-        None => vec![("role", "master".to_owned())],
-        Some(Endpoint { host, port }) => vec![
-            ("role", "slave".to_owned()),
-            ("master_host", host.clone()),
-            ("master_port", port.to_string()),
-            ("master_link_status", "up".to_owned()),
-            ("slave_read_only", "0".to_owned()),
-        ],
-    };
-    fields.push(("connected_slaves", "0".to_owned()));
-    fields
 }
 
 pub(super) fn eviction_policy(figures: &Figures) -> String {

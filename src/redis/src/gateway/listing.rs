@@ -13,6 +13,7 @@ use generation_proto::{Frame, Operation, Scan};
 use siphasher::sip::SipHasher13;
 
 use super::shared::Shared;
+use super::slot_stats::SlotStats;
 use crate::scan::{GLOB_STEPS, INVALID_CURSOR, ScanArgs};
 use crate::value::{Error, Value};
 
@@ -47,7 +48,7 @@ enum Purpose {
 pub(super) struct Listing {
     purpose: Purpose,
     database: u8,
-    /// It covers only the shards whose master this node is.
+    /// It covers only the shards of this node's master for Redis Cluster clients.
     is_per_master: bool,
     /// Ascending, and the place of the current one.
     shards: Vec<u16>,
@@ -62,6 +63,8 @@ pub(super) struct Listing {
     keys: Vec<Value<'static>>,
     count: usize,
     bytes: usize,
+    /// Takes the keys in place of `keys`.
+    stats: Option<SlotStats>,
 }
 
 impl Listing {
@@ -120,9 +123,15 @@ impl Listing {
         Ok(listing)
     }
 
+    pub(super) fn of_slots(stats: SlotStats, database: u8, shared: &Shared) -> Result<Self, Error> {
+        let mut listing = Self::keys(b"*", (database, true), shared)?;
+        listing.stats = Some(stats);
+        Ok(listing)
+    }
+
     /// The memory of its keys, in bytes.
-    pub(super) const fn size(&self) -> usize {
-        self.bytes
+    pub(super) fn size(&self) -> usize {
+        self.bytes + self.stats.as_ref().map_or(0, SlotStats::size)
     }
 
     /// Its first requests.
@@ -141,6 +150,9 @@ impl Listing {
 
     /// The command's reply, once no request is left.
     pub(super) fn reply(&mut self, shared: &Shared) -> Value<'static> {
+        if let Some(stats) = &self.stats {
+            return stats.reply();
+        }
         let mut keys = std::mem::take(&mut self.keys);
         match self.purpose {
             Purpose::Scan { start, .. } => match self.cursor(start, shared) {
@@ -168,6 +180,7 @@ impl Listing {
             keys: Vec::new(),
             count: 0,
             bytes: 0,
+            stats: None,
         }
     }
 
@@ -245,6 +258,7 @@ impl Listing {
             // The others list no key twice.
             (_, None) => {
                 self.choose_shards(shared);
+                self.stats.iter_mut().for_each(SlotStats::restart);
                 (self.keys, self.count, self.bytes, self.place, self.position) = Default::default();
             }
         }
@@ -261,7 +275,9 @@ impl Listing {
         };
         for entry in entries {
             let PageEntry { key, value, .. } = entry.map_err(|_| UNREADABLE)?;
-            if self.kind.is_none_or(|kind| kind == value.first().copied().unwrap_or(0))
+            if let Some(stats) = &mut self.stats {
+                stats.add_key(slot_of(key));
+            } else if self.kind.is_none_or(|kind| kind == value.first().copied().unwrap_or(0))
                 && slot.is_none_or(|slot| slot == slot_of(key))
                 && self.glob.matches(key, &mut steps)?
             {

@@ -22,7 +22,6 @@ use crate::parser::Args;
 use crate::plan::Context;
 use crate::procedure::program::{Unit, put_string};
 use crate::script::{Clock, Interpreter, Sharing};
-use crate::topology::Endpoint;
 use crate::usage::Usage;
 use crate::value::Protocol;
 
@@ -40,6 +39,11 @@ pub trait Host {
 
     /// Whether a connection's identity may act on what belongs to others.
     fn is_administrator(&self, _id: ConnectionId) -> bool {
+        false
+    }
+
+    /// Whether a connection's identity may turn on keyspace notifications.
+    fn may_add_events(&self, _id: ConnectionId) -> bool {
         false
     }
 
@@ -432,11 +436,22 @@ impl Shared {
             .map_or(0..self.node.shards, |home| home..home + 1)
     }
 
-    /// The same, or only those whose master this node is. Redis Cluster clients add up the replies of all masters.
+    /// The same, or only those of the master that this node is, or is listed as a replica of. Redis Cluster clients add
+    /// up the replies of all masters.
     pub(super) fn listed_shards(&self, database: u8, is_per_master: bool) -> Vec<u16> {
         self.shards_of(database)
-            .filter(|shard| !is_per_master || self.discovery.is_master(*shard))
+            .filter(|shard| !is_per_master || self.is_of_own_group(database, *shard))
             .collect()
+    }
+
+    /// Whether Redis Cluster clients of a database find a shard's keys at this node.
+    pub(super) fn is_of_own_group(&self, database: u8, shard: u16) -> bool {
+        self.discovery.is_of_own_group(shard, self.home_shard(database))
+    }
+
+    /// Whether Redis Cluster clients get the keyspace events of a database in a shard from this node.
+    pub(super) fn announces(&self, database: u8, shard: u16) -> bool {
+        self.discovery.announces(shard) || self.is_of_own_group(database, shard)
     }
 
     /// Whether the writes of this core's clients get labels with their keyspace events.
@@ -452,12 +467,6 @@ impl Shared {
         } else {
             0
         }
-    }
-
-    /// The node that leads an unsharded database, with its standalone listener.
-    pub(super) fn leader_of_database(&self, database: u8) -> Option<(u64, &Endpoint)> {
-        let (node, endpoints) = self.discovery.leader(self.home_shard(database)?)?;
-        Some((node, &endpoints.standalone))
     }
 
     /// Whether this turn may compile or run another script.

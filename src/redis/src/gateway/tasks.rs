@@ -1,6 +1,7 @@
 //! Commands that visit all shards: `SCAN`, `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `INFO`, `CONFIG` and `SLOWLOG`.
 //!
-//! Redis Cluster clients add up the keys and the counts of all masters, so on that port those cover the shards whose master this node is.
+//! Redis Cluster clients add up the keys and the counts of all masters, so on that port those cover the shards of the
+//! master that this node is, or is listed as a replica of.
 //!
 //! A shard answers only a node that knows of its splits. A count during which this node has learnt of one is done
 //! again, and a flush goes on in the new shards.
@@ -19,12 +20,13 @@ use super::info::{self, Figures};
 use super::listing::{Listing, UNREADABLE};
 use super::settings;
 use super::shared::{Host, Shared};
+use super::slot_stats::SlotStats;
 use super::slowlog::Slowlog;
+use super::view::Role;
 use crate::command::Command;
 use crate::notifications::KeyspaceEvents;
 use crate::parser::Args;
 use crate::scan::{ScanArgs, check_flush};
-use crate::topology::Endpoint;
 use crate::value::{Error, Value};
 
 /// What a task needs next.
@@ -46,7 +48,8 @@ enum Goal {
     Config(settings::Request),
     Flags {
         flags: KeyspaceEvents,
-        is_recorded: bool,
+        /// The value that the controller is to record.
+        setting: Option<String>,
     },
     /// With its reply, once that is known.
     Slowlog(Slowlog, Option<Value<'static>>),
@@ -96,10 +99,17 @@ impl Task {
         Ok(Self::of(goal, database, Figures::new(String::new(), true), shared))
     }
 
-    /// Has the controller record the flags of keyspace notifications, if it is to, and then has them confirmed.
-    pub(super) fn of_flags(flags: KeyspaceEvents, is_recorded: bool, shared: &Shared) -> Self {
+    /// Counts the keys of this node's slots.
+    pub(super) fn of_slots(stats: SlotStats, database: u8, shared: &Shared) -> Result<Self, Error> {
+        let goal = Goal::List(Listing::of_slots(stats, database, shared)?);
+        Ok(Self::of(goal, database, Figures::new(String::new(), true), shared))
+    }
+
+    /// Has the controller record a `setting` of keyspace notifications, if there is one, and then has the flags
+    /// confirmed.
+    pub(super) fn of_flags(flags: KeyspaceEvents, setting: Option<String>, shared: &Shared) -> Self {
         Self::of(
-            Goal::Flags { flags, is_recorded },
+            Goal::Flags { flags, setting },
             0,
             Figures::new(String::new(), false),
             shared,
@@ -119,9 +129,9 @@ impl Task {
         }
     }
 
-    /// Has `INFO` say that this node is a replica of a master.
-    pub(super) fn name_master(&mut self, master: Option<Endpoint>) {
-        self.figures.master = master;
+    /// Sets the role that `INFO` reports.
+    pub(super) fn set_role(&mut self, role: Role) {
+        self.figures.role = role;
     }
 
     /// Has the node decide and log a flush.
@@ -163,19 +173,16 @@ impl Task {
                 return self.proceed(steps, shared);
             }
             Goal::Info(sections) if sections.contains(&"Keyspace") => {
-                let shards = shards.filter(|shard| !is_cluster || shared.discovery.is_master(*shard));
+                let shards = shards.filter(|shard| !is_cluster || shared.is_of_own_group(self.database, *shard));
                 shards.map(|shard| count(shard, u16::MAX)).chain([stats]).collect()
             }
-            Goal::Flags { flags, is_recorded } => {
-                encode_setting("notify_keyspace_events", &flags.to_string(), &mut body);
-                Vec::from_iter(is_recorded.then_some((
-                    0,
-                    0,
-                    Operation::Cluster {
-                        verb: Verb::Configure,
-                        body: &body,
-                    },
-                )))
+            Goal::Flags { setting: None, .. } => Vec::new(),
+            Goal::Flags {
+                setting: Some(value), ..
+            } => {
+                encode_setting(KeyspaceEvents::SETTING, value, &mut body);
+                let (verb, body) = (Verb::Configure, &body[..]);
+                vec![(0, 0, Operation::Cluster { verb, body })]
             }
             Goal::Info(_) | Goal::Config(_) => vec![stats],
             Goal::Slowlog(..) => vec![(0, 0, Operation::Diagnostics(Topic::Requests))],

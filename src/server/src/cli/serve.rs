@@ -59,6 +59,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             for (name, address) in [
                 ("redis", node.redis_address()),
                 ("redis_cluster", node.redis_cluster_address()),
+                ("redis_role", node.redis_role_address()),
                 ("sentinel", node.sentinel_address()),
             ] {
                 if let Some(address) = address {

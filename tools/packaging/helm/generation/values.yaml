@@ -39,6 +39,8 @@ redis:
   cluster: false
   # Also answer as a Sentinel, on port 26379. It needs `enabled`.
   sentinel: false
+  # Also listen on port 16379, where a node gives its true role, for clients that read from replicas. It needs `enabled`.
+  role: false
 
 serviceAccount:
   # false: use an existing one.

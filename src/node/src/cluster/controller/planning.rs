@@ -15,6 +15,7 @@ use generation_proto::cluster::{
     DRY_RUN, NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
 };
 use generation_raft::runtime::CoreInstant;
+use generation_redis::KeyspaceEvents;
 use openraft_rt::Instant as _;
 
 use super::databases::Placements;
@@ -205,6 +206,14 @@ impl Planner {
                 }
                 if let Some(changes) = self.splitting.set(&seen, name, value) {
                     return changes.map_err(refused);
+                }
+                if let Some(added) = KeyspaceEvents::added_by((name, value)) {
+                    let current = cluster
+                        .config()
+                        .and_then(|config| config.keyspace_events.as_deref()?.parse().ok());
+                    let flags = added.union(current.unwrap_or_default()).to_string();
+                    let steps = preflight::set_config(&cluster, name, &flags);
+                    return Ok((steps.map_err(|refusal| refused(refusal.to_string()))?, Bytes::new()));
                 }
                 settings::check_capacity(&self.group.agreement, &self.group.views.get(), name, value)?;
                 preflight::set_config(&cluster, name, value)

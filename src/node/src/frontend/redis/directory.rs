@@ -106,6 +106,7 @@ fn reachable(endpoints: &Endpoints, node: IpAddr) -> Option<Endpoints> {
         standalone: Some(endpoints.standalone.clone()).filter(is_usable)?,
         cluster: endpoints.cluster.clone().filter(is_usable),
         sentinel: endpoints.sentinel.clone().filter(is_usable),
+        role: endpoints.role.clone().filter(is_usable),
     })
 }
 

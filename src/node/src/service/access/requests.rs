@@ -23,16 +23,18 @@ pub(in crate::service) enum Decision {
 
 impl Access {
     /// Authorizes a request, and writes it to the audit log if it is refused, administrative, or begins to empty a database. The
-    /// Redis listener logs its flushes itself, which `is_logged` says.
+    /// Redis listener logs its flushes itself. `is_redis` says that the client is one of its.
     #[inline]
     pub(in crate::service) fn decide(
         &mut self,
         (principal, remote): (&mut Principal, SocketAddr),
-        (request, is_logged): (&Request<'_>, bool),
+        (request, is_redis): (&Request<'_>, bool),
         stats: &mut NodeStats,
     ) -> Decision {
         let operation = &request.operation;
-        if let Err(lack) = rules::check(principal, request.options.database, operation) {
+        if let Err(lack) = rules::check(principal, request.options.database, operation)
+            && !(is_redis && rules::adds_events(principal, operation))
+        {
             return self.deny((principal, remote), operation, &lack, stats);
         }
         if let Some((start, _)) = rules::watched(operation) {
@@ -44,7 +46,7 @@ impl Access {
             Operation::Access { verb, body } => self.answer((principal, remote), verb, body, stats),
             Operation::DeletePrefix(step) if step.prefix.is_empty() && !step.dry_run => {
                 let (who, name) = ((principal.name.as_str(), remote), "DeletePrefix");
-                let verdict = if step.cursor == 0 && !is_logged && !matches!(principal.proof, Proof::Forwarder) {
+                let verdict = if step.cursor == 0 && !is_redis && !matches!(principal.proof, Proof::Forwarder) {
                     self.admit_flush(who, (name, Some(request.options.database)), stats)
                 } else {
                     self.check_flush(who, name, stats)

@@ -8,8 +8,8 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::{Step, Txn};
 use generation_proto::{Operation, Watch};
-use generation_redis::libraries;
 use generation_redis::procedure::is_followers;
+use generation_redis::{KeyspaceEvents, libraries};
 
 use super::{Principal, Proof};
 
@@ -124,6 +124,29 @@ fn may_follow(principal: &Principal, database: u8) -> Result<(), Lack<'static>> 
 #[cold]
 pub(in crate::service) fn may_change_libraries(principal: &Principal) -> Result<(), Lack<'static>> {
     databases_in(u16::MAX).try_for_each(|database| may_follow(principal, database))
+}
+
+/// Keyspace events cost the writers of all databases, and tell of all keys. So it takes both permissions, everywhere,
+/// to turn them on.
+pub(in crate::service) fn may_add_events(principal: &Principal) -> bool {
+    databases_in(u16::MAX).all(|database| {
+        let grants = principal.grants.in_database(database);
+        grants.allows(Permission::Write, &[]) && grants.allows(Permission::Watch, &[])
+    })
+}
+
+/// Whether an operation only turns on keyspace events, which its client may.
+///
+/// That holds only for the Redis listener's clients: it asks for the flags of the nodes' files too, which a setting
+/// replaces.
+#[cold]
+pub(super) fn adds_events(principal: &Principal, operation: &Operation<'_>) -> bool {
+    let Operation::Cluster { verb, body } = *operation else {
+        return false;
+    };
+    verb == Verb::Configure
+        && decode_setting(body).and_then(KeyspaceEvents::added_by).is_some()
+        && may_add_events(principal)
 }
 
 /// Checks both lists of a transaction, so that a refusal reveals nothing about the comparisons.

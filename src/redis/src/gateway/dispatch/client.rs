@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use super::labels::{LIBRARY, Role};
+use super::labels::Preferences;
+use super::legacy::AskedRole;
 use super::modes::Modes;
 use super::transaction::Transaction;
 use crate::command::Command;
@@ -65,10 +66,11 @@ pub(in crate::gateway) struct Client {
     /// It has sent `READONLY`, so its reads are not redirected.
     pub(super) reads_anywhere: bool,
     /// The one that its user name asks for.
-    pub(super) asked_role: Role,
+    pub(super) asked_role: AskedRole,
+    pub(in crate::gateway) preferences: Preferences,
     pub(super) last_command: Option<Command>,
     /// What `CLIENT SETNAME` and `CLIENT SETINFO` set: its name, and its library's name and version.
-    pub(super) labels: [String; 3],
+    pub(in crate::gateway) labels: [String; 3],
 }
 
 /// What a client takes along to another core.
@@ -83,7 +85,8 @@ pub(in crate::gateway) struct Settings {
     streak: Streak,
     database: u8,
     reads_anywhere: bool,
-    asked_role: Role,
+    asked_role: AskedRole,
+    preferences: Preferences,
     last_command: Option<Command>,
     labels: [String; 3],
 }
@@ -114,7 +117,8 @@ impl Client {
             is_throttled: false,
             held_since: None,
             reads_anywhere: false,
-            asked_role: Role::Master,
+            asked_role: AskedRole::None,
+            preferences: Preferences::default(),
             last_command: None,
             labels: Default::default(),
         }
@@ -142,6 +146,7 @@ impl Client {
             database: self.database,
             reads_anywhere: self.reads_anywhere,
             asked_role: self.asked_role,
+            preferences: self.preferences,
             last_command: self.last_command,
             labels: self.labels.clone(),
         }
@@ -157,6 +162,7 @@ impl Client {
         (self.streak, self.database) = (settings.streak, settings.database);
         (self.reads_anywhere, self.asked_role) = (settings.reads_anywhere, settings.asked_role);
         (self.last_command, self.labels) = (settings.last_command, settings.labels);
+        self.preferences = settings.preferences;
     }
 
     /// Whether it is connected to the Redis Cluster port.
@@ -167,7 +173,7 @@ impl Client {
 
     /// Whether it has said that it means to read from a replica.
     pub(in crate::gateway) fn reads_replica(&self) -> bool {
-        self.reads_anywhere || self.asked_role == Role::Replica
+        self.reads_anywhere || self.asked_role == AskedRole::Replica
     }
 
     /// Whether it has authenticated, or need not.
@@ -175,16 +181,9 @@ impl Client {
         self.identity.is_some() || (self.modes.port() == Port::Sentinel && !config.sentinel_auth)
     }
 
-    pub(super) fn role(&self) -> Role {
-        if self.modes.port() == Port::Sentinel {
-            Role::Sentinel
-        } else {
-            self.asked_role
-        }
-    }
-
-    pub(super) fn library(&self) -> &str {
-        &self.labels[LIBRARY]
+    /// Whether it takes this node for a Sentinel.
+    pub(super) fn is_at_sentinel(&self) -> bool {
+        self.modes.port() == Port::Sentinel || self.asked_role == AskedRole::Sentinel
     }
 
     /// Whether a barrier is running.

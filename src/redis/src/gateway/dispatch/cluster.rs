@@ -1,31 +1,46 @@
 //! The Redis Cluster port: `CLUSTER`, and redirects.
 //!
-//! A node is the master of the slots that it leads. One without slots is listed as a replica, because clients forget every other node, and
-//! could be left with a single master. A command is redirected only once the connection's earlier ones are answered, so that its repetition
-//! elsewhere cannot overtake them.
+//! `CLUSTER` prints the [view](crate::gateway::view) of the selected database. A command is redirected only once the
+//! connection's earlier ones are answered, so that its repetition elsewhere cannot overtake them.
 
 use std::fmt::Write as _;
 
 use generation_proto::limits::SLOTS;
 use generation_proto::slot::slot_of;
 
+use super::help::help_or_refusal;
 use super::{Dispatcher, Progress, only_slot};
 use crate::command::{Command, Kind, Word, integer};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::discovery::run_id;
-use crate::gateway::shared::Shared;
+use crate::gateway::slot_stats::SlotStats;
 use crate::gateway::tasks::Task;
+use crate::gateway::view::{Group, View};
 use crate::parser::Args;
 use crate::topology::Endpoint;
-use crate::value::{Error, PAGE, Value};
+use crate::value::{Error, PAGE, Value, shown};
 
 const DOWN: Error = Error::new("CLUSTERDOWN This node cannot reach a majority of most shards: use another node");
 
-/// A master's slots, as inclusive ranges, and its nodes: itself, and then those that are listed as its replicas.
-struct Master<'a> {
-    nodes: Vec<(u64, &'a Endpoint)>,
-    ranges: Vec<[u16; 2]>,
-}
+/// The syntax of each subcommand.
+const SUBCOMMANDS: &[&str] = &[
+    "COUNT-FAILURE-REPORTS <node-id>",
+    "COUNTKEYSINSLOT <slot>",
+    "GETKEYSINSLOT <slot> <count>",
+    "GETSLOTMIGRATIONS",
+    "INFO",
+    "KEYSLOT <key>",
+    "LINKS",
+    "MYID",
+    "MYSHARDID",
+    "NODES",
+    "REPLICAS <node-id>",
+    "SHARDS",
+    "SLAVES <node-id>",
+    "SLOT-STATS (SLOTSRANGE <first> <last>|ORDERBY key-count [LIMIT <count>] [ASC|DESC])",
+    "SLOTS",
+    "HELP",
+];
 
 impl Dispatcher<'_> {
     /// `CLUSTER`, and the commands that only cluster clients send.
@@ -47,34 +62,44 @@ impl Dispatcher<'_> {
         if self.awaits_topology() {
             return Ok(Progress::Postponed);
         }
-        if matches!(Word::new(args.at(1)).as_str(), "countkeysinslot" | "getkeysinslot") {
-            return self.keys_in_slot(args);
-        }
         let (is_cut_off, own) = (self.host.is_cut_off(), self.shared.node.id);
-        let masters = || masters(self.client.database, self.shared);
+        let groups = || View::of(self.client.database, self.shared).groups();
         let value = match (Word::new(args.at(1)).as_str(), args.len()) {
-            ("slots" | "shards" | "nodes", 2) if is_cut_off => return Err(DOWN),
-            ("slots", 2) => slots(&masters()),
-            ("shards", 2) => shards(&masters(), self.shared.config.is_tls),
-            ("nodes", 2) => nodes(&masters(), own),
-            ("info", 2) => info(&masters(), is_cut_off),
+            ("countkeysinslot", 3) | ("getkeysinslot", 4) => return self.keys_in_slot(args),
+            ("slot-stats", 4..) => return self.slot_stats(args),
+            ("slots" | "shards" | "nodes", 2) | ("replicas" | "slaves", 3) if is_cut_off => return Err(DOWN),
+            ("slots", 2) => slots(&groups()),
+            ("shards", 2) => shards(&groups(), self.shared.config.is_tls),
+            ("nodes", 2) => nodes(&groups(), own),
+            ("replicas" | "slaves", 3) => replicas(&groups(), args.at(2), own)?,
+            ("info", 2) => info(&groups(), is_cut_off),
             ("myid", 2) => Value::bulk(run_id(own)),
+            ("myshardid", 2) => Value::bulk(run_id(group_of(&groups(), own).map_or(own, |group| group.nodes[0].0))),
             ("keyslot", 3) => Value::count(slot_of(args.at(2))),
-            (name @ ("slots" | "shards" | "nodes" | "info" | "myid" | "keyslot"), _) => {
-                return Err(Error::arity(&format!("cluster|{name}")));
-            }
-            _ => return Err(Error::subcommand(args.at(1))),
+            // Only nodes that are up are known.
+            ("count-failure-reports", 3) => find(&groups(), args.at(2)).map(|_| Value::Integer(0))?,
+            // There is no cluster bus, and no slot is ever on two nodes.
+            ("links" | "getslotmigrations", 2) => Value::Array(Vec::new()),
+            _ => help_or_refusal(command, SUBCOMMANDS, args)?,
         };
         Ok(self.reply(&value))
     }
 
+    /// `CLUSTER SLOT-STATS`, which reads all keys of this node's slots.
+    fn slot_stats(&mut self, args: Args<'_>) -> Result<Progress, Error> {
+        if !self.is_idle {
+            return Ok(Progress::Postponed);
+        }
+        let groups = View::of(self.client.database, self.shared).groups();
+        let owned = group_of(&groups, self.shared.node.id).map_or(&[][..], |group| &group.ranges);
+        let task = Task::of_slots(SlotStats::new(args, owned)?, self.client.database, self.shared)?;
+        self.client.barrier = Barrier::Task(Box::new(task));
+        Ok(Progress::Taken)
+    }
+
     /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`. No index has a slot's keys, so they read all keys of its shard.
     fn keys_in_slot(&mut self, args: Args<'_>) -> Result<Progress, Error> {
-        let name = Word::new(args.at(1));
-        let is_count = name.as_str() == "countkeysinslot";
-        if args.len() != if is_count { 3 } else { 4 } {
-            return Err(Error::arity(&format!("cluster|{}", name.as_str())));
-        }
+        let is_count = args.len() == 3;
         let slot = u16::try_from(integer(args.at(2))?).ok().filter(|slot| *slot < SLOTS);
         let most = args.get(3).map(integer).transpose()?.map(usize::try_from).transpose();
         let (Some(slot), Ok(most)) = (slot, most) else {
@@ -118,37 +143,26 @@ impl Dispatcher<'_> {
     }
 }
 
-fn masters(database: u8, shared: &Shared) -> Vec<Master<'_>> {
-    let (nodes, home) = (shared.discovery.masters(), shared.home_shard(database));
-    let empty = |&node| Master {
-        nodes: vec![node],
-        ranges: Vec::new(),
-    };
-    let mut masters: Vec<_> = nodes.iter().map(empty).collect();
-    for range in shared.calls.ranges() {
-        let master = shared.discovery.master(home.unwrap_or(range.shard), &nodes);
-        let place = master.and_then(|(node, _)| nodes.binary_search_by_key(&node, |(other, _)| *other).ok());
-        let Some(place) = place else { continue };
-        let ranges = &mut masters[place].ranges;
-        match ranges.last_mut() {
-            Some([_, last]) if *last + 1 == range.first => *last = range.last,
-            _ => ranges.push([range.first, range.last]),
-        }
-    }
-    let idle: Vec<_> = masters.extract_if(.., |master| master.ranges.is_empty()).collect();
-    for (replica, place) in idle.into_iter().zip((0..masters.len()).cycle()) {
-        masters[place].nodes.extend(replica.nodes);
-    }
-    masters
+fn group_of<'a, 'b>(groups: &'a [Group<'b>], node: u64) -> Option<&'a Group<'b>> {
+    let mut groups = groups.iter();
+    groups.find(|group| group.nodes.iter().any(|(other, _)| *other == node))
 }
 
-fn slots(masters: &[Master<'_>]) -> Value<'static> {
+/// The group of the node with this id, and the node's place in it.
+fn find<'a, 'b>(groups: &'a [Group<'b>], id: &[u8]) -> Result<(&'a Group<'b>, usize), Error> {
+    let is_meant = |(node, _): &(u64, &Endpoint)| run_id(*node).as_bytes() == id;
+    let mut groups = groups.iter();
+    let found = groups.find_map(|group| Some((group, group.nodes.iter().position(is_meant)?)));
+    found.ok_or_else(|| format!("ERR Unknown node {}", shown(id)).into())
+}
+
+fn slots(masters: &[Group<'_>]) -> Value<'static> {
     let mut ranges: Vec<_> = masters
         .iter()
         .flat_map(|master| master.ranges.iter().map(move |range| (*range, master)))
         .collect();
     ranges.sort_unstable_by_key(|(range, _)| *range);
-    let describe = |([first, last], master): ([u16; 2], &Master<'_>)| {
+    let describe = |([first, last], master): ([u16; 2], &Group<'_>)| {
         let nodes = master.nodes.iter().map(|(node, endpoint)| {
             Value::Array(vec![
                 Value::bulk(endpoint.host.as_str()),
@@ -162,7 +176,7 @@ fn slots(masters: &[Master<'_>]) -> Value<'static> {
     Value::Array(ranges.into_iter().map(describe).collect())
 }
 
-fn shards(masters: &[Master<'_>], is_tls: bool) -> Value<'static> {
+fn shards(masters: &[Group<'_>], is_tls: bool) -> Value<'static> {
     let map = |fields: Vec<(&str, Value<'static>)>| {
         let pairs = fields.into_iter().flat_map(|(name, value)| [Value::bulk(name), value]);
         Value::Map(pairs.collect())
@@ -178,40 +192,60 @@ fn shards(masters: &[Master<'_>], is_tls: bool) -> Value<'static> {
             ("health", Value::bulk("online")),
         ])
     };
-    let describe = |master: &Master<'_>| {
+    let describe = |master: &Group<'_>| {
         let slots = master.ranges.iter().flatten().copied().map(Value::count).collect();
         let nodes = master.nodes.iter().enumerate().map(node).collect();
-        map(vec![("slots", Value::Array(slots)), ("nodes", Value::Array(nodes))])
+        let id = Value::bulk(run_id(master.nodes[0].0));
+        map(vec![
+            ("slots", Value::Array(slots)),
+            ("nodes", Value::Array(nodes)),
+            ("id", id),
+        ])
     };
     Value::Array(masters.iter().map(describe).collect())
 }
 
-fn nodes(masters: &[Master<'_>], own: u64) -> Value<'static> {
+fn nodes(masters: &[Group<'_>], own: u64) -> Value<'static> {
     let mut text = String::new();
-    for Master { nodes, ranges } in masters {
-        for (place, (node, endpoint)) in nodes.iter().enumerate() {
-            let myself = if *node == own { "myself," } else { "" };
-            let _ = write!(text, "{} {endpoint}@0 {myself}", run_id(*node));
-            if place > 0 {
-                let _ = writeln!(text, "slave {} 0 0 0 connected", run_id(nodes[0].0));
-                continue;
-            }
-            text.push_str("master - 0 0 0 connected");
-            for [first, last] in ranges {
-                let _ = write!(text, " {first}-{last}");
-            }
-            text.push('\n');
+    for group in masters {
+        for place in 0..group.nodes.len() {
+            let _ = writeln!(text, "{}", line(group, place, own));
         }
     }
     Value::Verbatim(text)
 }
 
-fn info(masters: &[Master<'_>], is_cut_off: bool) -> Value<'static> {
+fn replicas(masters: &[Group<'_>], id: &[u8], own: u64) -> Result<Value<'static>, Error> {
+    let (group, 0) = find(masters, id)? else {
+        return Err(Error::new("ERR The specified node is not a master"));
+    };
+    let lines = (1..group.nodes.len()).map(|place| Value::bulk(line(group, place, own)));
+    Ok(Value::Array(lines.collect()))
+}
+
+/// The line in `CLUSTER NODES` of one node of a group.
+fn line(Group { nodes, ranges }: &Group<'_>, place: usize, own: u64) -> String {
+    let (node, endpoint) = nodes[place];
+    let myself = if node == own { "myself," } else { "" };
+    let mut text = format!("{} {endpoint}@0 {myself}", run_id(node));
+    if place > 0 {
+        let _ = write!(text, "slave {} 0 0 0 connected", run_id(nodes[0].0));
+        return text;
+    }
+    text.push_str("master - 0 0 0 connected");
+    for [first, last] in ranges {
+        let _ = write!(text, " {first}-{last}");
+    }
+    text
+}
+
+fn info(masters: &[Group<'_>], is_cut_off: bool) -> Value<'static> {
     let (state, working) = if is_cut_off { ("fail", 0) } else { ("ok", SLOTS) };
     let known: usize = masters.iter().map(|master| master.nodes.len()).sum();
     Value::Verbatim(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{working}\r\ncluster_slots_pfail:0\r\n\
-         cluster_slots_fail:{}\r\ncluster_known_nodes:{known}\r\ncluster_size:{}\r\n",
+         cluster_slots_fail:{}\r\ncluster_known_nodes:{known}\r\ncluster_size:{}\r\ncluster_current_epoch:0\r\n\
+         cluster_my_epoch:0\r\n",
         SLOTS - working,
         masters.len()
     ))

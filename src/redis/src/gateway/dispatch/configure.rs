@@ -1,4 +1,7 @@
 //! `CONFIG SET notify-keyspace-events`, which sets the flags of the whole cluster.
+//!
+//! An administrator replaces them. Anybody else only adds to them, so that no application switches off another's
+//! events.
 
 use super::{Dispatcher, Progress};
 use crate::command::Word;
@@ -7,7 +10,7 @@ use crate::gateway::shared::Authority;
 use crate::gateway::tasks::Task;
 use crate::notifications::KeyspaceEvents;
 use crate::parser::Args;
-use crate::value::Error;
+use crate::value::{Error, Value};
 
 const INVALID: Error = Error::new(
     "ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
@@ -19,7 +22,7 @@ const FIXED: Error = Error::new(
 );
 
 impl Dispatcher<'_> {
-    /// Starts a `CONFIG` command if it changes the flags. All earlier commands are answered.
+    /// Starts a `CONFIG` command if it sets the flags. All earlier commands are answered.
     pub(super) fn configure(&mut self, args: Args<'_>) -> Result<Option<Progress>, Error> {
         if args.len() != 4
             || Word::new(args.at(1)).as_str() != "set"
@@ -27,33 +30,31 @@ impl Dispatcher<'_> {
         {
             return Ok(None);
         }
-        let flags: KeyspaceEvents = String::from_utf8_lossy(args.at(3)).parse().map_err(|_| INVALID)?;
-        let id = self.client.id;
-        if flags == self.shared.events.current {
-            return Ok(None);
+        let asked: KeyspaceEvents = String::from_utf8_lossy(args.at(3)).parse().map_err(|_| INVALID)?;
+        let (id, current) = (self.client.id, self.shared.events.current);
+        let replaces = self.host.is_administrator(id);
+        let flags = if replaces { asked } else { asked.union(current) };
+        if flags == current {
+            return Ok(Some(self.reply(&Value::OK)));
         }
-        if !self.host.is_administrator(id) {
-            let reason = self.host.refuse(
-                id,
-                "ConfigSet",
-                "change `notify-keyspace-events`: that needs the `admin` permission",
-            );
-            return Err(format!("NOPERM {reason}").into());
+        if !replaces && !self.host.may_add_events(id) {
+            let action = "turn on keyspace events: that needs `write` and `watch` on every key of every database";
+            return Err(format!("NOPERM {}", self.host.refuse(id, "ConfigSet", action)).into());
         }
-        let authority = self.host.authority();
-        match authority {
-            Authority::Controller => {}
+        let setting = match self.host.authority() {
+            Authority::Controller if replaces => Some(flags.to_string()),
+            Authority::Controller => Some(format!("+{flags}")),
             Authority::Files => return Err(FIXED),
             Authority::Node => {
                 self.host.audit(id, "ConfigSet");
-                self.shared.config.board.set_keyspace_events(flags);
+                let board = &self.shared.config.board;
+                // Another core may have set some since this one's last tick.
+                let kept = board.keyspace_events().filter(|_| !replaces).unwrap_or_default();
+                board.set_keyspace_events(flags.union(kept));
+                None
             }
-        }
-        self.client.barrier = Barrier::Task(Box::new(Task::of_flags(
-            flags,
-            authority == Authority::Controller,
-            self.shared,
-        )));
+        };
+        self.client.barrier = Barrier::Task(Box::new(Task::of_flags(flags, setting, self.shared)));
         Ok(Some(Progress::Taken))
     }
 }

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use super::Dispatcher;
-use super::labels::{LIBRARY, LIBRARY_VERSION, NAME, Role};
+use super::help::help_or_refusal;
+use super::labels::{LIBRARY, LIBRARY_VERSION, NAME};
+use super::legacy::AskedRole;
 use super::modes::Replies;
-use crate::command::Word;
+use crate::command::{Command, Word};
 use crate::gateway::CROWDED;
 use crate::gateway::info::{REDIS_VERSION, mode};
 use crate::number::parse_i64;
@@ -15,6 +17,28 @@ use crate::value::{Error, Protocol, Value, shown};
 
 /// The longest name of a client or its library, in bytes.
 const MAX_LABEL_BYTES: usize = 256;
+
+/// The syntax of each subcommand of `CLIENT`.
+const SUBCOMMANDS: &[&str] = &[
+    "CACHING (YES|NO)",
+    "CAPA <capability> [<capability> ...]",
+    "GETNAME",
+    "GETREDIR",
+    "ID",
+    "IMPORT-SOURCE OFF",
+    "INFO",
+    "KILL (<host:port>|<filter> <value> [<filter> <value> ...])",
+    "LIST [<filter> <value> ...]",
+    "NO-EVICT (ON|OFF)",
+    "NO-TOUCH (ON|OFF)",
+    "REPLY (ON|OFF|SKIP)",
+    "SETINFO (LIB-NAME|LIB-VER) <value>",
+    "SETNAME <name>",
+    "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN] [OPTOUT] [NOLOOP]",
+    "TRACKINGINFO",
+    "UNBLOCK <id> [TIMEOUT|ERROR]",
+    "HELP",
+];
 
 pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
     let protocol = match args.get(1).map(parse_i64) {
@@ -51,18 +75,13 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         Port::Sentinel => "sentinel",
         port => mode(port == Port::Cluster),
     };
-    let role = if cx.client.role() == Role::Replica {
-        "replica"
-    } else {
-        "master"
-    };
     let fields = [
         ("server", Value::bulk("redis")),
         ("version", Value::bulk(REDIS_VERSION)),
         ("proto", Value::Integer(protocol as i64)),
         ("id", Value::count(cx.client.number)),
         ("mode", Value::bulk(mode)),
-        ("role", Value::bulk(role)),
+        ("role", Value::bulk(cx.role(None).name())),
         ("modules", Value::Array(Vec::new())),
     ];
     Ok(Value::Map(
@@ -73,7 +92,8 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
     ))
 }
 
-/// The password is a token. It says who the client is, so the user name changes only the role that the node reports.
+/// The password is a token. It says who the client is, so the user name matters only to
+/// [older clients](super::legacy).
 pub(super) fn auth(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
     if args.len() > 3 {
         return Err(Error::SYNTAX);
@@ -91,7 +111,8 @@ pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
     (cx.client.database, cx.pipeline.protocol) = (0, Protocol::Resp2);
     cx.client.labels[NAME].clear();
     cx.client.reads_anywhere = false;
-    cx.client.asked_role = Role::Master;
+    cx.client.asked_role = AskedRole::None;
+    (cx.client.preferences.is_spared, cx.client.preferences.is_untouching) = (false, false);
     cx.set_replies(Replies::All);
     cx.stop_tracking();
     cx.forget_subscriptions();
@@ -115,6 +136,22 @@ pub(super) fn client(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'s
             let line = client.describe(cx.pipeline.protocol, Duration::ZERO, [0; 2], cx.shared);
             return Ok(Value::Verbatim(line));
         }
+        ("capa", 3..) => {
+            client.preferences.takes_redirects |= args.from(2).any(|name| name.eq_ignore_ascii_case(b"redirect"));
+        }
+        ("no-evict", 3) => client.preferences.is_spared = switch(args.at(2))?,
+        ("no-touch", 3) => {
+            let is_on = switch(args.at(2))?;
+            if is_on && client.modes.port() != Port::Sentinel && cx.host.eviction_policy(client.database) != "no-evict"
+            {
+                return Err(Error::new(
+                    "ERR CLIENT NO-TOUCH ON needs a database with the policy no-evict: in any other, every read counts as a use",
+                ));
+            }
+            client.preferences.is_untouching = is_on;
+        }
+        ("import-source", 3) if switch(args.at(2))? => return Err(Error::new("ERR Server is not in import mode")),
+        ("import-source", 3) => {}
         ("caching", 3) => return cx.choose_caching(args.at(2)),
         ("getredir", 2) => return Ok(cx.redirect_target()),
         ("trackinginfo", 2) => return Ok(cx.describe_tracking()),
@@ -126,14 +163,7 @@ pub(super) fn client(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'s
             };
             return Err(format!("ERR CLIENT {} is not allowed {place}", name.to_uppercase()).into());
         }
-        (
-            name @ ("caching" | "getredir" | "trackinginfo" | "id" | "getname" | "setname" | "setinfo" | "info"
-            | "list"),
-            _,
-        ) => {
-            return Err(Error::arity(&format!("client|{name}")));
-        }
-        _ => return Err(Error::subcommand(args.at(1))),
+        _ => return help_or_refusal(Command::Client, SUBCOMMANDS, args),
     }
     Ok(Value::OK)
 }
@@ -148,12 +178,16 @@ fn authenticate(cx: &mut Dispatcher<'_>, user: &[u8], token: &[u8]) -> Result<()
         _ => format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"),
     })?;
     cx.client.identity = Some(identity.into());
-    cx.client.asked_role = match user {
-        b"sentinel" => Role::Sentinel,
-        b"replica" => Role::Replica,
-        _ => Role::Master,
-    };
+    cx.client.asked_role = AskedRole::of(user, cx.client.modes.port());
     Ok(())
+}
+
+fn switch(argument: &[u8]) -> Result<bool, Error> {
+    match Word::new(argument).as_str() {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err(Error::SYNTAX),
+    }
 }
 
 fn label(what: &str, text: &[u8]) -> Result<String, Error> {

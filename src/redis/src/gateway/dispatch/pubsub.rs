@@ -6,7 +6,6 @@
 use generation_proto::glob::Glob;
 use generation_proto::keyspace::databases_in;
 
-use super::labels::Role;
 use super::{CUT_OFF, Dispatcher, Progress};
 use crate::command::{Command, Word};
 use crate::gateway::coverage::Coverage;
@@ -278,7 +277,7 @@ impl Dispatcher<'_> {
 
     /// Whether a subscription is only for what the node itself sends: a Sentinel's events, or invalidations.
     fn is_for_server_events(&self, topic: Topic, name: &[u8]) -> bool {
-        let is_sentinel_client = self.client.role() == Role::Sentinel || self.client.subscriptions.has_asked_sentinel();
+        let is_sentinel_client = self.client.is_at_sentinel() || self.client.subscriptions.has_asked_sentinel();
         self.client.modes.port() == Port::Sentinel
             || (topic == Topic::Channel && name == tracking::CHANNEL)
             || (hears_sentinel(topic, name) && name != b"*" && (is_sentinel_client || !name.contains(&b'*')))

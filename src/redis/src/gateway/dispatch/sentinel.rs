@@ -1,20 +1,57 @@
-//! The Sentinel's port, `SENTINEL` and `ROLE`.
+//! The Sentinel's port and `SENTINEL`, which prints the [views](crate::gateway::view).
 //!
-//! Every node serves every key, so each can be a master. A client that keeps its connection after a leader has moved only pays for the
+//! Every node serves every key. A client that keeps its connection after a master has moved only pays for the
 //! forwarding.
 
 use std::fmt::Write as _;
 
-use super::labels::Role;
+use generation_proto::glob::Glob;
+
 use super::{CUT_OFF, Dispatcher, Progress, handshake};
-use crate::command::{Command, Flags, Kind, Word};
-use crate::gateway::discovery::run_id;
-use crate::gateway::events::{master, master_names};
+use crate::command::{Command, Flags, Kind, Word, integer};
+use crate::gateway::discovery::{Listed, run_id};
 use crate::gateway::info::REDIS_VERSION;
 use crate::gateway::shared::Shared;
+use crate::gateway::view::{View, master_names};
 use crate::parser::Args;
 use crate::topology::{Endpoint, Port};
 use crate::value::{Error, Value};
+
+/// Arguments of one `SENTINEL`.
+const MAX_ARGUMENTS: usize = 128;
+
+/// The syntax of each subcommand.
+const SUBCOMMANDS: &[&str] = &[
+    "CKQUORUM <name>",
+    "CONFIG GET <pattern> [<pattern> ...]",
+    "DEBUG",
+    "GET-MASTER-ADDR-BY-NAME <name>",
+    "GET-PRIMARY-ADDR-BY-NAME <name>",
+    "INFO-CACHE [<name> ...]",
+    "IS-MASTER-DOWN-BY-ADDR <host> <port> <epoch> <run-id>",
+    "IS-PRIMARY-DOWN-BY-ADDR <host> <port> <epoch> <run-id>",
+    "MASTER <name>",
+    "MASTERS",
+    "MYID",
+    "PENDING-SCRIPTS",
+    "PRIMARIES",
+    "PRIMARY <name>",
+    "REPLICAS <name>",
+    "SENTINELS <name>",
+    "SLAVES <name>",
+    "HELP",
+];
+
+const NO_QUORUM: Error =
+    Error::new("NOQUORUM The database has no leader: a majority of its replicas is needed to elect one");
+
+/// A node as a Sentinel.
+#[derive(Clone, Copy)]
+struct Sentinel<'a> {
+    shared: &'a Shared,
+    /// It is asked on its own port, and not on one that serves data.
+    is_own_port: bool,
+}
 
 impl Dispatcher<'_> {
     /// Executes a command of the Sentinel's port. None makes a request, so its client may have no identity.
@@ -29,9 +66,11 @@ impl Dispatcher<'_> {
         }
         match command {
             Command::Info if self.awaits_topology() => Ok(Progress::Postponed),
-            Command::Info => Ok(self.reply(&info(self.shared))),
-            Command::Client => handshake::client(self, args).map(|value| self.reply(&value)),
-            Command::Role | Command::Sentinel | Command::Describe => self.server(command, args),
+            Command::Info => Ok(self.reply(&self.own_sentinel().info())),
+            Command::Client if matches!(Word::new(args.at(1)).as_str(), "list" | "kill" | "unblock") => {
+                handshake::client(self, args).map(|value| self.reply(&value))
+            }
+            Command::Client | Command::Role | Command::Sentinel | Command::Describe => self.server(command, args),
             _ if command.has(Flags::ANONYMOUS) || command.subscribes() => self.server(command, args),
             _ if command.spec().kind == Kind::Constant => self.data(command, args),
             _ => Err(format!(
@@ -47,195 +86,189 @@ impl Dispatcher<'_> {
         let verb = Word::new(args.at(1));
         self.client.subscriptions.note_sentinel_command();
         if self.host.is_cut_off() {
-            // Sentinel's own way to send a client on. Ruby's client takes no error for that.
-            if verb.as_str() == "get-master-addr-by-name" {
-                return Ok(self.reply(&Value::NilArray));
-            }
-            return Err(CUT_OFF);
+            return match verb.as_str() {
+                // Sentinel's own way to send a client on. Ruby's client takes no error for that.
+                "get-master-addr-by-name" | "get-primary-addr-by-name" => Ok(self.reply(&Value::NilArray)),
+                "ckquorum" => Err(NO_QUORUM),
+                _ => Err(CUT_OFF),
+            };
         }
         if self.awaits_topology() {
             return Ok(Progress::Postponed);
         }
-        let (shared, is_own_port) = (&*self.shared, self.client.modes.port() == Port::Sentinel);
-        if let Some(name) = args.get(2) {
-            shared.config.board.note_master_name(name);
-        }
+        let (sentinel, shared) = (self.own_sentinel(), &*self.shared);
+        let name = || {
+            shared.config.board.note_master_name(args.at(2));
+            args.at(2)
+        };
         let value = match (verb.as_str(), args.len()) {
             ("get-master-addr-by-name" | "get-primary-addr-by-name", 3) => {
-                let (_, Endpoint { host, port }) = master(args.at(2), shared);
+                let Endpoint { host, port } = &View::named(name(), shared).master().1.standalone;
                 Value::Array(vec![Value::bulk(host.as_str()), Value::bulk(port.to_string())])
             }
-            ("master" | "primary", 3) => describe_master(args.at(2), is_own_port, shared),
+            ("master" | "primary", 3) => sentinel.describe_master(name()),
             ("masters" | "primaries", 2) => {
                 let names = master_names(shared);
-                Value::Array(
-                    names
-                        .map(|name| describe_master(name.as_bytes(), is_own_port, shared))
-                        .collect(),
-                )
+                Value::Array(names.map(|name| sentinel.describe_master(name.as_bytes())).collect())
             }
-            ("replicas" | "slaves", 3) => Value::Array(replicas(args.at(2), is_own_port, shared)),
+            ("replicas" | "slaves", 3) => sentinel.describe_replicas(View::named(name(), shared)),
             ("sentinels", 3) => {
-                let others = sentinels(is_own_port, shared);
-                Value::Array(
-                    others
-                        .map(|other| Value::Map(describe(run_id(other.0).as_bytes(), other, "sentinel")))
-                        .collect(),
-                )
+                // A client may ask this before it subscribes, and nothing else.
+                name();
+                let describe = |other: Listed<'_>| describe(run_id(other.0).as_bytes(), other, "sentinel", &[]);
+                Value::Array(sentinel.others().map(describe).collect())
             }
             ("myid", 2) => Value::bulk(run_id(shared.node.id)),
-            (
-                name
-                @ ("get-master-addr-by-name" | "master" | "masters" | "replicas" | "slaves" | "sentinels" | "myid"),
-                _,
-            ) => return Err(Error::arity(&format!("sentinel|{name}"))),
-            _ => return Err(Error::subcommand(args.at(1))),
+            ("ckquorum", 3) if !View::named(args.at(2), shared).has_leader() => return Err(NO_QUORUM),
+            ("ckquorum", 3) => {
+                let count = sentinel.others().count() + 1;
+                Value::Status(
+                    format!("OK {count} usable Sentinels. Quorum and failover authorization can be reached").into(),
+                )
+            }
+            ("is-master-down-by-addr" | "is-primary-down-by-addr", 6) => sentinel.is_master_down(args)?,
+            ("info-cache", ..=MAX_ARGUMENTS) => sentinel.info_cache(args),
+            ("config", 4..=MAX_ARGUMENTS) if Word::new(args.at(2)).as_str() == "get" => sentinel.settings(args)?,
+            // It runs no scripts, and has no timers of its own.
+            ("pending-scripts", 2) => Value::Array(Vec::new()),
+            ("debug", 2) => Value::Map(Vec::new()),
+            _ => super::help::help_or_refusal(Command::Sentinel, SUBCOMMANDS, args)?,
         };
         Ok(self.reply(&value))
     }
 
-    pub(super) fn role(&mut self) -> Progress {
-        let value = match self.client.role() {
-            Role::Master => vec![Value::bulk("master"), Value::Integer(0), Value::Array(Vec::new())],
-            Role::Sentinel => vec![
-                Value::bulk("sentinel"),
-                Value::Array(master_names(self.shared).map(Value::bulk).collect()),
-            ],
-            Role::Replica => {
-                let Endpoint { host, port } = self.own_master();
-                vec![
-                    Value::bulk("slave"),
-                    Value::bulk(host),
-                    Value::count(port),
-                    Value::bulk("connected"),
-                    Value::Integer(0),
-                ]
-            }
-        };
-        self.reply(&Value::Array(value))
-    }
-
-    /// Whether `INFO` is about which node is the one primary.
-    ///
-    /// valkey-glide sends `INFO replication` to all nodes, and takes only one master. `StackExchange.Redis` sends the same in database 0, and
-    /// would not write to a replica. ioredis sends a plain `INFO`, and would leave one.
-    pub(super) fn asks_for_primary(&self, args: Args<'_>) -> bool {
-        let is_glide = self.client.library().to_ascii_lowercase().contains("glide");
-        let is_unsharded = self.client.database != 0 && self.shared.home_shard(self.client.database).is_some();
-        !self.client.is_cluster()
-            && args.len() == 2
-            && Word::new(args.at(1)).as_str() == "replication"
-            && (is_glide || is_unsharded)
-    }
-
-    /// The master that `INFO` names, if it says that this node is a replica.
-    pub(super) fn master_in_info(&self, args: Args<'_>) -> Option<Endpoint> {
-        if self.client.role() == Role::Replica {
-            return Some(self.own_master());
+    fn own_sentinel(&self) -> Sentinel<'_> {
+        Sentinel {
+            shared: self.shared,
+            is_own_port: self.client.modes.port() == Port::Sentinel,
         }
-        let shard = self.shared.home_shard(self.client.database).unwrap_or(0);
-        let (leader, endpoints) = self.shared.discovery.leader(shard)?;
-        (leader != self.shared.node.id && self.asks_for_primary(args)).then(|| endpoints.standalone.clone())
-    }
-
-    fn own_master(&self) -> Endpoint {
-        master(format!("db{}", self.client.database).as_bytes(), self.shared)
-            .1
-            .clone()
     }
 }
 
-/// The other nodes' Sentinels, on the kind of port that the client uses.
-fn sentinels(is_own_port: bool, shared: &Shared) -> impl Iterator<Item = (u64, &Endpoint)> {
-    shared.discovery.others().filter_map(move |(node, endpoints)| {
-        Some((
-            node,
-            if is_own_port {
-                endpoints.sentinel.as_ref()?
-            } else {
-                &endpoints.standalone
-            },
-        ))
-    })
-}
+impl<'a> Sentinel<'a> {
+    /// The other nodes' Sentinels, on the kind of port that the client uses.
+    fn others(self) -> impl Iterator<Item = Listed<'a>> {
+        self.shared.discovery.others().filter_map(move |(node, endpoints)| {
+            let own = endpoints.sentinel.as_ref();
+            Some((node, if self.is_own_port { own? } else { &endpoints.standalone }))
+        })
+    }
 
-/// Every node but the master. Only the Sentinel's own port lists them.
-fn replicas(name: &[u8], is_own_port: bool, shared: &Shared) -> Vec<Value<'static>> {
-    let (master, Endpoint { host, port }) = master(name, shared);
-    let nodes = shared
-        .discovery
-        .others()
-        .chain([(shared.node.id, &shared.config.endpoints)]);
-    let describe = |(node, endpoint): (u64, &Endpoint)| {
-        let (mut fields, port) = (
-            describe(endpoint.to_string().as_bytes(), (node, endpoint), "slave"),
-            port.to_string(),
-        );
-        let rest = [
+    /// A replica without a role port calls itself a master, so only the Sentinel's own port lists it.
+    fn replicas(self, view: View<'a>) -> impl Iterator<Item = Listed<'a>> {
+        let listed = view.replicas();
+        let listed = listed.filter(move |(_, endpoints)| self.is_own_port || endpoints.role.is_some());
+        listed.map(|(node, endpoints)| (node, endpoints.role_or_standalone()))
+    }
+
+    fn describe_master(self, name: &[u8]) -> Value<'static> {
+        let view = View::named(name, self.shared);
+        let (node, endpoints) = view.master();
+        let more = [
+            ["role-reported", "master"],
+            ["num-slaves", &self.replicas(view).count().to_string()],
+            ["num-other-sentinels", &self.others().count().to_string()],
+        ];
+        describe(name, (node, &endpoints.standalone), "master", &more)
+    }
+
+    fn describe_replicas(self, view: View<'a>) -> Value<'static> {
+        let Endpoint { host, port } = &view.master().1.standalone;
+        let more = [
             ["role-reported", "slave"],
             ["master-link-status", "ok"],
             ["master-host", host],
-            ["master-port", &port],
+            ["master-port", &port.to_string()],
             ["slave-priority", "100"],
         ];
-        fields.extend(rest.into_iter().flatten().map(Value::bulk));
-        Value::Map(fields)
-    };
-    let others = nodes.filter(|(node, _)| is_own_port && *node != master);
-    others
-        .map(|(node, endpoints)| describe((node, &endpoints.standalone)))
-        .collect()
-}
-
-fn describe_master(name: &[u8], is_own_port: bool, shared: &Shared) -> Value<'static> {
-    let others = sentinels(is_own_port, shared).count().to_string();
-    let replicas = if is_own_port {
-        shared.discovery.others().count()
-    } else {
-        0
+        let describe = |replica: Listed<'_>| describe(replica.1.to_string().as_bytes(), replica, "slave", &more);
+        Value::Array(self.replicas(view).map(describe).collect())
     }
-    .to_string();
-    let mut fields = describe(name, master(name, shared), "master");
-    let rest = [
-        "role-reported",
-        "master",
-        "num-slaves",
-        &replicas,
-        "num-other-sentinels",
-        &others,
-    ];
-    fields.extend(rest.map(Value::bulk));
-    Value::Map(fields)
+
+    /// Whether an address is that of a master which is down. The reply has no vote, since the shards hold the
+    /// elections.
+    fn is_master_down(self, args: Args<'_>) -> Result<Value<'static>, Error> {
+        let (port, _epoch) = (integer(args.at(3))?, integer(args.at(4))?);
+        let is_down = master_names(self.shared).any(|name| {
+            let (node, endpoints) = View::named(name.as_bytes(), self.shared).master();
+            let address = &endpoints.standalone;
+            (address.host.as_bytes(), i64::from(address.port)) == (args.at(2), port)
+                && self.shared.discovery.member(node).is_none()
+        });
+        let fields = vec![Value::Integer(is_down.into()), Value::bulk("*"), Value::Integer(0)];
+        Ok(Value::Array(fields))
+    }
+
+    /// For each name, the section `Replication` of its master and of its replicas, after its age of 0.
+    fn info_cache(self, args: Args<'_>) -> Value<'static> {
+        let is_asked = |name: &String| args.len() == 2 || args.from(2).any(|asked| asked == name.as_bytes());
+        let describe = |name: String| {
+            let view = View::named(name.as_bytes(), self.shared);
+            let nodes = [view.master().0].into_iter();
+            let sections = nodes.chain(self.replicas(view).map(|(node, _)| node)).map(|node| {
+                let text = format!("# Replication\r\n{}", view.role(node, Port::Role).lines());
+                Value::Array(vec![Value::Integer(0), Value::bulk(text)])
+            });
+            [Value::bulk(name.as_str()), Value::Array(sections.collect())]
+        };
+        Value::Array(master_names(self.shared).filter(is_asked).flat_map(describe).collect())
+    }
+
+    /// `SENTINEL CONFIG GET`.
+    fn settings(self, args: Args<'_>) -> Result<Value<'static>, Error> {
+        let patterns = args.from(3).map(|name| Glob::new(&name.to_ascii_lowercase()));
+        let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
+        let Endpoint { host, port } = self.address();
+        let settings = [
+            ["resolve-hostnames", "yes"],
+            ["announce-hostnames", "yes"],
+            ["announce-ip", host],
+            ["announce-port", &port.to_string()],
+        ];
+        let matches = |glob: &Glob, name: &str| glob.matches(name.as_bytes(), &mut 10_000) == Ok(true);
+        let asked = settings.into_iter();
+        let asked = asked.filter(|[name, _]| patterns.iter().any(|glob| matches(glob, name)));
+        Ok(Value::Map(asked.flatten().map(Value::bulk).collect()))
+    }
+
+    fn address(self) -> &'a Endpoint {
+        let own = &self.shared.config.endpoints;
+        own.sentinel
+            .as_ref()
+            .filter(|_| self.is_own_port)
+            .unwrap_or(&own.standalone)
+    }
+
+    /// Its `INFO`, whichever sections are asked for.
+    fn info(self) -> Value<'static> {
+        let mut text = format!(
+            "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\nserver_name:generation\r\nrun_id:{}\r\n\
+             tcp_port:{}\r\n\r\n# Sentinel\r\nsentinel_masters:{}\r\nsentinel_tilt:0\r\n",
+            run_id(self.shared.node.id),
+            self.address().port,
+            master_names(self.shared).count()
+        );
+        let sentinels = self.others().count() + 1;
+        for (place, name) in master_names(self.shared).enumerate() {
+            let view = View::named(name.as_bytes(), self.shared);
+            let (address, replicas) = (&view.master().1.standalone, self.replicas(view).count());
+            let _ = write!(
+                text,
+                "master{place}:name={name},status=ok,address={address},slaves={replicas},sentinels={sentinels}\r\n"
+            );
+        }
+        Value::Verbatim(text)
+    }
 }
 
-fn describe(name: &[u8], (node, endpoint): (u64, &Endpoint), flags: &str) -> Vec<Value<'static>> {
+fn describe(name: &[u8], (node, endpoint): Listed<'_>, flags: &str, more: &[[&str; 2]]) -> Value<'static> {
     let (port, id) = (endpoint.port.to_string(), run_id(node));
     let rest = ["ip", &endpoint.host, "port", &port, "runid", &id, "flags", flags];
-    let name = [Value::bulk("name"), Value::bulk(name)];
-    name.into_iter().chain(rest.map(Value::bulk)).collect()
-}
-
-/// A Sentinel's `INFO`, whichever sections are asked for.
-fn info(shared: &Shared) -> Value<'static> {
-    let port = shared
-        .config
-        .endpoints
-        .sentinel
-        .as_ref()
-        .map_or(0, |endpoint| endpoint.port);
-    let (replicas, sentinels) = (shared.discovery.others().count(), sentinels(true, shared).count() + 1);
-    let mut text = format!(
-        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\nserver_name:generation\r\nrun_id:{}\r\ntcp_port:{port}\r\n\r\n\
-         # Sentinel\r\nsentinel_masters:{}\r\nsentinel_tilt:0\r\n",
-        run_id(shared.node.id),
-        master_names(shared).count()
-    );
-    for (place, name) in master_names(shared).enumerate() {
-        let (_, address) = master(name.as_bytes(), shared);
-        let _ = write!(
-            text,
-            "master{place}:name={name},status=ok,address={address},slaves={replicas},sentinels={sentinels}\r\n"
-        );
-    }
-    Value::Verbatim(text)
+    let rest = rest.iter().chain(more.as_flattened()).map(|word| Value::bulk(*word));
+    Value::Map(
+        [Value::bulk("name"), Value::bulk(name)]
+            .into_iter()
+            .chain(rest)
+            .collect(),
+    )
 }

@@ -18,20 +18,20 @@ impl Dispatcher<'_> {
             self.set_replies(Replies::All);
         }
         let (command, replies) = (Command::of(args).ok(), self.client.modes.replies());
-        if let Some(command) = command {
-            if self.client.modes.port() == Port::Sentinel {
+        let progress = match command {
+            Some(command) if self.client.modes.port() == Port::Sentinel => {
                 let progress = self.as_sentinel(command, args);
-                return self.conclude(progress);
+                self.conclude(progress)
             }
-            if self.client.modes.is_tracking() && !self.track(command, args) {
+            Some(command) if self.client.modes.is_tracking() && !self.track(command, args) => {
                 self.client.is_throttled = true;
                 return Progress::Postponed;
             }
-        }
-        let progress = self.dispatch_plainly(args);
+            _ => self.dispatch_plainly(args),
+        };
         if progress != Progress::Postponed {
-            if let Some(command) = command.filter(|_| self.client.modes.is_recorded() && self.client.identity.is_some())
-            {
+            let serves_data = self.client.identity.is_some() && self.client.modes.port() != Port::Sentinel;
+            if let Some(command) = command.filter(|_| self.client.modes.is_recorded() && serves_data) {
                 let (unix_ms, client) = (self.shared.context.unix_ms, (self.client.database, self.client.remote));
                 self.shared.recorder.record(unix_ms, client, command, args);
             }

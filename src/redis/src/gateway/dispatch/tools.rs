@@ -118,6 +118,24 @@ pub(super) fn latency(args: Args<'_>) -> Result<Value<'static>, Error> {
 }
 
 impl Client {
+    /// The letters of its flags in `CLIENT LIST`.
+    pub(in crate::gateway) fn flags(&self) -> String {
+        let flags = [
+            (self.subscriptions.any(), 'P'),
+            (self.transaction.block().is_some(), 'x'),
+            (self.barrier.is_blocked(), 'b'),
+            (self.modes.is_tracking(), 't'),
+            (self.reads_anywhere, 'r'),
+            (self.preferences.is_spared, 'e'),
+            (self.preferences.is_untouching, 'T'),
+        ];
+        let flags: String = flags
+            .into_iter()
+            .filter_map(|(is_set, flag)| is_set.then_some(flag))
+            .collect();
+        if flags.is_empty() { "N".to_owned() } else { flags }
+    }
+
     /// Its line in `CLIENT LIST`. `buffers` are the bytes of its unparsed input and of its unsent output.
     pub(in crate::gateway) fn describe(
         &self,
@@ -128,25 +146,15 @@ impl Client {
     ) -> String {
         let [name, library, version] = &self.labels;
         let [channels, patterns, shard_channels] = Topic::ALL.map(|topic| shared.registry.count(self.id, topic));
-        let flags = [
-            (self.subscriptions.any(), "P"),
-            (self.transaction.block().is_some(), "x"),
-            (self.barrier.is_blocked(), "b"),
-            (self.modes.is_tracking(), "t"),
-        ];
-        let flags: String = flags
-            .iter()
-            .filter(|(is_set, _)| *is_set)
-            .map(|(_, flag)| *flag)
-            .collect();
         format!(
-            "id={} addr={} name={name} age={} idle={} flags={} db={} sub={channels} psub={patterns} ssub={shard_channels} multi={} \
+            "id={} addr={} name={name} age={} idle={} flags={} capa={} db={} sub={channels} psub={patterns} ssub={shard_channels} multi={} \
              watch={} qbuf={input} omem={output} cmd={} user={} resp={} lib-name={library} lib-ver={version}\n",
             self.number,
             self.remote,
             shared.now.saturating_duration_since(self.since).as_secs(),
             idle.as_secs(),
-            if flags.is_empty() { "N" } else { &flags },
+            self.flags(),
+            self.preferences.capabilities(),
             self.database,
             self.transaction.block().map_or(-1, |block| block.len().cast_signed()),
             self.transaction.watches().len(),

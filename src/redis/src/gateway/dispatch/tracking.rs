@@ -11,6 +11,7 @@ use crate::gateway::outbox::Question;
 use crate::gateway::shared::Feed;
 use crate::gateway::tracking::{Mode, Options, Tracker};
 use crate::parser::Args;
+use crate::topology::Port;
 use crate::value::{Error, Value, shown};
 
 /// The prefixes of one connection, and the bytes of each.
@@ -30,7 +31,10 @@ impl Dispatcher<'_> {
             }
             _ => return Err(Error::SYNTAX),
         };
-        if options.mode == Mode::Broadcast {
+        if self.client.modes.port() == Port::Sentinel {
+            // A Sentinel has no keys, so nothing is ever invalidated.
+            (options.prefixes, options.redirect) = (Vec::new(), None);
+        } else if options.mode == Mode::Broadcast {
             let Some(databases) = self.follow_prefixes(&options.prefixes)? else {
                 self.client.is_throttled = true;
                 return Ok(Progress::Postponed);
@@ -57,7 +61,8 @@ impl Dispatcher<'_> {
 
     /// Whether the connection may go on tracking after it has authenticated again.
     pub(super) fn may_keep_tracking(&mut self) -> bool {
-        let Some(tracker) = self.shared.tracking.get(self.client.id) else {
+        let tracker = self.shared.tracking.get(self.client.id);
+        let Some(tracker) = tracker.filter(|_| self.client.modes.port() != Port::Sentinel) else {
             return true;
         };
         let Options {

@@ -92,6 +92,11 @@ fn nodes_listen_for_redis_clients_unless_that_is_declined() {
         (second.sentinel_listen, second.sentinel_auth),
         ("127.0.0.1:26381".parse().ok(), true)
     );
+    assert_eq!(second.role_listen, None);
+    assert!(site.ok("setup --out roles --redis-role db1").contains("16379"));
+    site.ok("setup --out roles --add db2");
+    let added = Config::load(&site.path("roles/node-2/node.toml")).unwrap().redis;
+    assert_eq!(added.role_listen, "0.0.0.0:16379".parse().ok());
 }
 
 #[test]

@@ -40,6 +40,10 @@ app.kubernetes.io/component: node
 {{- if not .Values.redis.enabled }}{{ fail "redis.sentinel needs redis.enabled" }}{{ end }}
 {{- $_ := set $own "redis.sentinel_listen" (printf "%s:26379" $any) }}
 {{- end }}
+{{- if (.Values.redis).role }}
+{{- if not .Values.redis.enabled }}{{ fail "redis.role needs redis.enabled" }}{{ end }}
+{{- $_ := set $own "redis.role_listen" (printf "%s:16379" $any) }}
+{{- end }}
 {{- range $key, $value := .Values.config }}{{ $_ := set $own $key $value }}{{ end }}
 {{- range $key, $value := $own }}
 {{ $key }} = {{ toJson $value }}

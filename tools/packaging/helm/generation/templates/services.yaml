@@ -22,6 +22,9 @@ spec:
     {{- if (.Values.redis).sentinel }}
     - {name: sentinel, port: 26379}
     {{- end }}
+    {{- if (.Values.redis).role }}
+    - {name: redis-role, port: 16379}
+    {{- end }}
 ---
 # The HTTP API and the console, on any node that is ready.
 apiVersion: v1

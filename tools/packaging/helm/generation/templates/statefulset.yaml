@@ -78,6 +78,9 @@ spec:
             {{- if (.Values.redis).sentinel }}
             - {name: sentinel, containerPort: 26379}
             {{- end }}
+            {{- if (.Values.redis).role }}
+            - {name: redis-role, containerPort: 16379}
+            {{- end }}
           lifecycle:
             preStop:
               exec:
