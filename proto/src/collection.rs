@@ -17,12 +17,14 @@
 //! list        name empty                                          value the element
 //! set         name position, member                               value empty
 //! hash        name position, field                                value its value
+//!             From format 8 on, an index of the fields that expire may precede them: see `expiry`.
 //! sorted set  name 0, u64 score in sortable form, member          value empty         (in the order of ranks)
 //!             name 1, position, member                            value that u64      (an index)
 //!             From format 8 on, the index has a hash and the start of a long member in its place.
 //! stream      its records, then an index of its pending entries by consumer, whose names begin with 5
 //! ```
 
+pub mod expiry;
 pub mod stream;
 
 use std::borrow::Cow;
@@ -49,6 +51,12 @@ const ITEMS: u8 = 0;
 
 /// The first byte of the program that asks for a piece of a long value.
 const PIECE: u8 = 1;
+
+/// What is added to either of those to ask for the expiry times of fields too.
+const WITH_EXPIRIES: u8 = 4;
+
+/// The bit in the length of an item's name which says that an expiry follows the lengths.
+const EXPIRES: u32 = 1 << 31;
 
 /// What a collection is. The numbers are stable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -91,7 +99,8 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// The name and the value of the item that a stored element stands for. `None` for an element of an index.
+    /// The name and the value of the item that a stored element stands for. `None` for an element of an index, but
+    /// that of a [marked](expiry) hash must not be passed.
     pub fn item<'a>(self, name: &'a [u8], value: &'a [u8]) -> Option<(&'a [u8], Cow<'a, [u8]>)> {
         match self {
             Self::List => Some((name, value.into())),
@@ -118,6 +127,9 @@ pub const fn score_of(sortable: [u8; 8]) -> f64 {
 }
 
 /// Items one after the other: `u32` name length, `u32` value length, name, value.
+///
+/// If the highest bit of the name's length is set, a `u64` follows the lengths: when the field expires, in milliseconds
+/// since the Unix epoch, or 0 for never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Items<'a>(&'a [u8]);
 
@@ -136,10 +148,38 @@ impl<'a> Items<'a> {
 
     /// Appends an item.
     pub fn put(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
-        out.extend((name.len() as u32).to_le_bytes());
-        out.extend((value.len() as u32).to_le_bytes());
+        Self::put_expiring(out, name, value, None);
+    }
+
+    /// Bytes that an expiry adds to an item.
+    pub const EXPIRY_LEN: usize = 8;
+
+    /// Appends an item, with an expiry if it is given one.
+    pub fn put_expiring(out: &mut Vec<u8>, name: &[u8], value: &[u8], expires_at_ms: Option<u64>) {
+        Self::put_head(out, (name.len(), value.len()), expires_at_ms);
         out.extend_from_slice(name);
         out.extend_from_slice(value);
+    }
+
+    /// Appends what precedes a name and a value of these lengths.
+    pub fn put_head(out: &mut Vec<u8>, (name_len, value_len): (usize, usize), expires_at_ms: Option<u64>) {
+        out.extend((name_len as u32 | expires_at_ms.map_or(0, |_| EXPIRES)).to_le_bytes());
+        out.extend((value_len as u32).to_le_bytes());
+        if let Some(at_ms) = expires_at_ms {
+            out.extend(at_ms.to_le_bytes());
+        }
+    }
+
+    /// Whether the first has an expiry, be it 0. In a page, all or none have one.
+    pub fn have_expiries(&self) -> bool {
+        take_item(&mut { self.0 }).is_some_and(|(.., expiry)| expiry.is_some())
+    }
+
+    /// Their names and values, each with when it expires, if it does.
+    pub fn expiring(&self) -> impl Iterator<Item = Item<'a>> + use<'a> {
+        let mut rest = self.0;
+        let items = std::iter::from_fn(move || take_item(&mut rest));
+        items.map(|(name, value, expiry)| (name, value, expiry.filter(|at_ms| *at_ms != 0)))
     }
 
     /// Their bytes.
@@ -149,16 +189,23 @@ impl<'a> Items<'a> {
 
     /// Their names and values.
     pub fn iter(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
-        let mut rest = self.0;
-        std::iter::from_fn(move || take_item(&mut rest))
+        self.expiring().map(|(name, value, _)| (name, value))
     }
 }
 
-fn take_item<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+/// A name, a value and an expiry.
+pub type Item<'a> = (&'a [u8], &'a [u8], Option<u64>);
+
+fn take_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
     let [name, value]: &[U32; 2] = take(rest)?;
+    let expiry = match name.get() & EXPIRES {
+        0 => None,
+        _ => Some(take::<U64>(rest)?.get()),
+    };
     Some((
-        take_bytes(rest, name.get() as usize)?,
+        take_bytes(rest, (name.get() & !EXPIRES) as usize)?,
         take_bytes(rest, value.get() as usize)?,
+        expiry,
     ))
 }
 
@@ -192,9 +239,7 @@ impl<'a> Query<'a> {
 
     /// The limit of a program that asks for items.
     pub fn item_limit(&self) -> Option<u32> {
-        Some(u32::from_le_bytes(
-            self.program.strip_prefix(&[ITEMS])?.try_into().ok()?,
-        ))
+        self.argument_of(ITEMS)
     }
 
     /// The program that asks for the bytes from `offset` on: of the first key's string, or of the [`ItemPage`] with only the item after
@@ -206,9 +251,26 @@ impl<'a> Query<'a> {
 
     /// The offset of a program that asks for a piece.
     pub fn piece_offset(&self) -> Option<u32> {
-        Some(u32::from_le_bytes(
-            self.program.strip_prefix(&[PIECE])?.try_into().ok()?,
-        ))
+        self.argument_of(PIECE)
+    }
+
+    /// Makes one of those programs ask for the expiry times of fields too. Nodes before protocol 1.12 answer it
+    /// `Malformed`.
+    pub const fn with_expiries(mut program: [u8; 5], is_wanted: bool) -> [u8; 5] {
+        program[0] |= if is_wanted { WITH_EXPIRIES } else { 0 };
+        program
+    }
+
+    /// Whether a program that asks for items or for a piece asks for those.
+    pub fn wants_expiries(&self) -> bool {
+        self.program.first().is_some_and(|code| code & WITH_EXPIRIES != 0)
+    }
+
+    fn argument_of(&self, wanted: u8) -> Option<u32> {
+        match *self.program {
+            [code, a, b, c, d] if code & !WITH_EXPIRIES == wanted => Some(u32::from_le_bytes([a, b, c, d])),
+            _ => None,
+        }
     }
 
     /// A query for some keys, which are encoded into `buffer`. They must be within the limits.
@@ -310,7 +372,8 @@ pub struct ItemPage<'a> {
     pub kind: Kind,
     /// How many items the collection has.
     pub total: u64,
-    /// Its length as Redis counts it. That is less than `total` only for a stream.
+    /// Its length as Redis counts it. That is less than `total` only for a stream, and for a hash with fields that have
+    /// expired. Pages pass over those.
     pub len: u64,
     /// Those of this page.
     pub items: Items<'a>,

@@ -144,13 +144,13 @@ class Cluster(DevCluster):
 
 
 class Valkey:
-    def __init__(self, has_port: bool = False) -> None:
+    def __init__(self, has_port: bool = False, program: str | None = None) -> None:
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.port: int = free.getsockname()[1] if has_port else 0
         # The path of a socket must be short.
         self.directory = Path(tempfile.mkdtemp(dir="/tmp"))
         self.path = self.directory / "socket"
-        command = [str(VALKEY), "--port", str(self.port), "--bind", "127.0.0.1"]
+        command = [program or str(VALKEY), "--port", str(self.port), "--bind", "127.0.0.1"]
         command += ["--unixsocket", str(self.path), "--save", ""]
         self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.DEVNULL)
         with socket.socket(socket.AF_UNIX) as probe:

@@ -20,6 +20,10 @@ WRITES = """
     LTRIM l 1 0 | SADD u a b | SADD u a | SMOVE u v a | SUNIONSTORE w u v | SINTERSTORE w u v | SPOP u
     ZADD z 1 a 2 b | ZADD z INCR 1 a | ZPOPMIN z | ZREM z b | XADD x 1 a 1 | XGROUP CREATE x g 0
     XREADGROUP GROUP g c STREAMS x > | XACK x g 1 | XADD x MAXLEN 1 2 a 1 | MULTI | INCR n | RPUSH m b | DEL n | EXEC
+    HSET h a 1 b 2 c 3 d 4 | HEXPIRE h 900 FIELDS 2 a b | HEXPIRE h 900 NX FIELDS 1 a | HPERSIST h FIELDS 1 a
+    HPERSIST h FIELDS 1 a | HGETEX h EX 900 FIELDS 1 a | HGETEX h PERSIST FIELDS 1 a | HGETEX h FIELDS 1 a
+    HSETEX h EX 900 FIELDS 1 e 5 | HSETEX h KEEPTTL FIELDS 1 e 6 | HGETDEL h FIELDS 2 a e | HGETEX h PXAT 1 FIELDS 1 b
+    HEXPIRE h 0 FIELDS 2 c d
     EVAL redis.call('set','e',1,'px',900000)redis.call('hset','f','a',1) 0 | SET end 1
 """
 

@@ -339,3 +339,23 @@ class Neighbours(Base):
         listed = set(re.findall("`([A-Z_]+)", (docs / "redis.md").read_text()))
         names = self.start("--durability", "memory").connect()("COMMAND", "LIST")
         self.assertEqual({name.decode().upper() for name in names} - listed, set())
+
+
+class Streams(Base):
+    def test_entries_are_deleted_with_regard_to_the_groups(self) -> None:
+        wire = self.start("--shards", "1", "--durability", "memory").connect()
+        wire.pipeline([["XADD", "x", number, "f", 1] for number in range(1, 6)])
+        for group in "gh":
+            wire("XGROUP", "CREATE", "x", group, 0)
+            wire("XREADGROUP", "GROUP", group, "ann", "COUNT", 4, "STREAMS", "x", ">")
+        for line, expected in (
+            ("XACKDEL x g ACKED IDS 2 1 5", [2, -1]),
+            ("XACKDEL x h ACKED IDS 1 1", [1]),
+            ("XDELEX x ACKED IDS 2 2 5", [2, 2]),
+            ("XDELEX x DELREF IDS 2 2 2", [1, -1]),
+            ("XDELEX x IDS 1 3", [1]),
+            ("XACKDEL x none IDS 1 4", [-1]),
+            ("XLEN x", 2),
+            ("XPENDING x h", [2, b"3-0", b"4-0", [[b"ann", b"2"]]]),
+        ):
+            self.assertEqual(wire(*line.split()), expected, line)

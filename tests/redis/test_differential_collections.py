@@ -6,6 +6,7 @@ data structures.
 """
 
 import itertools
+import os
 import random
 import re
 import unittest
@@ -88,6 +89,37 @@ class Generator:
             ["HRANDFIELD", key, self.often(ALL, 0, "x"), *self.some(["WITHVALUES"])],
             ["HSCAN", key, self.often(0, "x"), "COUNT", ALL, *self.some(["MATCH", "m1*"], ["MATCH"])],
         )
+        return command
+
+    def on_fields(self) -> Command:
+        """No field expires meanwhile: a time has either passed or is far away."""
+        key, names = self.key("hash"), list(dict.fromkeys(self.members()))
+        # The servers look for mistakes in different orders, so a command has one at most.
+        count, invalid = self.often((len(names), []), (0, []), (len(names) + 1, []), ("x", []), (len(names), [-1, "x"]))
+        is_valid = count == len(names) and not invalid
+        fields, pairs = ["FIELDS", count, *names], ["FIELDS", count, *(word for name in names for word in (name, 1))]
+        seconds = self.pick(*invalid or [self.often(4 * 10**9 + self.random.randrange(4), 1)])
+        ms = self.pick(*invalid or [self.often(4 * 10**12 + 250 * self.random.randrange(16), 1)])
+        timing = [] if invalid else self.pick([], ["EXAT", seconds], ["PXAT", ms], ["PXAT", ms])
+        conditions = self.some(["NX"], ["XX"], ["GT"], ["LT"])[: 1 + is_valid]
+        presence = self.some(["FNX"], ["FXX"])[: 1 + is_valid]
+        command: Command = self.pick(
+            ["HEXPIREAT", key, seconds, *conditions, *fields],
+            ["HPEXPIREAT", key, ms, *conditions, *fields],
+            [self.pick("HEXPIRE", "HPEXPIRE"), key, self.pick(*invalid or [0]), *conditions, *fields],
+            *[[self.pick("HEXPIRETIME", "HPEXPIRETIME"), key, *fields]] * 2,
+            [self.pick("HTTL", "HPTTL", "HPERSIST", "HGETDEL"), key, *fields],
+            ["HGETEX", key, *self.pick(timing, timing, ["PERSIST"]), *fields],
+            *[["HSETEX", key, *presence, *self.pick(timing, timing, ["KEEPTTL"]), *pairs]] * 2,
+            ["HSETEX", key, self.pick("NX", "XX"), *timing, *pairs],
+        )
+        return command
+
+    def on_subsequences(self) -> Command:
+        one, other = (self.often(f"{TAG}text{self.pick(1, 2, 3)}", self.key("hash")) for _ in range(2))
+        options = self.some(["LEN"], ["IDX"], ["IDX", "WITHMATCHLEN"], ["IDX", "MINMATCHLEN", self.count()])
+        text = "".join(self.random.choices("abc", k=self.pick(0, 5, 40, 1200)))
+        command: Command = self.pick(["SET", f"{TAG}text{self.pick(1, 2)}", text], ["LCS", one, other, *options])
         return command
 
     def on_set(self) -> Command:
@@ -253,7 +285,7 @@ class Generator:
 
     def on_counter(self) -> Command:
         """The bytes of a HyperLogLog may differ, so no string command meets one."""
-        key, other, third = (self.often(f"{TAG}hll{self.pick(1, 2, 3, 4)}", self.key("hash")) for _ in range(3))
+        key, other, third = (self.often(f"{TAG}hll{self.pick(1, 2, 3, 4)}", f"{TAG}h0") for _ in range(3))
         elements = [f"e{self.random.randrange(10**5)}" for _ in range(self.often(self.pick(0, 1, 1, 1, 40), 1500))]
         command: Command = self.pick(
             *[["PFADD", key, *elements]] * 3,
@@ -335,7 +367,8 @@ class Generator:
 
     def data(self) -> Command:
         kinds = (self.on_hash, self.on_set, self.on_list, *[self.on_zset, self.on_stream] * 2, self.on_string)
-        command: Command = self.pick(*kinds, self.on_counter, self.on_places, self.on_sorting, self.general)()
+        others = (self.on_fields, self.on_counter, self.on_places, self.on_sorting, self.general)
+        command: Command = self.often(self.pick(*kinds, *others), self.on_subsequences)()
         return command
 
     def inner(self) -> Command:
@@ -347,7 +380,7 @@ class Generator:
     def script(self) -> Command:
         command = self.inner()
         # A Lua table keeps no order of a map.
-        has_maps = command[0] in ("XINFO", "XREAD", "XREADGROUP")
+        has_maps = command[0] in ("LCS", "XINFO", "XREAD", "XREADGROUP")
         return ["EVAL", CALL if has_maps else self.pick(CALL, CALL, CALL3), 1, f"{TAG}hash1", *command]
 
     def batch(self) -> list[Command]:
@@ -411,6 +444,8 @@ def normalize(command: Command, reply: Any) -> Any:
             # Valkey prints the scores of its two encodings differently.
             reply = [reply[0], [float(item) if at % 2 else item for at, item in enumerate(reply[1])]]
         return reply[0], ordered(reply[1], 2 if name in ("HSCAN", "ZSCAN") else 1)
+    if name in ("HTTL", "HPTTL") and isinstance(reply, list):
+        return [min(left, 1) for left in reply]
     if name == "XPENDING" and len(command) > 3 and isinstance(reply, list):
         return [[entry, consumer, deliveries] for entry, consumer, _, deliveries in reply]
     return without_times(reply) if name == "XINFO" else reply
@@ -473,6 +508,29 @@ class Differential(unittest.TestCase):
         for line, number in itertools.product(lines, (2**63 - 1, -(2**63), 1 - 2**63, 2**62, 2**63)):
             batch: Any = [[number if word == "N" else word for word in text.split()] for text in (*filling, line)]
             self.assertEqual(ours.pipeline(batch)[-1], theirs.pipeline(batch)[-1], batch[-1])
+
+    def test_deletions_of_entries_beside_redis(self) -> None:
+        """Valkey lacks these commands. `REDIS_SERVERS` names releases of Redis, the newest last."""
+        program = os.environ.get("REDIS_SERVERS", "").split(":")[-1]
+        if not program:
+            self.skipTest("REDIS_SERVERS is not set")
+        cluster, redis = Cluster("--shards", "1", "--durability", "memory"), Valkey(program=program)
+        self.addCleanup(cluster.stop)
+        self.addCleanup(redis.stop)
+        ours, theirs, choose = cluster.connect(), redis.connect(), Generator(SEED)
+        for number in range(1, 3_000):
+            key, group = choose.often("x", "none"), choose.pick("g", "g", "h")
+            ids = [choose.often(max(1, number - choose.random.randrange(30)), "x") for _ in range(choose.pick(1, 9))]
+            options = choose.some(["KEEPREF"], ["DELREF"], ["ACKED"])
+            options = choose.pick(options[:1], options) + ["IDS", choose.often(len(ids), 0, 1, 20), *ids]
+            command = choose.pick(
+                *[["XREADGROUP", "GROUP", group, "ann", "COUNT", 9, "STREAMS", "x", ">"]] * 2,
+                *[["XDELEX", key, *options], ["XACKDEL", key, group, *options]] * 2,
+                ["XACK", "x", group, *ids],
+                choose.often(["XGROUP", "CREATE", "x", group, "$"], ["XGROUP", "DESTROY", "x", group]),
+            )
+            batch: Any = [["XADD", "x", number, "f", 1], command, ["XLEN", "x"], ["XPENDING", "x", group]]
+            self.assertEqual(ours.pipeline(batch), theirs.pipeline(batch), f"REDIS_SEED={SEED}: {command}")
 
     def test_a_hyperloglog_goes_on_counting_on_the_other_server(self) -> None:
         cluster, valkey = Cluster("--shards", "1", "--durability", "memory"), Valkey()

@@ -46,7 +46,7 @@ class Commands(Base):
         self.assertEqual(self.wire("DBSIZE"), 0)
 
     def test_unsupported_commands_name_the_page(self) -> None:
-        for command in ("MODULE LIST", "HEXPIRE a", "NOSUCH", "CLIENT PAUSE 1", "CONFIG SET a b"):
+        for command in ("MODULE LIST", "NOSUCH", "CLIENT PAUSE 1", "CONFIG SET a b"):
             self.assertRegex(self.wire(*command.split()), "^ERR .*docs/redis.md")
         self.assertRegex(self.wire("SET", "", "x"), "^ERR the empty key")
 

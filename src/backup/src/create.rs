@@ -100,6 +100,7 @@ pub(crate) async fn take(
         databases: Databases::default(),
         catalog: Catalog::default(),
         collections: 0,
+        has_expiring_fields: false,
         founding: client.founding_shards(),
         copied: Vec::new(),
     };
@@ -132,6 +133,8 @@ struct Copier<'a> {
     catalog: Catalog,
     /// The collections in the images so far.
     collections: u64,
+    /// Whether one of them has fields that expire.
+    has_expiring_fields: bool,
     /// How many shards the cluster was founded with.
     founding: u16,
     /// The slots of each image so far. Each slot comes from the first image that has it.
@@ -177,6 +180,7 @@ impl Copier<'_> {
                 .chain(settings::section(&self.databases).map(|section| (settings::SECTION.to_owned(), section)))
                 .chain(libraries::section(&self.catalog))
                 .chain(Section::of_collections(self.collections))
+                .chain(self.has_expiring_fields.then(Section::of_expiring_fields))
                 .collect(),
         };
         upload.commit(manifest.encode()).await?;
@@ -278,6 +282,7 @@ impl Copier<'_> {
         settings::merge(&mut self.databases, download.databases());
         self.catalog = libraries::newer(&self.catalog, download.catalog()).clone();
         let collections = self.collections + download.collections();
+        self.has_expiring_fields |= download.has_expiring_fields();
         let slots = download
             .slots()
             .or_else(|| (shard < self.founding).then(|| Slots::even(shard, self.founding)));

@@ -131,6 +131,11 @@ impl Download {
         &self.parser.catalog
     }
 
+    /// Whether a hash has come whose fields may expire.
+    pub(crate) const fn has_expiring_fields(&self) -> bool {
+        self.parser.has_expiring_fields
+    }
+
     /// The number of collections that have come.
     pub(crate) const fn collections(&self) -> u64 {
         self.parser.collections

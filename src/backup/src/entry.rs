@@ -38,6 +38,14 @@ pub(crate) struct Part<'a> {
 }
 
 impl Part<'_> {
+    /// Whether it is the first of a hash with [fields that expire](generation_proto::collection::expiry).
+    pub(crate) fn begins_marked_hash(&self) -> bool {
+        self.kind == Kind::Hash
+            && element::each(self.elements)
+                .next()
+                .is_some_and(|(name, _)| name.is_empty())
+    }
+
     /// The value of its entry.
     pub(crate) fn encode(&self) -> Bytes {
         let marks = [self.kind as u8, self.is_last.into()];

@@ -29,6 +29,9 @@ pub(crate) const FUNCTIONS_SECTION: &str = "functions";
 /// The name of the section that holds the number of collections, if there are any.
 pub(crate) const COLLECTIONS_SECTION: &str = "collections";
 
+/// The name of the section that says that the backup has fields that expire.
+const EXPIRING_FIELDS_SECTION: &str = "expiring_fields";
+
 /// The newest format that this release reads and writes.
 pub const FORMAT: u64 = 3;
 
@@ -102,6 +105,13 @@ impl Section {
     pub(crate) fn of_collections(count: u64) -> Option<(String, Self)> {
         let (required, data) = (false, count.into());
         (count > 0).then(|| (COLLECTIONS_SECTION.to_owned(), Self { required, data }))
+    }
+
+    /// The section of a backup with fields that expire, with its name. An older release would take their index for
+    /// fields.
+    pub(crate) fn of_expiring_fields() -> (String, Self) {
+        let (required, data) = (true, true.into());
+        (EXPIRING_FIELDS_SECTION.to_owned(), Self { required, data })
     }
 
     pub(crate) fn of_origin(origin: &Origin) -> Self {
@@ -197,7 +207,7 @@ impl Manifest {
         if !(1..=generation_proto::limits::MAX_SHARDS).contains(&manifest.shards.len()) {
             return Err(corrupt(format!("it lists {} shards", manifest.shards.len())));
         }
-        let is_known = |name: &str| [ACCESS_SECTION, FUNCTIONS_SECTION].contains(&name);
+        let is_known = |name: &str| [ACCESS_SECTION, FUNCTIONS_SECTION, EXPIRING_FIELDS_SECTION].contains(&name);
         let mut unknown = manifest.sections.iter().filter(|(name, _)| !is_known(name));
         match unknown.find(|(_, section)| section.required) {
             Some((name, _)) => Err(newer(format!("has a section {name:?} that this release does not know"))),

@@ -2,7 +2,7 @@
 //! A script or block that was under way when it began is left out as a whole.
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::collection::STRING;
+use generation_engine::collection::{STRING, element};
 use generation_engine::databases::Databases;
 use generation_engine::machine::Head;
 use generation_engine::slots::{Slots, slot_of};
@@ -11,6 +11,7 @@ use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Contents, ReadFault, 
 use generation_engine::split::Ownership;
 use generation_engine::{Catalog, SnapshotEntry};
 use generation_proto::collection::Kind;
+use generation_proto::collection::expiry::Indexed;
 use generation_proto::limits::MAX_LONG_VALUE_LEN;
 
 use crate::entry::{Part, Sequence};
@@ -38,6 +39,9 @@ pub(crate) struct Parser {
     string: Vec<u8>,
     /// The collections that were returned.
     pub(crate) collections: u64,
+    /// Whether any collection was a marked hash, and whether the last one is.
+    pub(crate) has_expiring_fields: bool,
+    is_marked: bool,
     is_complete: bool,
 }
 
@@ -56,6 +60,8 @@ impl Parser {
             fragments: Fragments::default(),
             string: Vec::new(),
             collections: 0,
+            has_expiring_fields: false,
+            is_marked: false,
             is_complete: false,
         }
     }
@@ -102,7 +108,7 @@ impl Parser {
                             continue;
                         }
                         let mut taken = self
-                            .take(&entry, &chunk)
+                            .take(&entry, &chunk, lead_ms)
                             .ok_or_else(|| self.corrupt("its entries are malformed"))?;
                         if taken.expires_at_ms.is_none_or(|at_ms| at_ms > head.time_ms)
                             && self.is_wanted(entry.database, entry.key)
@@ -140,8 +146,8 @@ impl Parser {
         is_due && !part.is_last
     }
 
-    /// Converts an entry of `chunk`, but for its expiry. `None`: it is a part that is damaged or out of its place.
-    fn take(&mut self, entry: &SnapshotEntry<'_>, chunk: &Bytes) -> Option<Entry> {
+    /// Converts an entry of `chunk`, but for its own expiry. `None`: it is a part that is damaged or out of its place.
+    fn take(&mut self, entry: &SnapshotEntry<'_>, chunk: &Bytes, lead_ms: i64) -> Option<Entry> {
         let mut taken = Entry {
             key: chunk.slice_ref(entry.key),
             value: chunk.slice_ref(entry.value),
@@ -155,12 +161,16 @@ impl Parser {
                 .filter(|string| !string.is_empty())?
                 .into();
         } else if let Some(part) = entry.part {
-            let part = Part {
+            let mut part = Part {
                 kind: Kind::from_code(part.kind)?,
                 number: Some(self.sequence.next_number()).filter(|number| part.is_first == (*number == 0))?,
                 is_last: part.is_last,
                 elements: &self.fragments.complete(entry.value),
             };
+            self.is_marked = part.begins_marked_hash() || (self.is_marked && part.number > 0);
+            self.has_expiring_fields |= self.is_marked;
+            let shifted = (self.is_marked && lead_ms != 0).then(|| on_wall_clock(part.elements, lead_ms));
+            part.elements = shifted.as_deref().unwrap_or(part.elements);
             (taken.value, taken.database, taken.is_pinned) = (part.encode(), entry.database | Entry::PART, false);
         }
         (self.sequence.admits(&taken) && taken.is_readable()).then_some(taken)
@@ -189,4 +199,18 @@ impl Parser {
             problem: problem.to_owned(),
         }
     }
+}
+
+/// The elements of a marked hash with their times on the wall clock, which shard time is `lead_ms` ahead of.
+fn on_wall_clock(run: &[u8], lead_ms: i64) -> Vec<u8> {
+    let (mut shifted, shift) = (Vec::new(), |at_ms: u64| at_ms.saturating_sub_signed(lead_ms).max(1));
+    for (name, value) in element::each(run) {
+        let (name, value) = match Indexed::decode(name, value) {
+            Some(Indexed::ByTime(at_ms, field)) => Indexed::ByTime(shift(at_ms), field).encode(),
+            Some(Indexed::ByField(at_ms, field)) => Indexed::ByField(shift(at_ms), field).encode(),
+            Some(Indexed::Mark) | None => (name.to_vec(), value.to_vec()),
+        };
+        element::put(&mut shifted, (&name, &value));
+    }
+    shifted
 }

@@ -13,6 +13,9 @@ use generation_proto::slot::slot_of;
 /// For how long a staging key outlives its latest part.
 const LEASE_MS: u64 = 15 * 60_000;
 
+/// How long after the clock was read a part or the renaming is taken to arrive.
+const EXPIRY_SLACK_MS: u64 = 1_000;
+
 /// Bytes of the real key with which the staging key begins, so that grants for a prefix cover both.
 const PREFIX_BYTES: usize = 1024;
 
@@ -25,6 +28,10 @@ pub struct Staging {
     kind: CollectionKind,
     timeout: Duration,
     written: Cell<u64>,
+    /// When the last of the written items expires; `u64::MAX` unless all are fields that do. The key goes with them.
+    lasts_until_ms: Cell<u64>,
+    /// The cluster's clock at the latest part.
+    now_ms: Cell<u64>,
 }
 
 impl Staging {
@@ -38,16 +45,35 @@ impl Staging {
             kind,
             timeout,
             written: Cell::new(0),
+            lasts_until_ms: Cell::new(0),
+            now_ms: Cell::new(0),
         }
     }
 
     /// Writes the next part. `now_ms` is the cluster's clock. After an error the same part may be written again.
     pub async fn add(&self, items: &[CollectionItem], now_ms: u64) -> Result<(), Error> {
-        let request = self.client.load_collection(&self.temporary_key, self.kind, items);
-        let request = request.after(self.written.get()).expires_at(time(now_ms + LEASE_MS));
-        request.timeout(self.timeout).await?;
+        let load = || {
+            let request = self.client.load_collection(&self.temporary_key, self.kind, items);
+            let request = request.after(self.written.get()).expires_at(time(now_ms + LEASE_MS));
+            request.timeout(self.timeout)
+        };
+        self.now_ms.set(now_ms);
+        match load().await {
+            Err(Error::Rejected(Rejected::InvalidArgument(_))) if self.may_have_expired() => {
+                self.written.set(0);
+                load().await?
+            }
+            result => result?,
+        };
         self.written.update(|count| count + items.len() as u64);
+        let expiries = items.iter().map(|item| item.expires_at_ms.unwrap_or(u64::MAX));
+        self.lasts_until_ms.update(|at_ms| expiries.fold(at_ms, u64::max));
         Ok(())
+    }
+
+    /// Whether the staging key may be gone because all its fields have expired.
+    fn may_have_expired(&self) -> bool {
+        self.written.get() > 0 && self.lasts_until_ms.get() <= self.now_ms.get() + EXPIRY_SLACK_MS
     }
 
     /// Gives the collection its key and its expiry. With `if_absent`, a key that is present stays, and the error is [`Rejected::Present`].
@@ -68,6 +94,13 @@ impl Staging {
         let reply = self.client.transaction(&transaction).timeout(self.timeout).await?;
         if !reply.succeeded && reply.results.iter().any(|deletion| deletion.found) {
             return Err(Rejected::Present.into());
+        }
+        if !reply.succeeded && self.may_have_expired() {
+            // The collection that replaces the key is empty.
+            if !if_absent {
+                self.client.delete(&self.key).await?;
+            }
+            return Ok(true);
         }
         Ok(reply.succeeded)
     }

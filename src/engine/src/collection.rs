@@ -19,6 +19,7 @@
 //! ```
 
 pub mod element;
+mod expiry;
 pub(crate) mod pages;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,9 @@ pub const PACKED_BYTES: u64 = 4 << 10;
 
 /// The kind that is ordered by position.
 pub const LIST: u8 = 1;
+
+/// The kind whose elements are a hash's.
+pub const HASH: u8 = 3;
 
 /// The kind whose elements are a sorted set's.
 pub const ZSET: u8 = 4;

@@ -58,7 +58,7 @@ pub enum Command<'a> {
         version: Version,
     },
     /// Removes the entry because its time has come, if it has not been written since it was proposed and shard time has reached
-    /// its expiry.
+    /// its expiry. Of a hash that stays, it removes fields whose time has come, whatever its version.
     Expire {
         /// The hash of its key, as [`crate::Shard::hash`] gives it.
         hash: u64,

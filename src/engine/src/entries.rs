@@ -3,7 +3,7 @@
 use crate::arena::{Arena, Ref};
 use crate::classes;
 use crate::collection::pages::{FLAT_BYTES, Pages, Text};
-use crate::collection::{Scrap, Size, Tree};
+use crate::collection::{Elements, Scrap, Size, Tree};
 use crate::config::cost;
 use crate::cpu;
 use crate::entry::{self, Cell, Form, Header};
@@ -101,6 +101,10 @@ pub(crate) struct Entries {
     pub(crate) scrap: Scrap,
     /// An extent or a tree has changed since this was last taken.
     pub(crate) has_freed: bool,
+    /// A field may have an expiry.
+    pub(crate) has_expiring_fields: bool,
+    /// In the current round of the sweep, a page has had an expiry or a field has got one.
+    pub(crate) has_met_expiry: bool,
     /// The extent that the round has reached, and the rank within its tree or its pages.
     round: (usize, u64),
 }
@@ -118,6 +122,8 @@ impl Entries {
             tree_bytes: 0,
             scrap: Scrap::default(),
             has_freed: false,
+            has_expiring_fields: false,
+            has_met_expiry: false,
             round: (0, 0),
         }
     }
@@ -206,6 +212,28 @@ impl Entries {
     /// The tree of an entry that has one.
     pub(crate) fn tree(&self, entry: Ref) -> Option<&Tree> {
         self.trees.get(self.tree_number(entry)?)?.as_ref()
+    }
+
+    /// When the first field of an entry expires, if it is a hash and one does.
+    pub(crate) fn first_field_expiry_ms(&self, entry: Ref) -> Option<u64> {
+        if entry::has_form(self.arena.cell(entry), Form::String) {
+            return None;
+        }
+        Elements::of_stored(self.view(entry).stored(), self.tree(entry)).first_expiry_ms()
+    }
+
+    /// Has the sweep look at an entry when its first field expires.
+    #[cold]
+    pub(crate) fn note_fields(&mut self, entry: Ref) {
+        if let Some(at_ms) = self.first_field_expiry_ms(entry) {
+            self.arena.note_expiry(entry, coarse(at_ms));
+            (self.has_expiring_fields, self.has_met_expiry) = (true, true);
+        }
+    }
+
+    /// Ends a round of the sweep.
+    pub(crate) fn end_sweep(&mut self) {
+        self.has_expiring_fields &= std::mem::take(&mut self.has_met_expiry);
     }
 
     pub(crate) fn take_tree(&mut self, entry: Ref) -> Option<Tree> {
@@ -401,6 +429,9 @@ impl Entries {
         let expires_at_ms = entry::expires_at_ms(self.arena.cell(to));
         if expires_at_ms != 0 {
             self.arena.note_expiry(to, coarse(expires_at_ms));
+        }
+        if self.has_expiring_fields {
+            self.note_fields(to);
         }
         to
     }

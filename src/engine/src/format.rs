@@ -123,6 +123,8 @@ pub enum Feature {
     BlockGuards,
     /// The key patterns of a database's workers, and the connection in a procedure's caller.
     WorkerCredit,
+    /// Fields of hashes that expire, and the Redis commands that `docs/compatibility.md` lists with them.
+    ExpiringFields,
     /// Databases that follow another server.
     FollowedDatabases,
 }
@@ -170,6 +172,7 @@ impl Feature {
             | Self::Functions
             | Self::Monitors
             | Self::LongValues
+            | Self::ExpiringFields
             | Self::BlockGuards
             | Self::WorkerCredit
             | Self::FollowedDatabases => PAGES,

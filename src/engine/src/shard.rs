@@ -5,6 +5,7 @@ mod catalog;
 mod changes;
 mod collections;
 mod effects;
+mod fields;
 mod flush;
 mod following;
 mod keyspace;
@@ -650,7 +651,8 @@ impl Shard {
 
     /// Offers entries whose time is at or before `now_ms`, looking at some `max_work` entries (a page of them at least; pages in
     /// which nothing is due yet count as one). Repeated calls sweep round and round; [`Progress::Done`] says that this call
-    /// came to the end of a round. Entries offered before and still there are not offered again. Appends to `expired`.
+    /// came to the end of a round. Entries offered before and still there are not offered again. Appends to `expired`,
+    /// also the hashes that have expired fields.
     pub fn propose_expired(&mut self, now_ms: u64, max_work: usize, expired: &mut Vec<Victim>) -> Progress {
         let done = self
             .store
@@ -1064,11 +1066,12 @@ impl Shard {
     }
 
     fn expire(&mut self, version: Version, hash: u64, expected: Version) -> Outcome {
-        let Some(entry) = self.store.find_version(hash, expected) else {
+        let found = self.find_expiring(hash, expected);
+        let Some(entry) = found.filter(|&entry| !self.is_followed(self.store.database_of(entry))) else {
             return Outcome::NotFound;
         };
-        if !self.has_expired(entry) || self.is_followed(self.store.database_of(entry)) {
-            return Outcome::NotFound;
+        if !self.has_expired(entry) {
+            return self.expire_fields(version, hash, entry);
         }
         self.remove_entry(hash, entry);
         self.counters.expirations += 1;

@@ -22,6 +22,7 @@ mod recency;
 
 pub(crate) use coldest::Coldest;
 
+pub(crate) use self::collections::FIELDS_PER_STEP;
 use self::flushed::Flushed;
 use self::own::OwnLists;
 use crate::arena::{Cells, NEVER, NIL, Ref};
@@ -652,7 +653,11 @@ impl Store {
             let (key, value) = (self.entries.key(entry).to_vec(), view.value.to_vec());
             // The cell of a tree or of pages has room for an expiry.
             let form = if view.is_collection { Form::Packed } else { Form::String };
-            self.recreate(hash, entry, &key, (form, Text::Flat(&value)), version, expires_at_ms)
+            let entry = self.recreate(hash, entry, &key, (form, Text::Flat(&value)), version, expires_at_ms);
+            if form == Form::Packed {
+                self.entries.note_fields(entry);
+            }
+            entry
         };
         self.set_pinned(entry, lifetime.is_pinned);
         self.add_to_census(entry);
@@ -884,22 +889,25 @@ impl Store {
 
     /// Looks for entries whose time is at or before `now_ms`, page by page, until at least `max_work` entries (and pages passed
     /// over) have been looked at. `found` says which to offer. `true` when the end of a round was reached.
-    /// It passes over the `spared` databases, a bit for each.
+    /// It passes over the `spared` databases, a bit for each. `found` also gets hashes with expired fields, which are
+    /// not offered.
     pub(crate) fn sweep(
         &mut self,
         (now_ms, spared): (u64, u16),
         max_work: usize,
         mut found: impl FnMut(u64, Version),
     ) -> bool {
-        let mut work = 0;
+        let (mut work, mut fields) = (0, 0);
         let mut due: Vec<Ref> = Vec::new();
-        while work < max_work.max(1) {
+        while work < max_work.max(1) && fields < FIELDS_PER_STEP {
             let Some(Cells { page, used, earliest }) = self.entries.arena.page_from(self.sweep) else {
                 self.sweep = 0;
+                self.entries.end_sweep();
                 return true;
             };
             self.sweep = page + 1;
             work += 1;
+            self.entries.has_met_expiry |= earliest != NEVER;
             if u64::from(earliest) << 10 > now_ms || earliest == NEVER {
                 continue;
             }
@@ -907,19 +915,25 @@ impl Store {
             let mut earliest = NEVER;
             for entry in used {
                 let bytes = self.entries.arena.cell(entry);
-                let expires_at_ms = if entry::is_live(bytes) {
-                    entry::expires_at_ms(bytes)
-                } else {
-                    0
-                };
+                if !entry::is_live(bytes) {
+                    continue;
+                }
+                let expires_at_ms = entry::expires_at_ms(bytes);
+                let is_removable = || !self.is_flushed(entry) && spared >> self.entries.database(entry) & 1 == 0;
                 if expires_at_ms != 0 {
                     earliest = earliest.min(coarse(expires_at_ms));
-                    if expires_at_ms <= now_ms
-                        && !entry::header(bytes).has(OFFERED)
-                        && !self.is_flushed(entry)
-                        && spared >> self.entries.database(entry) & 1 == 0
-                    {
+                    if expires_at_ms <= now_ms && !entry::header(bytes).has(OFFERED) && is_removable() {
                         due.push(entry);
+                    }
+                }
+                if self.has_expiring_fields()
+                    && let Some(at_ms) = self.first_field_expiry_ms(entry)
+                {
+                    earliest = earliest.min(coarse(at_ms));
+                    let stays = due.last() != Some(&entry);
+                    if at_ms <= now_ms && fields < FIELDS_PER_STEP && stays && is_removable() {
+                        fields += self.elements(entry).map_or(0, |hash| hash.expired_by(now_ms));
+                        found(self.entries.hash(entry), self.version(entry));
                     }
                 }
             }

@@ -166,6 +166,7 @@ type CollectionType = "list" | "set" | "hash" | "zset" | "stream";
 interface CollectionItem {
   record?: string;
   fields?: object[];
+  expires_at_ms?: number;
   entries_added?: number;
   entries_read?: number;
   seen_at_ms?: number;

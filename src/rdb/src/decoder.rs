@@ -15,8 +15,9 @@ use crate::stream;
 /// Most modules that are counted by name. Damage could otherwise make up any number.
 const MAX_LOSSES: usize = 64;
 
-/// Takes the name and the value of each item, and returns whether to go on.
-pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> bool;
+/// Takes the name and the value of each item, with the expiry of a field in Unix milliseconds. Returns whether to go
+/// on.
+pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8], Option<u64>) -> bool;
 
 /// What a key holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,8 +41,6 @@ pub enum Loss {
     KeyMetadata,
     /// A library of functions, beyond what a reader keeps of those.
     Function,
-    /// The expiry time of a hash's field. The field itself is read.
-    FieldExpiry,
     /// A key of Redis's type `array`.
     Array,
     /// What a stream remembers of a producer, to drop its repeated entries. The stream itself is read.
@@ -55,7 +54,6 @@ impl fmt::Display for Loss {
             Self::ModuleData(name) => write!(f, "data of the module {name}"),
             Self::KeyMetadata => f.write_str("modules' metadata of keys"),
             Self::Function => f.write_str("libraries of functions"),
-            Self::FieldExpiry => f.write_str("expiry times of hash fields"),
             Self::Array => f.write_str("keys of the type array"),
             Self::StreamProducer => f.write_str("idempotent producers of streams"),
         }
@@ -177,7 +175,7 @@ impl<R: Read> Decoder<R> {
             Encoding::Scored { is_binary } => (0..self.input.length()?).try_for_each(|_| {
                 self.input.string(&mut self.name)?;
                 let score = self.score(is_binary)?;
-                self.emit(visit(&self.name, &score))
+                self.emit(visit(&self.name, &score, None))
             }),
             Encoding::Packed(kind, packing) => self.packed(kind, packing, visit),
             Encoding::Ziplists => {
@@ -203,7 +201,7 @@ impl<R: Read> Decoder<R> {
             }),
             Encoding::ExpiringListpack => self.expiring_listpack(visit),
             Encoding::Stream(revision) => {
-                let producers = stream::read(&mut self.input, revision, visit)?;
+                let producers = stream::read(&mut self.input, revision, &mut |name, value| visit(name, value, None))?;
                 self.lose(Loss::StreamProducer, producers)
             }
             Encoding::Module => {
@@ -232,7 +230,7 @@ impl<R: Read> Decoder<R> {
             Kind::Set => _ = self.input.string(&mut self.name)?,
             _ => self.field()?,
         }
-        self.emit(visit(&self.name, &self.value))
+        self.emit(visit(&self.name, &self.value, None))
     }
 
     fn score(&mut self, is_binary: bool) -> Result<[u8; 8], Error> {
@@ -260,22 +258,25 @@ impl<R: Read> Decoder<R> {
         let mut elements = Elements::new(packing, &self.value).ok_or_else(damaged)?;
         while let Some(first) = elements.next() {
             self.emit(match kind {
-                Kind::List => visit(&[], &first.text()),
-                Kind::Set => visit(&first.text(), &[]),
-                Kind::Hash => visit(&first.text(), &elements.next().ok_or_else(damaged)?.text()),
-                _ => visit(&first.text(), &elements.next().and_then(score_of).ok_or_else(damaged)?),
+                Kind::List => visit(&[], &first.text(), None),
+                Kind::Set => visit(&first.text(), &[], None),
+                Kind::Hash => visit(&first.text(), &elements.next().ok_or_else(damaged)?.text(), None),
+                _ => visit(
+                    &first.text(),
+                    &elements.next().and_then(score_of).ok_or_else(damaged)?,
+                    None,
+                ),
             })?;
         }
         Ok(())
     }
 
     /// Passes on the field that has been read, unless it has expired.
-    fn expiring(&mut self, at_ms: Option<u64>, visit: Visit<'_>) -> Result<(), Error> {
+    fn expiring(&self, at_ms: Option<u64>, visit: Visit<'_>) -> Result<(), Error> {
         if at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
             return Ok(());
         }
-        self.lose(Loss::FieldExpiry, at_ms.is_some().into())?;
-        self.emit(visit(&self.name, &self.value))
+        self.emit(visit(&self.name, &self.value, at_ms))
     }
 
     fn expiring_listpack(&mut self, visit: Visit<'_>) -> Result<(), Error> {

@@ -21,13 +21,16 @@ pub const OLDEST_WRITTEN: u16 = 6;
 /// The version that holds everything of a stream. Redis 7.2 and every Valkey read it.
 pub const NEWEST_WRITTEN: u16 = 11;
 
+/// The version in which Redis has fields that expire, from 7.4 on.
+pub const REDIS_FIELD_EXPIRY: u16 = 12;
+
 /// The first version whose files end with a checksum.
 pub(crate) const FIRST_WITH_CHECKSUM: u16 = 5;
 
 const NEWEST_REDIS: u16 = 14;
 
-/// Valkey's numbers differ from Redis's from here on.
-pub(crate) const VALKEY: u16 = 80;
+/// Valkey's numbers differ from Redis's from here on. It is the version of Valkey 9, which has fields that expire.
+pub const VALKEY: u16 = 80;
 
 /// The types of values.
 pub(crate) mod code {

@@ -38,6 +38,6 @@ mod writer;
 pub use decoder::{Loss, Shape, Visit};
 pub use encoder::{Encoder, Head};
 pub use error::{Error, Problem};
-pub use format::{HEADER_LEN, NEWEST_WRITTEN, OLDEST_WRITTEN, Progress, is_dump};
+pub use format::{HEADER_LEN, NEWEST_WRITTEN, OLDEST_WRITTEN, Progress, REDIS_FIELD_EXPIRY, VALKEY, is_dump};
 pub use reader::{Key, Reader};
 pub use writer::{put_database, put_key, write_file};

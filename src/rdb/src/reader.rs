@@ -102,7 +102,7 @@ impl<R: Read> Reader<R> {
     }
 
     fn read_key(&mut self, name: &mut Vec<u8>) -> Result<Option<Key>, Error> {
-        self.value(&mut |_, _| true)?;
+        self.value(&mut |_, _, _| true)?;
         let mut expires_at_ms = None;
         let code = loop {
             let input = &mut self.decoder.input;

@@ -1,6 +1,8 @@
 //! The codec against itself, and against damaged input. `src/server/tests/server/kv` has it read and write for real servers.
 
-use crate::{Encoder, Error, Head, Key, Loss, NEWEST_WRITTEN, Problem, Reader, Shape, payload};
+use crate::{
+    Encoder, Error, Head, Key, Loss, NEWEST_WRITTEN, Problem, REDIS_FIELD_EXPIRY, Reader, Shape, VALKEY, payload,
+};
 use generation_proto::collection::Kind;
 use generation_proto::collection::stream::{Consumer, Fields, Group, Id, Pending, Record, State};
 use proptest::collection::{btree_map, btree_set, vec};
@@ -11,11 +13,11 @@ type Items = Vec<(Vec<u8>, Vec<u8>)>;
 const LIMIT: usize = 1 << 20;
 
 fn encode(kind: Kind, items: &Items, newest: u16) -> (Head, Vec<u8>) {
-    let (mut encoder, mut body) = (Encoder::new(kind), Vec::new());
+    let (mut encoder, mut body) = (Encoder::new(kind, newest, false), Vec::new());
     for (name, value) in items {
-        encoder.push(name, value, &mut body).unwrap();
+        encoder.push((name, value, None), &mut body).unwrap();
     }
-    (encoder.finish(newest, &mut body), body)
+    (encoder.finish(&mut body), body)
 }
 
 fn file_of(kind: Kind, items: &Items) -> Vec<u8> {
@@ -34,7 +36,7 @@ fn read(file: &[u8]) -> Result<Contents, Error> {
     let (mut reader, mut keys) = (Reader::new(file, LIMIT, 1_000)?, Vec::new());
     while let Some(key) = reader.next_key(&mut Vec::new())? {
         let mut items = Items::new();
-        let too_long = reader.value(&mut |name, value| {
+        let too_long = reader.value(&mut |name, value, _| {
             items.push((name.to_vec(), value.to_vec()));
             true
         })?;
@@ -112,7 +114,7 @@ proptest! {
         prop_assert_eq!(read(&file_of(kind, &items)).unwrap(), [(key, Ok(items.clone()))]);
 
         let ((head, body), mut found) = (encode(kind, &items, NEWEST_WRITTEN), Items::new());
-        let decoded = payload::decode(&payload::encode(head, &body), LIMIT, 0, &mut |name, value| {
+        let decoded = payload::decode(&payload::encode(head, &body), LIMIT, 0, &mut |name, value, _| {
             found.push((name.to_vec(), value.to_vec()));
             true
         });
@@ -294,4 +296,31 @@ fn what_modules_have_saved_is_passed_over_and_counted() {
     let name = || "ReJSON-RL".to_owned();
     let losses = [Loss::ModuleKey(name()), Loss::ModuleData(name()), Loss::KeyMetadata];
     assert_eq!(reader.take_losses(), losses.map(|loss| (loss, 1)).into());
+}
+
+#[test]
+fn fields_keep_their_expiries_in_the_versions_that_have_them() {
+    let fields = [(b"a", None), (b"b", Some(999)), (b"c", Some(4_000_000_000_000))];
+    for (newest, version) in [(NEWEST_WRITTEN, 6), (REDIS_FIELD_EXPIRY, 12), (VALKEY, 80)] {
+        let (mut encoder, mut body) = (Encoder::new(Kind::Hash, newest, true), Vec::new());
+        for (name, expiry) in fields {
+            encoder.push((name, b"v", expiry), &mut body).unwrap();
+        }
+        let (head, mut keys, mut file, mut found) = (encoder.finish(&mut body), Vec::new(), Vec::new(), Vec::new());
+        assert_eq!((head.version, head.lacks_expiries), (version, version == 6));
+        crate::put_key(&mut keys, b"key", None, head);
+        crate::write_file(version, &[keys, body].concat()[..], &mut file).unwrap();
+        let mut reader = Reader::new(&file[..], LIMIT, 1_000).unwrap();
+        reader.next_key(&mut Vec::new()).unwrap();
+        let mut visit = |name: &[u8], _: &[u8], expiry| {
+            found.push((name[0], expiry));
+            true
+        };
+        reader.value(&mut visit).unwrap();
+        if head.lacks_expiries {
+            assert_eq!(found, [(b'a', None), (b'b', None), (b'c', None)]);
+        } else {
+            assert_eq!(found, [(b'a', None), (b'c', fields[2].1)]);
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, Write};
 
 use crate::encoder::Head;
-use crate::format::{CRC, opcode, put_length, put_string};
+use crate::format::{CRC, VALKEY, opcode, put_length, put_string};
 
 /// Appends the mark that the keys after it are of this database.
 pub fn put_database(out: &mut Vec<u8>, database: u8) {
@@ -29,7 +29,8 @@ pub fn write_file(version: u16, mut keys: impl BufRead, mut out: impl Write) -> 
         digest.update(bytes);
         out.write_all(bytes)
     };
-    write(format!("REDIS{version:04}").as_bytes())?;
+    let signature = if version >= VALKEY { "VALKEY" } else { "REDIS0" };
+    write(format!("{signature}{version:03}").as_bytes())?;
     while let piece @ [_, ..] = keys.fill_buf()? {
         let len = piece.len();
         write(piece)?;

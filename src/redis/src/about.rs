@@ -6,8 +6,8 @@ use crate::parser::Args;
 use crate::value::Value;
 use crate::word::Word;
 
-/// The version of Redis whose string commands are served. Libraries choose their commands by it.
-pub(crate) const REDIS_VERSION: &str = "7.2.4";
+/// The version of Redis whose commands are served. Libraries choose their commands by it.
+pub(crate) const REDIS_VERSION: &str = "7.4.0";
 
 /// The sections of `INFO`.
 const SECTIONS: [&str; 10] = [

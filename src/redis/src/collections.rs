@@ -11,6 +11,7 @@ mod algebra;
 pub(crate) mod bits;
 pub(crate) mod dump;
 pub(crate) mod fiber;
+mod fields;
 pub(crate) mod geo;
 pub(crate) mod hash;
 pub(crate) mod hyperloglog;
@@ -26,6 +27,7 @@ pub(crate) mod set;
 pub(crate) mod sort;
 pub(crate) mod span;
 pub(crate) mod stream;
+pub(crate) mod subsequence;
 pub(crate) mod waiting;
 pub(crate) mod zset;
 
@@ -37,6 +39,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
+use generation_proto::collection::expiry::LATEST_MS;
 
 use self::pace::Keys;
 use crate::number::{parse_f64, parse_i64};
@@ -69,6 +72,27 @@ pub enum Held {
     Collection(Kind, u64),
 }
 
+/// The time by which the fields of hashes expire. It is shard time, in milliseconds.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Clock {
+    /// How far it is ahead of the wall clock.
+    pub lead_ms: i64,
+    /// Up to here they have expired.
+    pub passed_ms: u64,
+    /// From there up to here, only an entry of the log can say whether they have.
+    pub due_ms: u64,
+}
+
+impl Clock {
+    fn of_wall(self, unix_ms: u64) -> u64 {
+        unix_ms.min(LATEST_MS).saturating_add_signed(self.lead_ms).max(1)
+    }
+
+    fn to_wall(self, at_ms: u64) -> u64 {
+        at_ms.saturating_sub_signed(self.lead_ms).clamp(1, LATEST_MS)
+    }
+}
+
 /// What a command needs of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
@@ -87,10 +111,26 @@ pub trait Keyspace {
     /// What a key holds.
     fn held(&self, key: usize) -> Held;
 
+    /// The stored elements of a key that is a hash or absent, and whether it is
+    /// [marked](generation_proto::collection::expiry).
+    fn hash(&self, key: usize) -> Option<(u64, bool)> {
+        match self.held(key) {
+            Held::Absent => Some((0, false)),
+            Held::Collection(Kind::Hash, count) => Some((count, self.search(key, &[]).1.is_some())),
+            Held::Collection(..) | Held::String(_) => None,
+        }
+    }
+
+    /// The time of the fields.
+    fn clock(&self) -> Clock {
+        Clock::default()
+    }
+
     /// The bytes of a range in a key's string, as far as it has them.
     fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]>;
 
-    /// Whether writes follow format 8: they copy only the pages that they change, and a sorted set holds a long member once.
+    /// Whether writes follow format 8: they copy only the pages that they change, a sorted set holds a long member
+    /// once, and fields may expire.
     fn has_page_edits(&self) -> bool;
 
     /// What a key counts against its shard's budget, and whether it is stored in one piece.
@@ -227,7 +267,8 @@ pub(crate) struct Call<'a> {
     /// The work at which it pauses.
     budget: usize,
     pub(crate) has_edited: bool,
-    /// The keys on which it has had its optional effect, which has an event of its own: a trim by `XADD`, or a new consumer.
+    /// The keys on which it has had its optional effect, which has an event of its own: a trim by `XADD`, a new
+    /// consumer, or a deletion.
     pub(crate) noted: Vec<usize>,
     /// The length of a value that it has [deferred](Call::defers), or 0.
     deferred_bytes: Cell<usize>,
@@ -270,6 +311,16 @@ impl<'a> Call<'a> {
     fn held(&self, key: usize) -> Held {
         self.spend(VISIT_WORK);
         self.keys.get().held(self.place(key))
+    }
+
+    #[inline]
+    fn hash(&self, key: usize) -> Option<(u64, bool)> {
+        self.spend(VISIT_WORK);
+        self.keys.get().hash(self.place(key))
+    }
+
+    fn clock(&self) -> Clock {
+        self.keys.get().clock()
     }
 
     /// The length of a key that must be a string, or absent.

@@ -80,13 +80,7 @@ impl Outline {
 }
 
 /// Redis's commands that are left out, by the feature that they belong to.
-const UNSUPPORTED: &[(&str, &str)] = &[
-    (
-        "expiry times of hash fields",
-        "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
-    ),
-    ("modules", "module"),
-];
+const UNSUPPORTED: &[(&str, &str)] = &[("modules", "module")];
 
 impl Command {
     #[inline]
@@ -319,6 +313,12 @@ mod tests {
             ("sinterstore a b c", "-", "0gdel"),
             ("rename a b", "-+", "0grename_from 1grename_to"),
             ("xadd k maxlen 1 * f v", "!", "0txadd 0txtrim"),
+            ("hexpire k 5 fields 1 f", "+", "0hhexpire"),
+            ("hpexpireat k 5 fields 1 f", "!", "0hhexpired"),
+            ("hsetex k fnx px 5 fields 1 f v", "+", "0hhset 0hhexpire"),
+            ("hsetex k fields 1 px 5", "+", "0hhset"),
+            ("hgetex k fields 1 ex persist", "+", "0hhpersist"),
+            ("xackdel k g ids 1 1", "+", ""),
             ("xgroup DelConsumer k g c", "+", "0txgroup-delconsumer"),
         ] {
             let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();

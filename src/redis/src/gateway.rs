@@ -267,6 +267,12 @@ impl Gateway {
         self.shared.is_upgraded = is_upgraded;
     }
 
+    /// Says whether all leaders know the commands of format 8.
+    #[inline]
+    pub const fn allow_format_8(&mut self, has_format_8: bool) {
+        self.shared.has_format_8 = has_format_8;
+    }
+
     /// Sets the longest string or element, if that is more than one message may have.
     #[inline]
     pub const fn allow_long_values(&mut self, max_long_len: usize) {

@@ -151,6 +151,8 @@ pub struct ChangeNote {
     pub was_absent: bool,
     /// It had one that had expired.
     pub had_expired: bool,
+    /// The change is the removal of expired fields.
+    pub has_lost_fields: bool,
 }
 
 impl ChangeNote {
@@ -159,7 +161,8 @@ impl ChangeNote {
 
     /// Its encoding: the index in the place that it has in a version, above the flags.
     pub const fn to_bytes(self) -> [u8; Self::LEN] {
-        (self.index << 16 | self.was_absent as u64 | (self.had_expired as u64) << 1).to_le_bytes()
+        let flags = self.was_absent as u64 | (self.had_expired as u64) << 1 | (self.has_lost_fields as u64) << 2;
+        (self.index << 16 | flags).to_le_bytes()
     }
 
     /// That of a notice. A mark has none, and gets the default.
@@ -169,6 +172,7 @@ impl ChangeNote {
             index: word >> 16,
             was_absent: word & 1 != 0,
             had_expired: word & 2 != 0,
+            has_lost_fields: word & 4 != 0,
         }
     }
 

@@ -34,7 +34,7 @@ pub use self::uses::{
     visit_uses,
 };
 pub use crate::collections::waiting::Awaited;
-pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
+pub use crate::collections::{Access, Clock, Element, Held, Keyspace, Setting};
 pub use crate::rope::LongString;
 pub use crate::value::{EMPTY_KEY, out_of_memory};
 

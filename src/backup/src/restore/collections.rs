@@ -1,11 +1,13 @@
 //! What a restore needs to know of collections: their items, their cost, and whether the cluster takes them.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use generation_client::{Client, Collection, CollectionItem, Error as ClientError, NotSent, Rejected};
 use generation_engine::collection::{Size, element};
+use generation_proto::collection::expiry::Indexed;
 use generation_proto::collection::{Kind, POSITION_LEN, stream};
 
 use super::databases::is_unsupported;
@@ -24,12 +26,34 @@ pub(super) fn is_small(part: Part<'_>) -> bool {
     part.number == 0 && part.is_last && part.elements.len() <= MAX_SMALL_BYTES
 }
 
-/// The items of a part. One that holds only an index has none.
-pub(super) fn items(part: Part<'_>) -> Vec<CollectionItem> {
-    let items = element::each(part.elements).filter_map(|(name, value)| part.kind.item(name, value));
-    items
-        .map(|(name, value)| CollectionItem::new(Bytes::copy_from_slice(name), value.into_owned()))
-        .collect()
+/// Turns the parts of one collection into items. It holds the expiries of a hash's fields until those come.
+#[derive(Debug, Default)]
+pub(super) struct Unpacker {
+    /// By stored name, if it is a marked hash.
+    expiries: Option<BTreeMap<Vec<u8>, u64>>,
+}
+
+impl Unpacker {
+    /// The items of the next part. One that holds only an index has none.
+    pub(super) fn items(&mut self, part: Part<'_>) -> Vec<CollectionItem> {
+        if part.begins_marked_hash() {
+            self.expiries = Some(BTreeMap::new());
+        }
+        let items = element::each(part.elements).filter_map(|(name, value)| {
+            let expiry = match (&mut self.expiries, Indexed::decode(name, value)) {
+                (None, _) => None,
+                (Some(expiries), None) => expiries.remove(name),
+                (Some(expiries), Some(Indexed::ByField(at_ms, field))) => {
+                    expiries.insert(field.to_vec(), at_ms);
+                    return None;
+                }
+                (Some(_), Some(Indexed::Mark | Indexed::ByTime(..))) => return None,
+            };
+            let (name, value) = part.kind.item(name, value)?;
+            Some(CollectionItem::new(Bytes::copy_from_slice(name), value.into_owned()).expiring(expiry))
+        });
+        items.collect()
+    }
 }
 
 /// The `max_value` that a cluster needs for the items of a part.
@@ -46,7 +70,10 @@ pub(super) fn max_value(part: Part<'_>) -> usize {
 
 /// Writes a [small](is_small) collection.
 pub(super) async fn load(client: &Client, entry: &Entry, part: Part<'_>) -> Result<(), ClientError> {
-    let (client, items) = (client.in_database(entry.database_number()), items(part));
+    let (client, items) = (
+        client.in_database(entry.database_number()),
+        Unpacker::default().items(part),
+    );
     let mut request = client
         .load_collection(&entry.key, part.kind, &items)
         .timeout(REQUEST_TIMEOUT);

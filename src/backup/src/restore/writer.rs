@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::capacity::{drop_expired, select};
 use super::collections;
+use super::collections::Unpacker;
 use super::databases::{Rounds, covered, slot_table};
 use super::{RestoreOptions, Restored};
 use crate::cluster::{Clock, RETRY_PAUSE, persist};
@@ -150,13 +151,24 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes a part of a large collection. `unfinished` holds that from its first part to its last.
-    async fn load_part(&self, entry: &Entry, part: Part<'_>, unfinished: &Cell<Option<Staging>>) -> Result<(), Error> {
+    async fn load_part(
+        &self,
+        entry: &Entry,
+        part: Part<'_>,
+        unfinished: &Cell<Option<(Staging, Unpacker)>>,
+    ) -> Result<(), Error> {
         let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
         wait_for(start).await;
         let (client, patience) = (self.ordered.in_database(entry.database_number()), self.options.patience);
         let staging = unfinished.take().filter(|_| part.number > 0);
-        let staging = staging.unwrap_or_else(|| Staging::new(client.clone(), &entry.key, part.kind, patience));
-        for items in parts(&collections::items(part)) {
+        let begin = || {
+            (
+                Staging::new(client.clone(), &entry.key, part.kind, patience),
+                Unpacker::default(),
+            )
+        };
+        let (staging, mut unpacker) = staging.unwrap_or_else(begin);
+        for items in parts(&unpacker.items(part)) {
             let add = async || match staging.add(items, self.clock.now_ms()).await {
                 // The check of capacity has counted on the room of what is overwritten.
                 Err(ClientError::Rejected(Rejected::OutOfMemory)) => {
@@ -168,7 +180,7 @@ impl<'a> Writer<'a> {
             persist(patience, add).await?;
         }
         if !part.is_last {
-            unfinished.set(Some(staging));
+            unfinished.set(Some((staging, unpacker)));
             return Ok(());
         }
         let mut attempts = 0;

@@ -60,6 +60,8 @@ pub(crate) struct Lines {
     spool: SpooledTempFile,
     /// The bytes of its items' names and values.
     pub(crate) item_bytes: u64,
+    /// The number of its items.
+    items: u64,
     /// For [`Style::Dump`], until the last page.
     encoder: Option<Encoder>,
     /// For that style, after the last page: the value's head, its expiry time, and the reply's metadata.
@@ -72,6 +74,7 @@ impl Lines {
         Self {
             spool,
             item_bytes: 0,
+            items: 0,
             encoder: None,
             dumped: None,
         }
@@ -94,12 +97,23 @@ impl Lines {
         if page.offset == 0 {
             *self = Self::new();
         }
+        // A page may have had only fields that have expired.
+        if page.items.is_empty() && (self.items == 0 || page.next.is_some()) {
+            return Ok(());
+        }
+        let offset = self.items;
+        self.items += page.items.len() as u64;
         let lens = page.items.iter().map(|item| item.name.len() + item.value.len());
         self.item_bytes += lens.sum::<usize>() as u64;
         let text = match style {
-            Style::Export | Style::Json => serde_json::to_string(&Line { key, page, style })
-                .ok()
-                .map(|line| (line + "\n").into_bytes()),
+            Style::Export | Style::Json => serde_json::to_string(&Line {
+                key,
+                page,
+                offset,
+                style,
+            })
+            .ok()
+            .map(|line| (line + "\n").into_bytes()),
             Style::Items => text_lines("", page),
             Style::KeyedItems => text_lines(&format!("{}\t{}\t", escape(key), page.kind.name()), page),
             Style::Dump { newest } => self.dump(page, newest),
@@ -119,17 +133,27 @@ impl Lines {
 
     fn dump(&mut self, page: &Collection, newest: u16) -> Option<Vec<u8>> {
         let (mut encoder, mut body) = (
-            self.encoder.take().unwrap_or_else(|| Encoder::new(page.kind)),
+            self.encoder
+                .take()
+                .unwrap_or_else(|| Encoder::new(page.kind, newest, page.has_expiring_fields)),
             Vec::new(),
         );
         for item in &page.items {
-            encoder.push(&item.name, &item.value, &mut body)?;
+            encoder.push((&item.name, &item.value, item.expires_at_ms), &mut body)?;
         }
         match page.next {
             Some(_) => self.encoder = Some(encoder),
-            None => self.dumped = Some((encoder.finish(newest, &mut body), page.expires_at_ms, page.meta)),
+            None => self.dumped = Some((encoder.finish(&mut body), page.expires_at_ms, page.meta)),
         }
         Some(body)
+    }
+
+    /// What the key holds, after the last page. A hash whose fields have all expired is absent.
+    fn found(self, meta: Meta) -> Found {
+        match self.items {
+            0 => Found::Other(GetReply { entry: None, meta }),
+            _ => Found::Collection(Box::new(self)),
+        }
     }
 }
 
@@ -150,7 +174,7 @@ impl<'a> Printer<'a> {
                 self.client.collection(key).consistency(self.consistency.clone()),
             );
             match read.for_each_page(|page| lines.add(key, page, self.style)).await {
-                Ok(Some(_)) => return Ok(Found::Collection(Box::new(lines))),
+                Ok(Some(last)) => return Ok(lines.found(last.meta)),
                 Ok(None) => {}
                 Err(Stop::Failure(failure)) if failure.code == Error::from(Rejected::WrongType).code() => {}
                 Err(stop) => return Err(stop),
@@ -182,7 +206,7 @@ impl<'a> Printer<'a> {
                 Ok(Some(page)) if page.next.is_none() => {
                     let mut lines = Lines::new();
                     lines.add(key, &page, self.style)?;
-                    Found::Collection(Box::new(lines))
+                    lines.found(page.meta)
                 }
                 Ok(_) | Err(Error::Rejected(Rejected::WrongType)) => self.read(key).await?,
                 Err(error) => return Err(error.into()),
@@ -196,6 +220,8 @@ impl<'a> Printer<'a> {
 struct Line<'a> {
     key: &'a [u8],
     page: &'a Collection,
+    /// The items of the earlier lines.
+    offset: u64,
     style: Style,
 }
 
@@ -209,8 +235,8 @@ impl Serialize for Line<'_> {
             map.serialize_entry("version", &page.meta.version.to_string())?;
             map.serialize_entry("session_token", &page.meta.token().to_string())?;
         }
-        if page.offset > 0 {
-            map.serialize_entry("offset", &page.offset)?;
+        if self.offset > 0 {
+            map.serialize_entry("offset", &self.offset)?;
         } else if let Some(at_ms) = page.expires_at_ms {
             map.serialize_entry("ttl_ms", &at_ms.saturating_sub(page.meta.server_time_ms).max(1))?;
             map.serialize_entry("expires_at_ms", &at_ms)?;

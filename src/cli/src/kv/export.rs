@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
 use generation_client::{Client, Cursor, GetReply, ListedCollection, Listing, Meta, Scan};
-use generation_rdb::NEWEST_WRITTEN;
 use indicatif::HumanCount;
 use serde::Serialize;
 
@@ -56,8 +55,9 @@ pub(crate) struct Args {
     /// Export only strings, and count the collections that are left out.
     #[arg(long)]
     skip_collections: bool,
-    /// Dump file: its highest version: 9 for Redis 6, 10 for Redis 7.0, 11 for later ones and Valkey [default: 11].
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u16).range(9..=i64::from(NEWEST_WRITTEN)))]
+    /// Dump file: its highest version: 9 for Redis 6, 10 for Redis 7.0, 11 for Redis 7.2 and Valkey 8, 12 for Redis
+    /// from 7.4 on, 80 for Valkey 9. Only fields that expire need more than 11 [default: 12].
+    #[arg(long, value_name = "VERSION", value_parser = dump::parse_version)]
     rdb_version: Option<u16>,
     /// Redis: keep the server's keys, except those that the export has.
     #[arg(long, conflicts_with = "replace")]

@@ -33,8 +33,8 @@ pub(crate) type Address = (String, u16);
 /// The primary of each range of slots, by its first and last slot.
 pub(crate) type Slots = BTreeMap<(u16, u16), Address>;
 
-/// The databases that have keys, each with its number of hashes whose fields expire.
-pub(crate) type Keyspace = BTreeMap<u32, u64>;
+/// The databases of a server that have keys.
+pub(crate) type Keyspace = BTreeSet<u32>;
 
 /// What a server is to the command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -364,14 +364,7 @@ impl Link {
 
     pub(crate) fn keyspace(&mut self) -> Result<Keyspace, Failure> {
         let info: String = self.ask(&["INFO", "keyspace"])?;
-        let database = |line: &str| {
-            let (number, fields) = line.strip_prefix("db")?.split_once(':')?;
-            let mut fields = fields.split(',').filter_map(|field| field.split_once('='));
-            // Redis's name, and Valkey's.
-            let hashes = fields.find(|(name, _)| ["subexpiry", "keys_with_volatile_items"].contains(name));
-            let hashes = hashes.and_then(|(_, count)| count.parse().ok());
-            Some((number.parse().ok()?, hashes.unwrap_or(0)))
-        };
+        let database = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse::<u32>().ok();
         Ok(info.lines().filter_map(database).collect())
     }
 

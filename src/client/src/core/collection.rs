@@ -24,13 +24,28 @@ pub struct CollectionItem {
     pub name: Bytes,
     /// Its value.
     pub value: Bytes,
+    /// When a field of a hash expires, in milliseconds since the Unix epoch; `None`: never.
+    pub expires_at_ms: Option<u64>,
 }
 
 impl CollectionItem {
     /// An item by its name and value, such as a field of a hash.
     pub fn new(name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let (name, value) = (name.into(), value.into());
-        Self { name, value }
+        Self {
+            name,
+            value,
+            expires_at_ms: None,
+        }
+    }
+
+    /// The same field of a hash with this expiry, in milliseconds since the Unix epoch. It needs a cluster of format 8.
+    #[must_use]
+    pub fn expiring(self, expires_at_ms: Option<u64>) -> Self {
+        Self {
+            expires_at_ms: expires_at_ms.map(|at_ms| at_ms.max(1)),
+            ..self
+        }
     }
 
     /// An element of a list.
@@ -60,20 +75,26 @@ impl CollectionItem {
 
     /// The bytes that it takes in a request.
     pub const fn encoded_len(&self) -> usize {
-        Items::OVERHEAD + self.name.len() + self.value.len()
+        let expiry = if self.expires_at_ms.is_some() {
+            Items::EXPIRY_LEN
+        } else {
+            0
+        };
+        Items::OVERHEAD + expiry + self.name.len() + self.value.len()
     }
 
     /// The items in `encoded`, as slices of it. `None` if it holds anything else.
     pub fn decode_all(encoded: &Bytes) -> Option<Vec<Self>> {
-        let item = |(name, value)| Self::new(encoded.slice_ref(name), encoded.slice_ref(value));
-        Some(Items::new(encoded)?.iter().map(item).collect())
+        let item =
+            |(name, value, expiry)| Self::new(encoded.slice_ref(name), encoded.slice_ref(value)).expiring(expiry);
+        Some(Items::new(encoded)?.expiring().map(item).collect())
     }
 
     /// The inverse of [`CollectionItem::decode_all`].
     pub fn encode_all(items: &[Self]) -> Vec<u8> {
         let mut encoded = Vec::with_capacity(items.iter().map(Self::encoded_len).sum());
         for item in items {
-            Items::put(&mut encoded, &item.name, &item.value);
+            Items::put_expiring(&mut encoded, &item.name, &item.value, item.expires_at_ms);
         }
         encoded
     }
@@ -114,8 +135,12 @@ pub struct Collection {
     pub offset: u64,
     /// The number of items of the whole collection.
     pub total: u64,
-    /// Its length as Redis counts it. That is less than `total` only for a stream.
+    /// Its length as Redis counts it. That is less than `total` only for a stream, and for a hash with fields that have
+    /// expired. Those count in `offset` and `total` until they are removed, and no page has them.
     pub len: u64,
+    /// Whether it is a hash in which a field may have an expiry, on this page or another. A page without items does not
+    /// say.
+    pub has_expiring_fields: bool,
     /// The offset of the next page; `None` after the last.
     pub next: Option<u64>,
     /// When it expires, in milliseconds since the Unix epoch; `None`: never.

@@ -54,9 +54,10 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
 
     /// Reads all items of one version. `None`: the key is absent.
     pub async fn send(self) -> Result<Option<Collection>, Error> {
-        let mut items = Vec::new();
+        let (mut items, mut has_expiring_fields) = (Vec::new(), false);
         let gather = |page: &Collection| {
             items.truncate(page.offset as usize);
+            has_expiring_fields = page.has_expiring_fields || (has_expiring_fields && page.offset > 0);
             items.extend_from_slice(&page.items);
             Ok::<_, Error>(())
         };
@@ -64,6 +65,7 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
         Ok(last.map(|last| Collection {
             items,
             offset: 0,
+            has_expiring_fields,
             ..last
         }))
     }
@@ -115,9 +117,24 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
     }
 
     async fn query(&self, resume: Resume, limit: u32, consistency: &Consistency) -> Result<Option<Collection>, Error> {
+        match self.ask((resume, true), limit, consistency).await {
+            // A node before protocol 1.12 knows no expiries of fields.
+            Err(Error::Rejected(Rejected::Other { status, .. })) if status == Status::Malformed.name() => {
+                Box::pin(self.ask((resume, false), limit, consistency)).await
+            }
+            result => result,
+        }
+    }
+
+    async fn ask(
+        &self,
+        (resume, wants_expiries): (Resume, bool),
+        limit: u32,
+        consistency: &Consistency,
+    ) -> Result<Option<Collection>, Error> {
         let (inner, key) = (&self.client.inner, self.key.as_ref());
         check_key(key)?;
-        let (program, mut buffer) = (Query::items(limit), Vec::new());
+        let (program, mut buffer) = (Query::with_expiries(Query::items(limit), wants_expiries), Vec::new());
         let mut query = Query::new([key], &program, &mut buffer);
         query.resume = resume;
         let send = |route: Route, timeout| {
@@ -144,7 +161,7 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
         let found = pieces::read(
             &self.client.inner,
             name,
-            start,
+            (start, false),
             (&Consistency::Linearizable, self.timeout),
         )
         .await?;
@@ -154,7 +171,8 @@ impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
     /// The page with only an item that no frame holds.
     async fn long_item(&self, resume: Resume, consistency: &Consistency) -> Result<Option<Collection>, Error> {
         let name = (self.client.database, self.key.as_ref());
-        let Some((answer, bytes)) = pieces::read(&self.client.inner, name, resume, (consistency, self.timeout)).await?
+        let Some((answer, bytes)) =
+            pieces::read(&self.client.inner, name, (resume, true), (consistency, self.timeout)).await?
         else {
             return Ok(None);
         };
@@ -196,6 +214,7 @@ fn page_of(answer: &Answer, bytes: &Bytes, offset: u64) -> Result<Collection, Re
         offset,
         total: page.total,
         len: page.len,
+        has_expiring_fields: page.items.have_expiries(),
         next: None,
         expires_at_ms: answer.expires_at_ms,
         meta: answer.meta,

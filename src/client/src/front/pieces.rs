@@ -27,12 +27,13 @@ pub(super) fn is_too_long(error: &Error) -> bool {
 pub(super) async fn read(
     inner: &Arc<Inner>,
     (database, key): (u8, &[u8]),
-    resume: Resume,
+    (resume, wants_expiry): (Resume, bool),
     (mut consistency, timeout): (&Consistency, Option<Duration>),
 ) -> Result<Option<(Answer, Bytes)>, Error> {
     let (mut first, mut bytes, mut attempts) = (None::<Answer>, Vec::new(), 1);
     loop {
-        let (program, mut buffer) = (Query::piece(bytes.len() as u32), Vec::new());
+        let program = Query::with_expiries(Query::piece(bytes.len() as u32), wants_expiry);
+        let mut buffer = Vec::new();
         let mut query = Query::new([key], &program, &mut buffer);
         let version = first.as_ref().map_or(resume.version, |first| first.meta.version);
         query.resume = Resume { version, ..resume };

@@ -291,7 +291,13 @@ impl Scan {
             version: 0,
             skip: u64::MAX,
         };
-        let found = pieces::read(&self.client, (self.database, key), start, (consistency, self.timeout)).await?;
+        let found = pieces::read(
+            &self.client,
+            (self.database, key),
+            (start, false),
+            (consistency, self.timeout),
+        )
+        .await?;
         Ok(found.map(|(answer, value)| ScanEntry {
             key: Bytes::copy_from_slice(key),
             value,

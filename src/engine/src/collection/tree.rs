@@ -141,6 +141,12 @@ impl Tree {
         self.sum.bytes
     }
 
+    /// Whether the name of its first element is empty.
+    #[inline]
+    pub(super) fn begins_unnamed(&self) -> bool {
+        self.prefix == 0 && self.first_name().is_empty()
+    }
+
     /// Replaces the elements of these ranks, which it has, by a run.
     pub(super) fn splice(&mut self, ranks: Range<u64>, added: &[u8], cut: &mut Cut<'_>) {
         if self.splice_in_place(&ranks, added, cut).is_some() {

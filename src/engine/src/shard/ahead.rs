@@ -118,6 +118,11 @@ impl Shard {
         self.ahead.committed.is_none() && self.long.is_none()
     }
 
+    /// The shard time of the last committed entry.
+    pub fn committed_time_ms(&self) -> u64 {
+        self.ahead.committed.map_or(self.time_ms, |(_, time_ms)| time_ms)
+    }
+
     /// What keeps a key from being read, if anything does.
     pub fn obstacle(&self, database: u8, key: &[u8]) -> Option<Obstacle> {
         if self.is_in_long_unit(database, key) {

@@ -5,6 +5,7 @@
 
 use super::Shard;
 use crate::arena::Ref;
+use crate::collection::HASH;
 use crate::collection::pages::Text;
 use crate::command::{Command, Outcome};
 use crate::mutants::{Mutant, active};
@@ -15,7 +16,7 @@ use crate::version::Version;
 pub enum ChangeKind {
     /// It was written as a string, or the expiry of a string was set.
     Put,
-    /// It was removed by [`Command::Delete`].
+    /// It was removed by [`Command::Delete`], or with its last field.
     Delete,
     /// It was removed by [`Command::Evict`].
     Evict,
@@ -38,6 +39,8 @@ pub enum Prior {
     Absent,
     /// One that had expired. Its removal has no version of its own, so it is no change of its own.
     Expired,
+    /// A hash with expired fields, whose removal is the change.
+    ExpiredFields,
 }
 
 impl Prior {
@@ -168,22 +171,33 @@ impl Shard {
             Command::Delete { key, .. } => (ChangeKind::Delete, key),
             Command::Evict { version, .. } | Command::Expire { version, .. } => {
                 // The log names it by its hash, and who is told by its key.
-                let entry = self.store.find_version(hash, version);
+                let is_eviction = matches!(command, Command::Evict { .. });
+                let entry = self.find_expiring(hash, version);
+                let loses_fields = !is_eviction && entry.is_some_and(|entry| !self.has_expired(entry));
                 let name = entry.map(|entry| (self.store.database_of(entry), self.store.key(entry).to_vec()));
                 let outcome = self.apply(command);
-                let kind = match command {
-                    Command::Evict { .. } => ChangeKind::Evict,
-                    _ => ChangeKind::Expire,
+                let kind = if is_eviction {
+                    ChangeKind::Evict
+                } else {
+                    ChangeKind::Expire
                 };
-                let untold = kind == ChangeKind::Evict && active(Mutant::EvictionsUntold);
+                let untold = is_eviction && active(Mutant::EvictionsUntold);
                 if let (Some((database, key)), Outcome::Applied { version }) = (name, outcome)
                     && !untold
                     && !self.is_leftover(database, &key)
                 {
-                    tell(Change {
+                    let mut change = Change {
                         database,
                         ..gone(kind, &key, version)
-                    });
+                    };
+                    if loses_fields {
+                        (change.kind, change.prior) = (ChangeKind::Delete, Prior::ExpiredFields);
+                        if let Some(entry) = self.store.find_in(database, hash, &key) {
+                            (change.kind, change.value) = (ChangeKind::Edit, Text::Flat(&[HASH]));
+                            change.expires_at_ms = self.store.expires_at_ms(entry);
+                        }
+                    }
+                    tell(change);
                 }
                 return outcome;
             }

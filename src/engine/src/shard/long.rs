@@ -177,10 +177,10 @@ impl Shard {
         self.hold.as_ref().is_some_and(|hold| hold.is_overdrawn)
     }
 
-    /// Whether any key of a scope may have an expiry.
+    /// Whether any key or field of a scope may have an expiry.
     pub fn may_expire(&self, scope: Scope) -> bool {
-        numbers(scope.databases)
-            .any(|number| self.key_counts()[usize::from(number)].expiring > 0 && self.covers(scope, 1 << number))
+        let may_expire = |number| self.key_counts()[usize::from(number)].expiring > 0 || self.has_expiring_fields();
+        numbers(scope.databases).any(|number| may_expire(number) && self.covers(scope, 1 << number))
     }
 
     /// Whether evictions pass over a key because of its slot.
@@ -240,9 +240,9 @@ impl Shard {
         self.locks().any(|lock| self.covers(lock, 1 << database))
     }
 
-    /// Whether the entry with this name in the log is locked.
+    /// Whether the entry that an expiry with this name in the log means is locked.
     pub fn is_version_locked(&self, hash: u64, version: Version) -> bool {
-        let entry = self.store.find_version(hash, version);
+        let entry = self.find_expiring(hash, version);
         entry.is_some_and(|entry| self.is_locked(self.store.database_of(entry), self.store.key(entry)))
     }
 

@@ -129,9 +129,9 @@ impl Restore {
         let mut collection = self.partial.take().unwrap_or_else(|| Collection::new(part.kind));
         collection.append(&run, self.shard.store.scrap());
         if part.is_last {
-            let (value, tree) = collection.into_stored();
-            let added = self.add(hash, entry, (Form::of_collection(tree.is_some()), Text::Flat(&value)));
-            self.shard.store.attach(added, tree);
+            let (form, mut description) = (Form::of_collection(collection.tree().is_some()), [0; _]);
+            let added = self.add(hash, entry, (form, Text::Flat(collection.stored(&mut description))));
+            self.shard.store.attach_collection(added, collection);
         } else {
             self.partial = Some(collection);
         }

@@ -94,7 +94,7 @@ struct Touched {
 #[derive(Debug, Clone, Copy, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Met {
-    /// It has taken an entry for absent because of its expiry, so the entry's time has to be logged.
+    /// It has taken an entry or a field for absent because of its expiry, so the entry's time has to be logged.
     pub has_expired: bool,
     /// It has listed keys, so it depends on some that it has not used.
     pub has_listed: bool,
@@ -254,6 +254,9 @@ impl Unit {
     pub fn open<'k>(&mut self, shard: &mut Shard, name: (u8, &'k [u8]), is_read: bool) -> Opened<'k> {
         let opened = shard.open(name, 0, is_read);
         self.note_use(shard, opened.hash, opened.stored, opened.is_live);
+        if shard.has_expiring_fields() {
+            self.met.has_expired |= opened.live().is_some_and(|entry| shard.has_expired_field(entry));
+        }
         opened
     }
 

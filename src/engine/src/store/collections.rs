@@ -1,9 +1,15 @@
 //! The trees of large collections, and the memory that they leave behind.
 
+use std::cell::Cell;
+
 use super::Store;
 use crate::arena::Ref;
 use crate::collection::{Collection, Elements, Scrap, Tree};
 use crate::entry::{self, Form};
+use crate::index::Entries as _;
+
+/// The most fields that one expiry removes, and about how many one step of the sweep offers.
+pub(crate) const FIELDS_PER_STEP: u64 = 2_048;
 
 impl Store {
     #[inline]
@@ -40,17 +46,38 @@ impl Store {
         Collection::of_stored(self.entries.view(entry).stored(), Some(tree))
     }
 
-    /// Gives an entry the tree that its value describes.
-    pub(crate) fn attach(&mut self, entry: Ref, tree: Option<Tree>) {
-        if let Some(tree) = tree {
-            self.entries.attach(entry, tree);
-        }
+    #[inline]
+    pub(crate) const fn has_expiring_fields(&self) -> bool {
+        self.entries.has_expiring_fields
+    }
+
+    /// When the first field of an entry expires, if it is a hash and one does.
+    pub(crate) fn first_field_expiry_ms(&self, entry: Ref) -> Option<u64> {
+        self.entries.first_field_expiry_ms(entry)
+    }
+
+    /// The entry with a field that expires whose key has this hash. Of several, it is the same one on all replicas.
+    pub(crate) fn find_marked(&self, hash: u64) -> Option<Ref> {
+        let oldest = Cell::new(None);
+        self.find_anywhere(hash, |entry| {
+            if self.entries.hash(entry) == hash && self.first_field_expiry_ms(entry).is_some() {
+                let version = self.version(entry);
+                oldest.set(Some(oldest.get().map_or(version, |known| version.min(known))));
+            }
+            false
+        });
+        self.find_version(hash, oldest.get()?)
     }
 
     /// Gives an entry what it lacks of the collection whose stored form it has.
     pub(crate) fn attach_collection(&mut self, entry: Ref, collection: Collection) {
-        let tree = collection.into_tree(self.scrap());
-        self.attach(entry, tree);
+        let is_marked = collection.elements().is_marked();
+        if let Some(tree) = collection.into_tree(self.scrap()) {
+            self.entries.attach(entry, tree);
+        }
+        if is_marked {
+            self.entries.note_fields(entry);
+        }
     }
 
     /// Frees a collection that has become empty.

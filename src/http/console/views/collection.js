@@ -105,10 +105,14 @@ function tables({ type, items, offset }, change) {
   }
   /** @type {Column<CollectionItem>} */
   const index = { title: "Index", class: "index", cell: (item) => offset + items.indexOf(item) };
+  /** @type {Column<CollectionItem>[]} */
+  const expiry = items.some((item) => item.expires_at_ms)
+    ? [{ title: "Expires", cell: (item) => when(item.expires_at_ms) }]
+    : [];
   const columns = {
     list: [index, column("Element", "value")],
     set: [column("Member", "member")],
-    hash: [column("Field", "field"), column("Value", "value")],
+    hash: [column("Field", "field"), column("Value", "value"), ...expiry],
     zset: [column("Member", "member"), column("Score", "score")],
   };
   return [table([...columns[type], ...actionColumn(["edit", "delete"], change)], items)];

@@ -72,8 +72,8 @@ pub(super) async fn items(State(state): State<AppState>, caller: Caller, uri: Ur
     let (key, consistency, caller) = (query.key(&uri)?, query.reads(&caller)?, query.timed(caller)?);
     let limit = query.get::<NonZeroU64>(LIMIT, "a number from 1")?;
     let program = collection::Query::items(limit.map_or(DEFAULT_ENTRIES, NonZeroU64::get).min(MAX_ENTRIES) as u32);
-    let mut buffer = Vec::new();
-    let mut read = collection::Query::new([&key[..]], &program, &mut buffer);
+    let (mut buffer, with_expiries) = (Vec::new(), collection::Query::with_expiries(program, true));
+    let mut read = collection::Query::new([&key[..]], &with_expiries, &mut buffer);
     read.resume.skip = query.get(OFFSET, "a number from 0")?.unwrap_or(0);
     let options = query.options()?;
     let routes = state.routes(&caller, 0).await?;
@@ -82,7 +82,12 @@ pub(super) async fn items(State(state): State<AppState>, caller: Caller, uri: Ur
         consistency: consistency.on_wire(shard, Some(&routes)),
         ..options
     };
-    let answer = caller.call(Operation::Query(read), options).await?;
+    let mut answer = caller.call(Operation::Query(read), options).await?;
+    if answer.status() == Some(Status::Malformed) {
+        // A node before protocol 1.12 knows no expiries of fields.
+        read.program = &program;
+        answer = caller.call(Operation::Query(read), options).await?;
+    }
     if answer.status() == Some(Status::WrongType) {
         let message = "the key holds a string; read it with /v1/kv";
         return Err(ApiError::new(StatusCode::CONFLICT, "wrong_type", message));
@@ -94,10 +99,10 @@ pub(super) async fn items(State(state): State<AppState>, caller: Caller, uri: Ur
     let routes = state.routes(&caller, reply.meta.map_epoch).await?;
     let QueryReply { next, bytes } = QueryReply::decode(&body)?;
     let page = ItemPage::decode(bytes)?;
-    let items = page.items.iter().map(|(name, value)| {
+    let items = page.items.expiring().map(|(name, value, expiry)| {
         JsonItem::new(
             page.kind,
-            &CollectionItem::new(body.slice_ref(name), body.slice_ref(value)),
+            &CollectionItem::new(body.slice_ref(name), body.slice_ref(value)).expiring(expiry),
         )
     });
     let mut entry = Row::new(

@@ -29,6 +29,9 @@ pub struct JsonItem {
     /// That in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_b64: Option<String>,
+    /// hash: when the field expires, in milliseconds since the Unix epoch, if it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<u64>,
     /// set, zset: the member.
     #[serde(skip_serializing_if = "Option::is_none")]
     member: Option<String>,
@@ -126,6 +129,7 @@ impl JsonItem {
             Kind::Hash => {
                 (json.field, json.field_b64) = encode(&item.name);
                 (json.value, json.value_b64) = encode(&item.value);
+                json.expires_at_ms = item.expires_at_ms;
             }
             Kind::SortedSet => {
                 (json.member, json.member_b64) = encode(&item.name);
@@ -150,7 +154,8 @@ impl JsonItem {
             Kind::Hash => CollectionItem::new(
                 take("field", &mut self.field, &mut self.field_b64)?,
                 take("value", &mut self.value, &mut self.value_b64)?,
-            ),
+            )
+            .expiring(self.expires_at_ms.take()),
             Kind::SortedSet => {
                 let score = required("score", &mut self.score)?;
                 let text = score.get().trim_matches('"');
@@ -287,6 +292,7 @@ mod tests {
         for (kind, json) in [
             (Kind::List, r#"{"value_b64":"/wA="}"#),
             (Kind::Set, r#"{"member":""}"#),
+            (Kind::Hash, r#"{"field":"a","value":"b","expires_at_ms":7}"#),
             (Kind::Hash, r#"{"field_b64":"/w==","value":"ä"}"#),
             (Kind::SortedSet, r#"{"member":"a","score":"100"}"#),
             (Kind::SortedSet, r#"{"member":"a","score":"-inf"}"#),

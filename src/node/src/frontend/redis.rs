@@ -189,6 +189,7 @@ impl RedisFrontend {
         gateway.allow_read_reports(supports(Feature::ReadReports) && !active(Mutant::ScriptReadsUnreported));
         gateway.allow_long_values(service.max_long_len());
         gateway.set_upgraded(supports(Feature::QueueCommands));
+        gateway.allow_format_8(supports(Feature::ExpiringFields));
         gateway.allow_mixed_chains(supports(Feature::MixedChains));
         gateway.allow_partial_reads(supports(Feature::LongValues));
         gateway.allow_guards(supports(Feature::BlockGuards));

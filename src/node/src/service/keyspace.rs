@@ -10,12 +10,13 @@ use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_env::types::time::ShardTime;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
-use generation_redis::procedure::{EMPTY_KEY, Element, Held, Keyspace, Setting, stopped};
+use generation_redis::procedure::{Clock, EMPTY_KEY, Element, Held, Keyspace, Setting, stopped};
 
 use super::atomic::{self, Lengths};
 
 const _: () = assert!(
     Kind::List as u8 == collection::LIST
+        && Kind::Hash as u8 == collection::HASH
         && Kind::SortedSet as u8 == collection::ZSET
         && Kind::ALL.len() == collection::LAST_KIND as usize,
     "the protocol names the engine's kinds"
@@ -27,6 +28,17 @@ const READ_ONLY: &str = "ERR internal error: a read has tried to write";
 /// Keys that are compared one by one.
 const FEW_KEYS: usize = 8;
 
+/// By which time a read leaves out the fields that have expired.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum FieldTime {
+    /// Committed shard time. A command that meets a field which is due by a later time has to run as a procedure.
+    Logged,
+    /// This replica's clock.
+    Local,
+    /// None: the read continues a reply, whose first part has found nothing to leave out.
+    Frozen,
+}
+
 /// See the module.
 pub(super) struct Keys<'a, 'k> {
     shard: &'a mut Shard,
@@ -37,6 +49,7 @@ pub(super) struct Keys<'a, 'k> {
     firsts: Vec<usize>,
     lengths: Lengths,
     time: ShardTime,
+    field_time: FieldTime,
 }
 
 impl<'a, 'k> Keys<'a, 'k> {
@@ -54,7 +67,13 @@ impl<'a, 'k> Keys<'a, 'k> {
             firsts: Vec::new(),
             lengths,
             time,
+            field_time: FieldTime::Logged,
         }
+    }
+
+    /// The same keys, for a read by another time.
+    pub(super) fn at(self, field_time: FieldTime) -> Self {
+        Self { field_time, ..self }
     }
 
     /// Calls `run` with them as a part of a unit.
@@ -138,6 +157,29 @@ impl Keyspace for Keys<'_, '_> {
                 let kind = Kind::from_code(elements.kind()).expect("invariant: the protocol names every kind");
                 Held::Collection(kind, elements.size().count)
             }
+        }
+    }
+
+    fn hash(&self, key: usize) -> Option<(u64, bool)> {
+        match self.stored(key) {
+            Stored::Absent => Some((0, false)),
+            Stored::Collection(hash) if hash.kind() == collection::HASH => Some((hash.size().count, hash.is_marked())),
+            Stored::Collection(_) | Stored::String(_) => None,
+        }
+    }
+
+    fn clock(&self) -> Clock {
+        let now_ms = self.time.now_ms.max(self.shard.shard_time_ms());
+        let [passed_ms, due_ms] = match self.field_time {
+            _ if self.unit.is_some() => [self.shard.field_time_ms(); 2],
+            FieldTime::Logged => [self.shard.committed_time_ms(), now_ms],
+            FieldTime::Local => [now_ms; 2],
+            FieldTime::Frozen => [0; 2],
+        };
+        Clock {
+            lead_ms: self.time.lead_ms(),
+            passed_ms,
+            due_ms,
         }
     }
 

@@ -14,6 +14,7 @@ pub(super) fn length(elements: Elements<'_>) -> u64 {
         // Each member is in the index too.
         Kind::SortedSet => elements.size().count / 2,
         Kind::Stream => elements.search(&[STATE]).0,
+        Kind::Hash => elements.fields(),
         _ => elements.size().count,
     }
 }

@@ -654,8 +654,9 @@ fn note_of(change: &Remembered) -> ChangeNote {
     };
     ChangeNote {
         index: index + u64::from(active(Mutant::ChangePostdated)),
-        was_absent: change.prior != Prior::Present,
+        was_absent: matches!(change.prior, Prior::Absent | Prior::Expired),
         had_expired: change.prior == Prior::Expired,
+        has_lost_fields: change.prior == Prior::ExpiredFields,
     }
 }
 

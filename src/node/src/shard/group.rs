@@ -362,7 +362,8 @@ impl Group {
         let Some(replica) = self.replica() else { return };
         let has_chores = replica.machine().with(|machine| {
             let shard = machine.shard();
-            shard.has_leftovers() || (replica.leads() && shard.key_counts().iter().any(|count| count.expiring > 0))
+            let has_expiries = shard.has_expiring_fields() || shard.key_counts().iter().any(|count| count.expiring > 0);
+            shard.has_leftovers() || (replica.leads() && has_expiries)
         });
         replica.rest().set_chores(has_chores);
     }

@@ -2,8 +2,10 @@
 
 use std::cell::RefCell;
 
-use generation_rdb::{Encoder, Head, NEWEST_WRITTEN, Problem, Shape, payload};
+use generation_proto::collection::Kind;
+use generation_rdb::{Encoder, Head, Problem, REDIS_FIELD_EXPIRY, Shape, payload};
 
+use super::fields::Fields;
 use super::pile::Pile;
 use super::{BYTES_PER_WORK, COPY_WORK, Call, Held, Outcome, load, reply, span};
 use crate::rows::check_room;
@@ -15,8 +17,8 @@ const BAD_DATA: Error = Error::new("ERR Bad data format");
 /// The bytes of a payload that count as one Lua instruction while it is decoded. They may be compressed.
 const DECODED_BYTES_PER_WORK: usize = 4;
 
-/// Items, each as its name and its value with the length of the name.
-type Items = Pile<u32>;
+/// Items, each as its name and its value with the length of the name, and its expiry or 0.
+type Items = Pile<(u32, u64)>;
 
 pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
     let mut body = Vec::new();
@@ -29,23 +31,27 @@ pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
             Head::of_string(&body)
         }
         Held::Collection(kind, count) => {
-            let (mut encoder, mut kept) = (Encoder::new(kind), 0);
-            call.walk(
-                0,
-                0..span::item_count(call, kind, count),
-                false,
-                |call, (name, value)| {
-                    let (name, value) = kind.item(name, value).ok_or(BAD_DATA)?;
-                    encoder.push(name, &value, &mut body).ok_or(BAD_DATA)?;
-                    call.spend(COPY_WORK);
-                    call.spend_bytes(2 * (name.len() + value.len()));
-                    // A stream's groups wait in the encoder.
-                    kept += name.len() + value.len();
-                    check_room(kept.max(body.len()), call.setting.limits).map_err(|_| too_large("export"))?;
-                    Ok(true)
-                },
-            )?;
-            encoder.finish_in_steps(NEWEST_WRITTEN, &mut body, &mut |len| {
+            let (items, mut kept) = (span::Itemized::new(call, kind, count), 0);
+            if kind == Kind::Hash && Fields::of(call, 0)?.extent(call)?.len() == 0 {
+                return reply(Value::Nil);
+            }
+            let mut encoder = Encoder::new(kind, REDIS_FIELD_EXPIRY, items.may_expire());
+            call.walk(0, items.ranks.clone(), false, |call, (name, value)| {
+                let Some(expiry) = items.expiry(call, name)? else {
+                    return Ok(true);
+                };
+                let (name, value) = kind.item(name, value).ok_or(BAD_DATA)?;
+                encoder
+                    .push((name, &value, Some(expiry).filter(|at_ms| *at_ms != 0)), &mut body)
+                    .ok_or(BAD_DATA)?;
+                call.spend(COPY_WORK);
+                call.spend_bytes(2 * (name.len() + value.len()));
+                // A stream's groups wait in the encoder.
+                kept += name.len() + value.len();
+                check_room(kept.max(body.len()), call.setting.limits).map_err(|_| too_large("export"))?;
+                Ok(true)
+            })?;
+            encoder.finish_in_steps(&mut body, &mut |len| {
                 call.proceed(1 + len / BYTES_PER_WORK);
             })
         }
@@ -66,8 +72,13 @@ pub(crate) fn restore(call: &mut Call<'_>) -> Outcome {
     let (now_ms, mut items) = (call.setting.unix_ms, Items::new());
     let expires_at_ms = (time_ms > 0).then(|| time_ms.saturating_add(if is_absolute { 0 } else { now_ms }));
     let shape = decode(call, &mut items)?;
-    let items = || items.iter().map(|(item, name_len)| item.split_at(*name_len as usize));
-    let (_, string) = items().next().ok_or(BAD_DATA)?;
+    let items = || {
+        items.iter().map(|(item, &(name_len, expiry))| {
+            let (name, value) = item.split_at(name_len as usize);
+            (name, value, Some(expiry).filter(|at_ms| *at_ms != 0))
+        })
+    };
+    let (_, string, _) = items().next().ok_or(BAD_DATA)?;
     if shape == Shape::String {
         call.check_len(string.len())?;
         call.spend_bytes(string.len());
@@ -116,11 +127,11 @@ fn decode(call: &mut Call<'_>, items: &mut Items) -> Result<Shape, Error> {
     let (bytes, setting, call) = (call.args.at(3), call.setting, RefCell::new(call));
     let decoded = payload::decode_in_steps(
         bytes,
-        (setting.limits.max_txn_len().max(setting.max_long_len), setting.unix_ms),
-        &mut |name, value| {
+        (setting.limits.max_txn_len().max(setting.max_long_len), 0),
+        &mut |name, value, expiry| {
             let mut call = call.borrow_mut();
             call.pace()
-                .and_then(|()| items.push(&call, &[name, value], name.len() as u32))
+                .and_then(|()| items.push(&call, &[name, value], (name.len() as u32, expiry.unwrap_or(0))))
                 .is_ok()
         },
         &mut |len| call.borrow_mut().proceed(1 + len / DECODED_BYTES_PER_WORK),

@@ -1,9 +1,10 @@
 //! The commands of hashes.
 
-use generation_proto::collection::Kind::Hash;
+pub(crate) mod expiry;
 
-use super::members::{self, Scanned, member_of, name_of};
-use super::{Call, Outcome, Shape, count, ranged, reply};
+use super::fields::{Fields, Lifetime};
+use super::members::{self, Scanned, member_of};
+use super::{Call, Outcome, Shape, count, ranged, reply, span};
 use crate::number::{Decimal, add_decimals, parse_i64};
 use crate::value::{Error, Value};
 use crate::word::integer;
@@ -12,14 +13,13 @@ use crate::word::integer;
 const DECIMAL_WORK: usize = 1_000;
 
 fn field<'s>(call: &'s Call<'_>, field: &[u8]) -> Result<Option<&'s [u8]>, Error> {
-    call.count(0, Hash)?;
-    Ok(call.search(0, &name_of(&[], field)).1)
+    Fields::of(call, 0)?.get(call, field)
 }
 
 /// Returns whether the field is new.
-pub(super) fn put(call: &mut Call<'_>, field: &[u8], value: &[u8]) -> Result<bool, Error> {
+fn put(call: &mut Call<'_>, mut fields: Fields, (field, value): (&[u8], &[u8])) -> Result<bool, Error> {
     call.check_len(field.len() + value.len())?;
-    call.put(0, Hash, (&name_of(&[], field), value))
+    fields.put(call, (field, value), Lifetime::Kept)
 }
 
 fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
@@ -27,14 +27,26 @@ fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
     if !args.len().is_multiple_of(2) {
         return Err(call.arity());
     }
-    call.count(0, Hash)?;
+    let mut fields = Fields::of(call, 0)?;
     let pairs = || (1..args.len() / 2).map(|pair| (args.at(2 * pair), args.at(2 * pair + 1)));
     pairs().try_for_each(|(field, value)| call.check_len(field.len() + value.len()))?;
-    for (field, value) in pairs() {
+    for pair in pairs() {
         call.pace()?;
-        added += usize::from(call.put(0, Hash, (&name_of(&[], field), value))?);
+        added += usize::from(fields.put(call, pair, Lifetime::Endless)?);
     }
     Ok(added)
+}
+
+/// The reply that shows every field.
+fn all(call: &mut Call<'_>, shape: Shape) -> Outcome {
+    let fields = Fields::of(call, 0)?;
+    match fields.extent(call)? {
+        extent if extent.expired == 0 => ranged(extent.ranks, false, shape),
+        extent => {
+            let is_live = |call: &Call<'_>, name: &[u8]| fields.is_live(call, name);
+            reply(span::whole_where(call, (0, extent.ranks, false), shape, is_live)?)
+        }
+    }
 }
 
 pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
@@ -46,8 +58,8 @@ pub(crate) fn set_many(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn set_if_absent(call: &mut Call<'_>) -> Outcome {
-    let args = call.args;
-    count(field(call, args.at(2))?.is_none() && put(call, args.at(2), args.at(3))?)
+    let (args, fields) = (call.args, Fields::of(call, 0)?);
+    count(fields.get(call, args.at(2))?.is_none() && put(call, fields, (args.at(2), args.at(3)))?)
 }
 
 pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
@@ -56,25 +68,26 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn get_many(call: &mut Call<'_>) -> Outcome {
-    call.count(0, Hash)?;
-    call.each(2, |call, field| {
-        let value = call.search(0, &name_of(&[], field)).1;
-        value.map_or(Value::Nil, |value| Value::Bulk(value.into()))
-    })
+    let (fields, mut rows) = (Fields::of(call, 0)?, call.rows());
+    for field in call.args.from(2) {
+        call.pace()?;
+        let value = fields.get(call, field)?;
+        call.show(&mut rows, &value.map_or(Value::Nil, |value| Value::Bulk(value.into())))?;
+    }
+    reply(rows.array())
 }
 
 pub(crate) fn delete(call: &mut Call<'_>) -> Outcome {
-    call.count(0, Hash)?;
-    let mut removed = 0_usize;
+    let (mut fields, mut removed) = (Fields::of(call, 0)?, 0_usize);
     for field in call.args.from(2) {
         call.pace()?;
-        removed += usize::from(call.delete(0, Hash, &name_of(&[], field))?);
+        removed += usize::from(fields.delete(call, field)?);
     }
     count(removed)
 }
 
 pub(crate) fn len(call: &mut Call<'_>) -> Outcome {
-    count(call.count(0, Hash)?)
+    count(Fields::of(call, 0)?.extent(call)?.len())
 }
 
 pub(crate) fn exists(call: &mut Call<'_>) -> Outcome {
@@ -86,23 +99,24 @@ pub(crate) fn value_len(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn get_all(call: &mut Call<'_>) -> Outcome {
-    ranged(0..call.count(0, Hash)?, false, Shape::Fields)
+    all(call, Shape::Fields)
 }
 
 pub(crate) fn fields(call: &mut Call<'_>) -> Outcome {
-    ranged(0..call.count(0, Hash)?, false, Shape::Names)
+    all(call, Shape::Names)
 }
 
 pub(crate) fn values(call: &mut Call<'_>) -> Outcome {
-    ranged(0..call.count(0, Hash)?, false, Shape::Values)
+    all(call, Shape::Values)
 }
 
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
     let (name, delta) = (call.args.at(2), integer(call.args.at(3))?);
-    let current = field(call, name)?.map_or(Some(0), parse_i64);
+    let fields = Fields::of(call, 0)?;
+    let current = fields.get(call, name)?.map_or(Some(0), parse_i64);
     let current = current.ok_or(Error::new("ERR hash value is not an integer"))?;
     let sum = current.checked_add(delta).ok_or(Error::OVERFLOW)?;
-    put(call, name, sum.to_string().as_bytes())?;
+    put(call, fields, (name, sum.to_string().as_bytes()))?;
     count(sum)
 }
 
@@ -114,28 +128,31 @@ pub(crate) fn add_float(call: &mut Call<'_>) -> Outcome {
     if !delta.is_finite() {
         return Err(Error::new("ERR value is NaN or Infinity"));
     }
-    let current = Decimal::parse(field(call, name)?.unwrap_or(b"0"));
+    let fields = Fields::of(call, 0)?;
+    let current = Decimal::parse(fields.get(call, name)?.unwrap_or(b"0"));
     let current = current.ok_or(Error::new("ERR hash value is not a float"))?;
     call.spend(DECIMAL_WORK + 40 * (current.digits() + delta.digits()));
     let sum = add_decimals(&current, &delta).ok_or(Error::new("ERR increment would produce NaN or Infinity"))?;
-    put(call, name, sum.as_bytes())?;
+    put(call, fields, (name, sum.as_bytes()))?;
     reply(Value::bulk(sum))
 }
 
 pub(crate) fn draw(call: &mut Call<'_>) -> Outcome {
     let options = members::draw_options(call, "withvalues")?;
-    let len = call.count(0, Hash)?;
-    members::draw(call, len, options, |(name, value)| {
+    let fields = Fields::of(call, 0)?;
+    let extent = fields.extent(call)?;
+    let rank_of = fields.live_ranks(call, &extent)?;
+    members::draw_among(call, (extent.len(), rank_of), options, |(name, value)| {
         (member_of(name), Value::Bulk(value.into()))
     })
 }
 
 pub(crate) fn scan(call: &mut Call<'_>) -> Outcome {
-    let cursor = members::cursor(call)?;
+    let (cursor, fields) = (members::cursor(call)?, Fields::of(call, 0)?);
     let scanned = Scanned {
-        ranks: 0..call.count(0, Hash)?,
+        ranks: fields.ranks(call),
         head: &[],
         values: Some(("novalues", <[u8]>::to_vec)),
     };
-    members::scan(call, cursor, scanned)
+    members::scan_where(call, cursor, scanned, |call, name| fields.is_live(call, name))
 }

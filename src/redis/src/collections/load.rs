@@ -2,11 +2,12 @@
 //! commands' elements, so the indexes are right whatever is sent.
 
 use generation_proto::collection::stream::{Record, State};
-use generation_proto::collection::{Kind, Load};
+use generation_proto::collection::{Item, Kind, Load};
 
+use super::fields::{Fields, Lifetime};
 use super::stream::group::GroupOf;
 use super::stream::{self, Head};
-use super::{Call, Element, Held, Outcome, count, hash, set, zset};
+use super::{Call, Held, Outcome, count, set, zset};
 use crate::value::Error;
 
 const OUT_OF_TURN: Error = Error::new("ERR the key does not hold the earlier parts of this collection: start it again");
@@ -41,7 +42,7 @@ pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
         _ if load.is_string => call.put_string(string.unwrap_or_default())?,
         Kind::List if len == load.offset.saturating_add(load.items.iter().count() as u64) => {}
         Kind::List if len != load.offset => return Err(OUT_OF_TURN),
-        kind => extend(call, kind, load.items.iter())?,
+        kind => extend(call, kind, load.items.expiring())?,
     }
     if load.expires_at_ms != 0 {
         call.edit(|keys| keys.expire(0, load.expires_at_ms))?;
@@ -49,17 +50,18 @@ pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
     count(1)
 }
 
-/// Adds items to the first key, which is absent or of this kind.
+/// Adds items to the first key, which is absent or of this kind. A field whose expiry has passed is stored, and left to
+/// the sweep.
 pub(super) fn extend<'e>(
     call: &mut Call<'_>,
     kind: Kind,
-    mut items: impl Iterator<Item = Element<'e>>,
+    mut items: impl Iterator<Item = Item<'e>>,
 ) -> Result<(), Error> {
     if kind != Kind::List {
         return items.try_for_each(|item| call.pace().and_then(|()| add(call, kind, item)));
     }
     let (limit, len, mut longest) = (call.setting.longest_value(), call.count(0, kind)?, 0);
-    let values = items.map(|(_, value)| (&[][..], value)).take_while(|(_, value)| {
+    let values = items.map(|(_, value, _)| (&[][..], value)).take_while(|(_, value)| {
         longest = longest.max(value.len());
         longest <= limit
     });
@@ -67,9 +69,14 @@ pub(super) fn extend<'e>(
     call.check_len(longest)
 }
 
-fn add(call: &mut Call<'_>, kind: Kind, (name, value): Element<'_>) -> Result<(), Error> {
+fn add(call: &mut Call<'_>, kind: Kind, (name, value, expiry): Item<'_>) -> Result<(), Error> {
     match kind {
-        Kind::Hash => hash::put(call, name, value).map(drop),
+        Kind::Hash => {
+            call.check_len(name.len() + value.len())?;
+            expiry.map_or(Ok(()), |_| Fields::check_expirable(call, name))?;
+            let lifetime = expiry.map_or(Lifetime::Endless, |at_ms| Lifetime::Until(call.clock().of_wall(at_ms)));
+            Fields::of(call, 0)?.put(call, (name, value), lifetime).map(drop)
+        }
         Kind::Set => set::put(call, 0, name).map(drop),
         Kind::SortedSet => {
             let score = value

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use generation_proto::collection::Kind;
+use generation_proto::collection::{Items, Kind};
 
 use super::pace::{Keys, LONG, SLICE_WORK};
 use super::{Call, Element, Held, span};
@@ -129,7 +129,12 @@ impl Call<'_> {
 
 /// Appends the piece from `offset` on of the first key's string, or of the page with only its item of this rank. Returns the next offset
 /// or 0, unless there is no such thing.
-pub(crate) fn write_piece(call: &Call<'_>, rank: u64, offset: usize, out: &mut Vec<u8>) -> Option<u64> {
+pub(crate) fn write_piece(
+    call: &Call<'_>,
+    (rank, offset): (u64, usize),
+    wants_expiry: bool,
+    out: &mut Vec<u8>,
+) -> Option<u64> {
     let (end, mut len) = (offset + PIECE_BYTES, 0);
     let add = |bytes: &[u8]| {
         let clamp = |at: usize| at.saturating_sub(len).min(bytes.len());
@@ -143,15 +148,15 @@ pub(crate) fn write_piece(call: &Call<'_>, rank: u64, offset: usize, out: &mut V
             len = whole;
         }
         Held::Collection(kind, count) => {
-            let mut head = Vec::new();
-            span::begin_page(call, kind, count, &mut head).filter(|total| rank < *total)?;
-            let (name, value) = call.element(0, rank);
+            let (items, mut head) = (span::Itemized::new(call, kind, count), Vec::new());
+            items.begin_page(call, &mut head).filter(|total| rank < *total)?;
+            let (name, value) = call.element(0, items.ranks.start + rank);
+            let expiry = items
+                .expiry(call, name)
+                .ok()?
+                .filter(|_| wants_expiry && items.may_expire());
             let (name, value) = kind.item(name, value)?;
-            head.extend(
-                [name.len(), value.len()]
-                    .map(|len| (len as u32).to_le_bytes())
-                    .as_flattened(),
-            );
+            Items::put_head(&mut head, (name.len(), value.len()), expiry);
             [&head, name, &value].into_iter().for_each(add);
         }
     }

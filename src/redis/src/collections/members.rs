@@ -30,6 +30,9 @@ const EMPTY_MEMBER_BYTES: usize = 6;
 /// The longest name that needs no allocation.
 const SHORT_NAME: usize = 64;
 
+/// A stored name.
+pub(super) type Name = SmallVec<[u8; SHORT_NAME]>;
+
 /// The hash whose lower half is the position of a member.
 #[inline]
 pub(super) fn hash_of(member: &[u8]) -> u64 {
@@ -40,7 +43,7 @@ pub(super) fn hash_of(member: &[u8]) -> u64 {
 ///
 /// The hash has a fixed key, so stored elements and cursors mean the same in every cluster. Members that collide cost a search nothing.
 #[inline]
-pub(super) fn name_of(head: &[u8], member: &[u8]) -> SmallVec<[u8; SHORT_NAME]> {
+pub(super) fn name_of(head: &[u8], member: &[u8]) -> Name {
     let position = hash_of(member) as u32;
     let len = head.len() + POSITION_LEN + member.len();
     let mut name = if len <= SHORT_NAME {
@@ -85,7 +88,17 @@ pub(super) fn cursor(call: &Call<'_>) -> Result<u64, Error> {
 }
 
 /// One call of a scan. A cursor is a position, and members of one position come together.
-pub(super) fn scan(call: &mut Call<'_>, cursor: u64, mut scanned: Scanned) -> Outcome {
+pub(super) fn scan(call: &mut Call<'_>, cursor: u64, scanned: Scanned) -> Outcome {
+    scan_where(call, cursor, scanned, |_, _| Ok(true))
+}
+
+/// A [`scan`] that shows the members whose stored names `is_shown` accepts.
+pub(super) fn scan_where(
+    call: &mut Call<'_>,
+    cursor: u64,
+    mut scanned: Scanned,
+    is_shown: impl Fn(&Call<'_>, &[u8]) -> Result<bool, Error>,
+) -> Outcome {
     let (mut glob, mut count) = (None, 10);
     let mut options = call.args.from(3).filter(|_| !scanned.ranks.is_empty());
     while let Some(option) = options.next() {
@@ -109,7 +122,7 @@ pub(super) fn scan(call: &mut Call<'_>, cursor: u64, mut scanned: Scanned) -> Ou
         call.search(0, &[scanned.head, &cursor.to_be_bytes()].concat()).0
     });
     let (mut found, mut seen, mut bytes, mut last, mut next) = (call.rows(), 0, 0, 0, 0);
-    call.walk(0, from..end, false, |call, (name, value)| {
+    call.walk(0, from.max(start)..end, false, |call, (name, value)| {
         let name = name.get(scanned.head.len()..).unwrap_or_default();
         let position = name.first_chunk().copied().map_or(0, u32::from_be_bytes);
         let member = match scanned.head {
@@ -125,6 +138,7 @@ pub(super) fn scan(call: &mut Call<'_>, cursor: u64, mut scanned: Scanned) -> Ou
         if glob
             .as_ref()
             .map_or(Ok(true), |glob| matches(glob, member, |work| call.spend(work)))?
+            && is_shown(call, name)?
         {
             call.show(&mut found, &Value::Bulk(member.into()))?;
             if let Some((_, show)) = scanned.values {
@@ -153,6 +167,16 @@ pub(super) fn draw_options(call: &Call<'_>, option: &str) -> Result<(Option<i64>
 pub(super) fn draw(
     call: &mut Call<'_>,
     len: u64,
+    options: (Option<i64>, bool),
+    show: for<'e> fn(Element<'e>) -> (&'e [u8], Value<'e>),
+) -> Outcome {
+    draw_among(call, (len, |place| place), options, show)
+}
+
+/// A [`draw`] among `len` elements, whose ranks `rank_of` gives.
+pub(super) fn draw_among(
+    call: &mut Call<'_>,
+    (len, rank_of): (u64, impl Fn(u64) -> u64),
     (count, is_paired): (Option<i64>, bool),
     show: for<'e> fn(Element<'e>) -> (&'e [u8], Value<'e>),
 ) -> Outcome {
@@ -161,13 +185,13 @@ pub(super) fn draw(
         return reply(if len == 0 {
             Value::Nil
         } else {
-            call.copied(show(call.element(0, rank)).0)
+            call.copied(show(call.element(0, rank_of(rank))).0)
         });
     };
     let mut rows = call.rows();
     let mut add = |call: &mut Call<'_>, rank| {
         call.pace()?;
-        let (member, value) = show(call.element(0, rank));
+        let (member, value) = show(call.element(0, rank_of(rank)));
         let member = Value::Bulk(member.into());
         let work = if is_paired {
             rows.push_pair(&member, &value)

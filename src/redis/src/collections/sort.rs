@@ -2,7 +2,8 @@
 
 use generation_proto::collection::Kind;
 
-use super::members::{member_of, name_of, ranked};
+use super::fields::Fields;
+use super::members::{member_of, ranked};
 use super::pace::{BATCH_BYTES, WINDOW};
 use super::pile::Pile;
 use super::{Call, Held, Outcome, count, reply};
@@ -142,7 +143,7 @@ fn look_up<'e>(
                 (Pattern::Itself, _) => Some(element.into()),
                 (Pattern::Key(_, None), Some((key, Held::String(len)))) => Some(call.read(key, 0..len)),
                 (Pattern::Key(_, Some(field)), Some((key, Held::Collection(Kind::Hash, _)))) => {
-                    call.search(key, &name_of(&[], field)).1.map(Into::into)
+                    Fields::of(call, key)?.get(call, field)?.map(Into::into)
                 }
                 _ => None,
             };

@@ -6,6 +6,7 @@ use std::ops::Range;
 use generation_proto::collection::stream::BY_CONSUMER;
 use generation_proto::collection::{ItemPage, Items, Kind};
 
+use super::fields::{Fields, has_passed};
 use super::members::{member_of, ranked};
 use super::stream::{Head, entry};
 use super::{Call, Element, Held, REPLY_OVERHEAD, Reply, Shape, Span};
@@ -13,6 +14,9 @@ use crate::value::{Error, Protocol, Value, put_length};
 
 /// Bytes after which a part takes no further element.
 const PART_BYTES: usize = 256 << 10;
+
+/// What looking for the expiry of a field counts as among those bytes.
+const LOOKUP_BYTES: usize = 64;
 
 impl Shape {
     fn show(self, (name, value): Element<'_>) -> (Value<'_>, Option<Value<'_>>) {
@@ -49,8 +53,21 @@ pub(super) fn whole(
     is_backwards: bool,
     shape: Shape,
 ) -> Result<Value<'static>, Error> {
+    whole_where(call, (key, ranks, is_backwards), shape, |_, _| Ok(true))
+}
+
+/// [`whole`] with the elements whose names `is_shown` accepts.
+pub(super) fn whole_where(
+    call: &mut Call<'_>,
+    (key, ranks, is_backwards): (usize, Range<u64>, bool),
+    shape: Shape,
+    is_shown: impl Fn(&Call<'_>, &[u8]) -> Result<bool, Error>,
+) -> Result<Value<'static>, Error> {
     let mut rows = call.rows();
     call.walk(key, ranks, is_backwards, |call, element| {
+        if !is_shown(call, element.0)? {
+            return Ok(true);
+        }
         if call.defers(element.0.len() + element.1.len()) {
             return Ok(false);
         }
@@ -114,55 +131,95 @@ impl Span {
     }
 }
 
-/// How many of the first key's `count` stored elements are items. Those come first, and its index after them.
-pub(super) fn item_count(call: &Call<'_>, kind: Kind, count: u64) -> u64 {
-    match kind {
-        Kind::SortedSet => count / 2,
-        Kind::Stream => call.search(0, &[BY_CONSUMER]).0,
-        _ => count,
-    }
+/// The first key's collection as the items of the native protocol and of dumps.
+#[derive(Debug, Clone)]
+pub(super) struct Itemized {
+    kind: Kind,
+    /// The elements that are items.
+    pub(super) ranks: Range<u64>,
+    /// The hash, if its fields may expire.
+    expiring: Option<Fields>,
 }
 
-/// Appends what precedes the items in a page of the first key, which has `count` stored elements. Returns how many items it has.
-pub(super) fn begin_page(call: &Call<'_>, kind: Kind, count: u64, out: &mut Vec<u8>) -> Option<u64> {
-    let total = item_count(call, kind, count);
-    let len = if kind == Kind::Stream {
-        Head::of(call, 0).ok()??.len
-    } else {
-        total
-    };
-    let items = Items::default();
-    ItemPage {
-        kind,
-        total,
-        len,
-        items,
+impl Itemized {
+    /// That of a collection with `count` stored elements.
+    pub(super) fn new(call: &Call<'_>, kind: Kind, count: u64) -> Self {
+        let expiring = Fields::of(call, 0).ok().filter(|fields| fields.is_marked());
+        let ranks = match (kind, expiring) {
+            (_, Some(fields)) => fields.ranks(call),
+            (Kind::SortedSet, _) => 0..count / 2,
+            (Kind::Stream, _) => 0..call.search(0, &[BY_CONSUMER]).0,
+            _ => 0..count,
+        };
+        Self { kind, ranks, expiring }
     }
-    .encode(out);
-    Some(total)
+
+    /// Whether its items may have an expiry.
+    pub(super) const fn may_expire(&self) -> bool {
+        self.expiring.is_some()
+    }
+
+    /// When the element with a stored name expires on the wall clock, or 0. `None`: it has expired.
+    pub(super) fn expiry(&self, call: &Call<'_>, name: &[u8]) -> Result<Option<u64>, Error> {
+        let expiry = self.expiring.and_then(|fields| fields.expiry(call, name));
+        let unix_ms = expiry.map_or(0, |at_ms| call.clock().to_wall(at_ms));
+        Ok((!has_passed(call, expiry)?).then_some(unix_ms))
+    }
+
+    /// Appends what precedes the items in a page. Returns how many items there are.
+    pub(super) fn begin_page(&self, call: &Call<'_>, out: &mut Vec<u8>) -> Option<u64> {
+        let total = self.ranks.end - self.ranks.start;
+        let len = match self.expiring {
+            Some(fields) => fields.extent(call).ok()?.len(),
+            None if self.kind == Kind::Stream => Head::of(call, 0).ok()??.len,
+            None => total,
+        };
+        let (kind, items) = (self.kind, Items::default());
+        ItemPage {
+            kind,
+            total,
+            len,
+            items,
+        }
+        .encode(out);
+        Some(total)
+    }
 }
 
 /// Appends a page of up to `limit` items of the first key, which is a collection. Returns what the next page must skip, if there is one.
-pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut Vec<u8>) -> Option<u64> {
+/// Fields that have expired count, and are left out.
+pub(crate) fn write_items(
+    call: &Call<'_>,
+    (skip, limit): (u64, u32),
+    wants_expiries: bool,
+    out: &mut Vec<u8>,
+) -> Option<u64> {
     let Held::Collection(kind, count) = call.held(0) else {
         return None;
     };
-    let total = begin_page(call, kind, count, out)?;
-    let mut done = skip;
+    let items = Itemized::new(call, kind, count);
+    let (total, first) = (items.begin_page(call, out)?, items.ranks.start);
+    let (mut done, mut lookup_bytes) = (skip, 0);
     call.visit(
         0,
-        skip..total.min(skip.saturating_add(limit.max(1).into())),
+        first + skip.min(total)..first + total.min(skip.saturating_add(limit.max(1).into())),
         false,
         |name, value| {
-            let has_room = done == skip || out.len() + name.len() + value.len() <= PART_BYTES;
-            if has_room && call.defers(name.len() + value.len()) {
+            if done > skip && out.len() + lookup_bytes + name.len() + value.len() > PART_BYTES {
                 return false;
             }
-            if has_room && let Some((name, value)) = kind.item(name, value) {
-                Items::put(out, name, &value);
+            lookup_bytes += if items.may_expire() { LOOKUP_BYTES } else { 0 };
+            if let Ok(Some(expiry)) = items.expiry(call, name) {
+                if call.defers(name.len() + value.len()) {
+                    return false;
+                }
+                if let Some((name, value)) = kind.item(name, value) {
+                    let expiry = (wants_expiries && items.may_expire()).then_some(expiry);
+                    Items::put_expiring(out, name, &value, expiry);
+                }
             }
-            done += u64::from(has_room);
-            has_room
+            done += 1;
+            true
         },
     );
     (done < total).then_some(done)

@@ -2,6 +2,7 @@
 //! too, which is why a stream without entries still exists.
 
 pub(crate) mod claim;
+pub(crate) mod delete;
 pub(crate) mod group;
 pub(crate) mod info;
 pub(crate) mod read;

@@ -21,6 +21,12 @@ pub(super) const MOVED: &[Event] = &[
     DELETED,
 ];
 
+/// That of a command which has deleted fields, because their new expiry has passed.
+pub(super) const FIELDS_EXPIRED: Event = hashes("hexpired").if_noted();
+
+/// Those of `HEXPIRE` and its like.
+pub(super) const FIELDS_TIMED: &[Event] = &[hashes("hexpire").unless_noted(), FIELDS_EXPIRED, DELETED];
+
 /// What a command has done to one of its keys.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Change {
@@ -39,6 +45,7 @@ enum When {
     Present,
     Absent,
     Noted,
+    Unnoted,
 }
 
 /// One event of a row.
@@ -83,6 +90,10 @@ impl Event {
         self.when(When::Noted)
     }
 
+    pub(super) const fn unless_noted(self) -> Self {
+        self.when(When::Unnoted)
+    }
+
     const fn when(mut self, when: When) -> Self {
         self.when = when;
         self
@@ -95,6 +106,7 @@ impl Event {
             When::Present => change.is_present,
             When::Absent => !change.is_present,
             When::Noted => change.is_noted,
+            When::Unnoted => !change.is_noted,
         };
         if !is_due || self.place.is_some_and(|place| place != change.place) {
             return None;
@@ -158,6 +170,23 @@ pub(super) fn expiry_of_pairs(args: Args<'_>) -> Option<&'static str> {
 
 pub(super) fn expiry_of_get(args: Args<'_>) -> Option<&'static str> {
     expiry_from(args, 2).or(Some("persist"))
+}
+
+/// `hexpire`, if the options around the fields have an expiry. Each field has `step` arguments.
+fn expiry_around_fields(args: Args<'_>, step: usize) -> Option<&'static str> {
+    let at = (2..args.len() - 1).find(|at| is(args, *at, "fields"))?;
+    let fields = usize::try_from(integer(args.at(at + 1)).ok()?).ok()?;
+    let mut options = (2..at).chain(fields.saturating_mul(step).saturating_add(at + 2)..args.len());
+    let is_expiry = |at| matches!(Word::new(args.at(at)).as_str(), "ex" | "px" | "exat" | "pxat");
+    options.any(is_expiry).then_some("hexpire")
+}
+
+pub(super) fn expiry_of_set_fields(args: Args<'_>) -> Option<&'static str> {
+    expiry_around_fields(args, 2)
+}
+
+pub(super) fn expiry_of_get_fields(args: Args<'_>) -> Option<&'static str> {
+    expiry_around_fields(args, 1).or(Some("hpersist"))
 }
 
 /// For `LMPOP`, `ZMPOP` and their blocking forms, whose end is the last argument or precedes `COUNT`.

@@ -56,6 +56,8 @@ impl Flags {
     pub(crate) const ENDS_BLOCK: Self = Self(1 << 9);
     /// Its arguments may have a password, so `MONITOR` does not show them.
     pub(crate) const SECRET: Self = Self(1 << 13);
+    /// Leaders of format 7 do not know it.
+    pub(crate) const FORMAT_8: Self = Self(1 << 14);
     /// Leaders of format 6 do not know it.
     pub(crate) const FORMAT_7: Self = Self(1 << 15);
 }

@@ -15,11 +15,12 @@ use super::tips;
 use crate::collections::End::{Back, Front};
 use crate::collections::Operation::{Difference, Intersection, Union};
 use crate::collections::geo::search::{Form, search};
-use crate::collections::stream::{claim, group, info, read};
+use crate::collections::hash::expiry::{self, Time};
+use crate::collections::stream::{claim, delete, group, info, read};
 use crate::collections::waiting::Blocking::{Move, Pop, PopMany, Streams};
 use crate::collections::zset::combine::{self, Output};
 use crate::collections::zset::range::{self, By};
-use crate::collections::{bits, dump, geo, hash, hyperloglog, keys, list, set, sort, stream, zset};
+use crate::collections::{bits, dump, geo, hash, hyperloglog, keys, list, set, sort, stream, subsequence, zset};
 
 macro_rules! commands {
     ($($group:literal {$(
@@ -55,6 +56,8 @@ commands! {
     GetRange "getrange" 4 Read First Short [] .runs(bits::substring);
     /// $key #start #end: Returns a part of a string.
     Substr "substr" 4 Read First Short [] .runs(bits::substring);
+    /// $key1 $key2 [LEN] [IDX] [MINMATCHLEN #min-match-len] [WITHMATCHLEN]: Returns the longest common subsequence of two strings.
+    Lcs "lcs" -3 Read Two Long [FORMAT_8] .runs(subsequence::longest_common);
     /// $key...: Returns several strings.
     Mget "mget" -2 Read All Short [] .routed(tips::BY_SLOT);
     /// $key value [NX|XX|IFEQ expected] [GET] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores a string.
@@ -211,6 +214,36 @@ commands! {
     HrandField "hrandfield" -2 Read First Counted [] .runs(hash::draw);
     /// $key #cursor [MATCH pattern] [COUNT #count] [NOVALUES]: Returns a page of the fields.
     Hscan "hscan" -3 Read First Long [] .runs(hash::scan);
+    /// $key #seconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
+    Hexpire "hexpire" -6 Write First Short [GROWS FORMAT_8] .runs(|call| expiry::expire(call, Time::Seconds))
+        .emits(events::FIELDS_TIMED);
+    /// $key #milliseconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
+    HpExpire "hpexpire" -6 Write First Short [GROWS FORMAT_8] .runs(|call| expiry::expire(call, Time::Milliseconds))
+        .emits(events::FIELDS_TIMED);
+    /// $key #unix-seconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
+    HexpireAt "hexpireat" -6 Write First Short [GROWS FORMAT_8] .runs(|call| expiry::expire(call, Time::UnixSeconds))
+        .emits(events::FIELDS_TIMED);
+    /// $key #unix-milliseconds [NX|XX|GT|LT] <FIELDS #numfields field...>: Sets when fields expire.
+    HpExpireAt "hpexpireat" -6 Write First Short [GROWS FORMAT_8] .runs(|call| expiry::expire(call, Time::UnixMilliseconds))
+        .emits(events::FIELDS_TIMED);
+    /// $key <FIELDS #numfields field...>: Returns the seconds until fields expire.
+    Httl "httl" -5 Read First Short [FORMAT_8] .runs(|call| expiry::expiries(call, Time::Seconds));
+    /// $key <FIELDS #numfields field...>: Returns the milliseconds until fields expire.
+    HpTtl "hpttl" -5 Read First Short [FORMAT_8] .runs(|call| expiry::expiries(call, Time::Milliseconds));
+    /// $key <FIELDS #numfields field...>: Returns when fields expire, in Unix seconds.
+    HexpireTime "hexpiretime" -5 Read First Short [FORMAT_8] .runs(|call| expiry::expiries(call, Time::UnixSeconds));
+    /// $key <FIELDS #numfields field...>: Returns when fields expire, in Unix milliseconds.
+    HpExpireTime "hpexpiretime" -5 Read First Short [FORMAT_8] .runs(|call| expiry::expiries(call, Time::UnixMilliseconds));
+    /// $key <FIELDS #numfields field...>: Removes the expiry of fields.
+    Hpersist "hpersist" -5 Write First Short [FORMAT_8] .runs(expiry::persist) .emits(&[hashes("hpersist")]);
+    /// $key <FIELDS #numfields field...>: Returns the values of fields, and deletes them.
+    HgetDel "hgetdel" -5 Update First Short [FORMAT_8] .runs(expiry::take) .emits(&[hashes("hdel"), DELETED]);
+    /// $key [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|PERSIST] <FIELDS #numfields field...>: Returns the values of fields, and sets their expiry.
+    HgetEx "hgetex" -5 Update First Short [FORMAT_8] .runs(expiry::get)
+        .emits(&[hashes("hexpire").named(events::expiry_of_get_fields).unless_noted(), events::FIELDS_EXPIRED, DELETED]);
+    /// $key [NX|XX] [FNX|FXX] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL] <FIELDS #numfields <field value>...>: Sets fields with their expiry.
+    HsetEx "hsetex" -6 Write First Short [GROWS FORMAT_8] .runs(expiry::set)
+        .emits(&[hashes("hset").unless_noted(), hashes("hexpire").named(events::expiry_of_set_fields).unless_noted(), events::FIELDS_EXPIRED, DELETED]);
 }
 "set" {
     /// $key member...: Adds members.
@@ -424,6 +457,11 @@ commands! {
     XrevRange "xrevrange" -4 Read First Long [] .runs(|call| stream::range(call, Back));
     /// $key id...: Deletes entries.
     Xdel "xdel" -3 Write First Short [] .cuts((2, 1)) .runs(stream::delete) .emits(&[streams("xdel")]);
+    /// $key [KEEPREF|DELREF|ACKED] <IDS #numids id...>: Deletes entries, with regard to the groups that refer to them.
+    XdelEx "xdelex" -5 Write First Long [FORMAT_8] .runs(|call| delete::delete(call, false)) .emits(&[streams("xdel").if_noted()]);
+    /// $key group [KEEPREF|DELREF|ACKED] <IDS #numids id...>: Marks pending entries as done, and deletes them.
+    XackDel "xackdel" -6 Write First Long [TAKES_JOBS FORMAT_8] .runs(|call| delete::delete(call, true))
+        .emits(&[streams("xdel").if_noted()]);
     /// $key last-id [ENTRIESADDED #count] [MAXDELETEDID id]: Sets the last id of a stream.
     XsetId "xsetid" -3 Write First Short [GROWS] .runs(stream::set_id) .emits(&[streams("xsetid")]);
     /// [COUNT #count] [BLOCK #milliseconds] <STREAMS $key... id...>: Returns the entries after some ids, or waits for them.

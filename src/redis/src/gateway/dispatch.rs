@@ -207,7 +207,10 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         // Procedures wait while the format is not known.
-        if !self.shared.is_upgraded && self.shared.leaders != Leaders::Unknown && command.needs_format_7(args) {
+        if !self.shared.has_format_8
+            && self.shared.leaders != Leaders::Unknown
+            && (command.has(Flags::FORMAT_8) || (!self.shared.is_upgraded && command.needs_format_7(args)))
+        {
             return self.invalid(Error::new(NEEDS_UPGRADE), args);
         }
         if let Some(block) = self.client.transaction.block_mut()

@@ -203,16 +203,21 @@ impl Sequencer {
         let place = (database, notice.shard);
         let is_edit = (notice.kind, notice.expires_at_ms) == (NoticeKind::Delete, Notice::BECAME_COLLECTION);
         let fallback = Event::of_notice(database, notice).filter(|_| !is_edit);
+        let is_write = matches!(notice.kind, NoticeKind::Put | NoticeKind::Delete);
+        let note = if is_write {
+            ChangeNote::of(notice)
+        } else {
+            ChangeNote::default()
+        };
+        let is_write = is_write && !note.has_lost_fields;
         let waits = match notice.kind {
+            _ if note.has_lost_fields => false,
             _ if is_edit => awaits.has_collections(),
             NoticeKind::Put | NoticeKind::Delete => fallback.is_some_and(|event| awaits.has(event.class)),
             _ => false,
         };
         self.waiting_bytes += ITEM_BYTES + 2 * notice.key.len();
-        let (lane, is_write) = (
-            self.lanes.entry(place).or_default(),
-            matches!(notice.kind, NoticeKind::Put | NoticeKind::Delete),
-        );
+        let lane = self.lanes.entry(place).or_default();
         if !lane.is_followed {
             lane.unlabelled = notice.version.saturating_sub(is_write.into());
         }
@@ -220,11 +225,7 @@ impl Sequencer {
         lane.changes.push_back(Change {
             version: notice.version,
             key: notice.key.into(),
-            note: if is_write {
-                ChangeNote::of(notice)
-            } else {
-                ChangeNote::default()
-            },
+            note,
             fallback: fallback.map(|event| Announcement::new(place, event)),
             is_write,
             is_removal: notice.kind == NoticeKind::Delete && !is_edit,
@@ -322,6 +323,15 @@ impl Sequencer {
             let Some(mut change) = lane.changes.pop_front() else {
                 break;
             };
+            if change.note.has_lost_fields {
+                let event = Event {
+                    database: place.0,
+                    class: b'h',
+                    name: b"hexpired",
+                    key: &change.key,
+                };
+                self.due.push_back(Announcement::new(place, event));
+            }
             if label.is_none() {
                 let (had_expired, was_absent) = change.take_prior();
                 self.due.extend(preludes(

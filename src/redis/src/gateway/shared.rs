@@ -284,6 +284,8 @@ pub(super) struct Shared {
     pub(super) events: Switches,
     /// The cluster uses format 7.
     pub(super) is_upgraded: bool,
+    /// The leaders know the commands of format 8.
+    pub(super) has_format_8: bool,
     /// Reads and plain requests may be units of a chain.
     pub(super) has_mixed_chains: bool,
     /// All leaders know the [guards](crate::procedure::program::Guard) of blocks.
@@ -338,6 +340,7 @@ impl Shared {
             tracking: Tracking::default(),
             events: Switches::new(config.keyspace_events),
             is_upgraded: false,
+            has_format_8: false,
             has_mixed_chains: false,
             has_guards: false,
             session_reads: 0,

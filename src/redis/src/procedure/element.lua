@@ -16,7 +16,10 @@ if kind == 'list' then
   return write('LREM', index < redis.call('LLEN', key) / 2 and 1 or -1, mark)
 elseif kind == 'hash' then
   if redis.call('HGET', key, name) ~= old then return 0 end
-  return new and write('HSET', name, new) or write('HDEL', name)
+  if not new then return write('HDEL', name) end
+  -- A leader of an earlier release has neither command, and no field that expires.
+  local expiry = redis.pcall('HPTTL', key, 'FIELDS', 1, name)[1]
+  return expiry and expiry >= 0 and write('HSETEX', 'KEEPTTL', 'FIELDS', 1, name, new) or write('HSET', name, new)
 elseif kind == 'zset' then
   local score = redis.call('ZSCORE', key, name)
   if not score or tonumber(score) ~= tonumber(old) then return 0 end

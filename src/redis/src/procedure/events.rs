@@ -12,7 +12,7 @@ use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, Expiry, Outcome, Step, Txn, TxnReply};
 
 use super::program::{self, Parsed, Program, UnitResult, take_string};
-use crate::collections::{Access, Element, Held, Keyspace};
+use crate::collections::{Access, Clock, Element, Held, Keyspace};
 use crate::command::{Change, Command};
 use crate::notifications::{Event, KeyspaceEvents, MISSING, READ, SILENT};
 use crate::parser::Args;
@@ -294,6 +294,14 @@ impl Keyspace for Recorder<'_> {
         self.keys.held(key)
     }
 
+    fn hash(&self, key: usize) -> Option<(u64, bool)> {
+        self.keys.hash(key)
+    }
+
+    fn clock(&self) -> Clock {
+        self.keys.clock()
+    }
+
     fn read(&self, key: usize, range: Range<usize>) -> Cow<'_, [u8]> {
         self.keys.read(key, range)
     }
@@ -338,6 +346,10 @@ impl Keyspace for Recorder<'_> {
 
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String> {
         self.edit(key).expire(key, at_ms)
+    }
+
+    fn is_followed(&self, key: usize) -> bool {
+        self.keys.is_followed(key)
     }
 
     fn remove(&mut self, key: usize) -> Result<(), String> {

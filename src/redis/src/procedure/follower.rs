@@ -28,19 +28,14 @@ const MAX_BLOCK_BYTES: usize = 64 << 20;
 /// A script that every node has for followers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Routine {
-    /// Deletes entries of a stream as `XDELEX` and `XACKDEL` do: see `delete_entries.lua`.
-    DeleteEntries,
     /// Runs a command on copies of keys of other slots: see `on_copies.lua`.
     OnCopies,
 }
 
 /// By [`Routine`]. A client names one by its number, so a release may change its text.
-static ROUTINES: LazyLock<[Arc<Script>; 2]> = LazyLock::new(|| {
-    [
-        include_str!("follower/delete_entries.lua"),
-        include_str!("follower/on_copies.lua"),
-    ]
-    .map(|source| Arc::new(Script::new(source.as_bytes()).expect("invariant: it is short, and has no flags")))
+static ROUTINES: LazyLock<[Arc<Script>; 1]> = LazyLock::new(|| {
+    [include_str!("follower/on_copies.lua")]
+        .map(|source| Arc::new(Script::new(source.as_bytes()).expect("invariant: it is short, and has no flags")))
 });
 
 /// The script that a follower's `EVALSHA` names.
@@ -161,13 +156,13 @@ mod tests {
 
     #[test]
     fn a_follower_may_send_one_block_of_data_commands_and_routines() {
-        for words in ["SET a 1", "SCAN 0", "EVALSHA 1 0"] {
+        for words in ["SET a 1", "SCAN 0", "EVALSHA 0 0"] {
             let program = program_of(&words.split(' ').collect::<Vec<_>>());
             assert!(is_followers(&program) && is_well_formed(&program, 0), "{words}");
             assert!((0..program.len()).all(|len| !is_well_formed(&program[..len], 0)));
             assert!(!is_well_formed(&[&program[..], &program[5..]].concat(), 0));
         }
-        for words in ["SET a", "NOVEL a", "FLUSHDB", "PUBLISH a b", "EVAL 1 0", "EVALSHA 2 0"] {
+        for words in ["SET a", "NOVEL a", "FLUSHDB", "PUBLISH a b", "EVAL 1 0", "EVALSHA 1 0"] {
             let program = program_of(&words.split(' ').collect::<Vec<_>>());
             assert!(!is_well_formed(&program, 0), "{words}");
         }

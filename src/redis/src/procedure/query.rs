@@ -82,7 +82,8 @@ pub fn answer(
     body.clear();
     body.resize(QueryReply::HEAD_LEN, 0);
     if let Some(offset) = query.piece_offset() {
-        let next = write_piece(&Call::bare(keys, setting), query.resume.skip, offset as usize, body);
+        let place = (query.resume.skip, offset as usize);
+        let next = write_piece(&Call::bare(keys, setting), place, query.wants_expiries(), body);
         body[..QueryReply::HEAD_LEN].copy_from_slice(&next.ok_or(Unanswered::Absent)?.to_le_bytes());
         // Its reader may go on with the items that follow.
         return Ok(Answered {
@@ -97,7 +98,7 @@ pub fn answer(
             Held::Collection(..) => {}
         }
         let call = Call::bare(keys, setting);
-        let next = span::write_items(&call, (query.resume.skip, limit), body);
+        let next = span::write_items(&call, (query.resume.skip, limit), query.wants_expiries(), body);
         if let Some(len) = call.deferred_bytes() {
             return Err(Unanswered::Long(len));
         }

@@ -35,7 +35,7 @@ const CONSTANTS: [(&str, u32); 10] = [
     ("REPL_SLAVE", 2),
     ("REPL_REPLICA", 2),
     ("REPL_ALL", 3),
-    ("REDIS_VERSION_NUM", 0x07_02_04),
+    ("REDIS_VERSION_NUM", 0x07_04_00),
 ];
 
 /// Bytes that are hashed between two charges, and in one step.
@@ -60,7 +60,7 @@ fn push_table(stack: &Stack<'_>, more: &[(&str, Function)]) {
         stack.push_number(number.into());
         stack.set_field(-2, name);
     }
-    stack.push_string("7.2.4");
+    stack.push_string(crate::about::REDIS_VERSION);
     stack.set_field(-2, "REDIS_VERSION");
     stack.seal();
 }

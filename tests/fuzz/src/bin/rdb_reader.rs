@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use generation_rdb::{Encoder, Error, NEWEST_WRITTEN, Reader, Shape, payload};
+use generation_rdb::{Encoder, Error, REDIS_FIELD_EXPIRY, Reader, Shape, payload};
 use libfuzzer_sys::fuzz_target;
 
 const LIMIT: usize = 1 << 16;
@@ -11,14 +11,14 @@ fn read(file: &[u8]) -> Result<(), Error> {
     let mut reader = Reader::new(file, LIMIT, 1 << 40)?;
     while let Some(key) = reader.next_key(&mut Vec::new())? {
         let Shape::Collection(kind) = key.shape else { continue };
-        let (mut encoder, mut body) = (Encoder::new(kind), Vec::new());
-        reader.value(&mut |name, value| {
-            encoder.push(name, value, &mut body).expect("an item is of its kind");
+        let (mut encoder, mut body) = (Encoder::new(kind, REDIS_FIELD_EXPIRY, true), Vec::new());
+        reader.value(&mut |name, value, expiry| {
+            encoder.push((name, value, expiry), &mut body).expect("an item is of its kind");
             body.len() < 16 * LIMIT
         })?;
-        let head = encoder.finish(NEWEST_WRITTEN, &mut body);
+        let head = encoder.finish(&mut body);
         // A stream with a group twice can have an entry pending twice, which is refused.
-        let again = payload::decode(&payload::encode(head, &body), usize::MAX, 0, &mut |_, _| true);
+        let again = payload::decode(&payload::encode(head, &body), usize::MAX, 0, &mut |_, _, _| true);
         assert!(again.map_or(kind.name() == "stream", |again| again.shape == key.shape));
     }
     Ok(())

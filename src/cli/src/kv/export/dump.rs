@@ -8,12 +8,21 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, BufWriter, Seek as _, Write};
 
 use generation_client::Client;
-use generation_rdb::{NEWEST_WRITTEN, OLDEST_WRITTEN, libraries, put_database, put_key, write_file};
+use generation_rdb::{OLDEST_WRITTEN, REDIS_FIELD_EXPIRY, VALKEY, libraries, put_database, put_key, write_file};
 
 use super::{Args, Summary, output_failed, values};
 use crate::kv::output::{Stop, spool_failed, warn};
 
 const BUFFER_BYTES: usize = 256 << 10;
+
+/// Reads the argument of `--rdb-version`.
+pub(super) fn parse_version(text: &str) -> Result<u16, String> {
+    let version = text
+        .parse()
+        .ok()
+        .filter(|version| matches!(*version, 9..=REDIS_FIELD_EXPIRY | VALKEY));
+    version.ok_or_else(|| format!("it must be 9 to {REDIS_FIELD_EXPIRY}, or {VALKEY}"))
+}
 
 /// Writes the file to `out`. `spool` is an empty temporary file.
 pub(super) async fn write(
@@ -28,7 +37,7 @@ pub(super) async fn write(
     let (mut version, mut selected, mut start) = (OLDEST_WRITTEN, None, Vec::new());
     // A scan may return a key twice, and a server refuses a file that has one twice.
     let (mut written, hashers) = (HashSet::new(), [RandomState::new(), RandomState::new()]);
-    let newest = args.rdb_version.unwrap_or(NEWEST_WRITTEN);
+    let newest = args.rdb_version.unwrap_or(REDIS_FIELD_EXPIRY);
     for (_, source) in values::libraries(client, args, newest, json).await?.sources() {
         libraries::put(&mut start, source);
         version = libraries::VERSION;
@@ -60,7 +69,11 @@ pub(super) async fn write(
             .map(|()| true)
     };
     let databases = values::databases(client, args).await?;
-    let summary = values::read(client, args, (&databases, newest), add).await?;
+    let summary = values::read(client, args, (&databases, newest), add, json).await?;
+    if version == REDIS_FIELD_EXPIRY && args.rdb_version.is_none() {
+        let message = "the file has fields that expire, so it needs Redis 7.4 or later; for Valkey 9, export with --rdb-version 80";
+        warn("needs_recent_server", message, json);
+    }
     let mut spool = spool.into_inner().map_err(|error| failed(error.into_error()))?;
     spool.rewind().map_err(failed)?;
     write_file(version, BufReader::with_capacity(BUFFER_BYTES, spool), out).map_err(|error| output_failed(&error))?;

@@ -9,7 +9,7 @@ use generation_backup::databases::Report;
 use generation_client::Client;
 use generation_proto::keyspace::DATABASES;
 use generation_proto::slot::slot_of;
-use generation_rdb::{NEWEST_WRITTEN, payload};
+use generation_rdb::{NEWEST_WRITTEN, REDIS_FIELD_EXPIRY, VALKEY, payload};
 use redis::{RedisError, RedisResult, Value};
 use tempfile::{SpooledData, SpooledTempFile};
 
@@ -36,7 +36,7 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
     let targets: BTreeSet<u32> = databases.iter().copied().map(target_of).collect();
     let takes_all = args.database.is_none() && server.database.is_none();
     let (slots, addresses) = server.primaries()?;
-    let (mut primaries, mut newest, mut are_recent) = (BTreeMap::new(), NEWEST_WRITTEN, true);
+    let (mut primaries, mut newest, mut are_recent) = (BTreeMap::new(), VALKEY, true);
     // The server's databases with keys that are empty here, as a queue is whose jobs are done.
     let mut drained = BTreeSet::new();
     for address in addresses {
@@ -47,6 +47,8 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
         let info: String = link.ask(&["INFO", "server"])?;
         let (redis, valkey) = (release(&info, "redis_version"), release(&info, "valkey_version"));
         newest = newest.min(match redis {
+            _ if valkey >= Some((9, 0)) => VALKEY,
+            Some((7, 4..) | (8.., _)) => REDIS_FIELD_EXPIRY,
             Some((0..7, _)) => 9,
             Some((7, 0..2)) => 10,
             _ => NEWEST_WRITTEN,
@@ -55,7 +57,7 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
         let keyspace = link.keyspace()?;
         for database in &targets {
             link.ask::<()>(&["SELECT", &database.to_string()])?;
-            if keyspace.contains_key(database) && !args.merge && !args.replace {
+            if keyspace.contains(database) && !args.merge && !args.replace {
                 let problem = format!(
                     "its database {database} has keys: pass --replace to delete them first, or --merge to keep those that the export \
                      does not overwrite"
@@ -64,7 +66,7 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
             }
         }
         let is_drained = |database: &u32| takes_all && *database < DATABASES.into() && !targets.contains(database);
-        drained.extend(keyspace.into_keys().filter(is_drained));
+        drained.extend(keyspace.into_iter().filter(is_drained));
         primaries.insert(address.clone(), Primary::new(server, address, link)?);
     }
     if args.replace && !values::has_keys(client, args, &databases).await? {
@@ -102,7 +104,7 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
             .expect("invariant: every primary is connected");
         primary.restore(target_of(value.database), value).map(|()| true)
     };
-    let summary = values::read(client, args, (&databases, newest), add).await;
+    let summary = values::read(client, args, (&databases, newest), add, json).await;
     let sent = summary.and_then(|summary| Ok(primaries.values_mut().try_for_each(Primary::send).map(|()| summary)?));
     let summary = sent.map_err(|stop| match stop {
         Stop::Failure(mut failure) => {

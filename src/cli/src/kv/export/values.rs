@@ -85,7 +85,9 @@ pub(super) async fn read(
     args: &Args,
     (databases, newest): (&BTreeSet<u8>, u16),
     mut write: impl FnMut(Value<'_>) -> Result<bool, Stop>,
+    json: bool,
 ) -> Result<Summary, Stop> {
+    let mut has_warned = false;
     let (consistency, mut summary, mut progress) = (args.read.consistency()?, Summary::default(), Progress::new(None));
     for &database in databases {
         let client = client.in_database(database);
@@ -131,6 +133,13 @@ pub(super) async fn read(
                 match found {
                     Found::Collection(lines) => {
                         let (head, expires_at_ms, meta) = lines.dumped.expect("invariant: the style is that of a dump");
+                        if head.lacks_expiries && !std::mem::replace(&mut has_warned, true) {
+                            let message = format!(
+                                "fields are exported without their expiry times, first those of {}: they need Redis 7.4 or Valkey 9",
+                                quoted(key)
+                            );
+                            progress.suspend(|| warn("unsupported", &message, json));
+                        }
                         add(key, head, Body::Collection(lines), (expires_at_ms, &meta))?;
                     }
                     Found::Other(GetReply {

@@ -198,7 +198,7 @@ impl Survey {
             let found = reader.next_key(&mut key).map_err(failure)?;
             survey.add_losses(None, reader.take_losses());
             let Some(found) = found else { break };
-            reader.value(&mut |_, _| true).map_err(failure)?;
+            reader.value(&mut |_, _, _| true).map_err(failure)?;
             survey.add_losses(Some(found.database), reader.take_losses());
             survey.databases.insert(found.database);
             if survey.databases.len().max(survey.losses.len()) > MAX_DATABASES {
@@ -410,9 +410,11 @@ impl Dump {
                 }
                 Shape::Collection(kind) => Some(Collected::new(kind)),
             };
-            let too_long = reader.value(&mut |name, value| {
+            let too_long = reader.value(&mut |name, value, expiry| {
                 match &mut items {
-                    Some(items) => spooled = items.push(CollectionItem::new(arena.keep(name), arena.keep(value))),
+                    Some(items) => {
+                        spooled = items.push(CollectionItem::new(arena.keep(name), arena.keep(value)).expiring(expiry));
+                    }
                     None if value.len() > MAX_LONG_VALUE_LEN => longest = value.len() as u64,
                     None => string = arena.keep(value),
                 }

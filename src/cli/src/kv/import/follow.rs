@@ -433,7 +433,7 @@ impl Survey {
                 link.check_settled()?;
             }
             link.check_attached()?;
-            for database in link.keyspace()?.into_keys() {
+            for database in link.keyspace()? {
                 used.extend(mapping.destination(database)?);
             }
             let info: String = link.ask(&["INFO", "replication"])?;

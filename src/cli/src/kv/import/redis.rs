@@ -83,12 +83,12 @@ impl Reader<'_> {
                         failure.message += "; a /DATABASE at the end of the URL makes INFO unnecessary";
                         failure
                     })?;
-                    let databases = keyspace.keys().copied().collect();
+                    let databases = keyspace.iter().copied().collect();
                     (keyspace, databases)
                 }
             };
             let mut chunk = Chunk::new(0);
-            chunk.warnings = self.omissions(&keyspace, &databases);
+            chunk.warnings = Self::omissions(&keyspace, &databases);
             self.sender.send(chunk)?;
             for database in databases {
                 sources.extend(
@@ -117,28 +117,18 @@ impl Reader<'_> {
     }
 
     /// Warnings of what a copy of these `databases` lacks.
-    fn omissions(&self, keyspace: &Keyspace, databases: &[u32]) -> Vec<(&'static str, String)> {
-        let mut warnings = Vec::new();
-        for database in databases {
-            match keyspace.get(database) {
-                None if !keyspace.is_empty() => {
-                    let others: Vec<String> = keyspace.keys().map(u32::to_string).collect();
-                    let message = format!(
-                        "database {database} of the source is empty; its keys are in database {}",
-                        others.join(", ")
-                    );
-                    warnings.push(("empty_database", message));
-                }
-                Some(&hashes) if hashes > 0 && !self.skips_collections => {
-                    let message = format!(
-                        "database {database} has {hashes} hashes with fields that expire; those fields are copied without their expiry"
-                    );
-                    warnings.push(("field_expiry", message));
-                }
-                _ => {}
-            }
-        }
-        warnings
+    fn omissions(keyspace: &Keyspace, databases: &[u32]) -> Vec<(&'static str, String)> {
+        let others: Vec<String> = keyspace.iter().map(u32::to_string).collect();
+        let empty = databases
+            .iter()
+            .filter(|database| !others.is_empty() && !keyspace.contains(database));
+        let message = |database| {
+            format!(
+                "database {database} of the source is empty; its keys are in database {}",
+                others.join(", ")
+            )
+        };
+        empty.map(|database| ("empty_database", message(database))).collect()
     }
 
     fn read_database(&self, link: &mut Link, destination: u8) -> Result<(), Failure> {

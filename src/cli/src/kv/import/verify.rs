@@ -343,6 +343,6 @@ fn digest(hasher: &RandomState, kind: CollectionKind, place: u64, item: &Collect
             Record::Consumer(..) => return None,
             Record::Pending(_, _, pending) => hasher.hash_one((&item.name, pending.consumer)),
         },
-        _ => hasher.hash_one((&item.name, &item.value)),
+        _ => hasher.hash_one((&item.name, &item.value, item.expires_at_ms)),
     })
 }

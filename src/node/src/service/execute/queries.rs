@@ -8,7 +8,7 @@ use generation_redis::procedure::Unanswered;
 use super::Executor;
 use super::lookups::Freshness;
 use crate::service::batcher::Reader;
-use crate::service::keyspace::Keys;
+use crate::service::keyspace::{FieldTime, Keys};
 
 /// The bytes of replies that a Lua instruction's worth of work counts as in a turn's allowance. A byte of a reply counts twice more.
 const BYTES_PER_WORK: usize = 32;
@@ -40,7 +40,10 @@ impl Executor<'_> {
         } else {
             Vec::from_iter(state.reopen((database, query.key()), resumed, now_ms))
         };
-        let due = opened.iter().find_map(|key| key.due(state));
+        let mut due = opened.iter().find_map(|key| key.due(state));
+        if state.has_expiring_fields() && resumed.is_absent() {
+            due = due.or_else(|| opened.iter().find_map(|key| state.due_hash(key, now_ms)));
+        }
         if due.is_some() && !decides_alone {
             return due;
         }
@@ -51,7 +54,13 @@ impl Executor<'_> {
             return None;
         };
         let (version, expires_at_ms) = first.stamp(state).unwrap_or_default();
-        let mut keys = Keys::new(state, &mut opened, self.lengths(), self.time);
+        let field_time = match (query.item_limit(), query.piece_offset(), resumed.is_absent()) {
+            (Some(_), ..) => FieldTime::Local,
+            (_, Some(_), _) | (.., false) => FieldTime::Frozen,
+            _ if decides_alone => FieldTime::Local,
+            _ => FieldTime::Logged,
+        };
+        let mut keys = Keys::new(state, &mut opened, self.lengths(), self.time).at(field_time);
         let setting = keys.setting(self.time.now_ms ^ self.stats.reads.rotate_left(41));
         let mut reply = std::mem::take(&mut self.scratch.query);
         match generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply) {

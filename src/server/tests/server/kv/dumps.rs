@@ -156,7 +156,7 @@ fn a_dump_is_checked_whole_before_anything_is_written() {
         assert!(run.code == code && run.stderr.contains(part), "{run:?}");
     }
     let extras = format!("{RELEASES}/redis-8.8-extras.rdb");
-    let named = "expiry times of hash fields (2), keys of the type array (1), idempotent producers of streams (1)";
+    let named = "keys of the type array (1), idempotent producers of streams (1)";
     assert!(import(&node, &extras, &[], 1).stderr.contains(named));
     assert_eq!(node.must("kv keys").text(), "");
 
@@ -173,6 +173,9 @@ fn a_dump_is_checked_whole_before_anything_is_written() {
         )
     });
     assert_eq!(fields, [[true, false], [true, false]]);
+    for key in ["packed", "table"] {
+        assert!(ask::<Vec<i64>>(&mut queues, &format!("HTTL {key} FIELDS 1 expiring"))[0] > 0);
+    }
     // The entry that `XNACK` has released can be claimed at once, and the other cannot.
     let (_, claimed, _): (String, Vec<String>, Value) =
         ask(&mut queues, "XAUTOCLAIM released workers second 1000000000000 0 JUSTID");
@@ -272,14 +275,65 @@ fn restore_answers_as_valkey_does() {
     }
     let ours = &mut sides[1];
     assert_eq!(ask::<Value>(ours, "DUMP key"), Value::Nil);
-    let expiring: Vec<u8> = valkey.ask("HSET hash f v; HEXPIRE hash 3600 FIELDS 1 f; DUMP hash");
-    let refusal = redis::cmd("RESTORE")
-        .arg("key")
-        .arg(0)
-        .arg(expiring)
-        .exec(ours)
-        .unwrap_err();
-    assert!(refusal.to_string().contains("expiry times of hash fields"), "{refusal}");
+}
+
+#[test]
+fn fields_keep_their_expiries_to_and_from_every_server_that_has_them() {
+    const TIMES: &str = "HPEXPIRETIME small FIELDS 2 a b";
+    let node = Node::start(&["--shards", "2"]);
+    let (ours, times) = (&mut node.redis(1, 0), vec![4_000_000_000_123_i64, -1]);
+    ask::<()>(ours, "HSET small a 1 b 2; HPEXPIREAT small 4000000000123 FIELDS 1 a");
+    let mut fill = redis::pipe();
+    for number in 0..3_000_u64 {
+        let expiry = ["PXAT".to_owned(), (4_000_000_000_000 + number).to_string()];
+        let command = fill
+            .cmd("HSETEX")
+            .arg("large")
+            .arg(&expiry[..2 * usize::from(number % 3 > 0)]);
+        command.arg("FIELDS").arg(1).arg(number).arg(vec![b'x'; 100]);
+    }
+    fill.exec(ours).unwrap();
+    Valkey::each("--enable-debug-command yes", |server, directory| {
+        let (url, dump) = (server.url(), directory.join("dump.rdb"));
+        let (warnings, path) = (node.must(&format!("kv export {url}")).stderr, dump.to_str().unwrap());
+        if server.ask::<Vec<Value>>("COMMAND INFO HEXPIRE") == [Value::Nil] {
+            assert!(warnings.contains("without their expiry times"), "{warnings}");
+            return assert_eq!(differences(&node, &url, &[]), ["0 large value", "0 small value"]);
+        }
+        let is_valkey = !server.info("valkey_version").is_empty();
+        let assert_equal = |step: &str| {
+            assert_eq!(server.ask::<Vec<i64>>(TIMES), times, "{step}");
+            assert_eq!(differences(&node, &url, &[]), NONE, "{step}");
+        };
+        assert_equal("an export to the server");
+        node.must(&format!(
+            "kv export {path}{}",
+            if is_valkey { " --rdb-version 80" } else { "" }
+        ));
+        server.ask::<()>("FLUSHALL; DEBUG RELOAD NOSAVE");
+        assert_equal("an export to a file");
+        server.ask::<()>("SAVE");
+        for source in [path, &url] {
+            ask::<()>(ours, "FLUSHALL");
+            import(&node, source, &[], 0);
+            assert_equal(source);
+        }
+        let restore = |key: &str, payload: Vec<u8>| {
+            redis::cmd("RESTORE")
+                .arg(key)
+                .arg(0)
+                .arg(payload)
+                .arg("REPLACE")
+                .clone()
+        };
+        for key in ["small", "large"] {
+            restore(key, server.ask(&format!("DUMP {key}"))).exec(ours).unwrap();
+            let dumped = restore(key, ask(ours, &format!("DUMP {key}")));
+            dumped.exec(ours).unwrap();
+            assert_eq!(dumped.exec(&mut server.connect(0).unwrap()).is_err(), is_valkey);
+        }
+        assert_equal("DUMP and RESTORE");
+    });
 }
 
 #[test]

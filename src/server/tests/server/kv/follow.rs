@@ -198,16 +198,22 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     // A copy that cannot begin deletes nothing: the source refuses PSYNC, or its snapshot has what cannot be stored.
     let hosted = format!("redis://hosted:s3cr3t@127.0.0.1:{}/0", valkey.port);
     Follower::start(&node, &hosted, "--into-database 3 --replace").fails(1, "plain import");
-    valkey.ask::<()>("HSET expiring f v; HEXPIRE expiring 3600 FIELDS 1 f");
+    let padding = "-".repeat(17 << 20);
+    let library = format!("#!lua name=long\nredis.register_function('long', function() end) {padding}");
+    let load = redis::cmd("FUNCTION").arg("LOAD").arg(library).clone();
+    load.exec(&mut valkey.connect(0).unwrap()).unwrap();
     Follower::start(&node, &url, "--into-database 3 --replace").fails(1, "--allow-loss");
-    valkey.ask::<()>("DEL expiring");
+    valkey.ask::<()>("FUNCTION FLUSH");
     await_value(&node, 3, "mine", "1");
 
     let follower = Follower::attach(&node, &url, "--into-database 3 --replace");
-    valkey.ask::<()>("INCR count; HEXPIRE hash 3600 FIELDS 1 f; INCR count; SELECT 1; SET unfollowed 1; FLUSHDB");
-    follower.fails(1, "cannot apply HPEXPIREAT");
+    valkey.ask::<()>("GEOADD {count}all 13.3 38.1 p; INCR count");
     await_value(&node, 3, "count", "1");
-    let follower = Follower::attach(&node, &url, "--into-database 3 --skip-command hpexpireat");
+    valkey.ask::<()>("GEOSEARCHSTORE {count}near {count}all BYPOLYGON 3 13 38 14 38 13 39; DEL {count}near");
+    valkey.ask::<()>("INCR count; SELECT 1; SET unfollowed 1; FLUSHDB");
+    follower.fails(1, "cannot apply GEOSEARCHSTORE");
+    await_value(&node, 3, "count", "1");
+    let follower = Follower::attach(&node, &url, "--into-database 3 --skip-command geosearchstore");
     await_value(&node, 3, "count", "2");
 
     // A write that fails here is repeated on resuming, and none is applied twice.
@@ -215,7 +221,7 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     valkey.ask::<()>("MULTI; INCR {list}count; RPUSH list a; EXEC");
     follower.fails(1, "cannot apply RPUSH of the key \\\"list\\\": WRONGTYPE");
     node.must("kv delete list --database 3");
-    let mut follower = Follower::attach(&node, &url, "--into-database 3 --skip-command hpexpireat");
+    let mut follower = Follower::attach(&node, &url, "--into-database 3 --skip-command geosearchstore");
     assert_eq!(differences(&node, &url, &["--database", "3"]), NONE);
 
     follower.0.kill();

@@ -193,6 +193,27 @@ fn only_the_source_removes_keys(options: &[&str]) {
 }
 
 #[test]
+fn only_the_source_removes_fields() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {
+        return;
+    };
+    let (node, url) = (Node::start(&["--shards", "1"]), valkey.url());
+    let (mut follower, mut ours) = (Follower::attach(&node, &url, ""), node.redis(1, 0));
+    // They must outlast the next step at the source, also on a slow machine.
+    valkey.ask::<()>("HSETEX online PX 5000 FIELDS 2 ada 1 bob 1; WAIT 1 60000");
+    wait_until("the fields", || ask::<u32>(&mut ours, "HLEN online") == 2);
+    follower.0.kill();
+    valkey.ask::<()>("HINCRBY online ada 1; HPERSIST online FIELDS 1 ada");
+    wait_until("the fields to expire here", || {
+        ask::<u32>(&mut ours, "HLEN online") == 0
+    });
+    assert_eq!(node.must("kv export - --prefix online").text(), "");
+    Follower::attach(&node, &url, "").finish();
+    assert_eq!(ask::<Vec<String>>(&mut ours, "HGETALL online"), ["ada", "2"]);
+}
+
+#[test]
 fn what_does_not_fit_is_an_error_and_an_emptied_copy_is_not_resumed() {
     let directory = tempfile::tempdir().unwrap();
     let Some(valkey) = Valkey::start(directory.path(), AT_ONCE) else {

@@ -284,7 +284,7 @@ fn an_import_warns_of_what_it_does_not_carry_over() {
     assert!(warnings(0).is_empty());
     assert_eq!(warnings(3), ["empty_database"]);
     valkey.ask::<()>("HEXPIRE session 600 FIELDS 1 a");
-    assert_eq!(warnings(0), ["field_expiry"]);
+    assert!(warnings(0).is_empty());
     let many: Vec<String> = (0..500).map(|number| format!("SET key:{number} 1")).collect();
     valkey.ask::<()>(&format!("SELECT 1; {}", many.join(";")));
     assert_eq!(warnings(1), ["evicted"]);

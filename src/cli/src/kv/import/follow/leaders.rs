@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::{Client, Error};
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::txn::Outcome as Refusal;
-use generation_redis::procedure::follower::{Block, Progress, Routine};
+use generation_redis::procedure::follower::{Block, Progress};
 use redis::{FromRedisValue, Value};
 use tokio::runtime::Handle;
 
@@ -101,7 +101,6 @@ impl Leaders {
                     block.add(&[b"PTTL", &write.words[1][..]]);
                     block.add(&write.words);
                 }
-                Effect::EntryDeletion => block.add_routine(Routine::DeleteEntries, &write.words),
             }
         }
         block.add(&["SET", marker, &last.offset.to_string()]);

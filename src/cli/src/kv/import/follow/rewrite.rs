@@ -14,7 +14,6 @@ pub(super) struct Rewritten<'a> {
     pub(super) loss: Option<&'static str>,
 }
 
-const FIELD_EXPIRY: &str = "expiry times of hash fields";
 const PRODUCERS: &str = "idempotent producers of streams";
 
 /// Whether a word is one of these, in any case.
@@ -60,18 +59,14 @@ pub(super) fn rewrite<'a>(name: &[u8], words: &[&'a [u8]]) -> Rewritten<'a> {
                 .chain((*time != b"0").then(|| vec![expire, key, time]))
                 .collect()
         }
-        (b"hgetdel", [key, _, _, fields @ ..]) => vec![joined(&[b"HDEL", key], fields)],
+        (b"hsetnx", rest) => vec![joined(&[b"HSET"], rest)],
         (b"hsetex", [key, rest @ ..]) => {
             let (options, fields) = rest.split_at(rest.iter().take_while(|word| !is_any(word, &["fields"])).count());
-            return Rewritten {
-                commands: vec![joined(&[b"HSET", key], fields.get(2..).unwrap_or_default())],
-                loss: (expiry_in(options).len() == 2).then_some(FIELD_EXPIRY),
-            };
+            let count = fields.get(1).and_then(|count| number::<usize>(count)).unwrap_or(0);
+            let (fields, later) = fields.split_at(count.saturating_add(1).saturating_mul(2).min(fields.len()));
+            vec![[&[b"HSETEX", *key][..], expiry_in(options), expiry_in(later), fields].concat()]
         }
         (b"xadd" | b"xtrim", [_, _, ..]) => return trimming(words),
-        (b"xdelex", [key, rest @ ..]) => vec![deletion(&[b"XDELEX", key, b""], rest)],
-        (b"xackdel", [key, group, rest @ ..]) => vec![deletion(&[b"XACKDEL", key, group], rest)],
-        (b"hexpire" | b"hpexpire" | b"hexpireat" | b"hpexpireat", _) => return lost(FIELD_EXPIRY),
         (b"xcfgset" | b"xidmprecord", _) => return lost(PRODUCERS),
         (b"arset" | b"armset" | b"arinsert" | b"arring" | b"arseek" | b"ardel" | b"ardelrange", _) => {
             return lost("keys of the type array");
@@ -80,7 +75,7 @@ pub(super) fn rewrite<'a>(name: &[u8], words: &[&'a [u8]]) -> Rewritten<'a> {
             return lost("keys of modules' types");
         }
         // These remove what is not here, change only an encoding or a cached count, or change no key.
-        (b"hpersist" | b"pfcount" | b"pfdebug" | b"publish" | b"spublish" | b"script", _) => Vec::new(),
+        (b"pfcount" | b"pfdebug" | b"publish" | b"spublish" | b"script", _) => Vec::new(),
         _ => vec![words.to_vec()],
     };
     Rewritten { commands, loss: None }
@@ -142,22 +137,6 @@ fn trimming<'a>(words: &[&'a [u8]]) -> Rewritten<'a> {
     }
 }
 
-/// `XDELEX` or `XACKDEL` as its routine takes it: after its name, its key and its group come what becomes of references, and the ids.
-fn deletion<'a>(head: &[&'a [u8]], mut rest: &[&'a [u8]]) -> Words<'a> {
-    let mut words = joined(head, &[b"KEEPREF"]);
-    while let [word, others @ ..] = rest {
-        rest = others;
-        if let ([count, others @ ..], true) = (rest, is_any(word, &["ids"])) {
-            let (ids, after) = others.split_at(number(count).unwrap_or(0).min(others.len()));
-            words.extend(ids);
-            rest = after;
-        } else {
-            words[head.len()] = word;
-        }
-    }
-    words
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -170,8 +149,16 @@ mod tests {
             ("delex k", "DEL k", false),
             ("pexpireat k 5 gt", "pexpireat k 5", false),
             ("restore k 5 p absttl", "RESTORE k 0 p REPLACE;PEXPIREAT k 5", false),
-            ("hsetex h keepttl fields 1 px 1.25", "HSET h px 1.25", false),
-            ("hsetex h pxat 5 fields 1 f v", "HSET h f v", true),
+            (
+                "hsetex h keepttl fields 1 px 1.25",
+                "HSETEX h keepttl fields 1 px 1.25",
+                false,
+            ),
+            (
+                "hsetex h fxx fields 1 f v pxat 5",
+                "HSETEX h pxat 5 fields 1 f v",
+                false,
+            ),
             ("xadd s acked idmp p 1 7-0 limit 1", "xadd s 7-0 limit 1", true),
             (
                 "xadd s maxlen = 6 limit 2 7-0 limit 1",
@@ -179,7 +166,7 @@ mod tests {
                 false,
             ),
             ("xtrim s acked maxlen 0", "xtrim s maxlen 0 acked", false),
-            ("xackdel s g ids 2 1 2 acked", "XACKDEL s g acked 1 2", false),
+            ("hsetnx h f v", "HSET h f v", false),
             ("json.set k $ 1", "", true),
             ("msetex 9 a", "msetex 9 a", false),
         ] {

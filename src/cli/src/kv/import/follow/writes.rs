@@ -36,8 +36,6 @@ pub(super) enum Effect {
     Write,
     /// It deletes one key, and is no sign of life if that has expired.
     Deletion,
-    /// It deletes entries of a stream in a way that Generation has no command for.
-    EntryDeletion,
 }
 
 /// One command on the keys of one lane.
@@ -423,16 +421,9 @@ impl Translator {
     /// Adds a command on the keys of one database. Its writes get their offsets later.
     fn add_write(&mut self, words: &[&[u8]], database: u8) -> Result<Option<Barrier>, Failure> {
         let name = words[0];
-        let (layout, effect) = if is_any(name, &["xdelex", "xackdel"]) && words.len() > 4 {
-            let (keys, pieces) = (vec![1], Some((4, 1)));
-            (Some(WriteLayout { keys, pieces }), Effect::EntryDeletion)
-        } else {
-            let is_deletion = words.len() == 2 && is_any(name, &["del", "unlink"]);
-            (
-                WriteLayout::of(words.iter().copied()),
-                if is_deletion { Effect::Deletion } else { Effect::Write },
-            )
-        };
+        let is_deletion = words.len() == 2 && is_any(name, &["del", "unlink"]);
+        let effect = if is_deletion { Effect::Deletion } else { Effect::Write };
+        let layout = WriteLayout::of(words.iter().copied());
         let Some(WriteLayout { keys, pieces }) = layout.filter(|layout| !layout.keys.is_empty()) else {
             let advice = format!(
                 "With --skip-command {} the import leaves out all such writes",
@@ -578,11 +569,10 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_only_keeps_the_expiry_of_fields_is_a_plain_one() {
+    fn a_write_of_fields_keeps_its_expiry_and_loses_its_condition() {
         let mut translator = translator(Mapping::All);
-        let batch = feed(&mut translator, "HSETEX h KEEPTTL FIELDS 1 f 1.25").unwrap();
-        assert_eq!(batch.writes[0].words.join(&b' '), b"HSET h f 1.25");
-        assert!(feed(&mut translator, "HSETEX h PXAT 1 FIELDS 1 f v").is_err());
+        let batch = feed(&mut translator, "HSETEX h FXX PXAT 1 FIELDS 1 f 1.25").unwrap();
+        assert_eq!(batch.writes[0].words.join(&b' '), b"HSETEX h PXAT 1 FIELDS 1 f 1.25");
     }
 
     #[test]
@@ -602,7 +592,7 @@ mod tests {
     #[test]
     fn what_cannot_be_applied_is_refused_by_name_and_only_an_unknown_command_may_be_skipped() {
         for (commands, part, may_skip) in [
-            ("HPEXPIREAT h 1 FIELDS 1 f", "HPEXPIREAT because", false),
+            ("ARSET a 0 x", "ARSET because", false),
             ("EVAL x 0", "EVAL because", true),
             ("SELECT first", "SELECT without", false),
             ("SELECT 16;SET a 1", "database 16", false),

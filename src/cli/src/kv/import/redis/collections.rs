@@ -1,12 +1,12 @@
 //! Reads hashes, sets, sorted sets and lists. The first pages of several keys are asked for together.
 //!
 //! A scan returns every member that exists throughout. A list has no such cursor, and a pop would shift the positions between two pages,
-//! so a long list is read in one reply.
+//! so a long list is read in one reply. The expiry times of a page of fields take another request.
 
 use std::time::Instant;
 
 use generation_client::{CollectionItem, CollectionKind as Kind};
-use redis::{Cmd, FromRedisValue, RedisResult, Value};
+use redis::{Cmd, FromRedisValue, RedisError, RedisResult, Value};
 
 use super::stream;
 use crate::Failure;
@@ -45,16 +45,22 @@ pub(super) fn read_all(
             pipeline.add_command(first_page(key, *kind)).cmd("PTTL").arg(&key[..]);
         }
         let read_at = Instant::now();
-        let mut replies = link.ask_all::<Value>("reading collections", &mut pipeline)?.into_iter();
+        let replies = link.ask_all::<Value>("reading collections", &mut pipeline)?;
+        let firsts = keys.iter().zip(replies.iter().step_by(2));
+        let questions =
+            firsts.map(|((key, kind), first)| expiries_of(key, first.as_ref().ok().filter(|_| *kind == Kind::Hash)?));
+        let mut expiries = ask_each(link, questions.collect())?.into_iter();
+        let mut replies = replies.into_iter();
         let pairs = std::iter::from_fn(|| replies.next().zip(replies.next()));
         for ((key, kind), (first, ttl_ms)) in keys.iter().zip(pairs) {
             let ttl_ms: i64 = convert(ttl_ms).map_err(|error| link.failure("PTTL", &error))?;
+            let expiries = expiries.next().flatten();
             let items = match kind {
                 // -1 is no expiry, and -2 no key.
                 _ if ttl_ms < -1 => Ok(None),
                 Kind::Stream => stream::read(link, key),
                 Kind::List => read_list(link, key, first),
-                _ => scan(link, key, *kind, first),
+                _ => scan(link, key, *kind, (first, expiries)),
             };
             let ttl_ms = ttl_ms.try_into().ok();
             let fetched = match items {
@@ -95,6 +101,40 @@ fn scan_page(key: &[u8], kind: Kind, cursor: &str) -> Cmd {
         .clone()
 }
 
+/// The request for the expiry times of the fields in a reply to `HSCAN`, if it has any.
+fn expiries_of(key: &[u8], page: &Value) -> Option<Cmd> {
+    let texts = page.as_sequence()?.get(1)?.as_sequence()?;
+    let mut command = redis::cmd("HPEXPIRETIME");
+    command.arg(key).arg("FIELDS").arg(texts.len() / 2);
+    for name in texts.iter().step_by(2) {
+        let Value::BulkString(name) = name else { return None };
+        command.arg(&name[..]);
+    }
+    (!texts.is_empty()).then_some(command)
+}
+
+/// Sends such requests together. A reply is `None` without a request, for a key that has another type by now, and from
+/// a server whose fields cannot expire.
+fn ask_each(link: &mut Link, requests: Vec<Option<Cmd>>) -> Result<Vec<Option<Vec<i64>>>, Failure> {
+    let (is_asked, mut pipeline): (Vec<_>, _) =
+        (requests.iter().map(Option::is_some).collect(), redis::Pipeline::new());
+    for request in requests.into_iter().flatten() {
+        pipeline.add_command(request);
+    }
+    let mut replies = link.ask_all::<Value>("HPEXPIRETIME", &mut pipeline)?.into_iter();
+    let is_unknown = |error: &RedisError| {
+        let has = |words| error.detail().is_some_and(|detail| detail.contains(words));
+        // The second is the answer of a Generation cluster whose upgrade has not ended.
+        has("unknown command") || has("finish the upgrade")
+    };
+    let each = |is_asked: bool| match is_asked.then(|| replies.next()).flatten().map(convert) {
+        None => Ok(None),
+        Some(Err(error)) if is_unknown(&error) => Ok(None),
+        Some(reply) => link.unless_gone("HPEXPIRETIME", reply),
+    };
+    is_asked.into_iter().map(each).collect()
+}
+
 fn convert<T: FromRedisValue>(reply: RedisResult<Value>) -> RedisResult<T> {
     Ok(T::from_redis_value(reply?)?)
 }
@@ -111,15 +151,24 @@ fn read_list(link: &mut Link, key: &[u8], first: RedisResult<Value>) -> Result<O
     Ok(Some(items))
 }
 
-fn scan(link: &mut Link, key: &[u8], kind: Kind, first: RedisResult<Value>) -> Result<Option<Collected>, Failure> {
+fn scan(
+    link: &mut Link,
+    key: &[u8],
+    kind: Kind,
+    (first, mut expiries): (RedisResult<Value>, Option<Vec<i64>>),
+) -> Result<Option<Collected>, Failure> {
     let (what, mut items) = (scan_name(kind), Collected::new(kind));
     let mut page: Option<(String, Vec<Vec<u8>>)> = link.unless_gone(what, convert(first))?;
     while let Some((cursor, texts)) = page {
-        let mut texts = texts.into_iter();
+        let (mut texts, mut times) = (texts.into_iter(), expiries.take().into_iter().flatten());
         while let Some(name) = texts.next() {
             items.push(match kind {
                 Kind::Set => CollectionItem::member(name),
-                Kind::Hash => CollectionItem::new(name, texts.next().unwrap_or_default()),
+                Kind::Hash => match (texts.next().unwrap_or_default(), times.next().unwrap_or(-1)) {
+                    // The field is gone by now.
+                    (_, ..-1) => continue,
+                    (value, at_ms) => CollectionItem::new(name, value).expiring(at_ms.try_into().ok()),
+                },
                 _ => {
                     let score = texts.next().and_then(|text| str::from_utf8(&text).ok()?.parse().ok());
                     let no_number = || bad_key("a score is not a number");
@@ -130,7 +179,12 @@ fn scan(link: &mut Link, key: &[u8], kind: Kind, first: RedisResult<Value>) -> R
         if cursor == "0" {
             return Ok(Some(items));
         }
-        page = link.ask_key(what, &scan_page(key, kind, &cursor))?;
+        let Some(next) = link.ask_key::<Value>(what, &scan_page(key, kind, &cursor))? else {
+            break;
+        };
+        let request = (kind == Kind::Hash).then(|| expiries_of(key, &next)).flatten();
+        expiries = ask_each(link, vec![request])?.pop().flatten();
+        page = link.unless_gone(what, convert(Ok(next)))?;
     }
     Ok(None)
 }
