@@ -8,6 +8,10 @@ digests=.ci/passed
 declare -A inputs=(
     [console]='src/http/console src/http/src/console.rs src/http/src/console tests/console tests/nginx'
     [containers]='tools/packaging/docker tools/packaging/helm tools/monitoring/alerts.yml tests/packaging'
+    [libraries]='src/redis/src/topology.rs src/redis/src/command/tips.rs src/redis/src/gateway/discovery.rs src/redis/src/gateway/view.rs
+        src/redis/src/gateway/events.rs src/redis/src/gateway/dispatch/cluster.rs src/redis/src/gateway/dispatch/configure.rs
+        src/redis/src/gateway/dispatch/handshake.rs src/redis/src/gateway/dispatch/legacy.rs src/redis/src/gateway/dispatch/role.rs
+        src/redis/src/gateway/dispatch/sentinel.rs src/node/src/frontend/redis/directory.rs docs/discovery.md tests/libraries'
     [monitoring]='src/http/src/metrics.rs src/http/src/metrics tools/monitoring tests/monitoring tests/nodes.sh'
     [s3]='src/backup/src/destination.rs src/backup/src/destination/common.rs src/backup/src/destination/s3.rs src/backup/src/destination/s3
         src/backup/tests/destinations src/server/tests/cluster/backups/servers.rs tests/kit/src/s3.rs'
