@@ -15,10 +15,12 @@
 //! Not here: when to change anything ([`planner`](super::planner)).
 
 mod layout;
+mod successors;
 #[cfg(test)]
 pub(super) mod tests;
 
 pub(super) use layout::{Layout, with, without};
+pub(super) use successors::Successors;
 
 use std::collections::BTreeMap;
 

@@ -200,6 +200,15 @@ impl<'a> Layout<'a> {
         may_move: impl Fn(u16) -> bool,
         may_take: impl Fn(u64) -> bool,
     ) -> Option<Vec<Move>> {
+        self.fairer_by(|shard, _| may_move(shard), may_take)
+    }
+
+    /// Like [`fairer`](Self::fairer), where `may_move` is asked of a shard's replica on a node.
+    pub(super) fn fairer_by(
+        &self,
+        may_move: impl Fn(u16, u64) -> bool,
+        may_take: impl Fn(u64) -> bool,
+    ) -> Option<Vec<Move>> {
         let takers: Vec<u64> = self.shares.keys().copied().filter(|id| may_take(*id)).collect();
         // This is asked of every shard and taker: zones by number, and counted once a shard.
         let mut names: Vec<&str> = self.zones.values().copied().collect();
@@ -215,7 +224,7 @@ impl<'a> Layout<'a> {
             let mut moves: BTreeMap<u64, (Move, (i64, u64))> = BTreeMap::new();
             let mut counts = vec![0; names.len()];
             for (shard, targets) in &self.targets {
-                if !targets.contains(&from) || !may_move(*shard) {
+                if !targets.contains(&from) || !may_move(*shard, from) {
                     continue;
                 }
                 counts.fill(0);

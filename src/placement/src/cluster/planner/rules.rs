@@ -1,12 +1,14 @@
 //! What a group needs, and which change of its targets serves it.
 
+use std::cell::OnceCell;
+
 use generation_engine::mutants::{Mutant, active};
 
 use super::change::{Change, Group};
 use super::{Budget, Reason};
 use crate::cluster::memory;
 use crate::cluster::observed::{GroupSeen, Observed};
-use crate::cluster::placement::{Layout, with, without};
+use crate::cluster::placement::{Layout, Successors, with, without};
 use crate::cluster::records::{Cause, Config, Node, NodeState, RecordKey};
 use crate::cluster::splits::Splits;
 use crate::cluster::view::Cluster;
@@ -40,6 +42,7 @@ pub(super) struct Rules<'a> {
     pub(super) size: usize,
     /// Shards on the nodes that are to hold replicas, and are not lost.
     pub(super) layout: Layout<'a>,
+    successors: OnceCell<Successors>,
 }
 
 impl<'a> Rules<'a> {
@@ -58,6 +61,7 @@ impl<'a> Rules<'a> {
             config,
             size,
             layout,
+            successors: OnceCell::new(),
         }
     }
 
@@ -235,7 +239,13 @@ impl<'a> Rules<'a> {
             }
             Need::FillUp => Change::add(targets, best(targets, None)?),
             Need::Leaving(node) => {
-                let joining = best(&without(targets, node), Some(node))?;
+                let successor = self.successor(group, node);
+                let joining = match successor.filter(|other| !targets.contains(other) && may_take(*other, false)) {
+                    Some(successor) if may_take(successor, true) => successor,
+                    // Nothing is urgent, and a node that is free sooner would have to pass the replica on.
+                    Some(_) => return Err(Reason::NoCandidate { of: Some(node) }),
+                    None => best(&without(targets, node), Some(node))?,
+                };
                 Change::replace(targets, node, joining, Cause::Leaving)
             }
             Need::Zones => return self.repair(group, may_take),
@@ -256,6 +266,18 @@ impl<'a> Rules<'a> {
             }
         };
         self.check(group, change)
+    }
+
+    /// The node that is to take a shard's replica from one that is `leaving`.
+    fn successor(&self, group: &Group<'_>, leaving: u64) -> Option<u64> {
+        let RecordKey::Shard(shard) = group.key else {
+            return None;
+        };
+        let successors = self.successors.get_or_init(|| {
+            let (layout, shards) = (self.layout.clone(), self.cluster.shard_count());
+            Successors::choose(layout, shards, |id| self.is_leaving(id), |id| self.is_usable(id))
+        });
+        successors.of(shard, leaving)
     }
 
     /// The replacement that best repairs a breach of the rule of zones.

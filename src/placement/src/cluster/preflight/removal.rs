@@ -6,7 +6,7 @@ use super::{Refusal, config, member};
 use crate::budget::{Graph, Topology};
 use crate::cluster::memory;
 use crate::cluster::observed::Observed;
-use crate::cluster::placement::{Layout, with, without};
+use crate::cluster::placement::{Layout, Successors, with, without};
 use crate::cluster::records::Node;
 use crate::cluster::view::Cluster;
 
@@ -54,12 +54,18 @@ pub fn removal(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Removal,
                 .and_modify(|free| *free = free.saturating_sub(bytes));
         }
     }
+    let is_leaving = |id: u64| !nodes.contains_key(&id);
+    let successors = Successors::choose(layout.clone(), cluster.shard_count(), is_leaving, |_| true);
     let mut shards = Vec::new();
     for (shard, &bytes) in cluster.shards().zip(&used) {
         let mut targets = shard.targets.clone();
-        for leaving in shard.targets.iter().filter(|target| !nodes.contains_key(target)) {
+        for leaving in shard.targets.iter().filter(|target| is_leaving(**target)) {
             targets = without(&targets, *leaving);
-            let roomy = layout.best(shard.number, &targets, |other| can_evict || free[&other] >= bytes);
+            let has_room = |other: u64| can_evict || free[&other] >= bytes;
+            let successor = successors.of(shard.number, *leaving);
+            let roomy = successor
+                .filter(|other| !targets.contains(other) && has_room(*other))
+                .or_else(|| layout.best(shard.number, &targets, has_room));
             if let Some(joining) = roomy.or_else(|| layout.best(shard.number, &targets, |_| true)) {
                 free.entry(joining)
                     .and_modify(|free| *free = free.saturating_sub(bytes));

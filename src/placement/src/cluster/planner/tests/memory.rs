@@ -5,6 +5,7 @@ use generation_engine::format;
 use super::world::World;
 use crate::cluster::memory::budget_of;
 use crate::cluster::preflight::{Refusal, Removal, decommission, node_budget_setting, removal, set_config};
+use crate::cluster::records::{NodeState, RecordKey};
 use crate::cluster::{Step, planner::plan};
 
 const MIB: u64 = 1 << 20;
@@ -105,6 +106,48 @@ fn a_removal_names_what_it_evicts_and_is_refused_if_nothing_may_be() {
     assert_eq!(decommission(&world.cluster, &world.observe(), 4), Err(refusal));
     world.replica_bytes = 3 * MIB / 4;
     assert_eq!(removal(&world.cluster, &world.observe(), 4).unwrap().evicted_bytes, 0);
+}
+
+/// The fewest replicas that the fullest node can have once each of these shards has one more.
+fn least_peak(held: &[usize], shards: &[Vec<u64>]) -> usize {
+    let Some((targets, rest)) = shards.split_first() else {
+        return *held.iter().max().unwrap();
+    };
+    let with = |node: usize| {
+        let mut held = held.to_vec();
+        held[node] += 1;
+        least_peak(&held, rest)
+    };
+    let others = (0..held.len()).filter(|node| !targets.contains(&(*node as u64 + 1)));
+    others.map(with).min().unwrap()
+}
+
+/// A cache evicts for the most replicas that a node ever holds.
+#[test]
+fn no_node_takes_more_replicas_in_a_removal_than_it_must() {
+    for (nodes, shards) in [(5, 8), (6, 8), (6, 13), (7, 12), (8, 9)] {
+        for (leaving, choice) in (1..=nodes).flat_map(|leaving| [(leaving, 0), (leaving, 1), (leaving, 5)]) {
+            let mut world = World::of(nodes, &[""], shards, 3);
+            world.set_config(|config| config.moves_per_node = 1);
+            world.settle();
+            world.set_state(leaving, NodeState::Leaving);
+            let targets = world.cluster.shards().map(|shard| shard.targets.clone());
+            let moving: Vec<Vec<u64>> = targets.filter(|targets| targets.contains(&leaving)).collect();
+            let fair = least_peak(&held(&world), &moving);
+            // The moves end one at a time, in different orders.
+            for _ in 0..3 * moving.len() {
+                world.reconcile();
+                let held = held(&world);
+                assert!(held.iter().all(|held| *held <= fair), "{shards} shards: {held:?}");
+                let is_moving = |key: &RecordKey| !world.voters[key].iter().eq(world.targets(*key));
+                let groups = (0..shards).map(RecordKey::Shard).chain([RecordKey::Controller]);
+                if let Some(key) = groups.filter(is_moving).cycle().nth(choice) {
+                    world.converge(key);
+                }
+            }
+            assert_eq!(held(&world)[leaving as usize - 1], 0);
+        }
+    }
 }
 
 #[test]
