@@ -14,8 +14,9 @@
 //! - The next beat is due as soon as anything of the last has been answered, so a lone client never waits. Otherwise it is due after a
 //!   *period*: a third of the time that an answer takes, and at least [`MIN_PERIOD`]. No shard waits for others for longer than
 //!   [`BUSY_PERIOD`], however slow they are.
+//! - A beat that nothing had to wait for shows that traffic is sparse, so that waiting would batch little. The period after it is a quarter.
 //! - An idle core thus spends CPU to save time. On a [busy](load) one the period is at least [`BUSY_PERIOD`], so it batches instead.
-//! - A shard follows its own unanswered entries or rounds a period apart, and not at all once they take [`PIPELINE`] periods. What waits
+//! - A shard follows its own unanswered entries or rounds a period apart, and not at all once they take [`PIPELINE`] usual periods. What waits
 //!   then has not been proposed, and is not in doubt if the leader is lost.
 //! - A beat of writes that a commit has made due [lingers](linger) for at most half of that commit's time, a period, and [`MAX_LINGER`].
 
@@ -34,8 +35,9 @@ use self::load::Load;
 /// The most entries of a shard in flight, unless one has left work behind, and the most read rounds.
 pub const PIPELINE: usize = 6;
 
-/// Beats in the time that an answer takes.
+/// Beats in the time that an answer takes, and as many after a pause.
 const BEATS: u32 = 3;
+const SPARSE_BEATS: u32 = 4;
 
 /// The shortest period of an idle core, and of a busy one.
 const MIN_PERIOD: Duration = Duration::from_micros(500);
@@ -65,6 +67,8 @@ struct Rhythm {
     last: Cell<Option<Instant>>,
     /// Something of the last beat has been answered.
     is_answered: Cell<bool>,
+    /// The last beat came well after it was due.
+    follows_pause: Cell<bool>,
     /// The time that an answer takes. It follows a shorter one at once, and a longer one by doubling, so that a stall hardly counts.
     answer_time: Cell<Duration>,
 }
@@ -101,9 +105,9 @@ impl Beat {
             _ => since,
         };
         let Some(own) = own else { return Some(next) };
-        let period = self.period(traffic);
-        let at = next.max(since).max(own.newest + period);
-        (own.count < PIPELINE && at < own.oldest + period * PIPELINE as u32).then_some(at)
+        let at = next.max(since).max(own.newest + self.period(traffic));
+        let overdue = own.oldest + self.usual_period(traffic) * PIPELINE as u32;
+        (own.count < PIPELINE && at < overdue).then_some(at)
     }
 
     /// Whether that is `now`.
@@ -120,7 +124,13 @@ impl Beat {
     #[inline]
     pub(crate) fn strike(&self, traffic: Traffic, now: Instant) {
         let rhythm = self.rhythm(traffic);
-        rhythm.last.set(Some(now));
+        let last = rhythm.last.replace(Some(now));
+        let answer_time = rhythm.answer_time.get();
+        // Otherwise the period is the shortest anyway. A timer may fire a little late.
+        if answer_time > BEATS * MIN_PERIOD && last < Some(now) {
+            let pause = answer_time / BEATS + MIN_PERIOD / 4;
+            rhythm.follows_pause.set(last.is_none_or(|last| last + pause < now));
+        }
         rhythm.is_answered.set(false);
         if traffic == Traffic::Writes {
             self.0.linger.release();
@@ -146,14 +156,14 @@ impl Beat {
         if self.0.linger.join(now, writes) || !is_last {
             return;
         }
-        let (period, waiting) = (self.period(Traffic::Writes), self.0.arrived.get());
+        let (period, waiting) = (self.usual_period(Traffic::Writes), self.0.arrived.get());
         let until = now
             + (now.saturating_duration_since(proposed) / 2)
                 .min(period)
                 .min(MAX_LINGER);
         // Writes that wait already would have had their beat without the commit.
         let until = if waiting > 0 {
-            until.min(proposed + period)
+            until.min(proposed + self.period(Traffic::Writes))
         } else {
             until
         };
@@ -176,7 +186,17 @@ impl Beat {
         self.0.load.count_turn(began, now);
     }
 
+    /// The period after the last beat.
     fn period(&self, traffic: Traffic) -> Duration {
+        let rhythm = self.rhythm(traffic);
+        if rhythm.follows_pause.get() && !self.0.load.is_busy() {
+            (rhythm.answer_time.get() / SPARSE_BEATS).max(MIN_PERIOD)
+        } else {
+            self.usual_period(traffic)
+        }
+    }
+
+    fn usual_period(&self, traffic: Traffic) -> Duration {
         let least = if self.0.load.is_busy() { BUSY_PERIOD } else { MIN_PERIOD };
         (self.rhythm(traffic).answer_time.get() / BEATS).max(least)
     }

@@ -61,13 +61,24 @@ fn all_shards_wait_for_the_same_beat_and_reads_for_their_own() {
     let core = Core::new();
     core.beat.strike(Writes, core.at(10_000));
     assert_eq!(core.due(Writes, 10_000, &[]), Some(10_000), "the same turn");
-    assert_eq!(core.due(Writes, 10_000, &[10_000]), Some(11_000));
-    assert_eq!(core.due(Writes, 10_400, &[]), Some(11_000));
+    assert_eq!(core.due(Writes, 10_000, &[10_000]), Some(10_750));
+    assert_eq!(core.due(Writes, 10_400, &[]), Some(10_750));
     assert_eq!(core.due(Reads, 10_400, &[]), Some(10_400));
     core.beat.strike(Reads, core.at(10_400));
     assert_eq!(core.due(Reads, 10_500, &[]), Some(10_900));
     core.beat.answered(Reads, core.at(10_400), core.at(10_600));
     assert_eq!(core.due(Reads, 10_500, &[]), Some(10_500));
+}
+
+#[test]
+fn the_period_is_shorter_after_a_pause_than_after_a_wait() {
+    let core = Core::new();
+    for (now, period) in [(10_000, 750), (10_750, 1_000), (11_800, 1_000), (13_000, 750)] {
+        // Two shards.
+        core.beat.strike(Writes, core.at(now));
+        core.beat.strike(Writes, core.at(now));
+        assert_eq!(core.due(Writes, now + 1, &[]), Some(now + period), "at {now}");
+    }
 }
 
 #[test]
@@ -85,7 +96,7 @@ fn a_stall_only_doubles_the_period() {
     let core = Core::new();
     core.beat.committed(core.at(0), core.at(900_000), 0);
     core.beat.strike(Writes, core.at(900_000));
-    assert_eq!(core.due(Writes, 900_001, &[]), Some(902_000));
+    assert_eq!(core.due(Writes, 900_001, &[]), Some(901_500));
 }
 
 #[test]
@@ -130,7 +141,7 @@ fn no_linger_delays_a_write_beyond_its_beat() {
 #[test]
 fn a_busy_core_waits_for_its_commit_until_it_has_time_again() {
     let core = Core::new();
-    for (from, micros, period) in [(0, 300, 1_000), (1, 400, 10_000), (2, 300, 10_000), (3, 200, 1_000)] {
+    for (from, micros, period) in [(0, 300, 750), (1, 400, 10_000), (2, 300, 10_000), (3, 200, 750)] {
         let now = 10_000 + from * 21_000;
         core.due(Writes, now, &[now]);
         core.work(now, micros);
