@@ -2,6 +2,7 @@
 //! shell.
 
 use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use generation_client::{Client, ClientConfig, ConnectError, Error, InDoubt, NotSent};
@@ -9,6 +10,9 @@ use generation_health::survey::NOT_INITIALISED;
 
 use super::client_config::Selection;
 use super::{Exit, Failure, State};
+
+/// The port of a node whose address names none.
+pub(crate) const DEFAULT_PORT: u16 = 7400;
 
 /// Options of every command that talks to a cluster.
 #[derive(Debug, Clone, clap::Args)]
@@ -174,10 +178,33 @@ impl From<ConnectError> for Failure {
     }
 }
 
+/// A node's address, with the default port if it has none.
+pub(crate) fn with_port(address: &str) -> String {
+    match address.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT).to_string(),
+        Err(_) if address.contains(':') => address.to_owned(),
+        Err(_) => format!("{address}:{DEFAULT_PORT}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use generation_client::Rejected;
+
+    #[test]
+    fn a_host_without_a_port_has_that_of_setup() {
+        for (given, meant) in [
+            ("db1.example", "db1.example:7400"),
+            ("db1.example:1", "db1.example:1"),
+            ("10.0.0.1", "10.0.0.1:7400"),
+            ("fd00::1", "[fd00::1]:7400"),
+            ("[fd00::1]", "[fd00::1]:7400"),
+            ("[fd00::1]:1", "[fd00::1]:1"),
+        ] {
+            assert_eq!(with_port(given), meant);
+        }
+    }
 
     #[test]
     fn durations_need_a_unit_and_a_length() {

@@ -26,7 +26,7 @@ use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting
 use generation_proto::map::Map;
 use serde_json::json;
 
-use super::connection::{Connection, block_on, positive_duration};
+use super::connection::{Connection, block_on, positive_duration, with_port};
 use super::{Exit, Failure, Globals, serve};
 use can_stop::CanStop;
 use change::{unfinished, unfinished_if};
@@ -132,8 +132,8 @@ struct Init {
 struct Join {
     #[command(flatten)]
     connection: Connection,
-    /// Addresses of the nodes to add.
-    #[arg(required = true, value_name = "HOST:PORT")]
+    /// Addresses of the nodes to add. The default port is 7400.
+    #[arg(required = true, value_name = "HOST[:PORT]")]
     nodes: Vec<String>,
     /// Maximum time to wait until every planned replica votes and has caught up; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
@@ -300,7 +300,7 @@ pub async fn is_formed(client: &Client) -> Result<bool, Failure> {
 /// Connects to the node at `addr`, and returns its id. The client's map may list others, so requests for this node must name it.
 async fn connect_to(config: &ClientConfig, addr: &str) -> Result<(Client, u64), Failure> {
     let there = ClientConfig {
-        seeds: vec![addr.to_owned()],
+        seeds: vec![with_port(addr)],
         ..config.clone()
     };
     let builder = Client::builder()

@@ -33,8 +33,8 @@ const ELECTION: Duration = Duration::from_secs(3);
 pub(super) struct Recover {
     #[command(flatten)]
     connection: Connection,
-    /// Address of the surviving node.
-    #[arg(value_name = "HOST:PORT")]
+    /// Address of the surviving node. The default port is 7400.
+    #[arg(value_name = "HOST[:PORT]")]
     survivor: String,
     /// Confirm that the latest writes may be lost, and that all other nodes are removed.
     #[arg(long)]

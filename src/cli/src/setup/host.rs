@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use generation_host::tls::issue::is_dns_name;
 
-const DEFAULT_PORT: u16 = 7400;
+use crate::connection::DEFAULT_PORT;
+
 const REDIS_PORT: u16 = 6379;
 
 /// Distance from a node's port to that of its Redis listener, which is 6379 by default.
