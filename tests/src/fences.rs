@@ -213,6 +213,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-tests",
         &[
+            "generation-bench",
             "generation-client",
             "generation-cluster-load",
             "generation-engine",

@@ -3,7 +3,7 @@
 //!
 //! [`fences`] checks the dependency graph, [`imports`] the layers inside a crate, [`source`] the text of the pure crates, [`layout`] the tree and
 //! the commands that the manual promises, [`docs`] its links. Each is a function from plain values to a list of violations, so that its own unit
-//! tests can plant a violation and see it found.
+//! tests can plant a violation and see it found. [`network`] is for the programs that test real nodes.
 
 #[cfg(test)]
 mod corpora;
@@ -11,6 +11,7 @@ pub mod docs;
 pub mod fences;
 pub mod imports;
 pub mod layout;
+pub mod network;
 pub mod source;
 
 // The fuzz targets import their entry macro from this name.

@@ -17,14 +17,14 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// A machine. Processes it has started die with it.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub struct Machine {
     addr: Ipv4Addr,
     jobs: mpsc::Sender<Job>,
 }
 
 impl Machine {
     /// One without a network of its own: it shares the loopback device.
-    pub(crate) fn sharing(addr: Ipv4Addr) -> io::Result<Self> {
+    pub fn sharing(addr: Ipv4Addr) -> io::Result<Self> {
         let (jobs, given) = mpsc::channel::<Job>();
         thread::Builder::new()
             .name(format!("machine-{}", addr.octets()[3]))
@@ -33,7 +33,7 @@ impl Machine {
     }
 
     /// One with a network of its own: its packets come out of the device that is returned, and whatever is put in there reaches it.
-    pub(crate) fn isolated(addr: Ipv4Addr) -> io::Result<(Self, SyncDevice)> {
+    pub fn isolated(addr: Ipv4Addr) -> io::Result<(Self, SyncDevice)> {
         let machine = Self::sharing(addr)?;
         let device = machine.run(move || {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -43,7 +43,7 @@ impl Machine {
     }
 
     /// Its address.
-    pub(crate) const fn addr(&self) -> Ipv4Addr {
+    pub const fn addr(&self) -> Ipv4Addr {
         self.addr
     }
 
@@ -51,7 +51,7 @@ impl Machine {
     ///
     /// # Panics
     /// When the work does.
-    pub(crate) fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (tell, told) = mpsc::sync_channel(1);
         let job = Box::new(move || {
             // Whoever asked waits for it.
@@ -63,7 +63,7 @@ impl Machine {
     }
 
     /// Does something on this machine while others go on.
-    pub(crate) fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    pub fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         // A thread is where the one is that has started it.
         self.run(|| thread::spawn(work))
     }

@@ -19,22 +19,22 @@ const IDLE: Duration = Duration::from_mins(1);
 
 /// One way between two machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Link {
+pub struct Link {
     /// Whether anything gets through.
-    pub(crate) is_open: bool,
+    pub is_open: bool,
     /// Microseconds that each packet takes.
-    pub(crate) delay_us: u64,
+    pub delay_us: u64,
     /// Microseconds that it may take longer, each as it happens: packets overtake each other.
-    pub(crate) jitter_us: u64,
+    pub jitter_us: u64,
     /// Of 1,000 packets, those that are lost.
-    pub(crate) lost: u64,
+    pub lost: u64,
     /// Of 1,000 packets, those that come twice.
-    pub(crate) doubled: u64,
+    pub doubled: u64,
 }
 
 impl Link {
     /// A cable: nothing happens to a packet.
-    pub(crate) const GOOD: Self = Self {
+    pub const GOOD: Self = Self {
         is_open: true,
         delay_us: 0,
         jitter_us: 0,
@@ -56,7 +56,7 @@ impl Link {
 }
 
 /// The links between all machines, `[from][to]`.
-pub(crate) type Links = Vec<Vec<Link>>;
+pub type Links = Vec<Vec<Link>>;
 
 /// What became of packets.
 #[derive(Debug, Default)]
@@ -71,14 +71,14 @@ type Flying = Reverse<(Instant, u64, usize, Vec<u8>)>;
 
 /// The router. It works as long as the process.
 #[derive(Debug)]
-pub(crate) struct Router {
+pub struct Router {
     links: Arc<Mutex<Links>>,
     counts: Arc<Counts>,
 }
 
 impl Router {
     /// Connects machines by the other ends of their devices. Nothing happens to packets at first.
-    pub(crate) fn start(devices: Vec<(Ipv4Addr, SyncDevice)>, seed: u64) -> io::Result<Self> {
+    pub fn start(devices: Vec<(Ipv4Addr, SyncDevice)>, seed: u64) -> io::Result<Self> {
         let count = devices.len();
         let links = Arc::new(Mutex::new(vec![vec![Link::GOOD; count]; count]));
         let counts = Arc::new(Counts::default());
@@ -120,12 +120,12 @@ impl Router {
     }
 
     /// Changes the network.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Links)) {
+    pub fn change(&self, change: impl FnOnce(&mut Links)) {
         change(&mut held(&self.links));
     }
 
     /// Packets so far: passed, lost, doubled.
-    pub(crate) fn packets(&self) -> [u64; 3] {
+    pub fn packets(&self) -> [u64; 3] {
         let counts = &self.counts;
         [&counts.passed, &counts.lost, &counts.doubled].map(|count| count.load(Ordering::Relaxed))
     }

@@ -5,12 +5,12 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use generation_sim::Dice;
+use generation_tests::network::router::{Link, Router};
 use rustix::process::Signal;
 
 use crate::disk::Disk;
 use crate::moments::Moments;
 use crate::node::{Clock, Node};
-use crate::router::{Link, Router};
 
 /// What something needs of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

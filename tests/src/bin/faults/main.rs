@@ -12,10 +12,8 @@
 
 mod disk;
 mod incidents;
-mod machine;
 mod moments;
 mod node;
-mod router;
 mod site;
 mod workload;
 

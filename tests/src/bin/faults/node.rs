@@ -14,10 +14,10 @@ use generation_cluster_load::files::NodePlan;
 use generation_cluster_load::limits::Limits;
 use generation_cluster_load::program::serve;
 use generation_launch::Output;
+use generation_tests::network::machine::Machine;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::disk::Disk;
-use crate::machine::Machine;
 
 /// How long a node may take to serve, and to end.
 const PATIENCE: Duration = Duration::from_mins(1);

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use generation_cluster_load::limits::{Limits, Resource};
+use generation_tests::network::machine::Machine;
+use generation_tests::network::router::Router;
 
 use crate::disk::Disk;
 use crate::incidents::{Incident, Need};
-use crate::machine::Machine;
 use crate::node::Clock;
-use crate::router::Router;
 
 /// Nodes of a cluster.
 pub(crate) const NODES: usize = 3;

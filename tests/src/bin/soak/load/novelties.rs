@@ -1,0 +1,70 @@
+//! Applications that never use anything twice. A node that remembers each script, channel or connection grows.
+
+use generation_cluster_load::LoadError;
+use generation_cluster_load::client::{block_on, connect as connect_natively};
+use redis::{Commands as _, RedisResult};
+
+use super::{Redis, Shared, TIMEOUT, Tally, connect};
+use crate::site::{CACHE, QUEUES};
+
+pub(super) fn scripts(shared: &Shared<'_>, tally: &mut Tally) {
+    let mut client = Redis::new(shared.site, 2, QUEUES);
+    let comment = "-".repeat(1_000);
+    for number in shared.ticks(50) {
+        let script = format!("{comment}\nredis.call('SET', KEYS[1], '{number}', 'EX', 30) return {number}");
+        let key = format!("script:{number}");
+        let answer = client.with(tally, |connection| {
+            if number % 2 == 0 {
+                return redis::cmd("EVAL").arg(&script).arg(1).arg(&key).query(connection);
+            }
+            let digest: String = redis::cmd("SCRIPT").arg("LOAD").arg(&script).query(connection)?;
+            redis::cmd("EVALSHA").arg(digest).arg(1).arg(&key).query(connection)
+        });
+        tally.check(answer.is_none_or(|answer: u64| answer == number), || {
+            format!("script {number} has returned {answer:?}")
+        });
+    }
+}
+
+pub(super) fn channels(shared: &Shared<'_>, tally: &mut Tally) {
+    let (mut subscriber, mut publisher) = (Redis::new(shared.site, 0, CACHE), Redis::new(shared.site, 1, CACHE));
+    // Only a message that arrives counts as an answer.
+    let mut publications = Tally::new("");
+    for number in shared.ticks(100) {
+        let channel = format!("room:{number}");
+        let received = subscriber.with(tally, |connection| {
+            let mut subscription = connection.as_pubsub();
+            subscription.subscribe(&channel)?;
+            let sent = publisher.with(&mut publications, |connection| {
+                connection.publish::<_, _, ()>(&channel, number)
+            });
+            sent.ok_or_else(|| std::io::Error::other("PUBLISH has failed"))?;
+            subscription.get_message()?.get_payload::<u64>()
+        });
+        tally.check(received.is_none_or(|received| received == number), || {
+            format!("{channel} has got {received:?}")
+        });
+    }
+}
+
+pub(super) fn redis_connections(shared: &Shared<'_>, tally: &mut Tally) {
+    for number in shared.ticks(200) {
+        let read: RedisResult<Option<String>> = connect(shared.site, number as usize, CACHE)
+            .and_then(|mut connection| connection.get(format!("absent:{number}")));
+        tally.count(read);
+    }
+}
+
+pub(super) fn native_connections(shared: &Shared<'_>, tally: &mut Tally) {
+    for number in shared.ticks(1_000) {
+        tally.count(block_on(async {
+            let client = connect_natively(&shared.site.client_config(), TIMEOUT).await?;
+            let read = client.get(format!("absent:{number}")).await;
+            // The others vanish, and the nodes must time them out.
+            if number % 2 == 0 {
+                client.close().await;
+            }
+            read.map_err(|error| LoadError::Client(error.to_string()))
+        }));
+    }
+}

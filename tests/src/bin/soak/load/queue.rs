@@ -1,0 +1,74 @@
+//! A queue whose worker blocks, and keeps each job in a second list until it is done. Every job that was acknowledged must reach it.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use redis::{Commands as _, Connection, Direction, RedisResult};
+
+use super::{Redis, Shared, Tally};
+use crate::site::QUEUES;
+
+const WAITING: &str = "jobs";
+const ACTIVE: &str = "jobs:active";
+
+/// How long the worker may take for what is left at the end.
+const DRAIN: Duration = Duration::from_mins(1);
+
+/// A job is its number, with zeros up to this length.
+const JOB_BYTES: usize = 200;
+
+pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
+    let (acknowledged, has_ended) = (Mutex::new(Vec::new()), AtomicBool::new(false));
+    let done = thread::scope(|scope| {
+        scope.spawn(|| {
+            // The worker's tally counts: it gets no job while the producer has no answer.
+            let (mut producer, mut tally) = (Redis::new(shared.site, 0, QUEUES), Tally::new(""));
+            let mut acknowledged = acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+            for number in shared.ticks(40) {
+                let job = format!("{number:0JOB_BYTES$}");
+                let pushed = producer.with(&mut tally, |connection| connection.lpush::<_, _, ()>(WAITING, job));
+                acknowledged.extend(pushed.map(|()| number));
+            }
+            has_ended.store(true, Ordering::Release);
+        });
+        work(shared, tally, &has_ended)
+    });
+    let acknowledged = acknowledged.into_inner().unwrap_or_else(PoisonError::into_inner);
+    tally.check(!acknowledged.is_empty(), || "no job was acknowledged".to_owned());
+    for number in acknowledged {
+        tally.check(done.contains(&number), || {
+            format!("lost a write: job {number} was never delivered")
+        });
+    }
+}
+
+/// Works until the producer `has_ended` and no job is left. Returns the jobs that it has got.
+fn work(shared: &Shared<'_>, tally: &mut Tally, has_ended: &AtomicBool) -> BTreeSet<u64> {
+    let (mut worker, mut done) = (Redis::new(shared.site, 1, QUEUES), BTreeSet::new());
+    let mut ended_at = None;
+    loop {
+        if has_ended.load(Ordering::Acquire) {
+            ended_at.get_or_insert_with(Instant::now);
+        }
+        match worker.with(tally, |connection| take(connection, &mut done)) {
+            Some(0) if ended_at.is_some() => return done,
+            _ if ended_at.is_some_and(|at| at.elapsed() > DRAIN) => return done,
+            Some(_) => {}
+            None => thread::sleep(Duration::from_millis(100)),
+        }
+    }
+}
+
+/// Waits for a job, and does it and those that a failure has left active. Returns how many they were.
+fn take(connection: &mut Connection, done: &mut BTreeSet<u64>) -> RedisResult<usize> {
+    let _: Option<String> = connection.blmove(WAITING, ACTIVE, Direction::Right, Direction::Left, 1.0)?;
+    let jobs: Vec<String> = connection.lrange(ACTIVE, 0, -1)?;
+    for job in &jobs {
+        done.extend(job.parse::<u64>());
+        connection.lrem::<_, _, ()>(ACTIVE, 1, job)?;
+    }
+    Ok(jobs.len())
+}

@@ -1,0 +1,147 @@
+//! An hour of production: three nodes as `generation setup` writes them serve several applications, while what happens to clusters happens
+//! to them.
+//!
+//! ```text
+//! load ─▶ router: MTU 1500, delay ─▶ nodes: two cores, TLS, a disk, a memory limit ◀─ events
+//!   │                                  │
+//!   ▼ what was lost                    ▼ memory, disk, descriptors ─▶ growth, chart
+//! ```
+//!
+//! A restart hides a leak, so the events take the first three fifths of the time, and growth is judged by the rest.
+
+mod chart;
+mod events;
+mod growth;
+mod load;
+mod site;
+mod usage;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use clap::Parser;
+use generation_bench::system::filesystem;
+use generation_cluster_load::LoadError;
+use generation_cluster_load::program::Program;
+
+use self::load::Shared;
+use self::site::{Network, Site};
+
+/// The part of the time after which nothing happens any more.
+const CALM_FROM: f64 = 0.6;
+
+/// In a shorter run the cache and the journals are still filling when the calm begins.
+const JUDGED_FROM: Duration = Duration::from_mins(30);
+
+/// How often a run of that length must have filled the journals.
+const LEAST_LAPS: f64 = 2.0;
+
+/// Runs three nodes under a mixed load and through failures and maintenance, and watches what they use.
+#[derive(Debug, Parser)]
+#[command(
+    name = "soak",
+    after_help = "Exit codes: 0 passed, 1 failed, 2 usage, or the cluster could not be set up. It needs root."
+)]
+struct Args {
+    /// Path of the generation binary.
+    #[arg(long, value_name = "FILE")]
+    generation_bin: PathBuf,
+    /// Directory on a disk for the nodes' files and the chart. It must be new or empty.
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// Length of the run. Growth is judged from 30 minutes on.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=1_440))]
+    minutes: u64,
+    /// The memory limit of each node, in MiB.
+    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u64).range(512..=4_096))]
+    memory_limit: u64,
+}
+
+fn main() -> ExitCode {
+    match perform(&Args::parse()) {
+        Ok(failures) => {
+            for failure in &failures {
+                println!("FAILED: {failure}");
+            }
+            ExitCode::from(u8::from(!failures.is_empty()))
+        }
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Returns what has failed.
+fn perform(args: &Args) -> Result<Vec<String>, LoadError> {
+    let about = |path: &PathBuf| LoadError::system(&path.display().to_string());
+    fs::create_dir_all(&args.data).map_err(about(&args.data))?;
+    let program = Program {
+        path: args
+            .generation_bin
+            .canonicalize()
+            .map_err(about(&args.generation_bin))?,
+        directory: args.data.canonicalize().map_err(about(&args.data))?,
+    };
+    if filesystem(&program.directory).is_some_and(|kind| kind == "tmpfs") {
+        let text = format!("{} is in memory: name a directory on a disk", args.data.display());
+        return Err(LoadError::Program(text));
+    }
+    let (network, clients) =
+        Network::new().map_err(LoadError::system("cannot make network namespaces, which need root"))?;
+    let (duration, limit_bytes) = (Duration::from_mins(args.minutes), args.memory_limit << 20);
+    clients.run(move || soak(&Site::start(network, program, limit_bytes)?, duration))
+}
+
+fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
+    let calm = duration.mul_f64(CALM_FROM)..duration;
+    let shared = Shared {
+        site,
+        began: Instant::now(),
+        // Each part of the calm sees every size.
+        drift: calm.end.saturating_sub(calm.start) / growth::PARTS,
+        is_over: AtomicBool::new(false),
+    };
+    let (events, samples, tallies) = thread::scope(|scope| {
+        let applications = load::APPLICATIONS
+            .each_ref()
+            .map(|application| scope.spawn(|| load::run(application, &shared)));
+        let sampler = scope.spawn(|| usage::watch(&shared));
+        let events = events::play(site, shared.began, duration);
+        thread::sleep(duration.saturating_sub(shared.began.elapsed()));
+        shared.is_over.store(true, Ordering::Relaxed);
+        let tallies = applications.map(|thread| thread.join().expect("no application panics"));
+        (events, sampler.join().expect("the sampler does not panic"), tallies)
+    });
+
+    let mut failures: Vec<String> = events.iter().filter_map(events::Happened::failure).collect();
+    println!("\n{}", load::Tally::HEADING);
+    for tally in &tallies {
+        println!("{tally}");
+        failures.extend(tally.failures());
+    }
+    failures.extend(site.deaths());
+    failures.extend(usage::over_limit(&samples, site.limit_bytes));
+    let written: u64 = tallies.iter().map(|tally| tally.written_bytes).sum();
+    let laps = written as f64 / site.journal_bytes as f64;
+    println!("\nThe values written fill a node's journals {laps:.1} times.");
+    let trends = growth::trends(&samples, &calm);
+    for trend in &trends {
+        println!("{trend}");
+    }
+    if duration >= JUDGED_FROM {
+        let growing = trends.iter().filter(|trend| trend.keeps_growing());
+        failures.extend(growing.map(|trend| format!("it keeps growing: {trend}")));
+        failures.extend((laps < LEAST_LAPS).then(|| "the load was too light to fill the journals twice".to_owned()));
+    } else {
+        println!("skipped: the run is too short to judge growth");
+    }
+    let path = site.program.directory.join("soak.svg");
+    let drawn = chart::draw(&samples, &events, site.limit_bytes).map_err(LoadError::Program)?;
+    fs::write(&path, drawn).map_err(LoadError::system(&path.display().to_string()))?;
+    println!("{} shows them over time.", path.display());
+    Ok(failures)
+}

@@ -1,0 +1,252 @@
+//! The three nodes, their machines and their files.
+
+use std::fs;
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use generation_cluster_load::limits::{Limits, Resource};
+use generation_cluster_load::program::{NodePlan, Program, serve};
+use generation_cluster_load::{LoadError, observe};
+use generation_tests::network::machine::Machine;
+use generation_tests::network::router::Router;
+use rustix::process::{Pid, Signal, kill_process};
+
+pub(crate) const NODES: usize = 3;
+
+/// The databases: a sharded cache, an unsharded one for queues and scripts, and a sharded one, neither of which evicts.
+pub(crate) const CACHE: u8 = 0;
+pub(crate) const QUEUES: u8 = 1;
+pub(crate) const SESSIONS: u8 = 2;
+/// One that is written once and backed up, and the one that it is restored into.
+pub(crate) const ARCHIVE: u8 = 3;
+pub(crate) const RESTORED: u8 = 4;
+
+/// Half of a round trip between two nodes.
+const DELAY_US: u64 = 500;
+
+/// How long a node may take to serve or to stop, and the cluster to be whole.
+const PATIENCE: Duration = Duration::from_mins(3);
+
+/// The directory that `setup` writes.
+const CLUSTER: &str = "soak";
+
+pub(crate) fn address(node: usize) -> Ipv4Addr {
+    Ipv4Addr::new(192, 0, 2, node as u8 + 1)
+}
+
+/// The nodes' machines.
+pub(crate) struct Network(Vec<Machine>);
+
+impl Network {
+    /// Also returns the clients' machine.
+    pub(crate) fn new() -> io::Result<(Self, Machine)> {
+        let (mut machines, mut devices) = (Vec::new(), Vec::new());
+        for address in (0..=NODES).map(address) {
+            let (machine, device) = Machine::isolated(address)?;
+            // A node's backups and HTTP routes are its own clients.
+            let loopback = machine.run(|| Command::new("ip").args(["link", "set", "lo", "up"]).status())?;
+            if !loopback.success() {
+                return Err(io::Error::other("`ip link set lo up` has failed"));
+            }
+            machines.push(machine);
+            devices.push((address, device));
+        }
+        Router::start(devices, 0)?.change(|links| {
+            for link in links[..NODES].iter_mut().flat_map(|from| &mut from[..NODES]) {
+                link.delay_us = DELAY_US;
+            }
+        });
+        let clients = machines.remove(NODES);
+        Ok((Self(machines), clients))
+    }
+}
+
+struct Node {
+    machine: Machine,
+    plan: NodePlan,
+    limits: Limits,
+    process: Mutex<Option<Child>>,
+}
+
+impl Node {
+    fn process(&self) -> MutexGuard<'_, Option<Child>> {
+        self.process.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// See the module. Nodes count from 0. Use it on the clients' machine.
+pub(crate) struct Site {
+    pub(crate) program: Program,
+    pub(crate) limit_bytes: u64,
+    /// The size of a node's journals.
+    pub(crate) journal_bytes: u64,
+    /// The token of Redis clients.
+    pub(crate) token: String,
+    nodes: Vec<Node>,
+    /// Nodes that have ended by themselves.
+    deaths: Mutex<Vec<String>>,
+}
+
+impl Site {
+    /// Sets the cluster up as the manual does.
+    pub(crate) fn start(network: Network, program: Program, limit_bytes: u64) -> Result<Self, LoadError> {
+        // The default, for a budget of up to half of 512 MiB.
+        let journal_bytes = 1 << 30;
+        let hosts: Vec<String> = (0..NODES).map(|node| address(node).to_string()).collect();
+        let setup = format!(
+            "setup --cluster {CLUSTER} --memory-limit {limit_bytes}B --set cores=2 --set pin=false --set data_dir=data \
+             --set journal.size={journal_bytes}B {}",
+            hosts.join(" ")
+        );
+        program.run(&setup.split(' ').collect::<Vec<_>>())?;
+        let mut nodes = Vec::new();
+        for (id, machine) in (1..).zip(network.0) {
+            let name = format!("generation-soak-{}-{id}", unique());
+            let limits =
+                Limits::new(&name, &[Resource::Memory]).and_then(|limits| limits.memory(limit_bytes).map(|()| limits));
+            let plan = NodePlan {
+                id,
+                addr: (machine.addr(), 7400).into(),
+                zone: 0,
+                config: program.directory.join(format!("{CLUSTER}/node-{id}/node.toml")),
+                log: program.directory.join(format!("node-{id}.log")),
+            };
+            nodes.push(Node {
+                machine,
+                plan,
+                limits: limits.map_err(LoadError::system("cannot make a control group"))?,
+                process: Mutex::default(),
+            });
+        }
+        let mut site = Self {
+            program,
+            limit_bytes,
+            journal_bytes,
+            token: String::new(),
+            nodes,
+            deaths: Mutex::default(),
+        };
+        (0..NODES).try_for_each(|node| site.start_node(node))?;
+        site.command("cluster init --join-seeds --wait 2m")?;
+        site.command(&format!("database set {QUEUES} --unsharded --policy no-evict"))?;
+        for database in [SESSIONS, ARCHIVE, RESTORED] {
+            site.command(&format!("database set {database} --policy no-evict"))?;
+        }
+        let printed = site.command("access token create app --role client")?;
+        printed.trim().clone_into(&mut site.token);
+        site.wait_until_whole()?;
+        Ok(site)
+    }
+
+    /// The configuration of native clients.
+    pub(crate) fn client_config(&self) -> PathBuf {
+        self.program.directory.join(CLUSTER).join("client/client.toml")
+    }
+
+    pub(crate) fn ca(&self) -> PathBuf {
+        self.client_config().with_file_name("ca.pem")
+    }
+
+    fn admin_config(&self) -> PathBuf {
+        self.program.directory.join(CLUSTER).join("admin/client.toml")
+    }
+
+    pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
+        self.nodes[node].plan.config.with_file_name("data")
+    }
+
+    /// Runs a command as the administrator, and returns what it prints. Spaces separate its words.
+    pub(crate) fn command(&self, line: &str) -> Result<String, LoadError> {
+        let output = Command::new(&self.program.path)
+            .current_dir(&self.program.directory)
+            .env("GENERATION_CONFIG", self.admin_config())
+            .env("XDG_STATE_HOME", &self.program.directory)
+            .args(line.split(' '))
+            .args(["--timeout", "30s"])
+            .output()
+            .map_err(LoadError::system(line))?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        Err(LoadError::Program(format!("{line}: {}", errors.trim())))
+    }
+
+    pub(crate) fn wait_until_whole(&self) -> Result<(), LoadError> {
+        observe::wait_until_whole(&self.admin_config(), NODES as u64, NODES as u64, PATIENCE).map(drop)
+    }
+
+    /// Starts a node, and waits until it serves.
+    pub(crate) fn start_node(&self, node: usize) -> Result<(), LoadError> {
+        let node = &self.nodes[node];
+        let (path, plan) = (self.program.path.clone(), node.plan.clone());
+        let started = node.machine.run(move || serve(&path, &plan, &[]));
+        let (child, output) = started.map_err(LoadError::system("cannot start a node"))?;
+        let held = node.limits.hold(child.id());
+        *node.process() = Some(child);
+        held.map_err(LoadError::system("cannot limit a node's memory"))?;
+        let failed = |error| LoadError::Program(format!("node {} does not serve: {error}", node.plan.id));
+        output.ready(PATIENCE).map(drop).map_err(failed)
+    }
+
+    /// Ends a node with a signal, and waits for that.
+    pub(crate) fn stop_node(&self, node: usize, signal: Signal) -> Result<(), LoadError> {
+        self.pid(node);
+        let Some(mut child) = self.nodes[node].process().take() else {
+            return Ok(());
+        };
+        let (began, _) = (Instant::now(), kill_process(Pid::from_child(&child), signal));
+        while matches!(child.try_wait(), Ok(None)) {
+            if began.elapsed() > PATIENCE {
+                let _ = child.kill().and_then(|()| child.wait());
+                return Err(LoadError::Program(format!("node {} does not stop", node + 1)));
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    /// Removes the data of a node that does not run.
+    pub(crate) fn wipe(&self, node: usize) -> Result<(), LoadError> {
+        fs::remove_dir_all(self.data_dir(node)).map_err(LoadError::system("cannot remove a node's data"))
+    }
+
+    /// A node's process, if it runs. One that has ended by itself is noted.
+    pub(crate) fn pid(&self, node: usize) -> Option<u32> {
+        let mut process = self.nodes[node].process();
+        let Ok(Some(status)) = process.as_mut()?.try_wait() else {
+            return process.as_ref().map(Child::id);
+        };
+        *process = None;
+        let text = format!(
+            "node {} has ended by itself ({status}); SIGKILL means its memory limit",
+            node + 1
+        );
+        self.deaths.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+        None
+    }
+
+    pub(crate) fn deaths(&self) -> Vec<String> {
+        self.deaths.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        for node in 0..self.nodes.len() {
+            // The control groups can only be removed once they are empty.
+            let _ = self.stop_node(node, Signal::KILL);
+        }
+    }
+}
+
+/// Tells the control groups of runs apart, whose processes all have the id 1 in their namespaces.
+fn unique() -> u128 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since.unwrap_or_default().as_nanos()
+}

@@ -1,0 +1,99 @@
+//! What the nodes use, over time.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use crate::load::Shared;
+use crate::site::{NODES, Site};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) const MIB: f64 = (1 << 20) as f64;
+
+/// Something that a node uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Resource {
+    Memory,
+    Disk,
+    Descriptors,
+}
+
+impl Resource {
+    pub(crate) const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Descriptors];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "resident memory in MiB",
+            Self::Disk => "disk in MiB",
+            Self::Descriptors => "descriptors",
+        }
+    }
+}
+
+/// One node at one time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sample {
+    pub(crate) at: Duration,
+    pub(crate) node: usize,
+    /// By [`Resource`].
+    pub(crate) used: [f64; 3],
+    /// The most memory that its process has ever had.
+    pub(crate) peak_bytes: u64,
+}
+
+/// Samples the nodes that run, until the load is over.
+pub(crate) fn watch(shared: &Shared<'_>) -> Vec<Sample> {
+    let mut samples = Vec::new();
+    while !shared.is_over() {
+        samples.extend((0..NODES).filter_map(|node| sample(shared.site, node, shared.began.elapsed())));
+        thread::sleep(INTERVAL);
+    }
+    samples
+}
+
+fn sample(site: &Site, node: usize, at: Duration) -> Option<Sample> {
+    let pid = site.pid(node)?;
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let bytes = |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        Some(line.split_ascii_whitespace().next()?.parse::<u64>().ok()? << 10)
+    };
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count();
+    let disk = allocated(&site.data_dir(node));
+    Some(Sample {
+        at,
+        node,
+        used: [bytes("VmRSS:")? as f64 / MIB, disk as f64 / MIB, descriptors as f64],
+        peak_bytes: bytes("VmHWM:")?,
+    })
+}
+
+/// The bytes that a directory's files take. One that is removed meanwhile counts for nothing.
+fn allocated(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => allocated(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
+    };
+    entries.map(size).sum()
+}
+
+/// A line for each node that has had more memory than the limit.
+pub(crate) fn over_limit(samples: &[Sample], limit_bytes: u64) -> impl Iterator<Item = String> {
+    (0..NODES).filter_map(move |node| {
+        let own = samples.iter().filter(|sample| sample.node == node);
+        let peak = own
+            .map(|sample| sample.peak_bytes)
+            .max()
+            .filter(|peak| *peak > limit_bytes)?;
+        Some(format!(
+            "node {} has had {:.0} MiB, over its limit",
+            node + 1,
+            peak as f64 / MIB
+        ))
+    })
+}
