@@ -582,7 +582,9 @@ impl Connection {
         let (next, min_index) = (entry.next, entry.min_index);
         let is_late = matches!(ending, Ending::TimedOut(_));
         if let Some(next) = self.pipeline.get_mut(next) {
-            (next.min_index, next.is_late) = (min_index, is_late);
+            // What the reads before it have seen is not known, so a read that overlaps it is repeated.
+            let overlaps = matches!(next.state, State::Started);
+            (next.min_index, next.is_late) = (if overlaps { u64::MAX } else { min_index }, is_late);
         }
         match ending {
             Ending::Refused(error) | Ending::TimedOut(error) => self.finish(seq, &error.into(), shared),

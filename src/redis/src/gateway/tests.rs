@@ -390,6 +390,24 @@ fn at_its_deadline_a_write_fails_only_if_no_attempt_was_in_doubt() {
     }
 }
 
+#[test]
+fn a_read_behind_one_that_fails_sees_no_older_state_than_those_before_that() {
+    let mut core = Core::new(0, &["GET k\nGET k\nGET k\n"]);
+    let reads = core.turn();
+    core.reply(&answer(&reads[1], Status::Ok, 8, b"old"));
+    core.reply(&answer(&reads[0], Status::Ok, 10, b"new"));
+    let repeated = core.turn();
+    core.reply(&answer(&reads[2], Status::Ok, 8, b"old"));
+    core.reply(&answer(&repeated[0], Status::InvalidArgument, 0, &[]));
+    core.run(3, |frame| answer(frame, Status::Ok, 10, b"new"));
+    let output = &core.outputs[0];
+    assert_eq!(
+        (output.matches("new").count(), output.matches("old").count()),
+        (2, 0),
+        "{output}"
+    );
+}
+
 /// Feeds `input` in pieces, and returns the keys and values that are put, each with whether it has stayed in the input's own layout.
 fn puts_of(mut input: &[u8], mut piece_len: impl FnMut() -> usize) -> Vec<(Vec<u8>, Vec<u8>, bool)> {
     let (mut core, mut puts, mut idle_turns) = (Core::new(0, &[""]), Vec::new(), 0);

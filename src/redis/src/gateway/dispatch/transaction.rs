@@ -8,6 +8,9 @@ use crate::command::Command;
 use crate::procedure::program::{Guard, Watch};
 use crate::value::Value;
 
+/// No leader is in this term.
+const NO_TERM: u64 = u64::MAX;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(in crate::gateway) struct Transaction {
@@ -101,8 +104,10 @@ impl Transaction {
         for (key, version) in versions {
             if self.watches.iter().all(|(watched, _)| watched != key) {
                 self.watches.push((key.clone(), version));
-                if version == 0 && term_id != 0 && self.guard == Guard::None {
-                    self.guard = Guard::Term(term_id);
+                if version == 0 && term_id != 0 {
+                    // One of two leaders was deposed when it answered, or has been since.
+                    let is_same = [Guard::None, Guard::Term(term_id)].contains(&self.guard);
+                    self.guard = Guard::Term(if is_same { term_id } else { NO_TERM });
                 }
             }
         }
@@ -128,5 +133,25 @@ impl Transaction {
     #[inline]
     pub(super) fn size(&self) -> usize {
         self.block.as_ref().map_or(0, Block::size) + self.watches.iter().map(|(key, _)| key.len()).sum::<usize>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_two_leaders_have_called_absent_abort_the_block() {
+        let mut transaction = Transaction::default();
+        for (key, term_id, guard) in [
+            ("a", 2, 2),
+            ("b", 0, 2),
+            ("c", 2, 2),
+            ("d", 1, NO_TERM),
+            ("e", 2, NO_TERM),
+        ] {
+            transaction.watch([(&key.as_bytes().to_vec(), 0)].into_iter(), term_id);
+            assert_eq!(transaction.guard(), Guard::Term(guard), "{key}");
+        }
     }
 }
