@@ -47,6 +47,11 @@ impl Admin {
         }
     }
 
+    /// The settings of a database.
+    pub(super) fn database(&self, number: u8) -> generation_engine::databases::Database {
+        self.databases.get()[usize::from(number)]
+    }
+
     pub(super) fn backups(&mut self) -> &mut Backups {
         &mut self.backups
     }

@@ -4,6 +4,7 @@
 //! Nothing here waits. A request is answered, batched, forwarded or deferred, and then forgotten.
 
 mod fast;
+mod following;
 mod keys;
 mod placement;
 mod procedures;
@@ -24,6 +25,7 @@ use generation_env::types::mesh::{MeshMessage, WatchRequest};
 use generation_env::types::origin::Origin;
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::Backup;
+use generation_proto::cluster::Verb as ClusterVerb;
 use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::options::Idempotency;
@@ -269,6 +271,10 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::Map => self.map(origin),
             Operation::Leaders => self.leaders(admitted),
             Operation::Stats => self.stats(admitted),
+            Operation::Cluster {
+                verb: ClusterVerb::Configure,
+                body,
+            } if self.refuses_following(admitted, body) => {}
             Operation::Cluster { .. } | Operation::Access { .. } if self.router.core() != 0 => {
                 self.send_to_core(admitted, Hop::to(0));
             }

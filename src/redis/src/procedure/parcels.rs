@@ -20,6 +20,9 @@ use crate::value::{Error, out_of_memory};
 
 const ROOM_BYTES: usize = 256 << 20;
 
+/// The most parcels of a core, however light.
+const MAX_PARCELS: usize = 4_096;
+
 /// The least copies of a unit's bytes that its leader holds: the parcel, and what is stored.
 const UNIT_COPIES: usize = 2;
 
@@ -199,7 +202,7 @@ impl Parcels {
     fn make_room(&mut self, weight: usize, len_bytes: usize, now: Instant) -> Result<(), Error> {
         let fits = |parcels: &Self| {
             let weights = || parcels.by_id.values().map(|parcel| parcel.weight).chain([weight]);
-            weights().sum::<usize>() - weights().max().unwrap_or(0) <= ROOM_BYTES
+            parcels.by_id.len() < MAX_PARCELS && weights().sum::<usize>() - weights().max().unwrap_or(0) <= ROOM_BYTES
         };
         if !fits(self) {
             self.by_id.retain(|_, parcel| now < parcel.used_at + KEPT_IN_NEED);
@@ -266,6 +269,13 @@ mod tests {
             refusal.starts_with("OOM ") && refusal.contains("501 bytes"),
             "{refusal}"
         );
+    }
+
+    #[test]
+    fn light_parcels_are_limited_in_number() {
+        let (mut parcels, now) = (Parcels::default(), start());
+        let begun = (0..).take_while(|id| parcels.receive(piece(*id, 2, 0, b"a"), now).is_ok());
+        assert_eq!(begun.take(2 * MAX_PARCELS).count(), MAX_PARCELS);
     }
 
     #[test]

@@ -57,6 +57,7 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         }
         Operation::Query(query) => query.keys().try_for_each(|key| on_key(Read, key)),
         Operation::Load(load) => on_key(Write, load.key),
+        Operation::Job(procedure) if procedure.databases == 0 && is_followers(procedure.program) => any(Admin),
         Operation::Job(procedure) if is_followers(procedure.program) => databases_in(procedure.databases)
             .try_for_each(|database| may_follow(principal, database))
             .and_then(|()| any(Write)),

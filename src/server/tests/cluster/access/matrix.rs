@@ -234,6 +234,14 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             vec![
                 native(Operation::Job(job), &[]),
                 native(Operation::Job(Job { program, ..job }), &["everywhere", "admin"]),
+                native(
+                    Operation::Job(Job {
+                        program,
+                        databases: 0,
+                        ..job
+                    }),
+                    &["admin"],
+                ),
                 native(Operation::Job(Job { program, caller, ..job }), &[]),
             ]
         }

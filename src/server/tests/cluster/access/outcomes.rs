@@ -260,6 +260,33 @@ fn every_operation_is_counted_by_its_outcome_on_every_front_end() {
 }
 
 #[test]
+fn a_tenant_follows_a_server_only_into_a_database_that_cannot_displace_the_others() {
+    let policy = json!({
+        "roles": {
+            "tenant": [{ "allow": ["read", "write"], "databases": [1, 2, 3] }],
+            "owner": [{ "allow": ["read", "write"] }],
+        },
+        "bindings": { "client/tenant": ["tenant"], "client/owner": ["owner"] },
+    });
+    let databases = "[[databases]]\nnumber = 2\nquota = '1MiB'\n[[databases]]\nnumber = 3\npolicy = 'no-evict'";
+    let (site, runtime) = (
+        Site::start_with(&policy.to_string(), None, databases),
+        Runtime::new().unwrap(),
+    );
+    let follow = |name: &str, number: u8| {
+        let (verb, body) = (generation_proto::cluster::Verb::Configure, buffer());
+        generation_proto::cluster::encode_setting(&format!("database.{number}.followed"), "yes", body);
+        let client = runtime.block_on(Quic::connect(&site, &site.issue(Role::Client(name.to_owned()))));
+        runtime.block_on(client.call(Operation::Cluster { verb, body }))
+    };
+    assert_eq!(follow("tenant", 1), Status::PermissionDenied);
+    assert_eq!(
+        [follow("tenant", 2), follow("tenant", 3), follow("owner", 1)],
+        [Status::Ok; 3]
+    );
+}
+
+#[test]
 fn a_tenant_sees_neither_backups_nor_the_keys_and_names_of_others() {
     let backups = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     // A file in the place of the directory makes backups fail, and their errors name it.
