@@ -150,7 +150,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-proto",
         ],
     ),
-    // The engine is for reading the snapshot files of a stopped node, and Redis for the libraries of functions.
+    // The engine is for reading the snapshot files of a stopped node.
     (
         "generation-backup",
         &[
@@ -160,7 +160,6 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-health",
             "generation-placement",
             "generation-proto",
-            "generation-redis",
             "generation-testkit",
         ],
     ),
@@ -213,7 +212,6 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-tests",
         &[
-            "generation-bench",
             "generation-client",
             "generation-cluster-load",
             "generation-engine",

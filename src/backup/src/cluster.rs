@@ -117,7 +117,7 @@ pub(crate) fn named(settings: &Settings, shards: u16) -> BTreeMap<String, String
 }
 
 /// Repeats a request that is safe to repeat until it is answered or refused, or `patience` is over.
-pub(crate) async fn persist<T, F>(patience: Duration, mut request: impl FnMut() -> F) -> Result<T, Error>
+pub async fn persist<T, F>(patience: Duration, mut request: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, generation_client::Error>>,
 {
@@ -130,7 +130,8 @@ where
     }
 }
 
-pub(crate) fn malformed() -> Error {
+/// The error for a reply that cannot be decoded.
+pub fn malformed() -> Error {
     Error::Refused("cannot decode a node's reply; use the same release as the nodes".to_owned())
 }
 

@@ -21,7 +21,7 @@ mod download;
 mod entry;
 mod error;
 mod incarnation;
-pub mod libraries;
+mod libraries;
 mod listed;
 mod long;
 pub mod manifest;
@@ -35,6 +35,7 @@ mod staging;
 mod survey;
 
 pub use access::{PolicyChoice, PolicyOutcome};
+pub use cluster::{malformed, persist};
 pub use create::{CreateOptions, create};
 pub use data_directory::DataDirectory;
 pub use entry::Entry;

@@ -22,7 +22,6 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::Client;
 use generation_proto::Map;
 use generation_proto::backup::Backup;
-use generation_redis::libraries::{Change, Policy};
 use serde::{Deserialize, Serialize};
 
 use self::capacity::{Demand, max_value_len};
@@ -140,12 +139,13 @@ impl From<Error> for RestoreError {
     }
 }
 
-/// Restores `source` into `client`'s cluster.
+/// Restores `source` into `client`'s cluster. `store_libraries` is given its catalog of Redis functions, if that is restored.
 pub async fn restore(
     client: &Client,
     source: &Source,
     options: &RestoreOptions,
     observer: Observer<'_>,
+    store_libraries: impl AsyncFnOnce(Vec<u8>) -> Result<(), Error>,
 ) -> Result<Restored, RestoreError> {
     let (map, target) = describe_target(client, options.patience).await?;
     let resumed = options.resume.then(|| Checkpoint::load(source, options, &target));
@@ -174,7 +174,9 @@ pub async fn restore(
         .as_ref()
         .map_or(options.existing == Existing::Replace, |resumed| resumed.has_to_delete);
     let settings = settings::Plan::new(client, source, options, deletes).await?;
-    let functions = library_change(source, options)?;
+    // Libraries serve all keys, so a restore of some leaves them alone.
+    let is_whole = options.prefix.is_empty() && options.database.is_none();
+    let catalog = Some(libraries::of_source(source)?).filter(|catalog| is_whole && !catalog.is_empty());
     let demand = capacity::measure(map, source, &shards, options, (&target, &settings), observer).await?;
     let evicts = resumed.is_none() && demand.check(client, source, options, &target, observer).await?;
     let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
@@ -225,8 +227,8 @@ pub async fn restore(
     );
     let prepare = async {
         settings.apply(client, options).await?;
-        match functions {
-            Some(change) => libraries::change(client, change, options.patience).await,
+        match catalog {
+            Some(catalog) => store_libraries(catalog).await,
             None => Ok(()),
         }
     };
@@ -244,19 +246,6 @@ pub async fn restore(
         set_databases: settings.changed(),
         ..writer.counts()
     })
-}
-
-/// What becomes of the cluster's libraries of functions. They serve all keys, so a restore of some leaves them alone.
-fn library_change(source: &Source, options: &RestoreOptions) -> Result<Option<Change>, Error> {
-    let policy = match options.existing {
-        Existing::Replace => Policy::Flush,
-        Existing::Refuse | Existing::Merge => Policy::Replace,
-    };
-    let (held, is_whole) = (
-        libraries::of_source(source)?,
-        options.prefix.is_empty() && options.database.is_none(),
-    );
-    Ok((is_whole && !held.is_empty()).then_some(Change::Add(held, policy)))
 }
 
 /// A map and all of its shards, once every node supports restores.

@@ -17,6 +17,7 @@ pub mod dev;
 pub mod diagnostics;
 pub mod exit;
 pub mod kv;
+mod libraries;
 pub mod lock;
 pub mod man;
 pub mod repair;

@@ -106,8 +106,11 @@ impl Restore {
         };
         let (start, bar) = (Instant::now(), Bar::default());
         let observer = |progress| bar.show(progress);
+        let replaces = options.existing == Existing::Replace;
+        let libraries =
+            async |catalog: Vec<u8>| crate::libraries::restore(&client, &catalog, replaces, options.patience).await;
         let restored = tokio::select! {
-            restored = generation_backup::restore(&client, &source, &options, &observer) => restored.map_err(failure),
+            restored = generation_backup::restore(&client, &source, &options, &observer, libraries) => restored.map_err(failure),
             Ok(()) = tokio::signal::ctrl_c() => {
                 let message = "interrupted; if the restore had begun to write, run the same command with --resume";
                 Err(Failure::new(Exit::InDoubt, message).with_state(State::InDoubt))

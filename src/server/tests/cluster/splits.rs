@@ -358,7 +358,9 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
     };
     block_on(async {
         let client = connect(&cluster.config()).await;
-        restore(&client, &source, &options, &observer).await.unwrap();
+        restore(&client, &source, &options, &observer, async |_| unreachable!())
+            .await
+            .unwrap();
         for key in keys() {
             assert!(client.get(key).await.unwrap().version() > highest);
         }

@@ -23,7 +23,6 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use clap::Parser;
-use generation_bench::system::filesystem;
 use generation_cluster_load::LoadError;
 use generation_cluster_load::program::Program;
 
@@ -38,6 +37,9 @@ const JUDGED_FROM: Duration = Duration::from_mins(30);
 
 /// How often a run of that length must have filled the journals.
 const LEAST_LAPS: f64 = 2.0;
+
+/// The type of a file system in memory.
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
 /// Runs three nodes under a mixed load and through failures and maintenance, and watches what they use.
 #[derive(Debug, Parser)]
@@ -86,7 +88,7 @@ fn perform(args: &Args) -> Result<Vec<String>, LoadError> {
             .map_err(about(&args.generation_bin))?,
         directory: args.data.canonicalize().map_err(about(&args.data))?,
     };
-    if filesystem(&program.directory).is_some_and(|kind| kind == "tmpfs") {
+    if rustix::fs::statfs(&program.directory).is_ok_and(|found| found.f_type == TMPFS_MAGIC) {
         let text = format!("{} is in memory: name a directory on a disk", args.data.display());
         return Err(LoadError::Program(text));
     }

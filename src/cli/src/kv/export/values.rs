@@ -166,7 +166,7 @@ pub(super) async fn libraries(client: &Client, args: &Args, version: u16, json: 
     if !args.prefix.bytes().is_empty() {
         return Ok(Libraries::default());
     }
-    let libraries = generation_backup::libraries::read(client, args.bulk.timeout).await?;
+    let libraries = crate::libraries::read(client, args.bulk.timeout).await?;
     if version < generation_rdb::libraries::VERSION && !libraries.is_empty() {
         let message = "the libraries of functions are left out, because they need Redis 7.0 or later";
         warn("needs_recent_server", message, json);

@@ -43,7 +43,7 @@ impl Librarian {
     }
 
     pub(super) async fn change(self, client: &Client, change: Change) -> Result<(), Failure> {
-        match generation_backup::libraries::change(client, change, self.patience).await {
+        match crate::libraries::change(client, change, self.patience).await {
             Err(Error::Unavailable(reason)) => Err(Failure::new(Exit::Unavailable, reason)),
             Err(error) => lose(&error.to_string(), self.allows_loss, self.json),
             Ok(()) => Ok(()),
@@ -89,7 +89,7 @@ pub(super) async fn compare(
             return Ok(1);
         }
     };
-    let ours = generation_backup::libraries::read(client, args.bulk.timeout).await?;
+    let ours = crate::libraries::read(client, args.bulk.timeout).await?;
     let mut count = 0;
     for (name, _) in theirs.sources().filter(|one| ours.sources().all(|own| own != *one)) {
         differs(&format!("the library {name} is missing here, or has other code"));
