@@ -80,6 +80,7 @@ fn serve(data: &[u8]) {
         shards: 2,
         is_replicated: false,
         is_durable: false,
+        slow_log: (std::time::Duration::ZERO, 0),
         script_time: std::time::Duration::from_secs(5),
         buffer_bytes: 1 << 28,
         seed: 1,
