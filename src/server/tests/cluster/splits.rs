@@ -449,6 +449,43 @@ fn collections_and_blocked_clients_cross_a_split() {
 }
 
 #[test]
+fn functions_cross_a_split_and_a_backup_has_their_newest_code() {
+    let cluster = start("--nodes 3 --shards 1");
+    let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(1))).unwrap();
+    let mut connection = client.get_connection().unwrap();
+    connection.set_read_timeout(Some(4 * PATIENCE)).unwrap();
+    let load = |connection: &mut redis::Connection, step: u8| {
+        let body = format!("return redis.call('INCRBY', keys[1], {step})");
+        let source = format!("#!lua name=counters\nredis.register_function('add', function(keys) {body} end)");
+        let mut command = redis::cmd("FUNCTION");
+        command.arg("LOAD").arg("REPLACE").arg(source);
+        assert_eq!(command.query::<String>(connection).unwrap(), "counters");
+    };
+    let assert_adds_up_to = |connection: &mut redis::Connection, sum: u8| {
+        for key in keys() {
+            let mut command = redis::cmd("FCALL");
+            command.arg("add").arg(1).arg(&key);
+            assert_eq!(command.query::<u8>(connection).unwrap(), sum, "{key}");
+        }
+    };
+    load(&mut connection, 1);
+    assert_adds_up_to(&mut connection, 1);
+    split(&cluster, 3);
+    assert_adds_up_to(&mut connection, 2);
+
+    // The new shards keep their copies of the first code.
+    load(&mut connection, 10);
+    assert_adds_up_to(&mut connection, 12);
+    json(&cluster, "backup create data/backups");
+    redis::cmd("FUNCTION")
+        .arg("FLUSH")
+        .query::<()>(&mut connection)
+        .unwrap();
+    json(&cluster, "backup restore data/backups --replace");
+    assert_adds_up_to(&mut connection, 22);
+}
+
+#[test]
 fn the_wait_for_a_split_ends_although_a_node_is_down() {
     let cluster = start("--nodes 4 --shards 1");
     let stored = fill(&cluster, "key:", 100);
