@@ -131,6 +131,19 @@ class Monitoring(unittest.TestCase):
         settings = [b"slowlog-log-slower-than", b"50000", b"slowlog-max-len", b"128"]
         self.assertEqual(self.wire("CONFIG", "GET", "slowlog-*"), settings)
 
+    def test_info_counts_watches_and_functions(self) -> None:
+        def shows(*counts: int) -> bool:
+            figures = info(self.wire)
+            names = ["watching_clients", "total_watched_keys", "number_of_libraries", "number_of_functions"]
+            return [figures.get(name) for name in names] == [str(count) for count in counts]
+
+        source = "#!lua name=two\nredis.register_function('f', pcall) redis.register_function('g', pcall)"
+        self.assertEqual(self.wire("FUNCTION", "LOAD", source), b"two")
+        self.assertEqual(self.wire("WATCH", "{w}a", "{w}b", "{w}c"), "OK")
+        wait_until("the counts", lambda: shows(1, 3, 1, 2))
+        self.assertEqual(self.wire.pipeline([["UNWATCH"], ["FUNCTION", "FLUSH"]]), ["OK", "OK"])
+        wait_until("no counts", lambda: shows(0, 0, 0, 0))
+
     def test_larger_keys_hide_no_backlog(self) -> None:
         self.wire("SELECT", 2)
         self.wire("RPUSH", "wait", *range(30))

@@ -582,16 +582,27 @@ impl Gateway {
         audiences::largest(&self.shared.registry)
     }
 
-    /// Reports this core's rates and memory to its node, if that is due. `used_bytes` gives the latter by database.
-    pub fn sample(&mut self, used_bytes: impl FnOnce() -> UsedBytes) {
+    /// Reports this core's rates and memory to its node, if that is due. `held` gives the latter by database, and the
+    /// [count](crate::libraries::count) of the libraries if a replica of this core holds them.
+    pub fn sample(&mut self, held: impl FnOnce() -> (UsedBytes, Option<[u64; 2]>)) {
         let Shared {
             counters, node, now, ..
         } = &self.shared;
         let totals = [counters.commands, counters.received_bytes, counters.sent_bytes];
         if let Some(rates) = self.speedometer.read(totals, *now) {
+            let (used_bytes, libraries) = held();
+            let (mut watching_clients, mut watched_keys) = (0, 0);
+            for id in &self.ticked {
+                let keys = self.connections[*id].client.transaction.watches().len();
+                watching_clients += u64::from(keys > 0);
+                watched_keys += keys as u64;
+            }
             let sample = Sample {
                 rates,
-                used_bytes: used_bytes(),
+                used_bytes,
+                watching_clients,
+                watched_keys,
+                libraries,
                 tracking_clients: self.shared.tracking.len() as u64,
                 shard_channels: self.shared.registry.audiences(Topic::ShardChannel).len() as u64,
             };

@@ -210,6 +210,27 @@ impl Libraries {
     }
 }
 
+/// How many libraries and how many functions a catalog has. Unlike [`Libraries::decode`], it reads no source.
+pub fn count(mut catalog: &[u8]) -> [u64; 2] {
+    let (mut libraries, mut functions) = (0, 0);
+    while let Some(mut rest) = take_string(&mut catalog).and_then(|_| take_string(&mut catalog)) {
+        libraries += 1;
+        while skip_function(&mut rest).is_some() {
+            functions += 1;
+        }
+    }
+    [libraries, functions]
+}
+
+fn skip_function(rest: &mut &[u8]) -> Option<()> {
+    rest.split_off_first()?;
+    take_string(rest)?;
+    if *rest.split_off_first()? != 0 {
+        take_string(rest)?;
+    }
+    Some(())
+}
+
 fn check_size(libraries: usize, len_bytes: usize) -> Result<(), Refusal> {
     let fits = libraries <= MAX_LIBRARIES && len_bytes <= MAX_BYTES;
     fits.then_some(()).ok_or_else(too_large)
@@ -300,6 +321,14 @@ mod tests {
         assert_eq!((again.catalog, again.is_retry, retried.is_retry), (None, false, true));
         assert!(is_change(&retry) && !is_change(&Request::Read(None).program()));
         assert!((0..program.len() - catalog.len()).all(|len| execute(&program[..len], &[], 0).catalog.is_none()));
+    }
+
+    #[test]
+    fn a_catalog_is_counted() {
+        let body = "redis.register_function{function_name = 'g', callback = pcall, description = 'd'} \
+                    redis.register_function('h', pcall)";
+        let catalog = [library("a", "f").encode(), compile("b", body).unwrap().encode()].concat();
+        assert_eq!([count(&[]), count(&catalog)], [[0, 0], [2, 3]]);
     }
 
     #[test]

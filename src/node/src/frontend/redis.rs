@@ -381,7 +381,7 @@ impl RedisFrontend {
             }
         }
         gateway.tick();
-        gateway.sample(|| service.used_bytes());
+        gateway.sample(|| (service.used_bytes(), service.count_libraries()));
         self.mover.tick(&mover_context!(self, gateway, service));
         self.tcp.resume();
     }

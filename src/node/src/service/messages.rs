@@ -169,6 +169,13 @@ impl Service {
         sums
     }
 
+    /// The numbers of libraries and of functions, if this core has a replica of their shard. That is the first one,
+    /// because a shard that is split keeps its lower slots.
+    pub(crate) fn count_libraries(&mut self) -> Option<[u64; 2]> {
+        let first = self.shards.members_mut().first_mut()?;
+        first.with(|shard| generation_redis::libraries::count(shard.catalog().bytes()))
+    }
+
     /// Audits an administrator's command.
     pub(crate) fn audit_action(&mut self, client: ClientId, operation: &str) {
         if let Some(client) = self.clients.get(client) {

@@ -47,7 +47,11 @@ pub(crate) struct Sample {
     pub(crate) rates: Flow,
     pub(crate) used_bytes: UsedBytes,
     pub(crate) tracking_clients: u64,
+    pub(crate) watching_clients: u64,
+    pub(crate) watched_keys: u64,
     pub(crate) shard_channels: u64,
+    /// The numbers of libraries and of functions, if a replica here holds them.
+    pub(crate) libraries: Option<[u64; 2]>,
 }
 
 /// See the module.
@@ -76,7 +80,10 @@ impl Gauges {
             sums.zip(sample.rates.iter().chain(&sample.used_bytes))
                 .for_each(|(sum, own)| *sum += own);
             sum.tracking_clients += sample.tracking_clients;
+            sum.watching_clients += sample.watching_clients;
+            sum.watched_keys += sample.watched_keys;
             sum.shard_channels += sample.shard_channels;
+            sum.libraries = sum.libraries.or(sample.libraries);
         }
         sum
     }

@@ -509,7 +509,9 @@ impl Connection {
             self.parser.shrink();
             self.pipeline.shrink();
             self.client.gathers.shrink();
+            // `INFO` counts the watches of those that are ticked.
             self.is_ticked = self.unsent() > 0
+                || !self.client.transaction.watches().is_empty()
                 || !self.client.is_admitted(&shared.config)
                 || self.client.subscriptions.follows_masters();
         }

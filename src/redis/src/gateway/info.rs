@@ -152,6 +152,8 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             ("tracking_clients", sample.tracking_clients.to_string()),
             ("pubsub_clients", figure("redis_subscribers")),
             ("blocked_clients", figure("redis_blocked_clients")),
+            ("watching_clients", sample.watching_clients.to_string()),
+            ("total_watched_keys", sample.watched_keys.to_string()),
         ],
         "Memory" => memory(figures, shared),
         "Persistence" => persistence(figures, shared),
@@ -237,7 +239,10 @@ fn memory(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
             figures.get("memory_budget_bytes").to_string(),
         ),
     ];
-    sizes.chain(others).collect()
+    let libraries = shared.config.board.gauges().sum().libraries;
+    let counts = libraries.into_iter().flatten().map(|count| count.to_string());
+    let counts = ["number_of_libraries", "number_of_functions"].into_iter().zip(counts);
+    sizes.chain(others).chain(counts).collect()
 }
 
 /// The journal stands for Redis's append-only file, and the snapshots of shards for its dump and for rewrites.

@@ -79,7 +79,7 @@ impl Transaction {
         (self.block, self.watches) = Default::default();
     }
 
-    pub(super) fn watches(&self) -> &[Watch] {
+    pub(in crate::gateway) fn watches(&self) -> &[Watch] {
         &self.watches
     }
 
