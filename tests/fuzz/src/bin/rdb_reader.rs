@@ -13,7 +13,9 @@ fn read(file: &[u8]) -> Result<(), Error> {
         let Shape::Collection(kind) = key.shape else { continue };
         let (mut encoder, mut body) = (Encoder::new(kind, REDIS_FIELD_EXPIRY, true), Vec::new());
         reader.value(&mut |name, value, expiry| {
-            encoder.push((name, value, expiry), &mut body).expect("an item is of its kind");
+            encoder
+                .push((name, value, expiry), &mut body)
+                .expect("an item is of its kind");
             body.len() < 16 * LIMIT
         })?;
         let head = encoder.finish(&mut body);

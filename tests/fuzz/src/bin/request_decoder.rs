@@ -78,7 +78,9 @@ fn check(request: &Request<'_>) {
             assert!(
                 query
                     .item_limit()
-                    .is_none_or(|limit| Query::with_expiries(Query::items(limit), query.wants_expiries()) == query.program)
+                    .is_none_or(
+                        |limit| Query::with_expiries(Query::items(limit), query.wants_expiries()) == query.program
+                    )
             );
         }
         Operation::Load(load) => {
