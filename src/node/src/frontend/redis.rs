@@ -614,6 +614,13 @@ impl Host for NodeHost<'_> {
         self.cluster.verdict.get_or_insert_with(judge).0
     }
 
+    fn other_nodes(&self) -> Option<Vec<u64>> {
+        let groups = self.service.groups()?;
+        let view = groups.views.get();
+        let others = view.members.keys().copied().filter(|node| *node != groups.node);
+        (!view.targets.is_empty()).then(|| others.collect())
+    }
+
     fn share(&mut self, connection: ConnectionId, sharing: &Sharing) -> bool {
         let Cluster { exchanges, now, .. } = self.cluster;
         let groups = self.service.groups();

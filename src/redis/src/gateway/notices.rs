@@ -142,7 +142,9 @@ impl Gateway {
             Notice::Hold(shard) => self.preparations.push((shard, Preparation::Draining)),
             Notice::Silence => self.shared.promises.end_question(answers),
             Notice::Withdrawal => {
-                let unreached = self.shared.gate.silence.confirm(answers);
+                let Some(unreached) = self.shared.gate.silence.confirm(answers, || host.other_nodes()) else {
+                    return self.end_withdrawal(false);
+                };
                 if unreached.is_empty() {
                     return self.end_withdrawal(true);
                 }

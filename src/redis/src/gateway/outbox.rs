@@ -23,11 +23,11 @@
 //! The verbs from 26 need format 8.
 //! ```text
 //! 26 redirect     as 7, from another node                  as 7
-//! 27 listeners    nothing                                  one byte from each core with a subscriber to a Sentinel's
-//! events 28 hold         u16 shard; only within a node            one byte from each core that has writes under way 29
-//! ask silence  u64 the node that asks                   u64 node, u16 its cores, u8 whether this core promises 30
-//! withdraw     u64 the node that may publish            u64 node 31 unreached    u64 each node that has not confirmed
-//! none
+//! 27 listeners    nothing                                  one byte from each core that a Sentinel's client listens to
+//! 28 hold         u16 shard; only within a node            one byte from each core that has writes under way
+//! 29 ask silence  u64 the node that asks                   u64 node, u16 its cores, u8 whether this core promises
+//! 30 withdraw     u64 the node that may publish            u64 node
+//! 31 unreached    u64 each node that has not confirmed     none
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -135,11 +135,13 @@ impl Broadcast {
         ))
     }
 
-    /// The answer of a node that has no Redis listener, and so publishes nothing.
+    /// The answer of a node that has no Redis listener, and so neither publishes nor has subscribers.
     pub fn answer_without_listener(request: &[u8], node: u64) -> Vec<u8> {
         let mut answer = Vec::new();
         if Self::silence_asker(request).is_some() {
             Promises::put_answer(&mut answer, (node, 1), true);
+        } else if Self::is_withdrawal(request) {
+            answer.extend(node.to_le_bytes());
         }
         answer
     }

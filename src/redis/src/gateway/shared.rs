@@ -58,6 +58,11 @@ pub trait Host {
     /// Whether this node cannot reach a majority of most shards.
     fn is_cut_off(&mut self) -> bool;
 
+    /// The other nodes of the cluster, unless this one has yet to learn of them.
+    fn other_nodes(&self) -> Option<Vec<u64>> {
+        Some(Vec::new())
+    }
+
     /// Sends a message to other nodes' script caches, and returns whether there were any. If so, their answers must be given to
     /// [`Gateway::shared`](super::Gateway::shared), in bounded time.
     fn share(&mut self, id: ConnectionId, sharing: &Sharing) -> bool;

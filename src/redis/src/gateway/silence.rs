@@ -10,7 +10,7 @@
 //! # Invariants
 //! - A core that has promised has no write or message under way, and starts nothing that may publish.
 //! - A node counts as silent only if all its cores have promised, and none has withdrawn since they were asked.
-//! - A process starts by withdrawing what its predecessor may have promised.
+//! - A process starts by withdrawing what its predecessor may have promised. Every other node counts as a holder.
 //! - A node that did not confirm a withdrawal is told by the others that it has missed messages.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,9 @@ const QUIET: Duration = Duration::from_secs(2);
 
 /// The time between two questions of a core.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a process repeats its first withdrawal, once in a tick, for nodes that it may not have met yet.
+const FIRST_REPEATS: u8 = 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Voice {
@@ -42,6 +45,8 @@ pub(super) struct Silence {
     voice: Voice,
     /// The nodes that it has promised.
     holders: BTreeSet<u64>,
+    /// Until its first withdrawal is heard: the repeats that are left. There are none once something waits.
+    repeats: Option<u8>,
     /// A count of its scripts and messages, and when that last changed.
     activity: (u64, Option<Instant>),
 }
@@ -52,14 +57,10 @@ impl Silence {
         matches!(self.voice, Voice::Unasked | Voice::Free)
     }
 
-    /// Whether some node is known to rely on it.
-    pub(super) fn has_holders(&self) -> bool {
-        !self.holders.is_empty()
-    }
-
     /// Notes that the cluster has promises.
     pub(super) fn start(&mut self) {
         if self.voice == Voice::Unasked {
+            self.repeats = Some(FIRST_REPEATS);
             self.voice = Voice::Promised {
                 is_to_be_withdrawn: true,
             };
@@ -87,6 +88,7 @@ impl Silence {
 
     /// Notes that something waits to be published.
     pub(super) fn want_to_publish(&mut self, now: Instant) {
+        self.repeats = self.repeats.map(|_| 0);
         if let Voice::Promised { is_to_be_withdrawn } = &mut self.voice {
             (*is_to_be_withdrawn, self.activity.1) = (true, Some(now));
         }
@@ -105,12 +107,24 @@ impl Silence {
         is_due
     }
 
-    /// Takes the nodes that have confirmed a withdrawal, each as a `u64`. Returns the holders that have not.
-    pub(super) fn confirm(&mut self, mut answers: &[u8]) -> &BTreeSet<u64> {
+    /// Takes the nodes that have confirmed a withdrawal, each as a `u64`. Returns the holders that have not, or
+    /// `None` if it is to be repeated. `others` gives all other nodes, if they are known.
+    pub(super) fn confirm(
+        &mut self,
+        mut answers: &[u8],
+        others: impl FnOnce() -> Option<Vec<u64>>,
+    ) -> Option<&BTreeSet<u64>> {
+        if self.repeats.is_some() {
+            self.holders.extend(others()?);
+        }
         while let Ok(node) = answers.try_get_u64_le() {
             self.holders.remove(&node);
         }
-        &self.holders
+        if let Some(left) = self.repeats.filter(|left| *left > 0 && !self.holders.is_empty()) {
+            self.repeats = Some(left - 1);
+            return None;
+        }
+        Some(&self.holders)
     }
 
     /// Ends a withdrawal. One that was not `heard` is repeated.
@@ -119,7 +133,7 @@ impl Silence {
             is_to_be_withdrawn: true,
         };
         if is_heard {
-            (self.voice, self.holders) = (Voice::Free, BTreeSet::new());
+            (self.voice, self.holders, self.repeats) = (Voice::Free, BTreeSet::new(), None);
         }
     }
 }
@@ -223,6 +237,24 @@ mod tests {
     }
 
     #[test]
+    fn a_new_process_names_every_node_that_it_has_not_reached() {
+        let (answers, others) = (2_u64.to_le_bytes(), || Some(vec![2, 3]));
+        for is_awaited in [false, true] {
+            let mut silence = Silence::default();
+            silence.start();
+            assert_eq!(silence.confirm(&answers, || None), None);
+            if is_awaited {
+                silence.want_to_publish(start());
+            } else {
+                for _ in 0..FIRST_REPEATS {
+                    assert_eq!(silence.confirm(&answers, others), None);
+                }
+            }
+            assert_eq!(silence.confirm(&answers, others), Some(&BTreeSet::from([3])));
+        }
+    }
+
+    #[test]
     fn a_core_publishes_only_after_its_withdrawal_was_heard() {
         let (mut silence, now) = (Silence::default(), start());
         silence.start();
@@ -234,7 +266,10 @@ mod tests {
         silence.want_to_publish(now);
         for is_heard in [false, true] {
             assert!(!silence.may_publish() && silence.begin_withdrawal(|| true));
-            assert_eq!(*silence.confirm(&2_u64.to_le_bytes()), [3].into());
+            assert_eq!(
+                silence.confirm(&2_u64.to_le_bytes(), || None),
+                Some(&BTreeSet::from([3]))
+            );
             silence.end_withdrawal(is_heard);
         }
         assert!(!silence.promise(2, now, || true) && silence.promise(2, now + QUIET, || true));

@@ -157,6 +157,21 @@ fn a_subscriber_is_closed_if_a_silent_node_publishes_out_of_its_reach_and_fails(
 }
 
 #[test]
+fn a_subscriber_is_closed_if_a_silent_node_restarts_out_of_its_reach_and_publishes() {
+    let sim = &mut two_cores();
+    let subscriber = subscribe(sim, 0, "news");
+    sim.partition(&[Host::Node(0)], &[Host::Node(2)]);
+    sim.kill(2, Kill::Process);
+    sim.start(2);
+    sim.run_for(Duration::from_secs(5));
+    let publisher = connect(sim, 2);
+    assert_eq!(call(sim, publisher, &["PUBLISH", "news", "missed"]), Resp::Integer(0));
+    sim.kill(2, Kill::Process);
+    sim.run_for(Duration::from_secs(5));
+    assert!(subscriber.is_closed(sim));
+}
+
+#[test]
 fn invalidations_are_redirected_to_another_node_which_drops_everything_when_that_one_fails() {
     let sim = &mut two_cores();
     let [target, reader, writer] = [0, 1, 2].map(|node| connect(sim, node));

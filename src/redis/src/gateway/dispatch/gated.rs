@@ -58,9 +58,8 @@ impl Dispatcher<'_> {
         }
         self.shared.gate.silence.want_to_publish(self.shared.now);
         self.shared.withdraw_if_due(self.host);
-        // A node that is cut off refuses `PUBLISH` anyway. Until it has met others, it knows of nobody who relies on
-        // it.
-        !self.host.is_cut_off() || (self.shared.gate.silence.has_holders() && !command.publishes())
+        // A node that is cut off refuses `PUBLISH` anyway.
+        !(command.publishes() && self.host.is_cut_off())
     }
 
     /// Whether a command starts one that passes a test: itself, unless it is only queued, or one of the block that it
