@@ -86,10 +86,14 @@ impl Gateway {
     /// each [tick](Self::tick).
     pub fn follow_changes(&mut self, of_cluster: Option<KeyspaceEvents>, host: &mut dyn Host) {
         let shared = &mut self.shared;
-        let of_node = shared.config.board.keyspace_events();
+        let (of_node, was_labelling) = (shared.config.board.keyspace_events(), shared.is_labelling());
         shared
             .events
             .set(of_cluster.or(of_node).unwrap_or(shared.config.keyspace_events));
+        if was_labelling && !shared.is_labelling() {
+            // Its promise no longer holds writes back, and the events may be on again before its holders notice.
+            shared.gate.silence.want_to_publish(shared.now);
+        }
         shared.registry.review();
         let (notified, now) = (shared.notified_databases(), shared.now);
         let (mut blind, mut is_starting) = ([0; 2], false);

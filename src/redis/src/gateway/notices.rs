@@ -82,10 +82,17 @@ impl Gateway {
             .silence
             .note_activity(shared.counters.scripts + shared.outbox.batches(), shared.now);
         shared.withdraw_if_due(host);
+        let awaits_labels = shared.is_labelling();
+        shared.promises.await_labels(awaits_labels);
         let mut subscribers = shared.registry.subscribers().values();
         let has_subscribers = subscribers.any(|own| own.reach.databases() | own.reach.partial != 0);
         if shared.promises.begin_question(has_subscribers, shared.now) {
-            let request = [&[ASK_SILENCE][..], &shared.node.id.to_le_bytes()].concat();
+            let request = [
+                &[ASK_SILENCE][..],
+                &shared.node.id.to_le_bytes(),
+                &[u8::from(awaits_labels)],
+            ]
+            .concat();
             shared
                 .outbox
                 .ask(Scope::Cluster, request, Waiting::Notice(Notice::Silence));
@@ -113,14 +120,20 @@ impl Gateway {
             }
             ASK_SILENCE => {
                 let asker = request.try_get_u64_le().ok().filter(|node| *node != shared.node.id)?;
+                let (awaits_labels, is_labelling) = (request.first() == Some(&1), shared.is_labelling());
                 // A pop that is woken has its keyspace event.
-                let may_pop = shared.is_labelling() && shared.counters.blocked > 0;
-                let is_idle = || {
+                let may_pop = is_labelling && shared.counters.blocked > 0;
+                let mut is_idle = || {
                     shared.outbox.is_delivered()
                         && !may_pop
                         && !active.any(|id| connections.get(id).is_some_and(Connection::is_writing))
                 };
-                let is_silent = shared.gate.silence.promise(asker, shared.now, is_idle);
+                let is_silent = if awaits_labels {
+                    // It may have promised, and begun a write, before the events were on.
+                    is_labelling && is_idle() && shared.gate.silence.promise(asker, shared.now, || true)
+                } else {
+                    shared.gate.silence.promise(asker, shared.now, is_idle)
+                };
                 Promises::put_answer(answer, (shared.node.id, shared.node.cores), is_silent);
             }
             _ => {

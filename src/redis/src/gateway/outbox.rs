@@ -25,7 +25,8 @@
 //! 26 redirect     as 7, from another node                  as 7
 //! 27 listeners    nothing                                  one byte from each core that a Sentinel's client listens to
 //! 28 hold         u16 shard; only within a node            one byte from each core that has writes under way
-//! 29 ask silence  u64 the node that asks                   u64 node, u16 its cores, u8 whether this core promises
+//! 29 ask silence  u64 the node that asks, u8 whether it    u64 node, u16 its cores, u8 whether this core promises
+//!                 awaits labels
 //! 30 withdraw     u64 the node that may publish            u64 node
 //! 31 unreached    u64 each node that has not confirmed     none
 //! ```

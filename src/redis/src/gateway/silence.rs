@@ -10,6 +10,8 @@
 //! # Invariants
 //! - A core that has promised has no write or message under way, and starts nothing that may publish.
 //! - A node counts as silent only if all its cores have promised, and none has withdrawn since they were asked.
+//! - Writes go on under a promise while keyspace events are off. So a core that awaits labels takes a promise only from
+//!   one that makes them, and has no write under way.
 //! - A process starts by withdrawing what its predecessor may have promised. Every other node counts as a holder.
 //! - A node that did not confirm a withdrawal is told by the others that it has missed messages.
 
@@ -145,6 +147,9 @@ pub(super) struct Promises {
     asked_at: Option<Instant>,
     /// While a question is under way: the nodes that have withdrawn since, whose answers may be older than that.
     withdrawn: Option<BTreeSet<u64>>,
+    awaits_labels: bool,
+    /// The question that is under way was asked before this core awaited labels.
+    is_outdated: bool,
 }
 
 impl Promises {
@@ -158,6 +163,15 @@ impl Promises {
     /// Whether a node can owe no message.
     pub(super) fn is_silent(&self, node: u64) -> bool {
         self.silent.contains(&node)
+    }
+
+    /// Says whether this core awaits the labels of writes. Promises from before it did are void.
+    pub(super) fn await_labels(&mut self, awaits_labels: bool) {
+        if awaits_labels && !self.awaits_labels {
+            self.silent.clear();
+            (self.asked_at, self.is_outdated) = (None, self.withdrawn.is_some());
+        }
+        self.awaits_labels = awaits_labels;
     }
 
     /// Whether a question is to be sent now. A core without subscribers forgets the promises, which it does not keep
@@ -177,6 +191,9 @@ impl Promises {
     /// Takes the answers to the question. A node that has given none is bound by what it said before.
     pub(super) fn end_question(&mut self, mut answers: &[u8]) {
         let (mut missing, withdrawn) = (BTreeMap::new(), self.withdrawn.take().unwrap_or_default());
+        if std::mem::take(&mut self.is_outdated) {
+            return;
+        }
         while let (Ok(node), Ok(cores), Ok(is_silent)) =
             (answers.try_get_u64_le(), answers.try_get_u16_le(), answers.try_get_u8())
         {
@@ -234,6 +251,22 @@ mod tests {
         assert!(!promises.begin_question(true, now) && promises.begin_question(true, now + ASK_INTERVAL));
         promises.end_question(&[]);
         assert!(promises.is_silent(1), "it may have failed");
+    }
+
+    #[test]
+    fn a_promise_from_before_keyspace_events_were_on_is_void() {
+        let (mut promises, now, mut answers) = (Promises::default(), start(), Vec::new());
+        Promises::put_answer(&mut answers, (1, 1), true);
+        assert!(promises.begin_question(true, now));
+        promises.end_question(&answers);
+        assert!(promises.is_silent(1) && promises.begin_question(true, now + ASK_INTERVAL));
+        promises.await_labels(true);
+        assert!(!promises.is_silent(1));
+        promises.end_question(&answers);
+        assert!(!promises.is_silent(1) && promises.begin_question(true, now + ASK_INTERVAL));
+        promises.end_question(&answers);
+        promises.await_labels(true);
+        assert!(promises.is_silent(1));
     }
 
     #[test]
