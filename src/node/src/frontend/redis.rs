@@ -341,6 +341,14 @@ impl RedisFrontend {
         }
     }
 
+    /// Has the gateway keep its predecessor's promises of silence from its first command on, which may precede a tick.
+    pub(crate) fn inherit_promises(&self, service: &Service) {
+        if let Some(groups) = service.groups() {
+            let has_notices = groups.agreement.get().supports(Feature::ListenerNotices);
+            self.gateway.borrow_mut().allow_notices(has_notices);
+        }
+    }
+
     /// The periodic work.
     pub(crate) fn tick(&mut self, service: &mut Service, now: Instant) {
         let gateway = Rc::clone(&self.gateway);
