@@ -74,7 +74,7 @@ impl Bench {
         }
     }
 
-    /// It has a key for each group, and a string. All entries of the stream but the last are pending.
+    /// It has a key for each group, and two strings. All entries of the stream but the last are pending.
     fn filled(size: Size) -> Self {
         let mut bench = Self::new();
         let texts = || (0..size.count).map(|number| size.text(number));
@@ -106,6 +106,7 @@ impl Bench {
             size.count - 1
         )));
         bench.run(&words("setbit string 4000000 1"));
+        assert_eq!(bench.run(&words("setbit short 16000 1")), b":0\r\n");
         bench.run(&words("pfadd hyperloglog a"));
         let mut places = words("geoadd geo");
         for text in texts() {
@@ -248,8 +249,9 @@ impl Generator {
         let text = match (argument.kind, argument.name.as_str()) {
             ("key", "destination" | "newkey") => "other",
             ("key", _) if name.starts_with(b"sort") => "set",
+            ("key", _) if name == b"lcs" => "short",
             ("key", _) => self.key,
-            (_, "numkeys") => return self.repeats.to_string().into(),
+            (_, "numkeys" | "numfields" | "numids") => return self.repeats.to_string().into(),
             (_, "min" | "start") if is_lexical || is_stream => "-",
             (_, "max" | "end") if is_lexical || is_stream => "+",
             (_, "id") if name == b"xadd" => "*",
@@ -372,7 +374,7 @@ fn long_commands_of_a_script_pause_it_and_give_their_whole_reply() {
         ("lrem long 0 a", 38_500),
         ("lpop long 50000", 40_000),
         ("keys k1999?", 10),
-        ("dbsize", 20_008),
+        ("dbsize", 20_009),
         ("zunionstore other 2 set sorted-set", 3_000),
         ("sort set by k* get # get hash->* limit 0 2000", 4_000),
         ("geosearch geo fromlonlat 1 1 byradius 1 km withcoord", 3_000),

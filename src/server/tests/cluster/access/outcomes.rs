@@ -265,8 +265,9 @@ fn a_tenant_follows_a_server_only_into_a_database_that_cannot_displace_the_other
         "roles": {
             "tenant": [{ "allow": ["read", "write"], "databases": [1, 2, 3] }],
             "owner": [{ "allow": ["read", "write"] }],
+            "admin": [{ "allow": ["admin"] }],
         },
-        "bindings": { "client/tenant": ["tenant"], "client/owner": ["owner"] },
+        "bindings": { "client/tenant": ["tenant"], "client/owner": ["owner"], "client/admin": ["admin"] },
     });
     let databases = "[[databases]]\nnumber = 2\nquota = '1MiB'\n[[databases]]\nnumber = 3\npolicy = 'no-evict'";
     let (site, runtime) = (
