@@ -66,7 +66,8 @@ return {err = 'MY fault\r\n'}
 return {redis.error_reply('-x'), redis.error_reply('a b\r\n'), redis.error_reply(1), redis.status_reply()}
 return {redis.sha1hex(''), redis.sha1hex('\0\255'), redis.sha1hex(1), redis.sha1hex(('x'):rep(10000))}
 return redis.sha1hex()
-return {redis.replicate_commands(), redis.breakpoint(), redis.REDIS_VERSION, redis.REDIS_VERSION_NUM, redis.REPL_ALL}
+return {redis.replicate_commands(), redis.breakpoint(), redis.REPL_ALL}
+local n = redis.REDIS_VERSION_NUM return redis.REDIS_VERSION == ('%d.%d.%d'):format(n / 65536, n / 256 % 256, n % 256)
 redis.log(redis.LOG_DEBUG, 'a', 1) redis.set_repl(redis.REPL_ALL) return redis == server
 return redis.log(9, 'a')
 return redis.log('a', 'b')
