@@ -163,10 +163,13 @@ fn a_subscriber_is_closed_if_a_silent_node_restarts_out_of_its_reach_and_publish
     sim.partition(&[Host::Node(0)], &[Host::Node(2)]);
     sim.kill(2, Kill::Process);
     sim.start(2);
-    sim.run_for(Duration::from_secs(5));
+    // The third node would relay the message otherwise.
+    sim.freeze(0, false);
+    sim.run_for(Duration::from_secs(3));
     let publisher = connect(sim, 2);
     assert_eq!(call(sim, publisher, &["PUBLISH", "news", "missed"]), Resp::Integer(0));
     sim.kill(2, Kill::Process);
+    sim.thaw(0);
     sim.run_for(Duration::from_secs(5));
     assert!(subscriber.is_closed(sim));
 }

@@ -259,6 +259,8 @@ fn whoever_may_read_and_write_a_whole_database_may_follow_with_it() {
     let options = format!("--config {} --via {} --into-database", path.display(), node.url(1));
 
     Follower::start(&node, &url, &format!("{options} 2")).fails(1, "may not write every key");
+    Follower::start(&node, &url, &format!("{options} 1")).fails(1, "database set 1 --quota");
+    node.must("database set 1 --quota 16MiB");
     let follower = Follower::attach(&node, &url, &format!("{options} 1"));
     valkey.ask::<()>("INCR count; RENAME count total");
     follower.finish();
