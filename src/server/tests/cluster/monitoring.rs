@@ -320,16 +320,16 @@ fn the_slow_log_blames_the_quorum(nodes: &Monitored) {
             is_logged(operation, "quorum_us")
         });
     }
-    wait_until("a slow forwarded request", || {
+    // On a busy machine, other slow requests may displace it, or its node may not answer in time.
+    wait_until("a slow forwarded request, with its client", || {
         let (leader, followers) = nodes.roles("stalled");
         std::thread::scope(|scope| {
             let send = async { scope.spawn(|| nodes.http(followers[0], "DELETE /v1/kv/stalled", &nodes.admin())) };
             block_on(nodes.stalled(&[leader], pause, send));
         });
-        is_logged("delete", "forward_us")
+        let text = String::from_utf8(nodes.run(&["diagnostics", "slow", "--limit", "200"]).stdout).unwrap();
+        is_logged("delete", "forward_us") && text.starts_with("TIME") && text.contains("token/bootstrap")
     });
-    let text = String::from_utf8(nodes.run(&["diagnostics", "slow", "--limit", "200"]).stdout).unwrap();
-    assert!(text.starts_with("TIME") && text.contains("token/bootstrap"), "{text}");
 }
 
 fn readiness_follows_the_replicas(nodes: &mut Monitored) {

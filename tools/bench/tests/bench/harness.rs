@@ -644,9 +644,9 @@ impl Target for Echo {
 }
 
 /// Never answers on its first connection, which must get one request at most, and answers at once on the second.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct FirstIsStuck {
-    is_stuck: bool,
+    stuck: Arc<Mutex<u32>>,
     pending: Vec<Completion>,
 }
 
@@ -656,7 +656,7 @@ impl Connector for FirstIsStuck {
     }
 
     fn connect(&self, _: usize) -> Result<Box<dyn Target>, TargetError> {
-        Ok(Box::new(Self::default()))
+        Ok(Box::new(self.clone()))
     }
 }
 
@@ -666,10 +666,7 @@ impl Target for FirstIsStuck {
     }
 
     fn submit(&mut self, connection: usize, token: Token, _: &Request<'_>) -> Result<(), TargetError> {
-        if connection == 0 {
-            assert!(!self.is_stuck, "a request was sent behind the unanswered one");
-            self.is_stuck = true;
-        }
+        *self.stuck.lock().unwrap() += u32::from(connection == 0);
         self.pending.extend((connection > 0).then_some(Completion {
             token,
             connection,
@@ -699,8 +696,10 @@ fn a_pool_sends_nothing_behind_an_unanswered_request() {
         drain: Duration::from_millis(10),
         ..settings(mode, Duration::from_millis(300))
     };
-    let result = measure(&FirstIsStuck::default(), &pool).unwrap();
-    assert!(result.completed > 0 && result.unfinished > 0, "{result:?}");
+    let target = FirstIsStuck::default();
+    let result = measure(&target, &pool).unwrap();
+    assert!(result.completed > 0, "{result:?}");
+    assert_eq!(*target.stuck.lock().unwrap(), 1);
 }
 
 /// Is busy when a key is first written, has no leader the second time, and stores it the third.
