@@ -14,7 +14,8 @@
 //! - The next beat is due as soon as anything of the last has been answered, so a lone client never waits. Otherwise it is due after a
 //!   *period*: a third of the time that an answer takes, and at least [`MIN_PERIOD`]. No shard waits for others for longer than
 //!   [`BUSY_PERIOD`], however slow they are.
-//! - A beat that nothing had to wait for shows that traffic is sparse, so that waiting would batch little. The period after it is a quarter.
+//! - A beat of writes that nothing had to wait for shows that they are sparse, so that waiting would batch little. The period after it is
+//!   a quarter, unless several writes arrive meanwhile.
 //! - An idle core thus spends CPU to save time. On a [busy](load) one the period is at least [`BUSY_PERIOD`], so it batches instead.
 //! - A shard follows its own unanswered entries or rounds a period apart, and not at all once they take [`PIPELINE`] usual periods. What waits
 //!   then has not been proposed, and is not in doubt if the leader is lost.
@@ -189,7 +190,9 @@ impl Beat {
     /// The period after the last beat.
     fn period(&self, traffic: Traffic) -> Duration {
         let rhythm = self.rhythm(traffic);
-        if rhythm.follows_pause.get() && !self.0.load.is_busy() {
+        // Of several shards, only the first would get the shorter period, and the others would need a beat of their own.
+        let is_lone_write = traffic == Traffic::Writes && self.0.arrived.get() <= 1;
+        if rhythm.follows_pause.get() && is_lone_write && !self.0.load.is_busy() {
             (rhythm.answer_time.get() / SPARSE_BEATS).max(MIN_PERIOD)
         } else {
             self.usual_period(traffic)

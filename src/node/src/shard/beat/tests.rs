@@ -82,6 +82,16 @@ fn the_period_is_shorter_after_a_pause_than_after_a_wait() {
 }
 
 #[test]
+fn a_burst_after_a_pause_has_the_usual_period() {
+    let core = Core::new();
+    core.beat.strike(Writes, core.at(10_000));
+    for period in [750, 1_000] {
+        core.beat.arrive(core.at(10_001), 1);
+        assert_eq!(core.due(Writes, 10_001, &[]), Some(10_000 + period));
+    }
+}
+
+#[test]
 fn nothing_follows_entries_that_are_overdue_or_too_many_but_other_shards_go_on() {
     let core = Core::new();
     core.beat.strike(Writes, core.at(10_000));
