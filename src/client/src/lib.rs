@@ -101,7 +101,8 @@ pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
     DeletePrefixError, Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost,
     MultiDelete, MultiGet, MultiPut, Observer, ParseCursorError, Put, PutItem, ReadCollection, Refused, Resolve,
-    Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Update, Watch, WatchEvent, WatchStream, probed_udp_payload,
+    Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Update, Watch, WatchEvent, WatchStream, crypto_provider,
+    probed_udp_payload,
 };
 pub use generation_proto::Map;
 pub use generation_proto::collection::{Kind as CollectionKind, stream};

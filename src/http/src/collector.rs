@@ -35,7 +35,7 @@ impl Collector {
         let url = Self::url(url)?;
         let headers = parse_headers(headers).ok_or("OTEL_EXPORTER_OTLP_HEADERS must be NAME=VALUE,NAME=VALUE")?;
         // The HTTP client takes the process's default provider. If there is one already, that is as good.
-        rustls::crypto::ring::default_provider().install_default().ok();
+        generation_client::crypto_provider().install_default().ok();
         let mut client = reqwest::Client::builder()
             .default_headers(headers)
             .redirect(reqwest::redirect::Policy::none())

@@ -33,7 +33,7 @@ impl ListenerCertificate {
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes());
         let key = key.map_err(|_| failed(key_path, &"expected a private key in PEM, without a passphrase"))?;
         let leaf = chain[0].clone();
-        CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()).map_err(|error| {
+        CertifiedKey::from_der(chain, key, &generation_client::crypto_provider()).map_err(|error| {
             let problem = format!("it is not a usable key of {} ({error})", chain_path.display());
             failed(key_path, &problem)
         })?;

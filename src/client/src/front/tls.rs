@@ -18,6 +18,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::config::{ClientConfig, Credential};
+use super::crypto::crypto_provider;
 use crate::core::error::ConnectError;
 
 /// What a client shows and whom it trusts.
@@ -79,7 +80,7 @@ impl Identity {
             cluster: cluster.into(),
             current: Mutex::new(Arc::new(Loaded::read(&sources)?)),
             sources,
-            provider: Arc::new(rustls::crypto::ring::default_provider()),
+            provider: Arc::new(crypto_provider()),
         })
     }
 

@@ -305,7 +305,7 @@ impl FakeNode {
         entries: Arc<Entries>,
         max_value_len: usize,
     ) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(generation_client::crypto_provider());
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from(authority.certificate.clone())).unwrap();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())

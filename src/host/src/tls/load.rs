@@ -307,9 +307,9 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, LoadError> {
     })
 }
 
-/// The ring provider, AES-128 first: it is the fastest where the processor has AES, and as strong as the P-256 keys beside it.
+/// The provider, AES-128 first: it is the fastest where the processor has AES, and as strong as the P-256 keys beside it.
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = generation_http::crypto_provider();
     let preferred = [
         rustls::CipherSuite::TLS13_AES_128_GCM_SHA256,
         rustls::CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,

@@ -78,7 +78,7 @@ fn over_tls(address: &str) -> ConnectionAddr {
 
 #[test]
 fn sentinel_and_cluster_clients_survive_the_loss_of_their_node_over_tls() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = generation_client::crypto_provider().install_default();
     let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
     json(&cluster, "database set 1 --unsharded");
     for id in 1..=3 {

@@ -51,7 +51,7 @@ pub fn roots(path: &Path) -> Result<RootCertStore, TargetError> {
 
 /// A client configuration; TLS 1.2 and 1.3, as the peers offer them.
 pub fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, TargetError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(generation_client::crypto_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| TargetError::Settings(error.to_string()))?

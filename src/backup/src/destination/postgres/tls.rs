@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
@@ -43,7 +43,7 @@ pub(super) struct TlsSettings {
 
 /// Reads the files that `mode` needs. It blocks.
 pub(super) fn config(settings: &TlsSettings, mode: SslMode) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(generation_client::crypto_provider());
     let certificates = root_certificates(settings, mode)?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().flatten().cloned());

@@ -51,7 +51,7 @@ const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"
 /// Nothing is contacted.
 pub(super) fn build(bucket: &str, env: Env<'_>) -> Result<AmazonS3, Error> {
     // The HTTP client takes the process's default provider. If there is one already, that is as good.
-    rustls::crypto::ring::default_provider().install_default().ok();
+    generation_client::crypto_provider().install_default().ok();
 
     let has_key = env("AWS_ACCESS_KEY_ID").is_some();
     if has_key != env("AWS_SECRET_ACCESS_KEY").is_some() {
