@@ -192,3 +192,18 @@ fn no_example_of_the_manual_escapes_its_test() {
         }
     }
 }
+
+#[test]
+fn the_chart_has_the_version_of_the_release_and_the_client_keeps_its_own() {
+    let read = |file: &str| std::fs::read_to_string(workspace_root().join(file)).unwrap();
+    let version = env!("CARGO_PKG_VERSION");
+    let wanted = format!("\nversion: {version}\nappVersion: \"{version}\"\n");
+    let chart = "tools/packaging/helm/generation/Chart.yaml";
+    assert!(read(chart).contains(&wanted), "{chart} must say:{wanted}");
+    for manifest in ["src/client/Cargo.toml", "proto/Cargo.toml"] {
+        assert!(
+            read(manifest).contains("\nversion = \"0.1."),
+            "{manifest} must stay within 0.1"
+        );
+    }
+}

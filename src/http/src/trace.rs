@@ -87,7 +87,7 @@ fn encode<'a>(node: &NodeInfo, spans: impl Iterator<Item = &'a Span>) -> Vec<u8>
             text("service.name", "generation"),
             text("service.namespace", &node.cluster),
             text("service.instance.id", &node.id.to_string()),
-            text("service.version", env!("CARGO_PKG_VERSION")),
+            text("service.version", node.software.rsplit(' ').next().unwrap_or_default()),
         ],
         ..Resource::default()
     };

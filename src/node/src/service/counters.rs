@@ -34,11 +34,18 @@ pub(super) struct Counters {
     /// 48 bits that stand for the identity of the data directory. That may seed the key hashes, so it is not shown whole.
     directory_id: u64,
     uses_io_uring: bool,
+    version: [u64; 3],
     core: CoreId,
     databases: Rc<KnownDatabases>,
     peers: Peers,
     /// Only core 0 reports gossip.
     gossip: Option<Arc<dyn Gossip>>,
+}
+
+/// The numbers of `NAME MAJOR.MINOR.PATCH`. Missing ones are 0.
+fn version_of(software: &str) -> [u64; 3] {
+    let mut numbers = software.split([' ', '.', '-']).skip(1);
+    std::array::from_fn(|_| numbers.next().and_then(|number| number.parse().ok()).unwrap_or(0))
 }
 
 impl Counters {
@@ -53,6 +60,7 @@ impl Counters {
             process_times: config.node_limits.process_times,
             directory_id: (config.peers.directory ^ config.peers.directory >> 64) as u64 & ((1 << 48) - 1),
             uses_io_uring: config.uses_io_uring,
+            version: version_of(&config.software),
             core,
             databases,
             peers,
@@ -100,12 +108,11 @@ impl Counters {
     }
 
     fn encode_process(&self, out: &mut BytesMut) {
-        for (name, number) in [
-            ("version.major", env!("CARGO_PKG_VERSION_MAJOR")),
-            ("version.minor", env!("CARGO_PKG_VERSION_MINOR")),
-            ("version.patch", env!("CARGO_PKG_VERSION_PATCH")),
-        ] {
-            stats::encode_of_node(name, number.parse().unwrap_or(0), out);
+        for (name, number) in ["version.major", "version.minor", "version.patch"]
+            .into_iter()
+            .zip(self.version)
+        {
+            stats::encode_of_node(name, number, out);
         }
         if let Some([cpu, uptime]) = self.process_times.map(|read| read()) {
             stats::encode_of_node("cpu_ms", cpu.as_millis() as u64, out);

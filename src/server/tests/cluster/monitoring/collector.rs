@@ -82,6 +82,11 @@ fn serve(mut stream: &TcpStream, shared: &Shared) -> io::Result<()> {
     );
     for of_node in ExportTraceServiceRequest::decode(&body[..]).unwrap().resource_spans {
         let attributes = of_node.resource.unwrap().attributes;
+        let version = attributes.iter().find(|pair| pair.key == "service.version");
+        assert_eq!(
+            version.unwrap().value.as_ref().unwrap().value,
+            Some(Value::StringValue(env!("CARGO_PKG_VERSION").to_owned()))
+        );
         let instance = attributes.into_iter().find(|pair| pair.key == "service.instance.id");
         let Some(Value::StringValue(node)) = instance.unwrap().value.unwrap().value else {
             panic!("the instance is not a string");

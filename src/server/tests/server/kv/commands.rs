@@ -379,6 +379,11 @@ fn stats_count_what_was_asked() {
         assert_eq!(run.code, 0, "{run:?}");
         let line = run.json();
         assert_eq!(line["node"], 1, "{line}");
+        let number = |part| line["stats"][format!("node.version.{part}")].as_str().unwrap();
+        assert_eq!(
+            ["major", "minor", "patch"].map(number).join("."),
+            env!("CARGO_PKG_VERSION")
+        );
         line["stats"]["node.writes"].as_str().unwrap().parse::<u64>().unwrap()
     };
     let before = writes();
