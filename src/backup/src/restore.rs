@@ -73,7 +73,7 @@ pub struct RestoreOptions {
     pub existing: Existing,
     /// What becomes of the cluster's access policy.
     pub policy: PolicyChoice,
-    /// Whether a cluster that evicts is given more than it can hold.
+    /// Whether the cluster may evict entries, restored ones or others, to make room.
     pub allow_eviction: bool,
     /// Whether entries are deleted although the source has none to put in their place.
     pub allow_emptying: bool,

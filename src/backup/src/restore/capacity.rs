@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use generation_client::{Client, Error as ClientError, Rejected};
-use generation_engine::PINNED_SHARE;
 use generation_engine::databases::{Database, Databases, Retention, Shortage};
 use generation_engine::format::Feature;
 use generation_engine::settings::Key;
-use generation_engine::{Policy, cost};
+use generation_engine::{DATABASES, PINNED_SHARE, Policy, cost};
 use generation_placement::budget::MIN_SHARE;
 use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
@@ -35,6 +34,8 @@ struct Loads {
     table: SlotTable,
     placement: Placement,
     shards: Vec<Load>,
+    /// The same by shard and database.
+    parts: BTreeMap<(u16, u8), Load>,
 }
 
 /// What a restore will write.
@@ -43,7 +44,7 @@ pub(super) struct Demand {
     /// The map that the shards are counted by, whatever is split meanwhile.
     map: Map,
     incoming: Loads,
-    /// Those of databases that do not evict.
+    /// Those that the cluster will not evict.
     protected: Loads,
     /// By shard and database: all entries, and the pinned ones.
     parts: BTreeMap<(u16, u8), (Load, Load)>,
@@ -96,7 +97,8 @@ pub(super) async fn measure(
             if entry.is_pinned {
                 pinned.add(bytes);
             }
-            if !demand.evicts(database, target) {
+            let is_volatile = demand.is_volatile(database);
+            if !demand.evicts(database, target) || entry.is_pinned || is_volatile && entry.expires_at_ms.is_none() {
                 demand.protected.add(database, key, bytes);
             }
             demand.is_extended |= entry.is_extended();
@@ -145,6 +147,42 @@ impl Demand {
         self.databases[usize::from(database)].retention.evicts(policy)
     }
 
+    fn is_volatile(&self, database: u8) -> bool {
+        self.databases[usize::from(database)].retention == Retention::Volatile
+    }
+
+    /// For each shard, the part of what it `kept` that no eviction removes. What the nodes do not report counts as such.
+    fn unevictable(&self, target: &[Shard], counters: &Counters, kept: &[Load], freed: &Loads) -> Vec<Load> {
+        let of_shard = |(shard, kept): (u16, &Load)| {
+            let Some(reported_bytes) = counters.of_shard(shard, "unevictable_bytes") else {
+                return *kept;
+            };
+            let (mut records, mut bytes, mut freed_bytes) = (0, 0, 0);
+            for database in 0..DATABASES {
+                let held = |name| {
+                    counters
+                        .of_shard(shard, &format!("database.{database}.{name}"))
+                        .unwrap_or(0)
+                };
+                let freed = freed.parts.get(&(shard, database)).copied().unwrap_or_default();
+                let evicts = self.evicts(database, target);
+                if !evicts || self.is_volatile(database) {
+                    records += held("records").saturating_sub(freed.records);
+                }
+                if !evicts {
+                    bytes += held("used_bytes");
+                    freed_bytes += freed.bytes;
+                }
+            }
+            // The nodes count pins and volatile databases too, but do not know the policies that the restore will set.
+            Load {
+                records: records.min(kept.records),
+                bytes: bytes.max(reported_bytes).saturating_sub(freed_bytes).min(kept.bytes),
+            }
+        };
+        (0..).zip(kept).map(of_shard).collect()
+    }
+
     /// Refuses a restore that would not fit, unless eviction is allowed. Returns whether the cluster will evict.
     pub(super) async fn check(
         &self,
@@ -166,8 +204,9 @@ impl Demand {
         self.check_pins(source, target)?;
         let is_over_quota = self.check_quotas(source, options, target, &parts)?;
         let mut freed = Loads::new(&self.map, client.placement())?;
-        let nodes = Node::all(client, &self.map).await;
-        if self.incoming.excess(target, &nodes, &freed).is_none() {
+        let counters = Counters::take(client, &self.map).await;
+        let nodes = Node::all(&counters, &self.map);
+        if self.incoming.excess(target, &nodes, &freed.rest_of(target)).is_none() {
             return Ok(is_over_quota);
         }
         // It takes another pass to count what the restore deletes or overwrites, so that is done only if it matters.
@@ -179,10 +218,12 @@ impl Demand {
             }
             Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
         }
-        let Some(excess) = self.incoming.excess(target, &nodes, &freed) else {
+        let kept = freed.rest_of(target);
+        let Some(excess) = self.incoming.excess(target, &nodes, &kept) else {
             return Ok(is_over_quota);
         };
-        let evicts = self.protected.excess(target, &nodes, &freed).is_none();
+        let unevictable = self.unevictable(target, &counters, &kept, &freed);
+        let evicts = self.protected.excess(target, &nodes, &unevictable).is_none();
         if options.allow_eviction && evicts {
             return Ok(true);
         }
@@ -261,13 +302,10 @@ impl Demand {
 
 impl Loads {
     /// Describes the node whose budget would be exceeded most, if any.
-    fn excess_of_nodes(&self, target: &[Shard], nodes: &[Node], freed: &Self) -> Option<String> {
+    fn excess_of_nodes(&self, nodes: &[Node], kept: &[Load]) -> Option<String> {
         let over = nodes.iter().filter_map(|node| {
             let least = node.budget_bytes / node.shards.len().max(1) as u64 / MIN_SHARE;
-            let of_shard = |&number: &usize| {
-                let kept = target[number].used_bytes.saturating_sub(freed.shards[number].bytes);
-                least.max(kept + self.shards[number].bytes)
-            };
+            let of_shard = |&number: &usize| least.max(kept[number].bytes + self.shards[number].bytes);
             let held: u64 = node.shards.iter().map(of_shard).sum();
             // Shards do not lend each other the very last of a node's budget.
             let needed = held + if node.shards.len() > 1 { held / 32 } else { 0 };
@@ -284,13 +322,12 @@ impl Loads {
         ))
     }
 
-    /// Describes the limit that the fullest node or shard would exceed, if any.
-    fn excess(&self, target: &[Shard], nodes: &[Node], freed: &Self) -> Option<String> {
+    /// Describes the limit that the fullest node or shard would exceed with these beside what each shard has `kept`, if any.
+    fn excess(&self, target: &[Shard], nodes: &[Node], kept: &[Load]) -> Option<String> {
         let count = target.len() as u16;
         let of_key = |key: Key, unit: &str, amount: fn(Load) -> u64| {
             let over = target.iter().enumerate().filter_map(|(number, shard)| {
-                let kept = amount(Load::of(shard)).saturating_sub(amount(freed.shards[number]));
-                let needed = kept + amount(self.shards[number]);
+                let needed = amount(kept[number]) + amount(self.shards[number]);
                 let limit = shard.settings.get(key).filter(|limit| needed > *limit)?;
                 Some((needed, limit, number)).filter(|_| self.shards[number].records > 0)
             });
@@ -305,9 +342,32 @@ impl Loads {
         };
         let of_bytes = match nodes {
             [] => of_key(Key::Budget, "bytes", |load| load.bytes),
-            _ => self.excess_of_nodes(target, nodes, freed),
+            _ => self.excess_of_nodes(nodes, kept),
         };
         of_bytes.or_else(|| of_key(Key::MaxRecords, "entries", |load| load.records))
+    }
+}
+
+/// The counters of the nodes that answer, by node and name.
+#[derive(Debug)]
+struct Counters(BTreeMap<u64, BTreeMap<String, u64>>);
+
+impl Counters {
+    async fn take(client: &Client, map: &Map) -> Self {
+        let mut nodes = BTreeMap::new();
+        for node in map.nodes.iter().filter(|node| node.state != NodeState::Down) {
+            if let Ok(counters) = client.stats_of(node.id).await {
+                nodes.insert(node.id, counters.stats.into_iter().collect());
+            }
+        }
+        Self(nodes)
+    }
+
+    /// A counter of the shard's replica that has applied most.
+    fn of_shard(&self, shard: u16, name: &str) -> Option<u64> {
+        let index = format!("shard.{shard}.index");
+        let newest = self.0.values().max_by_key(|counters| counters.get(&index))?;
+        newest.get(&format!("shard.{shard}.{name}")).copied()
     }
 }
 
@@ -321,37 +381,18 @@ struct Node {
 
 impl Node {
     /// The nodes that answer; none if each shard still has a fixed share.
-    async fn all(client: &Client, map: &Map) -> Vec<Self> {
-        let mut nodes = Vec::new();
-        for node in map.nodes.iter().filter(|node| node.state != NodeState::Down) {
-            let Ok(counters) = client.stats_of(node.id).await else {
-                continue;
-            };
-            let get = |name| {
-                counters
-                    .stats
-                    .iter()
-                    .find(|(key, _)| key == name)
-                    .map(|(_, value)| *value)
-            };
+    fn all(counters: &Counters, map: &Map) -> Vec<Self> {
+        let of_node = |(&id, counters): (&u64, &BTreeMap<String, u64>)| {
+            let get = |name: &str| counters.get(name).copied();
             let is_shared = get("node.format").is_none_or(|in_use| in_use >= Feature::SharedBudgets.format().into());
-            let is_held = |number: &usize| {
-                map.shards[*number]
-                    .replicas
-                    .iter()
-                    .any(|replica| replica.node == node.id)
-            };
-            nodes.extend(
-                get("node.memory_budget_bytes")
-                    .filter(|_| is_shared)
-                    .map(|budget_bytes| Self {
-                        id: node.id,
-                        budget_bytes,
-                        shards: (0..map.shards.len()).filter(is_held).collect(),
-                    }),
-            );
-        }
-        nodes
+            let is_held = |number: &usize| map.shards[*number].replicas.iter().any(|replica| replica.node == id);
+            Some(Self {
+                id,
+                budget_bytes: get("node.memory_budget_bytes").filter(|_| is_shared)?,
+                shards: (0..map.shards.len()).filter(is_held).collect(),
+            })
+        };
+        counters.0.iter().filter_map(of_node).collect()
     }
 }
 
@@ -375,13 +416,24 @@ impl Loads {
             placement,
             table: slot_table(map)?,
             shards: vec![Load::default(); map.shards.len()],
+            parts: BTreeMap::new(),
         })
+    }
+
+    /// What each shard holds without these.
+    fn rest_of(&self, target: &[Shard]) -> Vec<Load> {
+        let rest = |(shard, freed): (&Shard, &Load)| Load {
+            records: shard.records.saturating_sub(freed.records),
+            bytes: shard.used_bytes.saturating_sub(freed.bytes),
+        };
+        target.iter().zip(&self.shards).map(rest).collect()
     }
 
     /// Adds an entry that costs `bytes`, and returns its shard.
     fn add(&mut self, database: u8, key: &[u8], bytes: u64) -> u16 {
         let shard = self.table.shard_of_slot(self.placement.slot_of(database, key));
         self.shards[usize::from(shard)].add(bytes);
+        self.parts.entry((shard, database)).or_default().add(bytes);
         shard
     }
 

@@ -49,7 +49,7 @@ pub(super) struct Restore {
     /// or leave the cluster's as it is (keep).
     #[arg(long, value_name = "auto|replace|keep", default_value = "auto", value_parser = policy_choice)]
     policy: PolicyChoice,
-    /// Restore into a cache that is too small, and let it evict.
+    /// Restore although there is too little free room, and let the cluster evict from its caches.
     #[arg(long)]
     allow_eviction: bool,
     /// Restore from a data directory that has no snapshot of some shards.

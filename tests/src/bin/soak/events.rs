@@ -103,8 +103,9 @@ fn back_up_and_restore(site: &Site) -> Result<(), LoadError> {
         Ok(())
     })?;
     site.command("backup create backups")?;
+    // The cache has taken all free memory.
     site.command(&format!(
-        "backup restore backups --database {ARCHIVE} --into-database {RESTORED} --policy keep"
+        "backup restore backups --database {ARCHIVE} --into-database {RESTORED} --policy keep --allow-eviction"
     ))?;
     block_on(async {
         let client = connect_patiently(&site.client_config(), TIMEOUT).await?;

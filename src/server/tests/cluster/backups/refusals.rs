@@ -130,6 +130,33 @@ fn a_backup_that_does_not_fit_is_refused_before_any_write() {
 }
 
 #[test]
+fn a_database_that_does_not_evict_is_restored_beside_a_full_cache_if_eviction_is_allowed() {
+    for limit in [["--memory", "1MiB"], ["--max-records", "5000"]] {
+        let (_directory, to) = destination();
+        let cluster = Cluster::start(&[&["--shards", "1"], &limit[..]].concat());
+        fill(&cluster, "kept:", 2_100);
+        json(&cluster, &format!("backup create {to}"));
+        fill(&cluster, "cached:", 10_000);
+        for database in 1..=4 {
+            json(&cluster, &format!("database set {database} --policy no-evict"));
+        }
+        let restore = |into| format!("backup restore {to} --database 0 --into-database {into}");
+        assert_fails(&cluster, &restore(1), 1, "or pass --allow-eviction");
+        json(&cluster, &format!("{} --allow-eviction", restore(1)));
+        assert_eq!(json(&cluster, "kv entries --database 1 --timeout 60s").len(), 2_100);
+
+        // The copies cannot displace each other, so one of them is refused before it is begun.
+        let mut outputs = (2..=4).map(|into| super::run(&cluster, &format!("{} --allow-eviction", restore(into))));
+        let refusal = outputs.find(|output| !output.status.success()).unwrap();
+        let message = String::from_utf8_lossy(&refusal.stderr);
+        assert!(
+            message.contains("does not fit") && !message.contains("--allow-eviction"),
+            "{message}"
+        );
+    }
+}
+
+#[test]
 fn a_client_certificate_neither_backs_up_nor_restores() {
     let (directory, to) = destination();
     let cluster = Cluster::start(&["--durability", "memory", "--shards", "1"]);
