@@ -1,5 +1,6 @@
 //! The report of `generation status` and `/v1/status`: the cluster's map and what its nodes say of their shards.
 
+use std::cmp::Reverse;
 use std::fmt::Write as _;
 
 use bytesize::ByteSize;
@@ -129,7 +130,9 @@ impl Status {
                 }
             })
             .collect();
-        replicas.sort_unstable_by_key(|replica| replica.node);
+        // A wiped node is in its group twice until its lost replica is removed, but it holds only the newer one.
+        replicas.sort_unstable_by_key(|replica| (replica.node, Reverse(replica.id)));
+        replicas.dedup_by_key(|replica| replica.node);
         let leader = self.shards[id].leader;
         let leading = replicas.iter().find(|replica| Some(replica.node) == leader);
         let term = replicas.iter().filter_map(|replica| replica.term).max();
@@ -390,4 +393,39 @@ impl ShardView {
 
 fn iec(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_proto::map::{Replica, Shard};
+
+    use super::*;
+
+    #[test]
+    fn a_wiped_node_is_listed_once_while_its_lost_replica_is_in_the_group() {
+        let replicas = [(1, 1), (2, 2), (3, 3), (4, 2), (5, 3)].map(|(id, node)| Replica { id, node, core: 0 });
+        let shard = Shard {
+            replicas: replicas.into(),
+            ..Shard::default()
+        };
+        let survey = Survey::of_counters(2, [("shard.0.replica", 4), ("shard.0.votes", 0)]);
+        let status = Status {
+            map: Map {
+                cluster: String::new(),
+                epoch: 1,
+                nodes: Vec::new(),
+                ranges: Vec::new(),
+                shards: vec![shard.clone()],
+            },
+            shards: vec![survey.health(Group::Shard(0), 1..=3, 0)],
+            survey,
+            backups: Schedules::default(),
+            quotas: Vec::new(),
+            evicted_queues: Vec::new(),
+            followed: Vec::new(),
+        };
+        let view = status.shard_view(0, &shard);
+        assert!(view.line().ends_with("  node 1: -, node 2: - (learner), node 3: -"));
+        assert!(view.replicas.iter().map(|replica| replica.id).eq([1, 4, 5]));
+    }
 }
