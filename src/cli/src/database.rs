@@ -118,6 +118,14 @@ impl List {
             report.in_use().collect()
         };
         let printed = print(client, &rows, &report, globals)?;
+        let pruning: Vec<u64> = report.pruning_shards().collect();
+        if !pruning.is_empty() {
+            let shards = generation_health::survey::shards(pruning);
+            eprintln!(
+                "warning: a split is still removing entries from {shards}, so the keys and bytes of sharded databases are \
+                 too high until it ends"
+            );
+        }
         let missing: Vec<u64> = report
             .missing_shards(client.known_map().shards.len() as u16)
             .map(u64::from)

@@ -53,6 +53,7 @@ pub struct Report {
 #[derive(Debug, Default)]
 struct Replica {
     index: u64,
+    is_pruning: bool,
     databases: BTreeMap<usize, Listed>,
 }
 
@@ -136,6 +137,7 @@ impl Report {
                 self.worker_keys.get_mut(&node)?[database(number)?].set(role, KeyPatterns::parse(role, text).ok()?);
             }
             ["shard", shard, "index", "", ""] => self.replica(shard, node)?.index = value,
+            ["shard", shard, "pruning", "", ""] => self.replica(shard, node)?.is_pruning = value == 1,
             ["shard", shard, "database", number, name] => {
                 let listed = self
                     .replica(shard, node)?
@@ -232,6 +234,14 @@ impl Report {
         (0..count).filter(|shard| !self.replicas.contains_key(&u64::from(*shard)))
     }
 
+    /// The shards whose figures still include entries that a split has given to another shard.
+    pub fn pruning_shards(&self) -> impl Iterator<Item = u64> {
+        self.replicas.iter().filter_map(|(shard, replicas)| {
+            let newest = replicas.values().max_by_key(|replica| replica.index)?;
+            newest.is_pruning.then_some(*shard)
+        })
+    }
+
     /// The first node or shard that does not apply a database's newest settings yet.
     pub fn laggard(&self, number: u8, shards: u16) -> Option<String> {
         let (number, revision) = (usize::from(number), self.settings[usize::from(number)].revision);
@@ -285,6 +295,17 @@ impl Listed {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shard_is_pruning_while_the_replica_that_gives_its_figures_is() {
+        let mut report = Report::default();
+        report.add(
+            1,
+            [("shard.0.index", 9), ("shard.1.index", 9), ("shard.1.pruning", 1)].into_iter(),
+        );
+        report.add(2, [("shard.0.index", 8), ("shard.0.pruning", 1)].into_iter());
+        assert!(report.pruning_shards().eq([1]));
+    }
 
     #[test]
     fn a_shard_counts_once_and_a_change_is_applied_when_every_core_and_shard_has_it() {

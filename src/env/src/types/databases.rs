@@ -143,10 +143,23 @@ impl Standing {
     }
 }
 
-/// Appends `shard.S.database.N.NAME` for the databases that are set or used.
+/// Whether an unsharded database is in another shard, so that any entries of it in this one only wait to be pruned after a split.
+pub fn is_elsewhere(shard: &Shard, database: u8) -> bool {
+    let home = shard.rules()[usize::from(database)].database.home();
+    home.is_some_and(|slot| !shard.ownership().has(slot))
+}
+
+/// Appends `shard.S.database.N.NAME` for the databases that are set or used. A child that does not serve yet has none, because its entries
+/// are its parent's.
 pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
+    if shard.ownership().following.is_some() {
+        return;
+    }
     for (database, rule) in (0..).zip(shard.rules()) {
-        let held = shard.database_stats(database);
+        let mut held = shard.database_stats(database);
+        if is_elsewhere(shard, database) {
+            (held.records, held.used_bytes) = (0, 0);
+        }
         if held == DatabaseStats::default() && rule.database.revision == 0 {
             continue;
         }
@@ -210,5 +223,58 @@ pub fn encode_of_core(core: u16, databases: &Databases, out: &mut BytesMut) {
         for (name, value) in settings.into_iter().filter(|_| core == 0) {
             stats::encode_of_node(&format!("database.{number}.{name}"), value, out);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_engine::batch::{Batch, BatchWriter, Operation};
+    use generation_engine::machine::Machine;
+    use generation_engine::session::SessionLimits;
+    use generation_engine::slots::Slots;
+    use generation_engine::{Command, Condition, Rule, ShardConfig};
+    use generation_proto::reply::Stat;
+
+    use super::*;
+
+    #[test]
+    fn an_unsharded_database_does_not_count_in_the_shard_that_has_yet_to_prune_it() {
+        let mut machine = Machine::new(ShardConfig::default(), SessionLimits::default(), 1);
+        let database = Database {
+            revision: 1,
+            slot: Some(7),
+            is_unsharded: true,
+            ..Database::default()
+        };
+        let rule = Rule {
+            database,
+            shards: 1,
+            is_closed: false,
+        };
+        machine.shard_mut().set_rule(1, rule);
+        let put = Operation::Command {
+            command: Command::Put {
+                key: b"key",
+                value: b"value",
+                expires_at_ms: 0,
+                condition: Condition::None,
+            },
+            session: None,
+            database: 1,
+        };
+        let mut writer = BatchWriter::new();
+        writer.push(&put).unwrap();
+        machine.apply(1, &Batch::parse(&writer.finish(1)).unwrap(), |_, _| ());
+        let mut records = |first, end| {
+            machine.adopt_slots(Slots { first, end });
+            let mut out = BytesMut::new();
+            encode_of_shard(0, machine.shard(), &mut out);
+            let mut stats = Stat::decode_all(&out).flatten();
+            stats
+                .find(|stat| stat.name == "shard.0.database.1.records")
+                .unwrap()
+                .value
+        };
+        assert_eq!([records(0, 8), records(8, 16)], [1, 0]);
     }
 }

@@ -20,6 +20,8 @@
 //!   `leads_for_clients` (1 if it leads only because nearly all requests arrive through its node),
 //!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
 //!   `generation_raft::replica::Ended`).
+//! - Only during a split, and then 1: `shard.N.split_copy` (a child that does not serve yet, whose entries are its parent's) and
+//!   `shard.N.pruning` (it still holds entries of the other half).
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
 //!   all nodes'), `core.N.lease_reads` (0 or 1: leaders answer reads on their leases), and the same of the node, if it is replicated.
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.
@@ -42,6 +44,7 @@ use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 use generation_engine::Shard;
+use generation_engine::split::Pruning;
 use generation_proto::reply::Stat;
 use generation_quic::DriverStats;
 
@@ -268,6 +271,11 @@ pub fn encode_shard(number: u16, shard: &Shard, core: u16, state: (u64, u128), o
     for (name, value) in of_shard(shard, core, state) {
         let name = &format!("shard.{number}.{name}");
         Stat { name, value }.encode(out);
+    }
+    if shard.ownership().following.is_some() {
+        encode_of_shard(number, &[("split_copy", 1)], out);
+    } else if shard.ownership().pruning != Pruning::Done {
+        encode_of_shard(number, &[("pruning", 1)], out);
     }
 }
 

@@ -307,8 +307,10 @@ fn of_shard(counters: &Counters<'_>, out: &mut Families) {
     } else {
         "leader"
     };
+    // The parent of a split counts the entries of its copy.
+    let entries = if get("split_copy") == 1 { 0 } else { get("records") };
     out.gauge("entries", "Entries in this node's replicas, by the replica's role.")
-        .add(&[("role", role)], get("records"));
+        .add(&[("role", role)], entries);
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Cursor, EntryRef, Shard, Text, Version};
+use generation_env::types::databases::is_elsewhere;
 use generation_env::types::origin::Origin;
 use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
 use generation_proto::limits::FRAME_OVERHEAD;
@@ -163,7 +164,7 @@ impl Executor<'_> {
 
     fn encode_counts(&mut self, state: &Shard, databases: u16) {
         let mut counts = KeyCounts::default();
-        for database in databases_in(databases) {
+        for database in databases_in(databases).filter(|database| !is_elsewhere(state, *database)) {
             let generation_engine::KeyCount { keys, expiring } = state.settled_count(database);
             counts.0[usize::from(database)] = KeyCount { keys, expiring };
         }

@@ -122,6 +122,31 @@ fn a_listing_has_every_key_unless_its_map_shows_the_child() {
 }
 
 #[test]
+fn the_keys_of_a_child_that_does_not_serve_yet_count_only_in_its_parent() {
+    let (mut sim, lanes) = filled(3, 3);
+    sim.run_for(Duration::from_secs(1));
+    begin_split(&mut sim, lanes[0]);
+    let (deadline, mut has_met_copy) = (sim.now() + Duration::from_secs(30), false);
+    while map_of(&mut sim, lanes[0]).shards.len() == 1 {
+        for lane in &lanes {
+            let response = call(&mut sim, *lane, Operation::Stats);
+            let sum = |name: &str| -> u64 {
+                let names = [0, 1].map(|shard| format!("shard.{shard}.{name}"));
+                let stats = Stat::decode_all(&response.body).map(Result::unwrap);
+                let of_shards = stats.filter(|stat| names.iter().any(|name| name == stat.name));
+                of_shards.map(|stat| stat.value).sum()
+            };
+            if sum("pruning") == 0 && sum("records") > 24 {
+                assert_eq!((sum("database.0.records"), sum("split_copy")), (24, 1));
+                has_met_copy = true;
+            }
+        }
+        assert!(sim.now() < deadline, "the split never ends");
+    }
+    assert!(has_met_copy, "no node was asked while it had the copy");
+}
+
+#[test]
 fn a_full_node_makes_room_before_it_takes_the_copy() {
     const BUDGET: u64 = 64 << 10;
     guards_against(Mutant::ChildUnreserved, || {
