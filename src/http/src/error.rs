@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::reply::ReplyError;
 use generation_proto::{Class, Reply, Status, close_code};
+use generation_redis::NO_POLICY_YET;
 use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -170,6 +171,9 @@ impl ApiError {
     /// The error for a request that a closed pipe did not execute.
     pub(crate) fn of_closed(closed: &Closed) -> Self {
         match closed.code {
+            close_code::UNAUTHORIZED if closed.reason == NO_POLICY_YET => {
+                Self::unavailable("no_quorum", &closed.reason)
+            }
             close_code::UNAUTHORIZED => Self::unauthenticated(&closed.reason),
             close_code::SHUTTING_DOWN | close_code::STOPPED => Self::unavailable("shutting_down", &closed.reason),
             _ => Self::unavailable("connection_lost", &closed.reason),

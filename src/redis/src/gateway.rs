@@ -91,7 +91,7 @@ pub use self::pressure::Memory;
 use self::registry::Topic;
 use self::sequencer::Sequencer;
 use self::shared::Shared;
-pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
+pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, Leaders, NO_POLICY_YET, Wait, WaitedKey};
 use generation_proto::submission::Submission;
 
 use crate::board::gauges::{Sample, Speedometer, UsedBytes};

@@ -46,8 +46,8 @@ pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
-    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, Preparation,
-    Scope, State,
+    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, NO_POLICY_YET,
+    Preparation, Scope, State,
 };
 pub use gateway::{MovedClient, Wait, WaitedKey, Wake};
 pub use generation_proto::submission::{Chunks, Plain, Submission};

@@ -300,7 +300,10 @@ impl Cluster {
 
 /// A node of a stopped [`Cluster`], run by `generation serve`.
 #[derive(Debug)]
-pub struct Serving(Process);
+pub struct Serving {
+    process: Process,
+    ready: Value,
+}
 
 impl Serving {
     /// Starts node 1 and waits until it serves.
@@ -314,19 +317,24 @@ impl Serving {
         serve
             .args(["serve", "--json", "--config"])
             .arg(cluster.data().join(format!("node-{id}.toml")));
-        let mut node = Process::start_with_log(&mut serve, &cluster.log());
-        node.ready();
-        Self(node)
+        let mut process = Process::start_with_log(&mut serve, &cluster.log());
+        let ready = process.ready();
+        Self { process, ready }
+    }
+
+    /// The address of its Redis listener.
+    pub fn redis(&self) -> &str {
+        self.ready["nodes"][0]["redis"].as_str().unwrap()
     }
 
     /// Its process id.
     pub fn pid(&self) -> Pid {
-        self.0.pid()
+        self.process.pid()
     }
 
     /// Stops it gracefully.
     pub fn stop(mut self) {
-        self.0.stop(Signal::TERM);
+        self.process.stop(Signal::TERM);
     }
 }
 

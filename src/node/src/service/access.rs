@@ -5,6 +5,8 @@
 //! - A client's grants are those of the policy in force. They are replaced between turns, in the step that replaces the policy.
 //! - A client whose credentials have ended has no grants from then on, and is ordered closed.
 //! - Where the policy is unreadable or lost, only administrators are served.
+//! - A token that the cluster's policy may have is refused with [`NO_POLICY_YET`] until that policy is known. Only the reason differs from
+//!   that for an unknown token, so that front ends can tell the client to try again.
 
 mod audit;
 mod caller;
@@ -35,6 +37,7 @@ use generation_env::types::identity::{Authorize, Credentials, Role};
 use generation_env::types::ids::CoreId;
 use generation_env::types::stats::{self, NodeStats};
 use generation_env::types::view::View;
+use generation_redis::NO_POLICY_YET;
 
 use super::principal::{Principal, Proof};
 
@@ -128,7 +131,11 @@ impl Access {
         if let Err(reason) = &principal {
             stats.connections_unauthorized += 1;
             let name = name.as_deref().unwrap_or("unknown");
-            self.audit.refusal(self.now, (name, remote), "connect", reason, stats);
+            if reason == NO_POLICY_YET {
+                self.audit.early_refusal(self.now, remote, reason, stats);
+            } else {
+                self.audit.refusal(self.now, (name, remote), "connect", reason, stats);
+            }
         }
         principal
     }
@@ -221,6 +228,11 @@ impl Access {
             .is_some_and(|doubt| doubt == Doubt::Unreadable || self.source == Source::Default)
     }
 
+    /// Whether a controller may have tokens that this core does not know: the node has not joined, or cannot read its records.
+    fn may_lack_tokens(&self) -> bool {
+        self.has_controller && (self.members.is_empty() || self.doubt.is_some())
+    }
+
     fn follow_file(&mut self) {
         if let Some(file) = self.config.file.as_ref().filter(|_| self.record == 0)
             && let loaded = file.current()
@@ -251,6 +263,7 @@ impl Access {
                 let name = match self.policy.token(&hash) {
                     Some((name, _)) => format!("token/{name}"),
                     None if self.config.bootstrap_token == Some(hash) => BOOTSTRAP.to_owned(),
+                    None if self.may_lack_tokens() => return Err(NO_POLICY_YET.to_owned()),
                     None => return Err("unknown token".to_owned()),
                 };
                 Ok(principal(name, Proof::Token(hash)))

@@ -31,6 +31,9 @@ const WORK_PER_TURN: usize = 500_000;
 /// The error for a connection that finds no room. [`Host::authenticate`] may give it as its reason.
 pub const CROWDED: &str = "ERR max number of clients reached";
 
+/// The reason of [`Host::authenticate`] for a token that the node cannot judge yet. Clients are told to try again.
+pub const NO_POLICY_YET: &str = "this node does not have the cluster's access policy yet";
+
 /// What a gateway asks of its node.
 pub trait Host {
     /// Authenticates a connection by a token, or without one by its certificate, and gives it a channel under that identity. Returns the

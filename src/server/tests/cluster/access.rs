@@ -16,8 +16,9 @@ use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
 use crate::backups::{assert_fails, json, run};
+use crate::http::wire::Api;
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::processes::{Cluster, PATIENCE, Serving, wait_until};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -208,6 +209,35 @@ fn a_node_with_a_revoked_certificate_is_cut_off(cluster: &Cluster) {
     wait_until("node 3 to return", || {
         cluster.status()["nodes"][2]["access_policy"]["age_ms"] == 0
     });
+}
+
+#[test]
+fn a_wiped_node_has_the_holders_of_tokens_try_again() {
+    let mut cluster = Cluster::start(&["--shards", "1"]);
+    let created = json(&cluster, "access token create app --role client");
+    let token = created[0]["token"].as_str().unwrap();
+    let connect = |address: &str| {
+        let client = redis::Client::open(format!("redis://{address}")).unwrap();
+        client.get_connection().unwrap()
+    };
+    let refusal = |connection: &mut redis::Connection, command, argument: &str| {
+        let error = redis::cmd(command).arg(argument).exec(connection).unwrap_err();
+        error.code().unwrap().to_owned()
+    };
+    let api = Api::of(&cluster, 1);
+    let get = |token: &str| api.with_token(token).ask("GET /v1/kv/a");
+    assert_eq!(refusal(&mut connect(cluster.redis(1)), "AUTH", "wrong"), "WRONGPASS");
+    get("wrong").assert_error(401, "unauthenticated");
+
+    cluster.stop();
+    fs::remove_dir_all(cluster.node(1)).unwrap();
+    let wiped = Serving::start_node(&cluster, 1);
+    let mut connection = connect(wiped.redis());
+    for token in [token, "wrong"] {
+        assert_eq!(refusal(&mut connection, "AUTH", token), "LOADING");
+        assert_eq!(refusal(&mut connection, "GET", "a"), "NOAUTH");
+        get(token).assert_error(503, "no_quorum");
+    }
 }
 
 #[test]

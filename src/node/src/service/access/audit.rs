@@ -1,8 +1,10 @@
 //! The audit log: events of the target `audit`. Text is cut here, and the log escapes it.
 //!
-//! Refusals, flushes and administrative requests have separate rate limits, so that a flood of refusals cannot hide a change.
+//! Refusals, flushes and administrative requests have separate rate limits, so that a flood of refusals cannot hide a change. Refusals that
+//! are retried until a node has joined are logged once, and their repeats as a count.
 
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use generation_access::messages::Source;
@@ -12,6 +14,11 @@ use generation_env::types::stats::NodeStats;
 const WINDOW: Duration = Duration::from_secs(1);
 const REFUSALS: u32 = 20;
 const CHANGES: u32 = 100;
+
+/// For how long the repeats of a refusal are counted before they are logged.
+const REPEAT_WINDOW: Duration = Duration::from_mins(1);
+/// Different refusals whose repeats one core counts at a time. Further ones are logged each time, within the rate limit.
+const MAX_REPEATED: usize = 64;
 
 /// The longest text of an event.
 const MAX_TEXT_BYTES: usize = 4096;
@@ -25,7 +32,12 @@ pub(super) struct Audit {
     refusals: Limit,
     changes: Limit,
     flushes: Limit,
+    repeats: Repeats,
 }
+
+/// By host and reason: when a refusal was logged, and how often it has been repeated since.
+#[derive(Debug, Default)]
+struct Repeats(BTreeMap<(Option<IpAddr>, String), (Instant, u64)>);
 
 #[derive(Debug, Default)]
 struct Limit {
@@ -50,6 +62,19 @@ impl Audit {
         }
     }
 
+    /// Logs a client that is refused only until the node has the cluster's policy.
+    pub(super) fn early_refusal(
+        &mut self,
+        now: Option<Instant>,
+        address: SocketAddr,
+        reason: &str,
+        stats: &mut NodeStats,
+    ) {
+        if !self.repeats.count(now, Some(address), reason) {
+            self.refusal(now, ("unknown", address), "connect", reason, stats);
+        }
+    }
+
     /// Logs a refused peer. It is no warning, because a removed node goes on dialling until it is stopped.
     pub(super) fn peer_refusal(
         &mut self,
@@ -58,7 +83,7 @@ impl Audit {
         reason: &str,
         stats: &mut NodeStats,
     ) {
-        if self.refusals.take(now, REFUSALS, stats) {
+        if !self.repeats.count(now, address, reason) && self.refusals.take(now, REFUSALS, stats) {
             let address = address.map(tracing::field::display);
             tracing::info!(target: "audit", address, reason = cut(reason), "peer connection refused");
         }
@@ -99,6 +124,7 @@ impl Audit {
         self.refusals.roll(now);
         self.changes.roll(now);
         self.flushes.roll(now);
+        self.repeats.roll(now);
     }
 }
 
@@ -106,6 +132,37 @@ impl Audit {
 pub(super) fn enforcing(version: u64, source: Source, changes: &[String]) {
     let changes = changes.join("; ");
     tracing::info!(target: "audit", version, ?source, changes = cut(&changes), "enforcing an access policy");
+}
+
+impl Repeats {
+    /// Notes a refusal, and returns whether it is a repeat.
+    fn count(&mut self, now: Option<Instant>, address: Option<SocketAddr>, reason: &str) -> bool {
+        let key = (address.map(|address| address.ip()), cut(reason).to_owned());
+        if let Some((_, repeats)) = self.0.get_mut(&key) {
+            *repeats += 1;
+            return true;
+        }
+        if let Some(now) = now.filter(|_| self.0.len() < MAX_REPEATED) {
+            self.0.insert(key, (now, 0));
+        }
+        false
+    }
+
+    /// Logs the counts of the windows that have ended, and forgets the refusals that were not repeated in theirs.
+    fn roll(&mut self, now: Option<Instant>) {
+        let Some(now) = now else { return };
+        self.0.retain(|(host, reason), (since, repeats)| {
+            if now < *since + REPEAT_WINDOW {
+                return true;
+            }
+            let (host, times) = (host.map(tracing::field::display), std::mem::take(repeats));
+            if times > 0 {
+                tracing::info!(target: "audit", host, reason = reason.as_str(), times, "a refusal was repeated");
+            }
+            *since = now;
+            times > 0
+        });
+    }
 }
 
 impl Limit {
@@ -131,4 +188,31 @@ impl Limit {
 
 fn cut(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "an Instant can be had in no other way")]
+    fn a_refusal_that_goes_on_is_logged_once_and_then_counted() {
+        let (start, mut audit, mut stats) = (Instant::now(), Audit::default(), NodeStats::default());
+        let mut refuse = |audit: &mut Audit, now, host, port| {
+            let (address, before) = (SocketAddr::from(([127, 0, 0, host], port)), audit.refusals.logged);
+            audit.early_refusal(Some(now), address, "no policy", &mut stats);
+            audit.peer_refusal(Some(now), Some(address), "no peer", &mut stats);
+            audit.refusals.logged - before
+        };
+        assert_eq!([1, 2, 3].map(|port| refuse(&mut audit, start, 1, port)), [2, 0, 0]);
+        assert_eq!(refuse(&mut audit, start, 2, 1), 2);
+
+        let later = start + REPEAT_WINDOW;
+        audit.tick(Some(later));
+        assert_eq!([1, 2].map(|host| refuse(&mut audit, later, host, 1)), [0, 2]);
+        for host in 3..=u8::MAX {
+            refuse(&mut audit, later, host, 1);
+        }
+        assert_eq!(audit.repeats.0.len(), MAX_REPEATED);
+    }
 }

@@ -90,8 +90,7 @@ impl Access {
         stats: &mut NodeStats,
     ) -> Decision {
         if self.is_policy_unknown() && principal.ended.is_none() {
-            let message = "this node does not have the cluster's access policy yet";
-            return Decision::Refuse(Status::NoQuorum, message.to_owned());
+            return Decision::Refuse(Status::NoQuorum, super::NO_POLICY_YET.to_owned());
         }
         stats.requests_rejected += 1;
         stats.requests_denied += 1;

@@ -8,8 +8,8 @@ use super::labels::{LIBRARY, LIBRARY_VERSION, NAME};
 use super::legacy::AskedRole;
 use super::modes::Replies;
 use crate::command::{Command, Word};
-use crate::gateway::CROWDED;
 use crate::gateway::info::{REDIS_VERSION, mode};
+use crate::gateway::{CROWDED, NO_POLICY_YET};
 use crate::number::parse_i64;
 use crate::parser::Args;
 use crate::topology::Port;
@@ -175,6 +175,7 @@ fn authenticate(cx: &mut Dispatcher<'_>, user: &[u8], token: &[u8]) -> Result<()
     cx.client.is_throttled = verdict.is_err();
     let identity = verdict.map_err(|reason| match reason.as_str() {
         CROWDED => reason,
+        NO_POLICY_YET => format!("LOADING {reason}"),
         _ => format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"),
     })?;
     cx.client.identity = Some(identity.into());
