@@ -122,8 +122,8 @@ impl List {
         if !pruning.is_empty() {
             let shards = generation_health::survey::shards(pruning);
             eprintln!(
-                "warning: a split is still removing entries from {shards}, so the keys and bytes of sharded databases are \
-                 too high until it ends"
+                "warning: a split is still removing entries from {shards}, so the keys and bytes of sharded \
+                 databases are too high until it ends"
             );
         }
         let missing: Vec<u64> = report

@@ -151,7 +151,8 @@ impl Demand {
         self.databases[usize::from(database)].retention == Retention::Volatile
     }
 
-    /// For each shard, the part of what it `kept` that no eviction removes. What the nodes do not report counts as such.
+    /// For each shard, the part of what it `kept` that no eviction removes. What the nodes do not report counts as
+    /// such.
     fn unevictable(&self, target: &[Shard], counters: &Counters, kept: &[Load], freed: &Loads) -> Vec<Load> {
         let of_shard = |(shard, kept): (u16, &Load)| {
             let Some(reported_bytes) = counters.of_shard(shard, "unevictable_bytes") else {
@@ -322,7 +323,8 @@ impl Loads {
         ))
     }
 
-    /// Describes the limit that the fullest node or shard would exceed with these beside what each shard has `kept`, if any.
+    /// Describes the limit that the fullest node or shard would exceed with these beside what each shard has `kept`, if
+    /// any.
     fn excess(&self, target: &[Shard], nodes: &[Node], kept: &[Load]) -> Option<String> {
         let count = target.len() as u16;
         let of_key = |key: Key, unit: &str, amount: fn(Load) -> u64| {

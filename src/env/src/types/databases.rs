@@ -143,14 +143,15 @@ impl Standing {
     }
 }
 
-/// Whether an unsharded database is in another shard, so that any entries of it in this one only wait to be pruned after a split.
+/// Whether an unsharded database is in another shard, so that any entries of it in this one only wait to be pruned
+/// after a split.
 pub fn is_elsewhere(shard: &Shard, database: u8) -> bool {
     let home = shard.rules()[usize::from(database)].database.home();
     home.is_some_and(|slot| !shard.ownership().has(slot))
 }
 
-/// Appends `shard.S.database.N.NAME` for the databases that are set or used. A child that does not serve yet has none, because its entries
-/// are its parent's.
+/// Appends `shard.S.database.N.NAME` for the databases that are set or used. A child that does not serve yet has none,
+/// because its entries are its parent's.
 pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
     if shard.ownership().following.is_some() {
         return;

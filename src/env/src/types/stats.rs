@@ -20,8 +20,8 @@
 //!   `leads_for_clients` (1 if it leads only because nearly all requests arrive through its node),
 //!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
 //!   `generation_raft::replica::Ended`).
-//! - Only during a split, and then 1: `shard.N.split_copy` (a child that does not serve yet, whose entries are its parent's) and
-//!   `shard.N.pruning` (it still holds entries of the other half).
+//! - Only during a split, and then 1: `shard.N.split_copy` (a child that does not serve yet, whose entries are its
+//!   parent's) and `shard.N.pruning` (it still holds entries of the other half).
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
 //!   all nodes'), `core.N.lease_reads` (0 or 1: leaders answer reads on their leases), and the same of the node, if it is replicated.
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.

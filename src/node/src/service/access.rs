@@ -5,8 +5,8 @@
 //! - A client's grants are those of the policy in force. They are replaced between turns, in the step that replaces the policy.
 //! - A client whose credentials have ended has no grants from then on, and is ordered closed.
 //! - Where the policy is unreadable or lost, only administrators are served.
-//! - A token that the cluster's policy may have is refused with [`NO_POLICY_YET`] until that policy is known. Only the reason differs from
-//!   that for an unknown token, so that front ends can tell the client to try again.
+//! - A token that the cluster's policy may have is refused with [`NO_POLICY_YET`] until that policy is known. Only the
+//!   reason differs from that for an unknown token, so that front ends can tell the client to try again.
 
 mod audit;
 mod caller;
@@ -228,7 +228,8 @@ impl Access {
             .is_some_and(|doubt| doubt == Doubt::Unreadable || self.source == Source::Default)
     }
 
-    /// Whether a controller may have tokens that this core does not know: the node has not joined, or cannot read its records.
+    /// Whether a controller may have tokens that this core does not know: the node has not joined, or cannot read its
+    /// records.
     fn may_lack_tokens(&self) -> bool {
         self.has_controller && (self.members.is_empty() || self.doubt.is_some())
     }

@@ -1,7 +1,7 @@
 //! The audit log: events of the target `audit`. Text is cut here, and the log escapes it.
 //!
-//! Refusals, flushes and administrative requests have separate rate limits, so that a flood of refusals cannot hide a change. Refusals that
-//! are retried until a node has joined are logged once, and their repeats as a count.
+//! Refusals, flushes and administrative requests have separate rate limits, so that a flood of refusals cannot hide a
+//! change. Refusals that are retried until a node has joined are logged once, and their repeats as a count.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +17,8 @@ const CHANGES: u32 = 100;
 
 /// For how long the repeats of a refusal are counted before they are logged.
 const REPEAT_WINDOW: Duration = Duration::from_mins(1);
-/// Different refusals whose repeats one core counts at a time. Further ones are logged each time, within the rate limit.
+/// Different refusals whose repeats one core counts at a time. Further ones are logged each time, within the rate
+/// limit.
 const MAX_REPEATED: usize = 64;
 
 /// The longest text of an event.
