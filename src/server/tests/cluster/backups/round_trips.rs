@@ -164,11 +164,14 @@ fn a_backup_of_format_2_is_restored_with_its_pins_and_databases() {
     assert_eq!(restored[0]["restored"], 132);
     assert!(entries(&cluster) == entries_of_fixture(5));
     assert_eq!(json(&cluster, "kv get log --database 3")[0]["value"], "three");
+    assert_is_pinned(&cluster, "log:pinned");
+}
 
+fn assert_is_pinned(cluster: &Cluster, key: &str) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("get.json");
-    fs::write(&file, r#"{"then":[{"op":"get","key":"log:pinned"}]}"#).unwrap();
-    let reply = json(&cluster, &format!("kv txn {}", file.display()));
+    fs::write(&file, format!(r#"{{"then":[{{"op":"get","key":"{key}"}}]}}"#)).unwrap();
+    let reply = json(cluster, &format!("kv txn {} --timeout 60s", file.display()));
     assert_eq!(reply[0]["results"][0]["pinned"], true);
 }
 
@@ -178,8 +181,36 @@ fn a_backup_of_format_3_is_restored_with_its_collections() {
     let restored = json(&cluster, &format!("backup restore {DATA}/backup-3"));
     assert_eq!(restored[0]["restored"], 161);
     assert!(entries(&cluster) == entries_of_fixture(6));
+    assert_replies(&cluster, "format-6");
+}
 
-    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-6/{name}")).unwrap();
+#[test]
+fn a_backup_of_23301a76_is_restored_with_its_long_values_databases_and_policy() {
+    let cluster = Cluster::start(&["--shards", "2"]);
+    let backup = format!("{DATA}/backup-23301a76");
+    let restored = json(&cluster, &format!("backup restore {backup} --timeout 60s"));
+    assert_eq!(restored[0]["restored"], 33);
+    assert_replies(&cluster, "backup-23301a76");
+    assert_is_pinned(&cluster, "pinned");
+
+    let databases = json(&cluster, "database list --all --timeout 60s");
+    let settings = |number: usize| ["placement", "policy", "quota_bytes", "reads"].map(|name| &databases[number][name]);
+    assert_eq!(
+        serde_json::json!([settings(1), settings(5)]),
+        serde_json::json!([
+            ["unsharded", "no-evict", null, "linearizable"],
+            ["sharded", "volatile", 4 << 20, "session"]
+        ])
+    );
+    assert_eq!(
+        String::from_utf8(run(&cluster, "access export --timeout 60s").stdout).unwrap(),
+        fs::read_to_string(format!("{backup}/policy.toml")).unwrap()
+    );
+}
+
+/// The cluster must answer the queries of a fixture as the release that wrote it did.
+fn assert_replies(cluster: &Cluster, directory: &str) {
+    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/{directory}/{name}")).unwrap();
     let (mut socket, mut replies) = (TcpStream::connect(cluster.redis(1)).unwrap(), String::new());
     let commands = format!("AUTH {}\n{}QUIT\n", cluster.token(), fixture("queries.redis"));
     socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
