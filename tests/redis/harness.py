@@ -125,11 +125,29 @@ class Cluster(DevCluster):
             self.restart(node)
         wait_until("leaders on every node", lambda: set(self.leaders()) == set(self.nodes))
 
-    def leaders(self) -> list[int]:
-        """By shard."""
+    def shards(self) -> list[Any]:
+        """As `status` shows them. Empty if that fails."""
         command = [GENERATION, "status", "--json"]
         output = subprocess.run(command, cwd=self.directory, capture_output=True, check=False).stdout
-        return [int(shard["leader"] or 0) for shard in json.loads(output or '{"shards": []}')["shards"]]
+        return list(json.loads(output)["shards"]) if output else []
+
+    def leaders(self) -> list[int]:
+        """By shard."""
+        return [int(shard["leader"] or 0) for shard in self.shards()]
+
+    def leadership(self, shard: int) -> tuple[int, int]:
+        """The shard's leader and its term, once it has a leader."""
+        found: list[Any] = []
+
+        def is_led() -> bool:
+            found[:] = self.shards()[shard:]
+            return bool(found and found[0]["leader"])
+
+        wait_until("a leader", is_led)
+        return int(found[0]["leader"]), int(found[0]["term"])
+
+    def leader(self, shard: int = 0) -> int:
+        return self.leadership(shard)[0]
 
     def tenant(self, role: str, *grants: str) -> str:
         """A token with these grants, which every node knows."""

@@ -32,19 +32,29 @@ class Base(unittest.TestCase):
     def address(self, node: int, listener: str = "redis") -> list[bytes]:
         return [b"127.0.0.1", b"%d" % self.cluster.port(node, listener)]
 
-    def wait_for_address(self, wire: Wire, name: str, node: int) -> None:
-        wait_until(name, lambda: wire("SENTINEL", "get-master-addr-by-name", name) == self.address(node))
+    def wait_for_master(self, wire: Wire, name: str = "db1") -> int:
+        """Returns the node that leads the shard of that name, once `wire` names it."""
+        leader = 0
 
-    def wait_for_master(self, wire: Wire) -> int:
-        """Returns the node that leads database 1, once `wire` names it."""
-        wait_until(
-            "the leader of database 1",
-            lambda: (
-                (leader := self.cluster.leaders()[self.home])
-                and wire("SENTINEL", "get-master-addr-by-name", "db1") == self.address(leader)
-            ),
-        )
-        return self.cluster.leaders()[self.home]
+        def is_named() -> bool:
+            nonlocal leader
+            leader = self.cluster.leader(self.home if name == "db1" else 0)
+            return bool(wire("SENTINEL", "get-master-addr-by-name", name) == self.address(leader))
+
+        wait_until(f"the master of {name}", is_named)
+        return leader
+
+    def in_one_term(self, shard: int, check: Callable[[int], None]) -> int:
+        """Checks with the shard's leader, and returns that. A check that fails across an election is repeated."""
+        for _ in range(4):
+            before = self.cluster.leadership(shard)
+            try:
+                check(before[0])
+                return before[0]
+            except AssertionError:
+                if self.cluster.leadership(shard) == before:
+                    raise
+        self.fail(f"shard {shard} keeps no leader")
 
 
 class Replies(Base):
@@ -53,16 +63,18 @@ class Replies(Base):
         self.assertRegex(Wire(self.cluster.dial())("SENTINEL", "masters"), "^NOAUTH ")
         for node in NODES:
             wire = self.cluster.connect(node)
-            old = self.wait_for_master(wire)
+            self.wait_for_master(wire)
             for name in ("mymaster", "db0", "db01", "db2", "anything"):
-                self.wait_for_address(wire, name, self.cluster.leaders()[0])
+                self.wait_for_master(wire, name)
             names = [master[1].decode() for master in wire("SENTINEL", "masters")]
             self.assertEqual(names, [*(f"db{n}" for n in range(16)), "mymaster"])
             wait_until("both other sentinels", lambda w=wire: len(w("SENTINEL", "sentinels", "db1")) == 2)  # type: ignore[misc]
-            self.assertEqual([wire("ROLE")[0], len(wire("SENTINEL", "replicas", "db1"))], [b"master", 2])
+            wait_until("both replicas", lambda w=wire: len(w("SENTINEL", "replicas", "db1")) == 2)  # type: ignore[misc]
+            self.assertEqual(wire("ROLE")[0], b"master")
             self.assertRegex(wire("SENTINEL", "failover", "db1"), "^ERR unknown subcommand")
             self.assertRegex(wire("CLUSTER", "SLOTS"), "^ERR This instance has cluster support disabled")
 
+        old = self.wait_for_master(wire)
         survivors = [node for node in NODES if node != old]
         resp2, resp3, asker = (self.cluster.connect(survivors[0]) for _ in range(3))
         self.wait_for_master(resp2)
@@ -108,9 +120,13 @@ class Replies(Base):
         wait_until("both other sentinels", lambda: len(guest("SENTINEL", "sentinels", "db1")) == 2)
         ports = [int(other[5]) for other in guest("SENTINEL", "sentinels", "db1")]
         self.assertEqual(ports, [self.cluster.port(node, "sentinel") for node in (2, 3)])
-        leader = self.wait_for_master(guest)
-        replicas = [[replica[3], replica[5]] for replica in guest("SENTINEL", "replicas", "db1")]
-        self.assertCountEqual(replicas, [self.address(node, "redis_role") for node in NODES if node != leader])
+
+        def lists_the_others() -> bool:
+            leader = self.wait_for_master(guest)
+            replicas = sorted([replica[3], replica[5]] for replica in guest("SENTINEL", "replicas", "db1"))
+            return replicas == sorted(self.address(node, "redis_role") for node in NODES if node != leader)
+
+        wait_until("both replicas", lists_the_others)
 
         def role(node: int, *command: str) -> bytes:
             info: bytes = self.cluster.connect(node).pipeline([["SELECT", 1], command])[1]
@@ -125,12 +141,30 @@ class Replies(Base):
         self.assertEqual(reader.pipeline([["AUTH", "replica", self.cluster.token], ["ROLE"]])[1][0], b"slave")
 
         # The client may use any name, and hears nothing of the data.
-        lost, names = self.cluster.leaders()[0], (b"own-name", b"mymaster", b"db0")
-        guest = Wire(self.cluster.dial(2 if lost == 1 else 1, "sentinel"))
-        self.wait_for_address(guest, "own-name", lost)
-        guest("PSUBSCRIBE", "*")
-        self.assertEqual(reader("PUBLISH", "news", "secret"), 0)
-        self.cluster.signal(lost, signal.SIGKILL)
+        names = (b"own-name", b"mymaster", b"db0")
+
+        def kill(is_master: bool) -> tuple[int, Wire]:
+            """Kills the master of these names or a replica. Returns it, and a subscriber of another node."""
+            guests = {node: Wire(self.cluster.dial(node, "sentinel")) for node in (1, 2)}
+            master = [self.wait_for_master(wire, "own-name") for wire in guests.values()][-1]
+            lost = master if is_master else master % 3 + 1
+            subscriber = guests[2 if lost == 1 else 1]
+            subscriber("PSUBSCRIBE", "*")
+            self.assertEqual(self.cluster.connect()("PUBLISH", "news", "secret"), 0)
+            self.cluster.signal(lost, signal.SIGKILL)
+            return lost, subscriber
+
+        lost, guest = kill(is_master=False)
+        unreported = set(names)
+        while unreported:
+            channel, text = guest.read()[2:]
+            words = text.split()
+            if [channel, words[0], *words[2:4]] == [b"+sdown", b"slave", *self.address(lost, "redis_role")]:
+                unreported.discard(words[5])
+        self.cluster.restart_node(lost)
+        self.settle()
+
+        lost, guest = kill(is_master=True)
         awaited = {(channel, name) for channel in (b"+switch-master", b"+sdown") for name in names}
         while awaited:
             channel, text = guest.read()[2:]
@@ -138,16 +172,20 @@ class Replies(Base):
             if channel == b"+switch-master" and words[1:3] == self.address(lost):
                 self.assertIn(words[3:], [self.address(node) for node in NODES if node != lost])
                 awaited.discard((channel, words[0]))
+            # It is down as a replica after a short election, and as the master after a long one.
             elif words[0] == b"slave" and words[2:4] == self.address(lost, "redis_role"):
                 awaited.discard((channel, words[5]))
+            elif words[0] == b"master" and words[2:4] == self.address(lost):
+                awaited.discard((channel, words[1]))
 
     def test_the_role_follows_from_the_port(self) -> None:
         self.settle()
         wires = {node: self.cluster.connect(node, listener="redis_role") for node in NODES}
-        for database, shard in ((0, 0), (1, self.home)):
-            master = self.cluster.leaders()[shard]
+
+        def check_roles(database: int, master: int) -> None:
             replicas = [[*self.address(node, "redis_role"), b"0"] for node in NODES if node != master]
             as_replica = [b"slave", b"127.0.0.1", self.cluster.port(master, "redis_role"), b"connected", 0]
+            self.cluster.connect().pipeline([["SELECT", database], ["DEL", "n"]])
             for node, wire in wires.items():
                 wire.pipeline([["AUTH", "replica", self.cluster.token], ["SELECT", database]])
                 role = [b"master", 0, replicas] if node == master else as_replica
@@ -158,6 +196,9 @@ class Replies(Base):
                 self.assertEqual([wire("INCR", "n"), self.cluster.connect(node)("ROLE")[0]], [node, b"master"])
             listed = re.findall(rb"slave\d:ip=(.*),port=(\d+),state=online,offset=(0)", wires[master]("INFO"))
             self.assertEqual([list(fields) for fields in listed], replicas)
+
+        self.in_one_term(0, lambda master: check_roles(0, master))
+        master = self.in_one_term(self.home, lambda master: check_roles(1, master))
 
         # The majority may have another master.
         for node in set(NODES) - {master}:
@@ -172,12 +213,16 @@ class Replies(Base):
             self.assertEqual(guest.pipeline(commands), ["OK", "OK"])
         guest("HELLO", 3)
         self.assertEqual([self.cluster.connect()("SET", "a", 1), guest("PING")], ["OK", "PONG"])
-        self.assertRegex(guest("SENTINEL", "ckquorum", "db1"), r"^OK \d usable")
+        wait_until("a quorum", lambda: re.match(r"OK \d usable", guest("SENTINEL", "ckquorum", "db1")))
         self.assertEqual(guest("SENTINEL", "is-master-down-by-addr", *self.address(1), 0, "*"), [0, b"*", 0])
         port = self.address(1, "sentinel")[1]
         self.assertEqual(guest("SENTINEL", "config", "get", "*-port"), ("%", [b"announce-port", port]))
-        name, cached = guest("SENTINEL", "info-cache", "db1")
-        self.assertEqual([name, cached[0][1].split()[2]], [b"db1", b"role:master"])
+
+        def has_the_master_first() -> bool:
+            name, cached = guest("SENTINEL", "info-cache", "db1")
+            return [name, cached[0][1].split()[2]] == [b"db1", b"role:master"]
+
+        wait_until("the master's section", has_the_master_first)
         self.assertIn("CKQUORUM <name>", guest("SENTINEL", "help"))
         self.assertRegex(guest("SENTINEL", "ckquorum"), "wrong number")
         channels = [f"+event-{letter}" for letter in "abcdefghijklm"]

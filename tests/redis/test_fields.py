@@ -11,6 +11,7 @@ import redis
 from redis.cache import CacheConfig
 
 from harness import NIL, Cluster, Command, Wire, wait_until
+from test_changes import attempted
 from test_pubsub import started, subscribed
 
 LATE = 4 * 10**12
@@ -98,16 +99,19 @@ class Fields(unittest.TestCase):
         self.assertEqual([self.wire("HINCRBY", "h", FIRST, 1), self.wire("HGETALL", "h")], [2, [FIRST, b"2"]])
         self.assertEqual([self.wire("HDEL", "h", FIRST), self.wire("EXISTS", "h")], [1, 0])
 
+    @attempted
     def test_a_removal_is_announced_invalidates_and_aborts_a_block(self) -> None:
-        self.wire("CONFIG", "SET", "notify-keyspace-events", "Kgh")
+        # An earlier attempt may have left its watch and its fields.
+        wire, key = self.cluster.connect(), f"h{time.monotonic_ns()}"
+        wire("CONFIG", "SET", "notify-keyspace-events", "Kgh")
         self.addCleanup(self.cluster.run, "cluster", "config", "set", "notify_keyspace_events", "")
-        events, reader = subscribed(self.cluster.connect(2), "__keyspace@0__:h"), self.cluster.connect(3)
+        events, reader = subscribed(self.cluster.connect(2), f"__keyspace@0__:{key}"), self.cluster.connect(3)
         reader.pipeline([["HELLO", 3], ["CLIENT", "TRACKING", "ON"]])
-        put(self.wire, "h", range(1), "PX", 1_500)
-        put(self.wire, "h", range(1, 2), "PX", 2_500)
-        self.assertEqual([self.wire("WATCH", "h"), reader("HLEN", "h")], ["OK", 2])
-        self.assertEqual(reader.read(), (">", [b"invalidate", [b"h"]]))
-        self.assertEqual(self.wire.pipeline([["MULTI"], ["HLEN", "h"], ["EXEC"]])[-1], ("*", "-1"))
+        put(wire, key, range(1), "PX", 1_500)
+        put(wire, key, range(1, 2), "PX", 2_500)
+        self.assertEqual([wire("WATCH", key), reader("HLEN", key)], ["OK", 2])
+        self.assertEqual(reader.read(), (">", [b"invalidate", [key.encode()]]))
+        self.assertEqual(wire.pipeline([["MULTI"], ["HLEN", key], ["EXEC"]])[-1], ("*", "-1"))
         expected = [b"hset", b"hexpire", b"hset", b"hexpire", b"hexpired", b"hexpired", b"del"]
         self.assertEqual([events.read()[2] for _ in expected], expected)
 
@@ -147,7 +151,7 @@ class Failover(unittest.TestCase):
         self.addCleanup(cluster.stop)
         wire = cluster.connect()
         put(wire, "h", range(200), "PX", 1_000)
-        leader = cluster.leaders()[0]
+        leader = cluster.leader()
         wire = cluster.connect(leader % 3 + 1)
         cluster.signal(leader, signal.SIGKILL)
         wait_until("the key to go", lambda: wire("DBSIZE") == 0)

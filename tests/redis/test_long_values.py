@@ -197,8 +197,7 @@ class Faults(Base):
         self,
     ) -> None:
         cluster = self.start("--nodes", "3", "--shards", "1", "--cores", "1")
-        wait_until("a leader", lambda: cluster.leaders()[0])
-        leader = cluster.leaders()[0]
+        leader = cluster.leader()
         first, second = (node for node in cluster.nodes if node != leader)
         wire = cluster.connect(first)
         self.fill(wire)
@@ -222,7 +221,7 @@ class Faults(Base):
     def test_a_read_starts_again_when_its_leader_is_lost(self) -> None:
         cluster = self.start("--nodes", "3", "--shards", "1", "--cores", "1", "--durability", "memory")
         self.assertEqual(cluster.connect()("SET", "string", LONG), "OK")
-        leader = cluster.leaders()[0]
+        leader = cluster.leader()
         wire = cluster.connect(leader % 3 + 1)
         wire.send([["GET", "string"]] * 8)
         self.same(wire.read(), LONG)

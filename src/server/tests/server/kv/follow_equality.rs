@@ -394,11 +394,12 @@ fn a_random_workload_with_short_lives_ends_as_on_a_replica_through_kills_of_ever
         work();
         follower.0.kill();
         let follower = follow(&successor);
-        node.kill(
-            node.must("database list --json").json_lines()[1]["leader"]
-                .as_u64()
-                .unwrap(),
-        );
+        let mut leader = None;
+        wait_until("the database's leader", || {
+            leader = node.must("database list --json").json_lines()[1]["leader"].as_u64();
+            leader.is_some()
+        });
+        node.kill(leader.unwrap());
         work();
         follower
     });

@@ -21,7 +21,7 @@ fn an_append_only_log_is_imported_with_its_writes() {
                 server.fill();
                 // A base of commands cannot hold a pending entry that was deleted.
                 server.ask::<()>("XACK stream workers 2-0");
-                server.ask::<()>("SET balance 10; HSET session user ada; PEXPIRE session 60000; BGREWRITEAOF");
+                server.ask::<()>("SET balance 10; HSET session user ada; PEXPIRE session 3600000; BGREWRITEAOF");
                 wait_until("the rewrite", || {
                     ["in_progress", "scheduled"]
                         .iter()
