@@ -78,7 +78,7 @@ def main() -> int:
         source = Path(__file__).with_name("slow_clock.c")
         subprocess.run(["cc", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", clock, source], check=True)
         variables = [f"GLIBC_TUNABLES={PLAIN_COPIES}", f"LD_PRELOAD={clock}"]
-        leader = nodes.start(ports, ports, ["env", *variables, "valgrind", "-q", "--tool=callgrind", "./generation"])
+        leader = nodes.start(ports, ["env", *variables, "valgrind", "-q", "--tool=callgrind", "./generation"])
         order = sorted(nodes.processes, key=lambda port: port != leader)
         # The keys exist, and the collections have their size.
         for row in ROWS[2:]:

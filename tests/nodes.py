@@ -24,7 +24,6 @@ TOKEN = "gen_" + os.urandom(32).hex()
 TIMEOUT = 180
 NODE = """
 listen = "127.0.0.1:{port}"
-advertise = "127.0.0.1:{front}"
 data_dir = "data-{id}"
 shards = 1
 pin = false
@@ -114,15 +113,15 @@ class StaticCluster(Workspace):
         self.stack = stack
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
-    def start(self, ports: Sequence[int], fronts: Sequence[int], program: Sequence[str] = (GENERATION,)) -> str:
-        """Starts nodes that listen on `ports` and are reached at `fronts`. Returns the leader's Redis port."""
-        members = ", ".join(f'{{ id = {id}, addr = "127.0.0.1:{at}", cores = 1 }}' for id, at in enumerate(fronts, 1))
+    def start(self, ports: Sequence[int], program: Sequence[str]) -> str:
+        """Starts a node on each of `ports` with `program`. Returns the leader's Redis port."""
+        members = ", ".join(f'{{ id = {id}, addr = "127.0.0.1:{at}", cores = 1 }}' for id, at in enumerate(ports, 1))
         common = {"members": members, "digest": hashlib.sha256(TOKEN.encode()).hexdigest()}
         self.run("certs", "ca", "--cluster", "bench")
         started = []
-        for id, (port, front) in enumerate(zip(ports, fronts, strict=True), 1):
+        for id, port in enumerate(ports, 1):
             self.run("certs", "node", str(id))
-            (self.directory / f"{id}.toml").write_text(NODE.format(id=id, port=port, front=front, **common))
+            (self.directory / f"{id}.toml").write_text(NODE.format(id=id, port=port, **common))
             command = [*program, "serve", "--json", "--log", "error", "--config", f"{id}.toml"]
             node = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE)
             started.append(self.stack.enter_context(node))
