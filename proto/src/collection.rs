@@ -404,6 +404,7 @@ impl<'a> ItemPage<'a> {
 
 /// Body of `Load`: a part of a collection. Sending a part again changes nothing more, until the next one has been sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "they are the bits of its flags")]
 pub struct Load<'a> {
     /// The key.
     pub key: &'a [u8],
@@ -419,6 +420,8 @@ pub struct Load<'a> {
     pub is_piece: bool,
     /// The key gets the value of the first item as a string.
     pub is_string: bool,
+    /// That string is pinned, if it expires.
+    pub is_pinned: bool,
     /// At least one item, and at most [`Load::MAX_ITEMS`].
     pub items: Items<'a>,
 }
@@ -435,7 +438,7 @@ impl<'a> Load<'a> {
         let key = take_key(&mut rest).ok_or(cut)?;
         check_key(key, limits)?;
         in_range("the kind", kind.into(), 1, Kind::ALL.len())?;
-        if flags > 7 {
+        if flags > 15 {
             return Err(RequestError::ReservedField(Opcode::Load));
         }
         let items = Items::new(rest).ok_or(cut)?;
@@ -448,6 +451,7 @@ impl<'a> Load<'a> {
             if_absent: flags & 1 != 0,
             is_piece: flags & 2 != 0,
             is_string: flags & 4 != 0,
+            is_pinned: flags & 8 != 0,
             items,
         })
     }
@@ -458,7 +462,10 @@ impl<'a> Load<'a> {
 
     /// Appends the body.
     pub fn encode(&self, out: &mut BytesMut) {
-        let flags = u8::from(self.if_absent) | u8::from(self.is_piece) << 1 | u8::from(self.is_string) << 2;
+        let flags = u8::from(self.if_absent)
+            | u8::from(self.is_piece) << 1
+            | u8::from(self.is_string) << 2
+            | u8::from(self.is_pinned) << 3;
         out.put_slice(&[self.kind as u8, flags]);
         out.put_u64_le(self.offset);
         out.put_u64_le(self.expires_at_ms);

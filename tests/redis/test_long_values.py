@@ -259,6 +259,20 @@ class Outside(Base):
             "`max_value` is 1048576",
         )
 
+    def test_a_long_string_is_restored_with_its_pin(self) -> None:
+        cluster = self.start("--shards", "1")
+        wire = cluster.connect()
+        cluster.run("kv", "put", "pinned", "x", "--pin", "--ttl", "1h")
+        self.assertEqual(wire("SETRANGE", "pinned", 9 * MIB, "y"), 9 * MIB + 1)
+        cluster.run("backup", "create", "saved")
+        self.assertEqual(wire("FLUSHALL"), "OK")
+        cluster.run("backup", "restore", "saved")
+        cluster.run("database", "set", "0", "--quota", "48MiB")
+        for number in range(96):
+            self.assertEqual(wire("SET", number, bytes(MIB)), "OK")
+        self.assertEqual(wire("EXISTS", 0), 0)
+        self.same(wire("GET", "pinned"), b"x" + bytes(9 * MIB - 1) + b"y")
+
     def test_other_clients_get_a_long_value_or_its_size(self) -> None:
         cluster = self.start("--shards", "1")
         wire = cluster.connect()

@@ -110,6 +110,7 @@ impl Owned {
                     if_absent: self.small.1.is_multiple_of(2),
                     is_piece: self.small.1.is_multiple_of(3),
                     is_string: self.small.1.is_multiple_of(5),
+                    is_pinned: self.small.1.is_multiple_of(7),
                     items: Items::new(&bytes).unwrap(),
                 })
             }

@@ -42,7 +42,7 @@ pub use entry::Entry;
 pub use error::Error;
 pub use generation_health::BackupId;
 pub use incarnation::Incarnation;
-pub use long::{put_long, takes_long_values};
+pub use long::{LongOptions, put_long, takes_long_values};
 pub use manifest::Manifest;
 pub use progress::{Observer, Progress, Stage};
 pub use restore::{Existing, OneDatabase, RestoreError, RestoreOptions, Restored, occupied_databases, restore};

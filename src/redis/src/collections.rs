@@ -164,6 +164,12 @@ pub trait Keyspace {
     /// Writes into a string from an offset on, or without one replaces whatever the key holds.
     fn write(&mut self, key: usize, offset: Option<u32>, bytes: &[u8]) -> Result<(), String>;
 
+    /// Replaces whatever a key holds with an empty string that is pinned until this time, in milliseconds since the
+    /// Unix epoch.
+    fn pin_empty(&mut self, _key: usize, _until_ms: u64) -> Result<(), String> {
+        Err(Error::SYNTAX.0.into())
+    }
+
     /// Sets a key's expiry, in milliseconds since the Unix epoch.
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String>;
 

@@ -43,6 +43,7 @@ pub(crate) fn load() -> Operation<'static> {
         if_absent: true,
         is_piece: false,
         is_string: false,
+        is_pinned: false,
         items: items(),
     })
 }

@@ -206,19 +206,15 @@ impl<'a> Writer<'a> {
     async fn put_long(&self, entry: &Entry) -> Result<(), Error> {
         let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
         wait_for(start).await;
-        if entry.is_pinned {
-            tracing::warn!(key = %entry.key.escape_ascii(), "a long value is restored without its pin");
-        }
         let (client, patience) = (self.client.in_database(entry.database), self.options.patience);
+        let options = crate::LongOptions {
+            expires_at_ms: entry.expires_at_ms,
+            is_pinned: entry.is_pinned,
+            if_absent: false,
+            timeout: patience,
+        };
         let put = async || {
-            let put = || {
-                crate::put_long(
-                    &client,
-                    (&entry.key, &entry.value),
-                    (entry.expires_at_ms, false),
-                    patience,
-                )
-            };
+            let put = || crate::put_long(&client, &entry.key, &entry.value, options);
             match put().await {
                 // The check of capacity has counted on the room of what is overwritten.
                 Err(ClientError::Rejected(Rejected::OutOfMemory)) => {

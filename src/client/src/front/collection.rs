@@ -233,6 +233,7 @@ pub struct LoadCollection<'c, K> {
     expires_at_ms: u64,
     if_absent: bool,
     is_string: bool,
+    is_pinned: bool,
     timeout: Option<Duration>,
 }
 
@@ -247,6 +248,7 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
             expires_at_ms: 0,
             if_absent: false,
             is_string: false,
+            is_pinned: false,
             timeout: None,
         }
     }
@@ -275,8 +277,8 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
     /// Writes the value of its only item as a string, which may be longer than a frame. It is for Generation's own tools, and is not
     /// part of the stable interface.
     #[doc(hidden)]
-    pub const fn string(mut self) -> Self {
-        self.is_string = true;
+    pub const fn string(mut self, is_pinned: bool) -> Self {
+        (self.is_string, self.is_pinned) = (true, is_pinned);
         self
     }
 
@@ -296,6 +298,7 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
             if_absent: self.if_absent && offset == 0,
             is_piece: false,
             is_string: self.is_string,
+            is_pinned: self.is_pinned,
             items,
         }
     }

@@ -247,6 +247,11 @@ impl Keyspace for Keys<'_, '_> {
         self.step(key, action)
     }
 
+    fn pin_empty(&mut self, key: usize, until_ms: u64) -> Result<(), String> {
+        let (value, expiry, pin) = (&[][..], Expiry::At(until_ms), true);
+        self.step(key, Action::Put { value, expiry, pin })
+    }
+
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String> {
         let (expiry, only) = (Expiry::At(at_ms), ExpireIf::Always);
         self.step(key, Action::Expire { expiry, only })

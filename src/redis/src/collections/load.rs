@@ -39,6 +39,9 @@ pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
         return count(1);
     }
     match load.kind {
+        _ if load.is_string && load.is_pinned && load.expires_at_ms != 0 => {
+            call.put_pinned(string.unwrap_or_default(), load.expires_at_ms)?;
+        }
         _ if load.is_string => call.put_string(string.unwrap_or_default())?,
         Kind::List if len == load.offset.saturating_add(load.items.iter().count() as u64) => {}
         Kind::List if len != load.offset => return Err(OUT_OF_TURN),

@@ -96,11 +96,23 @@ impl Call<'_> {
 
     /// Gives the first key a string of any length.
     pub(super) fn put_string(&mut self, string: &[u8]) -> Result<(), Error> {
+        self.write_string(None, string)
+    }
+
+    /// Does the same, and pins the key until a time in milliseconds since the Unix epoch.
+    pub(super) fn put_pinned(&mut self, string: &[u8], until_ms: u64) -> Result<(), Error> {
+        self.edit(|keys| keys.pin_empty(0, until_ms))?;
+        self.write_string(Some(0), string)
+    }
+
+    /// Writes a string from its start. `first_offset` is 0 to keep the key's expiry and pin, and `None` to clear them.
+    fn write_string(&mut self, first_offset: Option<u32>, string: &[u8]) -> Result<(), Error> {
         if string.len() <= self.setting.limits.max_value_len || !self.in_pieces()? {
-            return self.edit(|keys| keys.write(0, None, string));
+            return self.edit(|keys| keys.write(0, first_offset, string));
         }
         for (piece, offset) in string.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
-            self.edit(|keys| keys.write(0, Some(offset).filter(|offset| *offset > 0), piece))?;
+            let offset = if offset == 0 { first_offset } else { Some(offset) };
+            self.edit(|keys| keys.write(0, offset, piece))?;
             self.end_slice()?;
         }
         Ok(())

@@ -344,6 +344,10 @@ impl Keyspace for Recorder<'_> {
         self.edit(key).write(key, offset, bytes)
     }
 
+    fn pin_empty(&mut self, key: usize, until_ms: u64) -> Result<(), String> {
+        self.edit(key).pin_empty(key, until_ms)
+    }
+
     fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String> {
         self.edit(key).expire(key, at_ms)
     }

@@ -7,7 +7,7 @@ use std::cell::{Cell, OnceCell};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, stream};
-use generation_backup::{Staging, put_long, takes_long_values};
+use generation_backup::{LongOptions, Staging, put_long, takes_long_values};
 use generation_client::{Client, Error, Item, Rejected};
 use generation_proto::{Operation, RequestOptions};
 use tokio::sync::Mutex;
@@ -218,10 +218,13 @@ impl<'a> Store<'a> {
             if !takes_long_values(&client, &entry.key).await? {
                 return Ok(None);
             }
-            let lifetime = (self.expires_at_ms(entry).await?, self.args.if_absent);
-            put_long(&client, (&entry.key, &entry.value), lifetime, timeout)
-                .await
-                .map(Some)
+            let options = LongOptions {
+                expires_at_ms: self.expires_at_ms(entry).await?,
+                is_pinned: false,
+                if_absent: self.args.if_absent,
+                timeout,
+            };
+            put_long(&client, &entry.key, &entry.value, options).await.map(Some)
         };
         put.await.transpose()
     }

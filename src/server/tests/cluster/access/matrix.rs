@@ -136,6 +136,7 @@ pub(super) fn load(key: &'static [u8], element: &[u8]) -> Operation<'static> {
         if_absent: false,
         is_piece: false,
         is_string: false,
+        is_pinned: false,
         items: Items::new(items.leak()).unwrap(),
     })
 }
