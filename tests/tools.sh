@@ -98,7 +98,7 @@ find_redis_servers() {
     local release prefix found=
     [ -z "${REDIS_SERVERS:-}" ] || return 0
     command -v micromamba >/dev/null || return 1
-    for release in 6.2 7.4 8.8; do
+    for release in 6.2 7.2 7.4 8.8; do
         prefix=$(realpath "$logs")/redis-$release
         if [ ! -x "$prefix/bin/redis-server" ]; then
             echo "installing redis-server $release"

@@ -44,7 +44,7 @@ use self::replica::{Feed, Replica, Target};
 use self::spool::Spool;
 pub(super) use self::state::STATE_PREFIX;
 use self::state::{Checkpoint, Position, SlotRanges};
-use self::writes::{NEEDS_SNAPSHOT, Translator};
+use self::writes::{CANNOT_APPLY, NEEDS_SNAPSHOT, Translator};
 use super::Args;
 use super::keys::Mapping;
 use crate::connection::Connection;
@@ -222,9 +222,10 @@ impl Follower<'_> {
                 1
             };
             if new_snapshots > MAX_NEW_SNAPSHOTS {
-                failure.message += "\nEach such write needs a new snapshot, and the source makes them often. Follow all its databases, \
-                    into unsharded ones, or stop the application and run the plain import";
-                return Err(failure);
+                failure.message += "\nEach such write needs a new snapshot, and the source makes them often. \
+                    Stop the application and run the plain import. If it moves keys, it is enough to follow all its \
+                    databases into unsharded ones";
+                return Err(failure.with_code(CANNOT_APPLY));
             }
             warn(
                 "copying_again",

@@ -101,8 +101,7 @@ pub(crate) struct Args {
     /// Redis: copy only strings, and count the keys of other types.
     #[arg(long)]
     skip_collections: bool,
-    /// Redis: import a dump or later writes without what Generation cannot hold, such as modules' keys and the expiry
-    /// of fields.
+    /// Redis: import a dump or later writes without what Generation cannot hold, such as modules' keys.
     #[arg(long)]
     allow_loss: bool,
     /// Redis: copy nothing, but compare both sides and list the keys that differ.

@@ -206,10 +206,17 @@ fn it_stops_at_what_it_cannot_do_and_says_how_to_go_on() {
     valkey.ask::<()>("FUNCTION FLUSH");
     await_value(&node, 3, "mine", "1");
 
-    let follower = Follower::attach(&node, &url, "--into-database 3 --replace");
+    let mut follower = Follower::attach(&node, &url, "--into-database 3 --replace");
     valkey.ask::<()>("GEOADD {count}all 13.3 38.1 p; INCR count");
     await_value(&node, 3, "count", "1");
-    valkey.ask::<()>("GEOSEARCHSTORE {count}near {count}all BYPOLYGON 3 13 38 14 38 13 39; DEL {count}near");
+    // An option that is missing here takes a new snapshot, until that happens too often.
+    let search = "GEOSEARCHSTORE {count}near {count}all BYPOLYGON 3 13 38 14 38 13 39; DEL {count}near";
+    for _ in 0..3 {
+        valkey.ask::<()>(search);
+        follower.await_summary();
+        follower.await_state(&["caught_up", "idle"]);
+    }
+    valkey.ask::<()>(search);
     valkey.ask::<()>("INCR count; SELECT 1; SET unfollowed 1; FLUSHDB");
     follower.fails(1, "cannot apply GEOSEARCHSTORE");
     await_value(&node, 3, "count", "1");

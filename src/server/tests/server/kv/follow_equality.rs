@@ -95,9 +95,13 @@ fn every_write_ends_as_on_a_replica(placement: &str) {
 
             // A new snapshot has the result of a write that cannot be applied.
             let mut follower = Follower::attach(&node, &server.url(), "--replace --allow-loss");
-            for line in lines().filter(|(_, line)| line.starts_with('!') && placement == "unsharded") {
+            for line in lines().filter(|(_, line)| line.starts_with('!')) {
                 if run_line(server, line) {
-                    follower.fails(1, "cannot apply");
+                    follower.await_summary();
+                    follower.await_state(&["caught_up", "idle"]);
+                    assert!(follower.finish().contains("copying_again"), "{line:?}");
+                    replica.await_primary(server);
+                    assert_eq!(differences(&node, &replica.url(), &[]), NONE, "{line:?}");
                     follower = Follower::attach(&node, &server.url(), "--replace --allow-loss");
                 }
             }
@@ -259,6 +263,8 @@ fn a_checkpoint_goes_with_its_history_and_a_replica_needs_its_primary() {
 
     // The import has applied everything, and still never acknowledges as much as `FAILOVER` asks for.
     let acknowledged = primary.info("slave0");
+    // Sentinel promotes only a replica to which it can connect.
+    assert!(acknowledged.contains(",port=0,"), "{acknowledged}");
     let acknowledged = acknowledged
         .split(',')
         .find_map(|field| field.strip_prefix("offset="))

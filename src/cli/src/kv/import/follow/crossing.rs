@@ -7,7 +7,7 @@
 use generation_redis::procedure::follower::Routine;
 
 use super::leaders::Leaders;
-use super::writes::{Crossing, Kind, Place, Write, needs_snapshot, refusal};
+use super::writes::{Crossing, Kind, Place, SYNTAX_ERROR, Write, lacks_option, needs_snapshot, refusal};
 use crate::Failure;
 
 /// A key's payload unless it is absent, and its expiry if that is positive.
@@ -60,6 +60,9 @@ impl Crossing {
     fn compute(&self, words: &[(Vec<u8>, Option<usize>)], leaders: &Leaders) -> Result<Vec<Write>, Failure> {
         let lane = self.places[0].0;
         let failed = |reason: String| {
+            if reason.contains(SYNTAX_ERROR) {
+                return lacks_option(&self.name);
+            }
             let database = lane.database;
             let advice = format!(
                 "In an unsharded database (`generation database set {database} --unsharded`) it needs no copies of its keys"

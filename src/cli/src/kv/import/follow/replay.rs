@@ -17,7 +17,7 @@ use super::destination::has_keys;
 use super::lag::Gauge;
 use super::replica::{Feed, Replica, Target};
 use super::state::{Position, SlotRanges};
-use super::writes::{Barrier, Batch, NEEDS_SNAPSHOT, Rules, Translator};
+use super::writes::{Barrier, Batch, CANNOT_APPLY, NEEDS_SNAPSHOT, Rules, Translator};
 use super::{QUEUED_BATCHES, blocking, stopped};
 use crate::connection::Connection;
 use crate::kv::import::Args;
@@ -62,8 +62,9 @@ pub(in crate::kv::import) async fn run(
     let result = import(log, &target).await;
     target.client.close().await;
     result.map_err(|mut failure| {
-        if [NEEDS_SNAPSHOT, "cannot_apply"].contains(&failure.code) {
+        if [NEEDS_SNAPSHOT, CANNOT_APPLY].contains(&failure.code) {
             failure.message += "\nOr let a server load the log, and import from that server";
+            failure.code = CANNOT_APPLY;
         }
         failure
     })

@@ -12,6 +12,8 @@ pub(super) struct Rewritten<'a> {
     pub(super) commands: Vec<Words<'a>>,
     /// What it has that Generation cannot hold, and the commands lack.
     pub(super) loss: Option<&'static str>,
+    /// Generation can hold its result, but has no command that gives it.
+    pub(super) needs_snapshot: bool,
 }
 
 const PRODUCERS: &str = "idempotent producers of streams";
@@ -28,8 +30,8 @@ fn joined<'a>(head: &[&'a [u8]], rest: &[&'a [u8]]) -> Words<'a> {
 /// `name` is the first word in lower case. A write that is malformed or unknown stays as it is.
 pub(super) fn rewrite<'a>(name: &[u8], words: &[&'a [u8]]) -> Rewritten<'a> {
     let lost = |loss| Rewritten {
-        commands: Vec::new(),
         loss: Some(loss),
+        ..Rewritten::default()
     };
     let commands = match (name, &words[1..]) {
         (b"set", [key, value, options @ ..]) => vec![joined(&[b"SET", key, value], expiry_in(options))],
@@ -78,7 +80,10 @@ pub(super) fn rewrite<'a>(name: &[u8], words: &[&'a [u8]]) -> Rewritten<'a> {
         (b"pfcount" | b"pfdebug" | b"publish" | b"spublish" | b"script", _) => Vec::new(),
         _ => vec![words.to_vec()],
     };
-    Rewritten { commands, loss: None }
+    Rewritten {
+        commands,
+        ..Rewritten::default()
+    }
 }
 
 pub(super) fn number<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
@@ -101,7 +106,7 @@ fn expiry_in<'w, 'a>(mut options: &'w [&'a [u8]]) -> &'w [&'a [u8]] {
 /// `XADD` or `XTRIM`. The server has made a rough threshold exact, so its `LIMIT` no longer matters.
 fn trimming<'a>(words: &[&'a [u8]]) -> Rewritten<'a> {
     let (mut kept, mut rest, mut loss) = (words[..2].to_vec(), &words[2..], None);
-    let (mut references, mut trims) = (None, false);
+    let (mut heeds_groups, mut trims) = (false, false);
     while let [word, others @ ..] = rest {
         let (len, is_kept) = match &word.to_ascii_lowercase()[..] {
             b"maxlen" | b"minid" => {
@@ -115,7 +120,7 @@ fn trimming<'a>(words: &[&'a [u8]]) -> Rewritten<'a> {
             b"limit" => (2, false),
             b"keepref" => (1, false),
             b"delref" | b"acked" => {
-                references = Some(*word);
+                heeds_groups = true;
                 (1, false)
             }
             name @ (b"idmp" | b"idmpauto") => {
@@ -128,12 +133,11 @@ fn trimming<'a>(words: &[&'a [u8]]) -> Rewritten<'a> {
         kept.extend(option.iter().filter(|_| is_kept));
         rest = after;
     }
-    // Generation cannot trim in that way, and says so.
-    kept.extend(references.filter(|_| trims));
     kept.extend(rest);
     Rewritten {
         commands: vec![kept],
         loss,
+        needs_snapshot: trims && heeds_groups,
     }
 }
 
@@ -165,13 +169,12 @@ mod tests {
                 "xadd s maxlen = 6 7-0 limit 1",
                 false,
             ),
-            ("xtrim s acked maxlen 0", "xtrim s maxlen 0 acked", false),
             ("hsetnx h f v", "HSET h f v", false),
             ("json.set k $ 1", "", true),
             ("msetex 9 a", "msetex 9 a", false),
         ] {
             let words: Words<'_> = sent.split(' ').map(str::as_bytes).collect();
-            let Rewritten { commands, loss } = rewrite(words[0], &words);
+            let Rewritten { commands, loss, .. } = rewrite(words[0], &words);
             let commands: Vec<_> = commands.iter().map(|words| words.join(&b' ')).collect();
             assert_eq!(
                 (&commands.join(&b';')[..], loss.is_some()),

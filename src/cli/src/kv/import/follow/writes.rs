@@ -7,7 +7,7 @@ use generation_proto::placement::Placement;
 use generation_redis::{ParseLimits, Parser, WriteLayout};
 
 use super::functions::Edit;
-use super::rewrite::{Rewritten, is_any, number, rewrite};
+use super::rewrite::{is_any, number, rewrite};
 use super::state::{Lane, Position};
 use crate::kv::import::keys::Mapping;
 use crate::kv::import::libraries::unloadable;
@@ -29,6 +29,12 @@ const MAX_BLOCK_BYTES: u64 = 1 << 30;
 
 /// The code of a failure at a write whose result only a new snapshot has.
 pub(super) const NEEDS_SNAPSHOT: &str = "needs_snapshot";
+
+/// The code with which an import ends at a write.
+pub(super) const CANNOT_APPLY: &str = "cannot_apply";
+
+/// The error for an unknown option. The source has accepted the write, so nothing else is wrong with its syntax.
+pub(super) const SYNTAX_ERROR: &str = "ERR syntax error";
 
 /// How a write is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +83,9 @@ impl Write {
 
     /// The failure to apply it.
     pub(super) fn refusal(&self, reason: &str) -> Failure {
+        if reason.contains(SYNTAX_ERROR) {
+            return lacks_option(&self.words[0]);
+        }
         refusal(
             &self.words[0],
             &format!("of the key {}: {reason}", quoted(&self.words[self.key_at])),
@@ -91,7 +100,7 @@ fn shown(name: &[u8]) -> String {
 fn stop(name: &[u8], rest: &str) -> Failure {
     let message = format!("cannot apply {} {rest}", shown(name));
     Failure::new(Exit::Rejected, message)
-        .with_code("cannot_apply")
+        .with_code(CANNOT_APPLY)
         .with_state(State::Rejected)
 }
 
@@ -107,6 +116,10 @@ pub(super) fn refusal(name: &[u8], reason: &str) -> Failure {
 
 pub(super) fn needs_snapshot(name: &[u8], reason: &str) -> Failure {
     stop(name, &format!("because {reason}")).with_code(NEEDS_SNAPSHOT)
+}
+
+pub(super) fn lacks_option(name: &[u8]) -> Failure {
+    needs_snapshot(name, "Generation does not have one of its options")
 }
 
 /// A key in its lane.
@@ -353,8 +366,8 @@ impl Translator {
                 let Some(database) = mapping.destination(selected)? else {
                     return Ok(None);
                 };
-                let Rewritten { commands, loss } = rewrite(name, words);
-                if let Some(loss) = loss {
+                let rewritten = rewrite(name, words);
+                if let Some(loss) = rewritten.loss {
                     if !self.rules.allows_loss {
                         return Err(stop(
                             name,
@@ -367,8 +380,12 @@ impl Translator {
                         format!("the source writes {loss}, which are left out")
                     });
                 }
+                if rewritten.needs_snapshot {
+                    return Err(lacks_option(name));
+                }
                 // A write that crosses lanes is never one of several.
-                commands
+                rewritten
+                    .commands
                     .iter()
                     .try_fold(None, |_, words| self.add_write(words, database))
             }
@@ -425,13 +442,10 @@ impl Translator {
         let effect = if is_deletion { Effect::Deletion } else { Effect::Write };
         let layout = WriteLayout::of(words.iter().copied());
         let Some(WriteLayout { keys, pieces }) = layout.filter(|layout| !layout.keys.is_empty()) else {
-            let advice = format!(
-                "With --skip-command {} the import leaves out all such writes",
-                shown(name)
-            );
-            return Err(stop(
+            let advice = format!("--skip-command {} leaves out all such writes", shown(name));
+            return Err(needs_snapshot(
                 name,
-                &format!("because Generation does not have this command\n{advice}"),
+                &format!("Generation does not have this command ({advice})"),
             ));
         };
         let (lane, key_at) = (self.lane_of(database, words[keys[0]]), keys[0]);
@@ -586,6 +600,20 @@ mod tests {
         assert!(batch.writes.iter().map(|write| write.words.concat()).eq([b"DELa"]));
         for commands in ["SWAPDB 0 3", "SELECT 3;MOVE a 0", "SELECT 3;COPY a b REPLACE DB 0"] {
             assert_eq!(feed(&mut only(), commands).unwrap_err().code, NEEDS_SNAPSHOT);
+        }
+    }
+
+    #[test]
+    fn a_command_or_a_trim_that_is_missing_here_takes_a_new_snapshot() {
+        for command in [
+            "XNACK s g FAIL IDS 1 1",
+            "XTRIM s ACKED MAXLEN 0",
+            "XADD s DELREF MAXLEN 1 3-0 f v",
+        ] {
+            assert_eq!(
+                feed(&mut translator(Mapping::All), command).unwrap_err().code,
+                NEEDS_SNAPSHOT
+            );
         }
     }
 
