@@ -266,7 +266,7 @@ impl<'a> Primary<'a> {
             SpooledData::InMemory(payload) => Ok(self.add(next, payload.into_inner())?),
             SpooledData::OnDisk(file) => self
                 .stream(&next, file)
-                .map_err(|error| self.refused(&next, &error).into()),
+                .map_err(|error| self.refused(&next, len_bytes, &error).into()),
         }
     }
 
@@ -292,9 +292,24 @@ impl<'a> Primary<'a> {
         parser.parse_value(&mut socket)?.extract_error().map(drop)
     }
 
-    fn refused(&self, pending: &Pending, error: &RedisError) -> Failure {
-        self.link
-            .failure(&format!("RESTORE of the key {}", quoted(&pending.key)), error)
+    /// The failure to restore a value of `len_bytes`, with the server's setting that may be too low for it.
+    fn refused(&self, pending: &Pending, len_bytes: usize, error: &RedisError) -> Failure {
+        let what = format!("RESTORE of the key {} ({len_bytes} bytes)", quoted(&pending.key));
+        // A server closes the connection at an argument that is too long, and its error may not arrive.
+        let is_closed = (error.is_connection_dropped() && !error.is_connection_refusal())
+            || error
+                .detail()
+                .is_some_and(|detail| detail.starts_with("Protocol error"));
+        let problem = if error.code() == Some("OOM") {
+            "the server is out of memory (OOM). Raise its `maxmemory`: beside the data, it needs about twice the size \
+             of a key while it restores that"
+        } else if is_closed {
+            "the server has closed the connection. Its `proto-max-bulk-len` and `client-query-buffer-limit` must be \
+             above that size"
+        } else {
+            return self.link.failure(&what, error);
+        };
+        refusal(Exit::Unavailable, &self.address, &format!("{what} failed: {problem}"))
     }
 
     fn add(&mut self, next: Pending, payload: Vec<u8>) -> Result<(), Failure> {
@@ -330,8 +345,8 @@ impl<'a> Primary<'a> {
         }
         let replies = self.link.ask_all::<Value>("RESTORE", &mut pipeline)?;
         self.pending_bytes = 0;
-        for ((pending, _), reply) in std::mem::take(&mut self.pending).into_iter().zip(replies) {
-            reply.map_err(|error| self.refused(&pending, &error))?;
+        for ((pending, payload), reply) in std::mem::take(&mut self.pending).into_iter().zip(replies) {
+            reply.map_err(|error| self.refused(&pending, payload.len(), &error))?;
         }
         Ok(())
     }

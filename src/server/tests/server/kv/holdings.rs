@@ -172,6 +172,17 @@ fn the_way_back_leaves_the_server_equal_or_fails() {
     );
     assert_eq!(differences(&node, &url, &[]), NONE);
 
+    // A key that is too large for the server is named with the setting that refuses it.
+    for (setting, low, usual) in [("proto-max-bulk-len", "1mb", "512mb"), ("maxmemory", "3mb", "0")] {
+        valkey.ask::<()>(&format!("CONFIG SET {setting} {low}"));
+        let run = node.run(&format!("kv export {url} --merge --prefix long"));
+        assert!(
+            run.stderr.contains(&format!("`{setting}`")) && !run.stderr.contains("rediss"),
+            "{run:?}"
+        );
+        valkey.ask::<()>(&format!("CONFIG SET {setting} {usual}"));
+    }
+
     ask::<()>(&mut node.redis(1, 0), "DEL long");
     valkey.ask::<()>("FLUSHALL; CONFIG SET maxmemory 4mb maxmemory-policy allkeys-lru");
     let run = node.run(&format!("kv export {url} --replace"));
