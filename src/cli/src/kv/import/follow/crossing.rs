@@ -60,7 +60,7 @@ impl Crossing {
     fn compute(&self, words: &[(Vec<u8>, Option<usize>)], leaders: &Leaders) -> Result<Vec<Write>, Failure> {
         let lane = self.places[0].0;
         let failed = |reason: String| {
-            if reason.contains(SYNTAX_ERROR) {
+            if reason.starts_with(SYNTAX_ERROR) {
                 return lacks_option(&self.name);
             }
             let database = lane.database;

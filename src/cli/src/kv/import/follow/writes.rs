@@ -34,7 +34,7 @@ pub(super) const NEEDS_SNAPSHOT: &str = "needs_snapshot";
 pub(super) const CANNOT_APPLY: &str = "cannot_apply";
 
 /// The error for an unknown option. The source has accepted the write, so nothing else is wrong with its syntax.
-pub(super) const SYNTAX_ERROR: &str = "ERR syntax error";
+pub(super) const SYNTAX_ERROR: &str = "syntax error";
 
 /// How a write is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl Write {
 
     /// The failure to apply it.
     pub(super) fn refusal(&self, reason: &str) -> Failure {
-        if reason.contains(SYNTAX_ERROR) {
+        if reason.starts_with(SYNTAX_ERROR) {
             return lacks_option(&self.words[0]);
         }
         refusal(
