@@ -14,8 +14,8 @@ use crate::site::QUEUES;
 const WAITING: &str = "jobs";
 const ACTIVE: &str = "jobs:active";
 
-/// How long the worker may take for what is left at the end.
-const DRAIN: Duration = Duration::from_mins(1);
+/// How long the worker goes on without an answer once the producer has ended.
+const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A job is its number, with zeros up to this length.
 const JOB_BYTES: usize = 200;
@@ -46,17 +46,17 @@ pub(super) fn run(shared: &Shared<'_>, tally: &mut Tally) {
 }
 
 /// Works until the producer `has_ended` and no job is left. Returns the jobs that it has got.
+///
+/// A job takes the worker three requests and the producer one, so a slow machine leaves a backlog. That is no loss.
 fn work(shared: &Shared<'_>, tally: &mut Tally, has_ended: &AtomicBool) -> BTreeSet<u64> {
     let (mut worker, mut done) = (Redis::new(shared.site, 1, QUEUES), BTreeSet::new());
-    let mut ended_at = None;
+    let mut answered_at = Instant::now();
     loop {
-        if has_ended.load(Ordering::Acquire) {
-            ended_at.get_or_insert_with(Instant::now);
-        }
+        let is_draining = has_ended.load(Ordering::Acquire);
         match worker.with(tally, |connection| take(connection, &mut done)) {
-            Some(0) if ended_at.is_some() => return done,
-            _ if ended_at.is_some_and(|at| at.elapsed() > DRAIN) => return done,
-            Some(_) => {}
+            Some(0) if is_draining => return done,
+            Some(_) => answered_at = Instant::now(),
+            None if is_draining && answered_at.elapsed() > PATIENCE => return done,
             None => thread::sleep(Duration::from_millis(100)),
         }
     }
