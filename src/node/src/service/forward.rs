@@ -442,7 +442,9 @@ impl Forwarder {
         let (own, ticket) = (self.context.node, &mut self.tickets[key]);
         let shard = cx.map.shard(ticket.shard);
         let replicas = || shard.replicas.iter().map(|replica| replica.node);
-        let is_live = |node: u64| node == own || self.peers.is_alive(node);
+        // Peers close a removed node's connections, which would leave a write that was sent on one in doubt.
+        let is_member = !cx.replies.is_removed() && !self.peers.is_expelled();
+        let is_live = |node: u64| node == own || (is_member && self.peers.is_alive(node));
         let here = if replicas().any(|node| node == own) { own } else { 0 };
         // A local replica serves reads itself, with one ReadIndex round for all of them.
         let first = if ticket.is_write() { shard.leader } else { here };

@@ -127,3 +127,28 @@ fn a_node_that_was_resumed_does_not_leave_by_an_order_that_is_late() {
         an_order_that_is_asked_twice_does_not_undo_the_next_one,
     );
 }
+
+/// A node that knew of its removal still forwarded writes. They left on connections that its peers were about to
+/// refuse, and so ended in doubt.
+#[test]
+fn a_removed_node_refuses_writes_instead_of_leaving_them_in_doubt() {
+    let setup = NodeSetup {
+        forwards: true,
+        ..setup(1)
+    };
+    let (mut sim, lanes) = cluster_of(&setup, 76, 4, 3);
+    write_all(&mut sim, &lanes, 0);
+    order(&mut sim, lanes[0], Verb::Decommission, &node_body(4));
+    sim.until(|sim| sim.peers(3, 0).is_expelled().then_some(()));
+    let mut sent = Vec::new();
+    for number in 0..1_000_u32 {
+        let key = &number.to_be_bytes();
+        let put = Operation::Put { key, value: b"v" };
+        sent.push(send(&mut sim, lanes[3], put, RequestOptions::default()));
+        sim.run_for(Duration::from_micros(300));
+    }
+    for id in sent {
+        let status = status(&wait(&mut sim, lanes[3], id));
+        assert!(matches!(status, Status::NoQuorum | Status::Busy), "{status}");
+    }
+}
