@@ -57,8 +57,8 @@ fn a_load_has_a_known_kind_and_a_bounded_number_of_whole_items() {
         (load(6, 0, b"k", item), Status::InvalidArgument),
         (load(3, 0, b"", item), Status::InvalidArgument),
         (load(3, 0, b"too long!", item), Status::KeyTooLarge),
-        (load(3, 7, b"k", item), Status::Ok),
-        (load(3, 8, b"k", item), Status::Malformed),
+        (load(3, 15, b"k", item), Status::Ok),
+        (load(3, 16, b"k", item), Status::Malformed),
         (load(3, 0, b"k", &item[..9]), Status::Malformed),
         (load(3, 0, b"k", &[0xff; 8]), Status::Malformed),
     ] {

@@ -225,7 +225,7 @@ fn a_wiped_node_has_the_holders_of_tokens_try_again() {
         error.code().unwrap().to_owned()
     };
     let api = Api::of(&cluster, 1);
-    let get = |token: &str| api.with_token(token).ask("GET /v1/kv/a");
+    let get = |token: &str| api.with_token(token).once("GET /v1/kv/a", &[], b"").unwrap();
     assert_eq!(refusal(&mut connect(cluster.redis(1)), "AUTH", "wrong"), "WRONGPASS");
     get("wrong").assert_error(401, "unauthenticated");
 
