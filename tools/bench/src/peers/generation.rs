@@ -1,7 +1,7 @@
 //! `generation dev` as a server of a comparison.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open};
 use serde::Deserialize;
 
 use super::{
-    Control, Node, PeerError, START_TIMEOUT, Server, files_directory, free_port, medium, signal, supervised, version,
+    Control, Node, PeerError, START_TIMEOUT, Server, files_directory, free_ports, medium, signal, supervised, version,
 };
 use crate::system::ProcessProbe;
 use crate::target::generation::GenerationConnector;
@@ -371,26 +371,6 @@ fn durability_in_words(program: &Path, config: &Path, directory: &Path) -> Strin
         Some(level) => format!("{level}: {}", medium(directory)),
         None => "not told by its status".to_owned(),
     }
-}
-
-/// The first of `count` neighbouring ports that nobody listens on at present: node i of `generation dev` takes the i-th.
-fn free_ports(count: usize) -> Result<u16, PeerError> {
-    let free = |port: u16| {
-        (0..count as u16).all(|next| {
-            port.checked_add(next)
-                .is_some_and(|port| UdpSocket::bind(("127.0.0.1", port)).is_ok())
-        })
-    };
-    for _ in 0..100 {
-        let port = free_port()?;
-        if free(port) {
-            return Ok(port);
-        }
-    }
-    Err(PeerError::NotStarted {
-        name: "generation".to_owned(),
-        message: format!("cannot find {count} consecutive free ports"),
-    })
 }
 
 /// Whether a program that cargo has built is older than a source file it was built from; cargo lists those in a file beside it.

@@ -10,9 +10,10 @@ mod counts;
 mod etcd;
 mod generation;
 mod install;
+mod ports;
 mod redis;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -34,6 +35,7 @@ pub use certificates::Certificates;
 pub use counts::Counts;
 pub use generation::{DevSettings, Durability, Features, Reads, program as generation_program};
 use install::Program;
+use ports::{free_port, free_ports};
 
 /// A kind of server that can be started.
 #[derive(
@@ -764,12 +766,4 @@ fn version(program: &Path) -> String {
                 .map(str::to_owned)
         })
         .unwrap_or_default()
-}
-
-/// A port nobody listens on at present. Another process may take it before the server does; then the server
-/// says so.
-fn free_port() -> Result<u16, PeerError> {
-    TcpListener::bind(("127.0.0.1", 0))
-        .and_then(|listener| Ok(listener.local_addr()?.port()))
-        .map_err(PeerError::system("cannot find a free port"))
 }
