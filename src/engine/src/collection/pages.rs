@@ -309,6 +309,17 @@ impl<'a> Text<'a> {
         self.flat().map_or_else(|| Cow::Owned(self.to_vec()), Cow::Borrowed)
     }
 
+    /// All its bytes. Those of a long one are copied into `buffer`, in place of what it holds.
+    #[inline]
+    pub fn joined(self, buffer: &'a mut Vec<u8>) -> &'a [u8] {
+        if let Self::Flat(bytes) = self {
+            return bytes;
+        }
+        buffer.clear();
+        self.read(0..self.len(), buffer);
+        buffer
+    }
+
     /// A copy of all its bytes.
     pub fn to_vec(self) -> Vec<u8> {
         let mut bytes = Vec::new();

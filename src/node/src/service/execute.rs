@@ -43,6 +43,8 @@ const NOT_A_STRING: &str = generation_proto::txn::Outcome::WrongType.message();
 pub(super) struct Scratch {
     page: BytesMut,
     query: Vec<u8>,
+    /// A paged string in one piece.
+    joined: Vec<u8>,
     /// Empty between uses: the writes for a proposer, its answers, and the lookups of confirmed reads.
     writes: Vec<Write<'static, Token>>,
     answers: Vec<(Token, Answer)>,

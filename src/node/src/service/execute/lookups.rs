@@ -15,6 +15,9 @@ use super::{Executor, NOT_A_STRING};
 use crate::service::batcher::Reader;
 use crate::shard::group::PageKind;
 
+/// The largest buffer for a paged string that is kept for the next reads.
+const KEPT_BYTES: usize = 128 << 10;
+
 /// How fresh the state is that reads are served from.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Freshness {
@@ -60,6 +63,7 @@ impl Executor<'_> {
             &mut self.scratch.deferred,
             &mut self.stats.reads,
         );
+        let joined = &mut self.scratch.joined;
         let newest = matches!(freshness, Freshness::Newest);
         let mut template = ReplyTemplate::new(&meta);
         let mut each = |place: usize, entry: Option<EntryRef<'_>>| {
@@ -77,7 +81,7 @@ impl Executor<'_> {
             if entry.is_some_and(|entry| entry.is_collection) {
                 return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
             }
-            let value = &*value.to_cow();
+            let value = value.joined(joined);
             let done = match reader.origin {
                 Origin::Channel { channel, id, opcode } if reader.consistency == 0 && expires_at_ms == 0 => {
                     let what = (status, version.get());
@@ -112,6 +116,9 @@ impl Executor<'_> {
                 None => state.get_batch(&keys[places.clone()], each),
             });
             first = places.end;
+        }
+        if joined.capacity() > KEPT_BYTES {
+            *joined = Vec::new();
         }
     }
 
