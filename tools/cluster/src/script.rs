@@ -523,9 +523,8 @@ mod tests {
     }
 
     #[test]
-    fn the_scripts_of_the_replication_benchmark_are_right() {
-        parse(include_str!("../../../benches/replication/failover.toml")).unwrap();
-        parse(include_str!("../../../benches/replication/steady.toml")).unwrap();
+    fn the_script_of_the_failover_benchmark_is_right() {
+        parse(include_str!("../failover.toml")).unwrap();
     }
 
     #[test]
