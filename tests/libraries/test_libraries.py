@@ -2,9 +2,9 @@
 
 Each of the two programs has a client for every mode of its libraries, which keeps incrementing a counter of its own
 and reading it back. A program takes its settings from the environment, and prints `ready` once its clients have
-connected. A line on its standard input names the clients to wait for, or is empty for all. It answers with a line of
-JSON once each of those has counted again and has passed a check of its own. For each client, that has what went wrong
-since the last line.
+connected. A line on its standard input is empty to wait for all clients, or names those to wait for while the master
+is frozen. It answers with a line of JSON once each of those has counted again and has passed a check of its own. For
+each client, that has what went wrong since the last line.
 """
 
 import json
@@ -120,7 +120,8 @@ class Sharded(unittest.TestCase):
         self.cluster.signal(frozen, signal.SIGSTOP)
         try:
             since = time.monotonic()
-            self.step("beside a frozen node", [], DOCUMENTED)
+            # The last one subscribes at the drained node, which must go on sending keyspace events.
+            self.step("beside a frozen node", [], [*DOCUMENTED, "spring-single"])
             self.assertLess(time.monotonic() - since, FROZEN_SECONDS)
         finally:
             self.cluster.signal(frozen, signal.SIGCONT)

@@ -41,6 +41,7 @@ final class Main {
         var input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line; (line = input.readLine()) != null; ) {
             System.err.println("step: " + line);
+            SpringModes.isMasterFrozen = !line.isEmpty();
             var awaited = new TreeMap<>(counters);
             if (!line.isEmpty()) {
                 awaited.keySet().retainAll(List.of(line.split(" ")));
