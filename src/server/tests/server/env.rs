@@ -84,9 +84,13 @@ fn client(server: SocketAddr) -> UdpSocket {
 fn ask(client: &UdpSocket, payload: &[u8]) -> Vec<u8> {
     client.send(payload).unwrap();
     let mut answer = [0; 2048];
-    let length = client
-        .recv(&mut answer)
-        .expect("an answer: the core sleeps although a datagram is there");
+    let length = loop {
+        match client.recv(&mut answer) {
+            // The kernel interrupts this thread when it frees the ring with which the thread has probed for io_uring.
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            result => break result.expect("an answer: the core sleeps although a datagram is there"),
+        }
+    };
     answer[..length].to_vec()
 }
 
