@@ -413,8 +413,9 @@ impl Environment for CoreEnv {
 
     fn stopping(&self) -> bool {
         let stopping = self.core.shared.stopping.load(Ordering::Acquire);
-        if stopping {
-            self.core.stop_seen.set(true);
+        if stopping && !self.core.stop_seen.replace(true) {
+            // The caller may be another task than the one that is parked.
+            self.core.woken.set(true);
         }
         stopping
     }

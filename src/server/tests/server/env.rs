@@ -20,6 +20,7 @@ use tempfile::TempDir;
 use crate::backends::{failing, filtered, on_each_backend};
 
 on_each_backend!(
+    a_stop_that_a_task_sees_first_ends_the_park,
     datagrams_go_to_the_core_their_connection_id_names,
     a_datagram_without_a_connection_id_still_reaches_some_core,
     parking_ends_at_the_deadline_and_never_before,
@@ -537,6 +538,32 @@ fn a_core_does_not_sleep_on_a_runnable_task_under_contention(backend: Backend) {
     executors.shared().stop();
     executors.join().unwrap();
     assert_eq!(late, 0, "the core slept on a runnable task");
+}
+
+fn a_stop_that_a_task_sees_first_ends_the_park(backend: Backend) {
+    let (report, reports) = mpsc::channel();
+    let run = move |env: Env| {
+        let report = report.clone();
+        async move {
+            let (task, started) = (env.clone(), report.clone());
+            env.spawn(async move {
+                started.send(()).unwrap();
+                // It holds the thread, so that the park cannot look first.
+                while !task.stopping() {
+                    std::thread::yield_now();
+                }
+            });
+            while !env.stopping() {
+                env.park(None).await;
+            }
+            report.send(()).unwrap();
+        }
+    };
+    let executors = Executors::start(backend, open(1), None, scratch().path(), run, |_| ()).unwrap();
+    reports.recv_timeout(HANG).unwrap();
+    executors.shared().stop();
+    reports.recv_timeout(HANG).expect("the end of the park");
+    executors.join().unwrap();
 }
 
 fn pin_to_first_cpu() {
