@@ -2,10 +2,11 @@
 
 import functools
 import gc
+import re
 import signal
 import socket
 import unittest
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ClassVar
 
@@ -328,16 +329,75 @@ class Failures(unittest.TestCase):
                 break
         self.assertEqual([receivers, cluster.counter("redis_connections_overloading")], [1, 1])
 
-    def test_a_message_waits_for_the_end_of_a_reply_in_parts(self) -> None:
-        cluster = Cluster("--durability", "memory")
-        self.addCleanup(cluster.stop)
-        cluster.restart(1, max_output="64KiB")
-        wire, reader, elements = cluster.connect(), cluster.connect(), [b"%08d" % n * 500 for n in range(4_000)]
-        for start in range(0, len(elements), 500):
-            wire("RPUSH", "long", *elements[start : start + 500])
-        reader.pipeline([["HELLO", 3], ["SUBSCRIBE", "news"]])
-        reader.send([["LRANGE", "long", 0, -1]])
-        reader.reader.peek(1)
-        self.assertEqual(wire.pipeline([["PUBLISH", "news", n] for n in range(3)]), [1] * 3)
-        self.assertTrue(reader.read() == elements)
-        self.assertEqual(drain(reader), [(">", [b"message", b"news", b"%d" % n]) for n in range(3)])
+
+class UnreadReplies(unittest.TestCase):
+    """A client's own replies make its commands wait. Only messages count against the limit at which it is closed."""
+
+    ELEMENTS: ClassVar = [b"%08d" % n * 500 for n in range(4_000)]
+    VALUE = b"v" * 100_000
+    cluster: ClassVar[Cluster]
+    wire: ClassVar[Wire]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.cluster = Cluster("--durability", "memory")
+        cls.addClassCleanup(cls.cluster.stop)
+        cls.cluster.restart(1, max_output="64KiB")
+        cls.wire = cls.cluster.connect()
+        for start in range(0, len(cls.ELEMENTS), 500):
+            cls.wire("RPUSH", "list", *cls.ELEMENTS[start : start + 500])
+        cls.wire.pipeline([["SET", "short", cls.VALUE], ["SET", "long", cls.VALUE * 200]])
+
+    def reads(self) -> Iterator[tuple[str, list[Any], list[Any]]]:
+        yield "list", [["LRANGE", "list", 0, -1]], [self.ELEMENTS]
+        yield "long", [["GET", "long"]], [self.VALUE * 200]
+        yield "pipeline", [["GET", "short"]] * 200, [self.VALUE] * 200
+
+    def stalled(self, setup: list[Command], commands: list[Command]) -> Wire:
+        """A client whose socket is full of the replies to some commands."""
+        reader = self.cluster.connect()
+        reader.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 256 << 10)
+        number = reader.pipeline([["HELLO", 3], *setup, ["CLIENT", "ID"]])[-1]
+        reader.send(commands)
+        unsent: list[int] = []
+
+        def is_full() -> bool:
+            unsent.append(int(re.search(rb" omem=(\d+)", self.wire("CLIENT", "LIST", "ID", number))[1]))
+            return unsent[-1] > 0 and unsent[-10:] == unsent[-1:] * 10
+
+        wait_until("a full socket", is_full)
+        return reader
+
+    def check(self, reader: Wire, replies: list[Any], pushes: list[Any]) -> None:
+        received = [reader.read() for _ in replies + pushes]
+        self.assertTrue([item for item in received if not isinstance(item, tuple)] == replies)
+        self.assertEqual([item[1] for item in received if isinstance(item, tuple)], pushes)
+
+    def test_a_subscriber_gets_its_replies_and_its_messages(self) -> None:
+        for name, commands, replies in self.reads():
+            with self.subTest(name):
+                reader = self.stalled([["SUBSCRIBE", name]], commands)
+                self.assertEqual([self.wire("PUBLISH", name, n) for n in range(3)], [1] * 3)
+                self.check(reader, replies, [[b"message", name.encode(), b"%d" % n] for n in range(3)])
+
+    def test_a_tracking_client_gets_its_replies_and_its_invalidations(self) -> None:
+        for name, commands, replies in self.reads():
+            with self.subTest(name):
+                key = f"cached-{name}"
+                reader = self.stalled([["CLIENT", "TRACKING", "ON"], ["GET", key]], commands)
+                self.wire("SET", key, "new")
+                self.check(reader, replies, [[b"invalidate", [key.encode()]]])
+
+    def test_too_many_messages_behind_replies_close_the_subscriber(self) -> None:
+        for name, commands, _ in self.reads():
+            with self.subTest(name):
+                reader = self.stalled([["SUBSCRIBE", f"bulk-{name}"]], commands)
+                receivers = [self.wire("PUBLISH", f"bulk-{name}", b"m" * 10_000) for _ in range(800)]
+                self.assertEqual([receivers[:6], receivers[-1]], [[1] * 6, 0])
+                reader.rest()
+
+    def test_messages_do_not_let_a_client_that_reads_nothing_go_on(self) -> None:
+        reader = self.stalled([["SUBSCRIBE", "ticks"]], [["GET", "short"]] * 200)
+        reader.send([["ECHO", b"e" * 100], ["GET", "short"]] * 1_000 + [["SET", "reached", 1]])
+        self.assertEqual([self.wire("PUBLISH", "ticks", "") for _ in range(1_500)], [1] * 1_500)
+        self.assertEqual(self.wire("EXISTS", "reached"), 0)

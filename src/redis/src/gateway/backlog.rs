@@ -1,4 +1,7 @@
 //! The messages that a subscriber has not been sent yet. All subscribers of a core share one copy of each.
+//!
+//! Replies that come before a message wait here too, and are counted apart. Unread replies make their client's commands
+//! wait, whereas nothing slows its messages, so only those can close it.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -10,7 +13,7 @@ const CHUNK_BYTES: usize = 80;
 /// The memory of a core's chunks, in bytes.
 pub(super) type Held = Rc<Cell<usize>>;
 
-/// A piece of output.
+/// A piece of a message.
 #[derive(Debug)]
 pub(super) struct Chunk {
     pub(super) bytes: Vec<u8>,
@@ -31,48 +34,82 @@ impl Drop for Chunk {
     }
 }
 
+#[derive(Debug)]
+enum Piece {
+    Message(Rc<Chunk>),
+    /// The next of [`Backlog::replies`].
+    Replies,
+}
+
 /// Output that comes before all other output of its connection.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// What has been copied for the socket, and not taken by it.
     staged: Vec<u8>,
-    chunks: VecDeque<Rc<Chunk>>,
-    /// Bytes of the first chunk that have been copied.
+    pieces: VecDeque<Piece>,
+    replies: VecDeque<Vec<u8>>,
+    /// Bytes of the first piece that have been copied.
     offset: usize,
-    len: usize,
+    /// The lengths of the pieces of each kind.
+    message_bytes: usize,
+    reply_bytes: usize,
 }
 
 impl Backlog {
     /// The bytes to be sent.
     pub(super) const fn len(&self) -> usize {
-        self.len
+        self.staged.len() + self.message_bytes + self.reply_bytes - self.offset
+    }
+
+    /// The bytes of messages that have not been copied for the socket.
+    pub(super) fn message_bytes(&self) -> usize {
+        match self.pieces.front() {
+            Some(Piece::Message(_)) => self.message_bytes - self.offset,
+            _ => self.message_bytes,
+        }
+    }
+
+    /// The same for replies.
+    pub(super) fn reply_bytes(&self) -> usize {
+        self.len() - self.staged.len() - self.message_bytes()
     }
 
     /// The memory that it shares with nobody, in bytes.
     pub(super) fn size(&self) -> usize {
-        self.staged.len() + self.chunks.len() * size_of::<Rc<Chunk>>()
+        self.staged.len() + self.pieces.len() * size_of::<Piece>() + self.replies.len() * CHUNK_BYTES + self.reply_bytes
     }
 
-    pub(super) fn push(&mut self, chunk: Rc<Chunk>) {
-        self.len += chunk.bytes.len();
-        self.chunks.push_back(chunk);
+    pub(super) fn push_message(&mut self, chunk: Rc<Chunk>) {
+        self.message_bytes += chunk.bytes.len();
+        self.pieces.push_back(Piece::Message(chunk));
+    }
+
+    pub(super) fn push_replies(&mut self, replies: Vec<u8>) {
+        self.reply_bytes += replies.len();
+        self.replies.push_back(replies);
+        self.pieces.push_back(Piece::Replies);
     }
 
     /// Offers up to `limit` bytes to `send`, and returns how many it took.
     pub(super) fn take(&mut self, limit: usize, send: impl FnOnce(&mut Vec<u8>)) -> usize {
-        while let Some(chunk) = self.chunks.front().filter(|_| self.staged.len() < limit) {
-            let rest = &chunk.bytes[self.offset..];
+        while let Some(piece) = self.pieces.front().filter(|_| self.staged.len() < limit) {
+            let (bytes, total) = match piece {
+                Piece::Message(chunk) => (&chunk.bytes, &mut self.message_bytes),
+                Piece::Replies => (&self.replies[0], &mut self.reply_bytes),
+            };
+            let rest = &bytes[self.offset..];
             let len = rest.len().min(limit - self.staged.len());
             self.staged.extend_from_slice(&rest[..len]);
             self.offset += len;
-            if self.offset == chunk.bytes.len() {
-                self.chunks.pop_front();
-                self.offset = 0;
+            if self.offset == bytes.len() {
+                *total -= std::mem::take(&mut self.offset);
+                if matches!(self.pieces.pop_front(), Some(Piece::Replies)) {
+                    self.replies.pop_front();
+                }
             }
         }
         let offered = self.staged.len();
         send(&mut self.staged);
-        self.len -= offered - self.staged.len();
         offered - self.staged.len()
     }
 }

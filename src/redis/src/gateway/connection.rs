@@ -294,7 +294,7 @@ impl Connection {
             && (!self.client.awaits_idle || self.is_idle())
             && self.pipeline.len() < MAX_DEPTH
             && self.pipeline.request_bytes() < shared.pressure.request_bytes
-            && self.pipeline.reply_bytes() + self.sending <= shared.pressure.output_bytes
+            && self.pipeline.reply_bytes() + self.outgoing() <= shared.pressure.output_bytes
     }
 
     /// Takes bytes, and starts their commands without copying them, unless earlier ones wait. Returns how many it has started.
@@ -606,7 +606,13 @@ impl Connection {
     }
 
     fn unsent(&self) -> usize {
-        self.pipeline.output.len() + self.sending + self.backlog_len()
+        self.pipeline.output.len() + self.sending + self.backlog.as_ref().map_or(0, |backlog| backlog.len())
+    }
+
+    /// The bytes of unread replies that have left the pipeline.
+    #[inline]
+    fn outgoing(&self) -> usize {
+        self.sending + self.backlog.as_ref().map_or(0, |backlog| backlog.reply_bytes())
     }
 
     /// Closes the connection after the replies that are in its output.

@@ -138,11 +138,11 @@ impl Gateway {
         for (id, connection) in self
             .connections
             .iter()
-            .filter(|(_, connection)| connection.backlog_len() > 0)
+            .filter(|(_, connection)| connection.message_bytes() > 0)
         {
             let (total, behind) = identities.entry(connection.client.identity.clone()).or_default();
-            *total += connection.backlog_len();
-            behind.push((connection.backlog_len(), id));
+            *total += connection.message_bytes();
+            behind.push((connection.message_bytes(), id));
         }
         for (_, behind) in identities.values_mut() {
             behind.sort_unstable();
@@ -226,7 +226,7 @@ impl Gateway {
                     put_bulk(&mut bytes, payload);
                     Chunk::new(bytes, registry.held())
                 });
-                if connection.deliver(&[head, body], shared.config.max_output_bytes, registry.held()) {
+                if connection.deliver(&[head, body], shared.config.max_output_bytes) {
                     receivers += 1;
                     shared.counters.delivered += 1;
                 } else {

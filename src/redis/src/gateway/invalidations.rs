@@ -134,9 +134,8 @@ impl Gateway {
         for message in messages {
             message.encode(connection.protocol(), &mut bytes);
         }
-        let held = shared.registry.held();
-        let chunk = Chunk::new(bytes, held);
-        if connection.is_open() && !connection.deliver(&[&chunk], shared.config.max_output_bytes, held) {
+        let chunk = Chunk::new(bytes, shared.registry.held());
+        if connection.is_open() && !connection.deliver(&[&chunk], shared.config.max_output_bytes) {
             shared.counters.overloading += 1;
         }
         self.bound_backlogs();

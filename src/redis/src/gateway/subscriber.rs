@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::events::Masters;
 use super::outbox::Publication;
-use super::pipeline::{Pipeline, State};
+use super::pipeline::{Entry, Pipeline, State};
 
 /// A connection as a subscriber.
 #[derive(Debug, Default)]
@@ -13,8 +13,7 @@ pub(super) struct Subscriptions {
     bytes: usize,
     /// `Some` if it subscribes to a Sentinel's events.
     masters: Option<Box<Masters>>,
-    /// The end of the entries that are messages. They wait there behind a reply that must come first.
-    parked_end: u64,
+    parked: Option<Box<Parked>>,
     /// It has sent `SENTINEL`.
     has_asked_sentinel: bool,
 }
@@ -58,14 +57,49 @@ impl Subscriptions {
         self.masters.is_some()
     }
 
-    /// Notes that the pipeline's last entry is a message.
-    pub(super) fn note_parked(&mut self, pipeline: &Pipeline) {
-        self.parked_end = pipeline.seqs().end;
+    /// Its messages that wait in the pipeline.
+    pub(super) fn parked(&mut self, pipeline: &Pipeline) -> &mut Parked {
+        let parked = self.parked.get_or_insert_default();
+        parked.forget_before(pipeline.seqs().start);
+        parked
     }
 
     /// Whether messages wait in the pipeline.
     pub(super) fn has_parked(&self, pipeline: &Pipeline) -> bool {
-        self.parked_end > pipeline.seqs().start
+        let last = self.parked.as_ref().and_then(|parked| parked.runs.back());
+        last.is_some_and(|(end, _)| *end > pipeline.seqs().start)
+    }
+}
+
+/// The entries of a pipeline that are messages. They wait there behind a reply that must come first.
+#[derive(Debug, Default)]
+pub(super) struct Parked {
+    /// The end and the memory of each run of adjacent ones, which leave together.
+    runs: VecDeque<(u64, usize)>,
+    bytes: usize,
+}
+
+impl Parked {
+    /// Their memory, in bytes.
+    pub(super) const fn size(&self) -> usize {
+        self.bytes
+    }
+
+    /// Notes that an entry is a message of this length.
+    pub(super) fn add(&mut self, seq: u64, len: usize) {
+        let bytes = len + size_of::<Entry>();
+        self.bytes += bytes;
+        match self.runs.back_mut() {
+            Some(run) if run.0 == seq => *run = (seq + 1, run.1 + bytes),
+            _ => self.runs.push_back((seq + 1, bytes)),
+        }
+    }
+
+    fn forget_before(&mut self, first: u64) {
+        while let Some(&(_, bytes)) = self.runs.front().filter(|(end, _)| *end <= first) {
+            self.bytes -= bytes;
+            self.runs.pop_front();
+        }
     }
 }
 

@@ -9,11 +9,11 @@ use std::rc::Rc;
 use generation_proto::Reply;
 
 use super::{Connection, Phase};
-use crate::gateway::backlog::{Backlog, Chunk, Held};
+use crate::gateway::backlog::{Backlog, Chunk};
 use crate::gateway::calls::Ending;
 use crate::gateway::chain::{self, Fate};
 use crate::gateway::outbox::{COUNT, Publication, Scope, Waiting};
-use crate::gateway::pipeline::{Entry, State};
+use crate::gateway::pipeline::State;
 use crate::gateway::registry::{Match, Offer, Source};
 use crate::gateway::shared::Shared;
 use crate::message::Message;
@@ -36,8 +36,9 @@ impl Connection {
         self.pipeline.protocol
     }
 
-    pub(in crate::gateway) fn backlog_len(&self) -> usize {
-        self.backlog.as_ref().map_or(0, |backlog| backlog.len())
+    /// The bytes of the messages in its backlog.
+    pub(in crate::gateway) fn message_bytes(&self) -> usize {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.message_bytes())
     }
 
     /// The entries that an invalidation has to follow. `None` while the output ends within a reply, or not all requests are entries.
@@ -45,9 +46,9 @@ impl Connection {
         (!self.is_amid_reply() && !self.client.gathers.has_unsent_parts()).then(|| self.pipeline.seqs())
     }
 
-    /// Adds a message to the output. If more than `limit` bytes are unsent, it ends the connection instead and returns `false`.
+    /// Adds a message to the output. If more than `limit` bytes of messages wait, it ends the connection instead and returns `false`.
     #[inline]
-    pub(in crate::gateway) fn deliver(&mut self, message: &[&Rc<Chunk>], limit: usize, held: &Held) -> bool {
+    pub(in crate::gateway) fn deliver(&mut self, message: &[&Rc<Chunk>], limit: usize) -> bool {
         if self.pipeline.len() > 0 && self.has_reply_first() {
             return self.park(message.iter().flat_map(|chunk| &chunk.bytes).copied().collect(), limit);
         }
@@ -57,16 +58,16 @@ impl Connection {
             for chunk in message {
                 self.pipeline.output.extend_from_slice(&chunk.bytes);
             }
-        } else if self.unsent() > limit {
+        } else if self.message_bytes() > limit {
             self.abort();
             return false;
         } else {
             let backlog: &mut Backlog = self.backlog.get_or_insert_default();
             if !self.pipeline.output.is_empty() {
-                backlog.push(Chunk::new(std::mem::take(&mut self.pipeline.output), held));
+                backlog.push_replies(std::mem::take(&mut self.pipeline.output));
             }
             for chunk in message {
-                backlog.push(Rc::clone(chunk));
+                backlog.push_message(Rc::clone(chunk));
             }
         }
         self.pipeline.keep_output();
@@ -102,13 +103,14 @@ impl Connection {
     /// Queues a message behind the replies that are due.
     #[cold]
     fn park(&mut self, message: Vec<u8>, limit: usize) -> bool {
-        let waiting = self.pipeline.reply_bytes() - self.pipeline.output.len();
-        if waiting + self.pipeline.len() * size_of::<Entry>() > limit {
+        let earlier = self.message_bytes();
+        let parked = self.client.subscriptions.parked(&self.pipeline);
+        if earlier + parked.size() > limit {
             self.abort();
             return false;
         }
+        parked.add(self.pipeline.seqs().end, message.len());
         self.pipeline.push_reply(&Value::Encoded(message.into()));
-        self.client.subscriptions.note_parked(&self.pipeline);
         true
     }
 

@@ -19,7 +19,7 @@ impl Connection {
         } else {
             self.pipeline.reply_bytes() + self.overtakers.size()
         };
-        self.sending + held <= shared.pressure.output_bytes
+        self.outgoing() + held <= shared.pressure.output_bytes
     }
 
     /// Makes a read that overlaps its predecessor see at least what that one saw.

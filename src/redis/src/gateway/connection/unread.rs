@@ -23,7 +23,7 @@ impl Connection {
         let is_unread = self.phase == Phase::Open
             && self.sending > 0
             && self.sent_at + START_AFTER <= shared.now
-            && self.pipeline.reply_bytes() + self.sending > shared.pressure.output_bytes;
+            && self.pipeline.reply_bytes() + self.outgoing() > shared.pressure.output_bytes;
         if !is_unread {
             // The end of a held connection's input comes behind its commands.
             let is_held = self.client.held_since.is_some() && shared.gate.hold.is_on();
