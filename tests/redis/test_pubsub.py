@@ -384,6 +384,7 @@ class UnreadReplies(unittest.TestCase):
         for name, commands, replies in self.reads():
             with self.subTest(name):
                 key = f"cached-{name}"
+                self.wire("SET", key, self.VALUE)
                 reader = self.stalled([["CLIENT", "TRACKING", "ON"], ["GET", key]], commands)
                 self.wire("SET", key, "new")
                 self.check(reader, replies, [[b"invalidate", [key.encode()]]])

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use crate::number::{format_f64, put_i64};
-use crate::rope::{Insert, OwnedRope};
+use crate::rope::{Insert, LongString, OwnedRope};
 
 /// The page that errors about unsupported features name.
 pub(crate) const PAGE: &str = "docs/redis.md";
@@ -312,6 +312,14 @@ pub(crate) fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 16);
     put_length(out, b'$', bytes.len());
     out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+pub(crate) fn put_long_bulk(out: &mut Vec<u8>, string: &dyn LongString) {
+    let len = string.len_bytes();
+    out.reserve(len + 16);
+    put_length(out, b'$', len);
+    string.read(0..len, out);
     out.extend_from_slice(b"\r\n");
 }
 

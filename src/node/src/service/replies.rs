@@ -4,6 +4,8 @@
 //! - A ticket lives from when a request is sent to another core until its last reply, which that core always sends.
 //! - A multi-key request is answered when its last result is in, with the results in the order of its keys.
 
+mod paged;
+
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
@@ -204,7 +206,7 @@ impl Replies {
 
     /// Passes on the reply to a forwarded request. A read's is dropped for `Busy` if too much output is unread.
     pub(super) fn relay(&mut self, origin: Origin, reply: &Reply<'_>, is_write: bool) {
-        let long = self.weigh(|| self.channel_of(origin), reply.body);
+        let long = self.weigh(|| self.channel_of(origin), reply.body.len());
         match origin {
             _ if long.is_none() && !is_write => self.refuse(origin, Status::Busy, UNREAD),
             Origin::Channel { channel, id, opcode } => {
@@ -298,8 +300,8 @@ impl Replies {
 
     /// The bytes of a value that count as unread at once. `None`: too much is unread to serve it.
     #[inline]
-    fn weigh(&self, channel: impl FnOnce() -> Option<ChannelRef>, value: &[u8]) -> Option<usize> {
-        let long = if value.len() < LONG { 0 } else { value.len() };
+    fn weigh(&self, channel: impl FnOnce() -> Option<ChannelRef>, len: usize) -> Option<usize> {
+        let long = if len < LONG { 0 } else { len };
         (self.channels.unread() + long <= self.uncontended_bytes || self.has_share(channel(), 0, long)).then_some(long)
     }
 
@@ -339,7 +341,7 @@ impl Replies {
             options: ReplyOptions::default(),
             body,
         };
-        let has_room = body.len() < LONG || self.weigh(|| self.channel_of(origin), body).is_some();
+        let has_room = body.len() < LONG || self.weigh(|| self.channel_of(origin), body.len()).is_some();
         if has_room {
             self.relay(origin, &reply, true);
         }
@@ -357,7 +359,7 @@ impl Replies {
     ) -> bool {
         match origin {
             Origin::Channel { channel, id, opcode } => {
-                let Some(long) = self.weigh(|| Some(channel), value) else {
+                let Some(long) = self.weigh(|| Some(channel), value.len()) else {
                     self.refuse(origin, Status::Busy, UNREAD);
                     return true;
                 };
@@ -401,7 +403,7 @@ impl Replies {
         (status, version): (Status, u64),
         value: &[u8],
     ) -> bool {
-        let Some(long) = self.weigh(|| Some(channel), value) else {
+        let Some(long) = self.weigh(|| Some(channel), value.len()) else {
             self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, UNREAD);
             return true;
         };

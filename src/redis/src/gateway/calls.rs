@@ -244,6 +244,12 @@ impl Calls {
         Some(())
     }
 
+    /// Who waits for a reply.
+    pub(super) fn owner_of(&self, reply: &Reply<'_>) -> (ConnectionId, Owner) {
+        let call = &self.slab[reply.id as usize];
+        (call.connection, call.owner)
+    }
+
     pub(super) fn retry_due(&mut self, now: Instant) {
         while let Some(&Reverse((_, key))) = self.waiting.peek().filter(|Reverse((at, _))| *at <= now) {
             self.waiting.pop();

@@ -290,7 +290,7 @@ impl Pipeline {
         if self.entries.is_empty() && !self.is_gathering {
             return value.encode(self.protocol, &mut self.output);
         }
-        let state = State::Done(self.park(value));
+        let state = State::Done(self.park(|protocol, out| value.encode(protocol, out)));
         self.push_unlisted(state);
     }
 
@@ -380,14 +380,20 @@ impl Pipeline {
     /// Gives an entry its reply. Returns its successor.
     #[inline]
     pub(super) fn finish(&mut self, seq: u64, value: &Value<'_>) -> u64 {
+        self.finish_with(seq, |protocol, out| value.encode(protocol, out))
+    }
+
+    /// The same with the reply that `encode` appends.
+    #[inline]
+    pub(super) fn finish_with(&mut self, seq: u64, encode: impl FnOnce(Protocol, &mut Vec<u8>)) -> u64 {
         if self.get(seq).is_none() {
             return 0;
         }
         let reply = if seq == self.first && !self.is_gathering {
-            value.encode(self.protocol, &mut self.output);
+            encode(self.protocol, &mut self.output);
             0..0
         } else {
-            self.park(value)
+            self.park(encode)
         };
         let entry = &mut self.entries[(seq - self.first) as usize];
         entry.state = State::Done(reply);
@@ -460,9 +466,9 @@ impl Pipeline {
     }
 
     #[inline]
-    fn park(&mut self, value: &Value<'_>) -> Range<usize> {
+    fn park(&mut self, encode: impl FnOnce(Protocol, &mut Vec<u8>)) -> Range<usize> {
         let start = self.parked.len();
-        value.encode(self.protocol, &mut self.parked);
+        encode(self.protocol, &mut self.parked);
         self.parked_live += self.parked.len() - start;
         start..self.parked.len()
     }

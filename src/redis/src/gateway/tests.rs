@@ -162,6 +162,8 @@ struct Core {
     gateway: Gateway,
     moment: Moment,
     outputs: Vec<String>,
+    /// Its shard holds every string as pages.
+    is_paged: bool,
 }
 
 impl Core {
@@ -203,6 +205,7 @@ impl Core {
             gateway,
             moment,
             outputs: vec![String::new(); inputs.len()],
+            is_paged: core == 1,
         }
     }
 
@@ -224,7 +227,13 @@ impl Core {
     }
 
     fn reply(&mut self, mut encoded: &[u8]) {
-        self.gateway.replied(&Reply::decode_first(&mut encoded).unwrap());
+        let reply = Reply::decode_first(&mut encoded).unwrap();
+        if self.is_paged {
+            let value = bytes::Bytes::copy_from_slice(reply.body);
+            self.gateway.replied_paged(&Reply { body: &[], ..reply }, &value);
+        } else {
+            self.gateway.replied(&reply);
+        }
     }
 
     /// Runs for a while, with `handle` as the service.

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use generation_env::types::stats::NodeStats;
 use generation_proto::Reply;
 use generation_redis::Gateway;
+use generation_redis::procedure::LongString;
 
 use crate::service::Listener;
 
@@ -12,6 +13,10 @@ use crate::service::Listener;
 impl Listener for RefCell<Gateway> {
     fn deliver(&self, reply: &Reply<'_>) {
         self.borrow_mut().replied(reply);
+    }
+
+    fn deliver_paged(&self, head: &Reply<'_>, value: &dyn LongString) {
+        self.borrow_mut().replied_paged(head, value);
     }
 
     fn encode_subscriptions(&self, out: &mut bytes::BytesMut) {

@@ -81,13 +81,14 @@ impl Executor<'_> {
             if entry.is_some_and(|entry| entry.is_collection) {
                 return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
             }
-            let value = value.joined(joined);
-            let done = match reader.origin {
-                Origin::Channel { channel, id, opcode } if reader.consistency == 0 && expires_at_ms == 0 => {
+            let done = match (reader.origin, value) {
+                (Origin::Channel { channel, id, opcode }, Text::Flat(value))
+                    if reader.consistency == 0 && expires_at_ms == 0 =>
+                {
                     let what = (status, version.get());
                     replies.reply_plainly((channel, id, opcode), (&meta, &mut template), what, value)
                 }
-                origin => {
+                (origin, _) => {
                     let options = ReplyOptions {
                         age_ms: freshness.reported(reader.consistency),
                         expires_at_ms: (expires_at_ms != 0).then(|| time.to_wall(expires_at_ms)),
@@ -98,7 +99,11 @@ impl Executor<'_> {
                         meta.consistency = reader.consistency;
                     }
                     (meta.status, meta.version) = (status.code(), version.get());
-                    replies.reply_read(origin, &meta, &options, value)
+                    if let (Origin::Channel { channel, id, opcode }, Text::Paged(_)) = (origin, value) {
+                        replies.reply_paged((channel, id, opcode), &meta, &options, value)
+                    } else {
+                        replies.reply_read(origin, &meta, &options, value.joined(joined))
+                    }
                 }
             };
             if done {

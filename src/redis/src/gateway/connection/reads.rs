@@ -4,8 +4,12 @@ use generation_proto::Reply;
 use generation_proto::submission::Submission;
 
 use super::Connection;
-use crate::gateway::pipeline::State;
+use crate::gateway::pipeline::{Class, State};
+use crate::gateway::render::Render;
 use crate::gateway::shared::Shared;
+use crate::plan::Shape;
+use crate::rope::LongString;
+use crate::value::put_long_bulk;
 
 /// How often a read is repeated together with its predecessor. After that it waits for its own turn.
 const MAX_JOINT_REPEATS: u8 = 3;
@@ -20,6 +24,34 @@ impl Connection {
             self.pipeline.reply_bytes() + self.overtakers.size()
         };
         self.outgoing() + held <= shared.pressure.output_bytes
+    }
+
+    /// Whether a string of this length answers an entry at once, as it is. If so, it has taken its room in the pool.
+    pub(in crate::gateway) fn admits_value(&self, seq: u64, head: &Reply<'_>, len: usize, shared: &mut Shared) -> bool {
+        self.pipeline.get(seq).is_some_and(|entry| {
+            entry.class == Class::Read
+                && matches!(entry.render, Render::Command(Shape::Value | Shape::ValueOrNil))
+                && head.meta.index >= entry.min_index
+                && self.pipeline.blocker(entry).is_none()
+                && self.has_room_for_read(seq, shared)
+                && shared.pressure.admits_reply(self.client.identity.as_deref(), len)
+        })
+    }
+
+    /// Ends the call of an entry with a string that it has [admitted](Self::admits_value).
+    pub(in crate::gateway) fn finish_value(
+        &mut self,
+        seq: u64,
+        head: &Reply<'_>,
+        value: &dyn LongString,
+        shared: &mut Shared,
+    ) {
+        self.pending -= 1;
+        let next = self.pipeline.finish_with(seq, |_, out| put_long_bulk(out, value));
+        if next != 0 {
+            self.note_read_before(next, head);
+            self.start(next, shared);
+        }
     }
 
     /// Makes a read that overlaps its predecessor see at least what that one saw.

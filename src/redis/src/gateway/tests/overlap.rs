@@ -57,6 +57,23 @@ fn reads_that_have_seen_an_older_state_are_repeated_together() {
 }
 
 #[test]
+fn a_paged_string_is_not_older_than_the_one_before_it() {
+    for order in [[0, 1], [1, 0]] {
+        let (mut core, mut shard) = (core("GET a\nGET a\n"), Shard::default());
+        core.is_paged = true;
+        let frames = core.turn();
+        let older = shard.execute(&frames[1]);
+        shard.set(b"a", 1);
+        let replies = [shard.execute(&frames[0]), older];
+        for place in order {
+            core.reply(&replies[place]);
+        }
+        core.run(4, |frame| shard.execute(frame));
+        assert_eq!(core.outputs[0], "$1\r\n1\r\n".repeat(2));
+    }
+}
+
+#[test]
 fn a_read_across_slots_that_fails_for_one_key_gets_one_error() {
     let (mut core, mut shard) = (core("MGET a b\nMGET a c\n"), Shard::default());
     core.run(3, |frame| match &frame.payload[..] {

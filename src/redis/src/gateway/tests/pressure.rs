@@ -53,7 +53,14 @@ fn serve_without_sending(core: &mut Core) {
 
 #[test]
 fn the_identity_that_holds_the_most_waits_for_long_replies_until_stalled_connections_are_closed() {
-    let mut core = core();
+    wait_for_long_replies(core());
+    wait_for_long_replies(Core {
+        is_paged: true,
+        ..core()
+    });
+}
+
+fn wait_for_long_replies(mut core: Core) {
     let hogs: Vec<_> = (0..8).map(|_| open(&mut core, "greedy", b"GET k\n")).collect();
     serve_without_sending(&mut core);
     read_pool(&mut core, 0);
