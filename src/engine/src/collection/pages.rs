@@ -269,6 +269,7 @@ impl<'a> Text<'a> {
         match self {
             _ if range.is_empty() => {}
             Self::Flat(bytes) => visit(&bytes[range]),
+            Self::Paged(pages) if range.len() == pages.len => pages.tree.each_value(&mut visit),
             Self::Paged(pages) => {
                 let (first, last) = (range.start / PAGE_BYTES, range.end.div_ceil(PAGE_BYTES));
                 let mut at = first * PAGE_BYTES;

@@ -214,6 +214,20 @@ impl Tree {
         }
     }
 
+    /// Visits the values of all elements, in their order.
+    pub(super) fn each_value<'a>(&'a self, visit: &mut impl FnMut(&'a [u8])) {
+        let nodes = match &self.node {
+            Node::Leaf(_) => std::slice::from_ref(self),
+            Node::Branch(children) => &children[..],
+        };
+        for tree in nodes {
+            match &tree.node {
+                Node::Leaf(block) => element::each(run_in(block, tree.sum)).for_each(|(_, value)| visit(value)),
+                Node::Branch(_) => tree.each_value(visit),
+            }
+        }
+    }
+
     /// Panics on a broken invariant. Returns its height.
     pub(super) fn check(&self, order: Order) -> usize {
         assert_eq!(self.prefix, element::prefix::<16>(self.first_name()), "a stale prefix");
