@@ -362,7 +362,7 @@ class UnreadReplies(unittest.TestCase):
         unsent: list[int] = []
 
         def is_full() -> bool:
-            unsent.append(int(re.search(rb" omem=(\d+)", self.wire("CLIENT", "LIST", "ID", number))[1]))
+            unsent.append(int(re.findall(rb" omem=(\d+)", self.wire("CLIENT", "LIST", "ID", number))[0]))
             return unsent[-1] > 0 and unsent[-10:] == unsent[-1:] * 10
 
         wait_until("a full socket", is_full)
@@ -399,6 +399,6 @@ class UnreadReplies(unittest.TestCase):
 
     def test_messages_do_not_let_a_client_that_reads_nothing_go_on(self) -> None:
         reader = self.stalled([["SUBSCRIBE", "ticks"]], [["GET", "short"]] * 200)
-        reader.send([["ECHO", b"e" * 100], ["GET", "short"]] * 1_000 + [["SET", "reached", 1]])
+        reader.send([["ECHO", "e" * 100], ["GET", "short"]] * 1_000 + [["SET", "reached", "1"]])
         self.assertEqual([self.wire("PUBLISH", "ticks", "") for _ in range(1_500)], [1] * 1_500)
         self.assertEqual(self.wire("EXISTS", "reached"), 0)
