@@ -33,11 +33,14 @@ func goRedisModes() map[string]client {
 	}
 	replicaOnly, routed := failover("db1", 1), failover("db1", 1)
 	replicaOnly.ReplicaOnly, routed.RouteRandomly = true, true
+	// As with Redis, it counts at the master. A planned move holds no write that is sent to a replica.
+	viaReplica := ofGoRedis(redis.NewFailoverClient(replicaOnly), true)
+	viaReplica.increment = ofGoRedis(redis.NewFailoverClient(failover("db1", 1)), true).increment
 	return map[string]client{
 		"go-redis-single":          ofGoRedis(redis.NewClient(&redis.Options{Addr: nodes[0], Password: token, DB: 1}), true),
 		"go-redis-sentinel":        ofGoRedis(sentinel, true),
 		"go-redis-mymaster":        ofGoRedis(redis.NewFailoverClient(failover("mymaster", 0)), true),
-		"go-redis-replica-only":    ofGoRedis(redis.NewFailoverClient(replicaOnly), true),
+		"go-redis-replica-only":    viaReplica,
 		"go-redis-sentinel-routed": ofGoRedis(redis.NewFailoverClusterClient(routed), true),
 		"go-redis-cluster":         ofGoRedis(cluster, false),
 		"go-redis-cluster-dynamic": ofGoRedis(dynamic, true),
