@@ -282,6 +282,8 @@ mutants! {
     OwnFileImposed = "own-file-imposed",
     /// A leader's backoff outlasts its follower's return.
     BackoffKept = "backoff-kept",
+    /// A leader reads its second append to a follower that has returned before the first has ended the backoff.
+    ReadAheadInBackoff = "read-ahead-in-backoff",
     /// A leader and the follower that asks it for a read index count as a majority, however many voters there are.
     PairIsMajority = "pair-is-majority",
     /// The core that a client uses calls the leader itself, wherever the shard is on this node.

@@ -7,6 +7,7 @@
 //! # Invariants
 //! - The first append travels alone. Later ones follow each other without waiting for a reply, up to [`WINDOW_APPENDS`] and
 //!   [`WINDOW_BYTES`]. While the window is full on a long path, the next one is read, and grows to [`flight_bytes`](super::flight_bytes).
+//! - openraft is not asked for a second request until the first is accepted. That ends its backoff, but not a delay that has begun.
 //! - An append that was sent behind another may overtake it, or be lost. If it is refused or lost, the stream ends without an error, and
 //!   openraft begins the next from what has been accepted.
 //! - An append of one packet travels as a datagram while the follower answers quickly. Without a reply after [`DATAGRAM_TIMEOUT`] it is sent
@@ -223,7 +224,8 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
     /// Takes openraft's next request, if it may leave now.
     fn advance(&mut self, now: CoreInstant, context: &mut Context<'_>) -> Step {
         if !self.has_room() {
-            if let Some(limit) = self.ahead_bytes {
+            let may_read = self.matched.is_some() || active(Mutant::ReadAheadInBackoff);
+            if may_read && let Some(limit) = self.ahead_bytes {
                 self.input.read_ahead(limit, context);
             }
             return Step::Wait(None);

@@ -232,3 +232,37 @@ fn no_write_fails_while_the_machine_of_all_nodes_stalls() {
     }
     assert_eq!(cluster.terms(), terms);
 }
+
+/// A snapshot does not end openraft's backoff, so the first append after it does. The second write arrives while that is in flight.
+#[test]
+fn a_distant_follower_that_has_returned_gets_consecutive_entries_at_once() {
+    guards_against(Mutant::ReadAheadInBackoff, || {
+        let rtt = 20 * MS;
+        let mut cluster = distant(setup(1, 1 << 18), rtt);
+        let leader = cluster.leader();
+        let [absent, other] = [1, 2].map(|offset| (leader + offset) % 3);
+        cluster.kill(absent);
+        cluster.fill("a", 5);
+        cluster.pass(5);
+        let admin = crate::replicated::admin(&mut cluster.sim, leader);
+        let taken = call(&mut cluster.sim, admin, Operation::TakeSnapshot { shard: 0 });
+        assert_eq!(status(&taken), Status::Ok);
+        cluster.pass(5);
+        cluster.sim.start(absent);
+        cluster.eventually("it has the snapshot", |cluster| {
+            (cluster.stat(absent, "shard.0.snapshot_index")? >= taken.meta.index).then_some(())
+        });
+        cluster.sim.run_for(10 * rtt);
+        cluster.sim.freeze(other, false);
+        let (lane, begun) = (cluster.lane(leader), cluster.sim.now());
+        let writes = [b"x", b"y", b"z"].map(|key| {
+            cluster.sim.run_for(rtt / 5);
+            begin_put(&mut cluster.sim, lane, key, b"v")
+        });
+        for write in writes {
+            assert_eq!(status(&wait(&mut cluster.sim, lane, write)), Status::Ok);
+        }
+        let took = cluster.sim.now() - begun;
+        assert!(took < 5 * rtt, "{took:?}");
+    });
+}
