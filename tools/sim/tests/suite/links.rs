@@ -241,17 +241,7 @@ fn a_distant_follower_that_has_returned_gets_consecutive_entries_at_once() {
         let mut cluster = distant(setup(1, 1 << 18), rtt);
         let leader = cluster.leader();
         let [absent, other] = [1, 2].map(|offset| (leader + offset) % 3);
-        cluster.kill(absent);
-        cluster.fill("a", 5);
-        cluster.pass(5);
-        let admin = crate::replicated::admin(&mut cluster.sim, leader);
-        let taken = call(&mut cluster.sim, admin, Operation::TakeSnapshot { shard: 0 });
-        assert_eq!(status(&taken), Status::Ok);
-        cluster.pass(5);
-        cluster.sim.start(absent);
-        cluster.eventually("it has the snapshot", |cluster| {
-            (cluster.stat(absent, "shard.0.snapshot_index")? >= taken.meta.index).then_some(())
-        });
+        crate::replicated::catch_up_by_snapshot(&mut cluster, leader, absent);
         cluster.sim.run_for(10 * rtt);
         cluster.sim.freeze(other, false);
         let (lane, begun) = (cluster.lane(leader), cluster.sim.now());

@@ -1115,3 +1115,18 @@ fn a_node_that_loses_power_while_it_recycles_a_segment_keeps_what_was_acknowledg
     });
     assert!(found[..] == value[..]);
 }
+
+/// Keeps a follower down until the leader backs off from it and has a snapshot, and waits until it has installed that.
+pub(crate) fn catch_up_by_snapshot(cluster: &mut Cluster, leader: usize, absent: usize) {
+    cluster.kill(absent);
+    cluster.fill("a", 5);
+    cluster.pass(5);
+    let admin = admin(&mut cluster.sim, leader);
+    let taken = call(&mut cluster.sim, admin, Operation::TakeSnapshot { shard: 0 });
+    assert_eq!(status(&taken), Status::Ok);
+    cluster.pass(5);
+    cluster.sim.start(absent);
+    cluster.eventually("it has the snapshot", |cluster| {
+        (cluster.stat(absent, "shard.0.snapshot_index")? >= taken.meta.index).then_some(())
+    });
+}

@@ -189,17 +189,7 @@ fn a_follower_that_has_caught_up_by_a_snapshot_gets_the_next_entry_at_once() {
     guards_against(Mutant::BackoffKept, || {
         let mut cluster = Cluster::new(1, setup(3));
         let [leader, absent, other] = roles(&mut cluster);
-        cluster.kill(absent);
-        cluster.fill("a", 5);
-        cluster.pass(5);
-        let admin = crate::replicated::admin(&mut cluster.sim, leader);
-        let taken = call(&mut cluster.sim, admin, Operation::TakeSnapshot { shard: 0 });
-        assert_eq!(status(&taken), Status::Ok);
-        cluster.pass(5);
-        cluster.sim.start(absent);
-        cluster.eventually("it has the snapshot", |cluster| {
-            (cluster.stat(absent, "shard.0.snapshot_index")? >= taken.meta.index).then_some(())
-        });
+        crate::replicated::catch_up_by_snapshot(&mut cluster, leader, absent);
         cluster.sim.freeze(other, false);
         let (lane, begun) = (cluster.lane(leader), cluster.sim.now());
         put(&mut cluster.sim, lane, b"k", b"v");
