@@ -300,6 +300,8 @@ mutants! {
     FlapsForgotten = "flaps-forgotten",
     /// A silent node is down only after the failure detector's timeout, whoever else finds it silent.
     SilenceAwaited = "silence-awaited",
+    /// The followers of a dead leader campaign at a fixed interval, even while an election is under way.
+    ElectionInterrupted = "election-interrupted",
     /// A node with a replica of the controller never asks for newer records.
     MemberNeverPulls = "member-never-pulls",
     /// A node reports that it has joined although its disk has not taken the records.

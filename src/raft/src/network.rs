@@ -8,6 +8,7 @@
 //! openraft hears nothing of it: what it has not seen answered counts for no lease.
 
 mod appending;
+mod election;
 mod heartbeats;
 mod input;
 
@@ -33,6 +34,7 @@ use openraft::{AnyError, Config, OptionalSend};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Select2};
 
 use self::appending::{Appending, Span};
+pub(crate) use self::election::Election;
 use self::heartbeats::Heartbeats;
 use super::followers::{Follower, Followers};
 use super::integrity::{Integrity, Known};
@@ -87,6 +89,7 @@ pub(crate) struct Network {
     hurries: Hurry,
     followers: Rc<Followers>,
     integrity: Rc<Integrity>,
+    election: Rc<Election>,
 }
 
 impl Network {
@@ -107,12 +110,18 @@ impl Network {
             committed,
             hurries,
             integrity: Rc::default(),
+            election: Rc::default(),
         }
     }
 
     /// Where it records how far followers have acknowledged the log.
     pub(crate) fn integrity(&self) -> Rc<Integrity> {
         Rc::clone(&self.integrity)
+    }
+
+    /// What its vote requests and pre-votes wait for.
+    pub(crate) fn election(&self) -> Rc<Election> {
+        Rc::clone(&self.election)
     }
 
     /// What its connections find out about the followers.
@@ -157,6 +166,7 @@ pub(crate) struct Target {
     /// `Some` if it is the one for heartbeats.
     heartbeats: Option<Heartbeats>,
     hurries: Hurry,
+    election: Rc<Election>,
 }
 
 impl fmt::Debug for Target {
@@ -186,6 +196,7 @@ impl RaftNetworkFactory<Types> for Network {
             route: Rc::new(route),
             heartbeats: None,
             hurries: Rc::clone(&self.hurries),
+            election: self.election(),
         }
     }
 
@@ -467,10 +478,13 @@ impl RaftNetworkV2<Types> for Target {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let (term, node) = (rpc.vote.leader_id.term, self.route.follower.place.node);
+        self.election.sent(term, node);
         let answer = self
             .route
             .ask_in_election(RPCTypes::Vote, Kind::Vote.code(), &Campaign::from(rpc), &option)
             .await;
+        self.election.ended(term, node);
         pass(failpoints::VOTE_ANSWERED);
         answer
     }
@@ -480,6 +494,10 @@ impl RaftNetworkV2<Types> for Target {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        if let Some(until) = self.election.yields_until(CoreInstant::now()) {
+            // openraft ignores the answer if the candidate has won meanwhile.
+            Runtime::sleep_until(until).await;
+        }
         self.route
             .ask_in_election(RPCTypes::PreVote, Kind::PreVote.code(), &Campaign::from(rpc), &option)
             .await

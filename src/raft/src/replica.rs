@@ -11,6 +11,7 @@
 //! | `status` | leader, term, membership and replication progress |
 //! | `proposals` | log entries and their outcomes |
 //! | `reads`, `read_batch`, `lease` | linearizable reads |
+//! | `campaign` | early elections after the leader's node has died |
 //! | `transfer` | leadership transfer |
 //! | `contact` | the last word from a leader, and which candidates that rules out |
 //! | `messages`, `append_order` | requests from other replicas |
@@ -22,6 +23,7 @@
 
 mod append_order;
 pub(crate) mod audit_progress;
+mod campaign;
 mod config;
 mod contact;
 mod lease;
@@ -65,6 +67,7 @@ use super::followers::Followers;
 use super::integrity::{Health, Integrity};
 use super::journal::LogStore;
 use super::machine::StateMachine;
+use super::network::Election;
 use super::runtime::WatchReceiver;
 use super::snapshot::Incoming;
 use super::transport::Transport;
@@ -83,6 +86,7 @@ struct Inner {
     log: LogStore,
     transport: Transport,
     followers: Rc<Followers>,
+    election: Rc<Election>,
     /// The highest commit index that was sent to a follower.
     announced_commit: Rc<Cell<u64>>,
     entry_bytes: usize,

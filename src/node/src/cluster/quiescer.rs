@@ -5,7 +5,7 @@
 //! - A follower that wakes does not campaign for the maximum election timeout, as if it had just heard from its leader, which it has asked
 //!   to resume.
 //! - When a leader's node is known to be dead, one follower campaigns as soon as the others may vote for it, and the others wait for their
-//!   timeouts. It uses a pre-vote, so a follower that is mistaken disturbs nobody.
+//!   timeouts.
 //! - When a leader's node is confirmed to be down, its followers end their leases and do not wait for their timeouts: the first in line campaigns
 //!   at once, and the others shortly after, because the first may lack entries.
 //! - A node that may not lead campaigns only after [`RELUCTANCE`] election timeouts without a leader. It may be the only one with all
@@ -14,7 +14,7 @@
 //!   nodes share would depose healthy leaders, and leave their writes in doubt.
 //! - When a replica ends on a live node, the others are woken, because nothing else would make them hold an election.
 //!
-//! Not here: liveness, and the protocol itself.
+//! Not here: liveness, the protocol itself, and the course of a campaign ([`Replica::campaign`]).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -37,12 +37,6 @@ const IDLE: Duration = Duration::from_secs(1);
 
 /// Timeout of that proposal.
 const PATIENCE: Duration = Duration::from_millis(500);
-
-/// Campaign interval of a follower whose leader is dead. The others refuse their votes while the leader's lease may still hold.
-const CAMPAIGN_STEP: Duration = Duration::from_millis(40);
-
-/// How much later than the first in line the other followers of an exited leader campaign. It is no multiple of [`CAMPAIGN_STEP`].
-const CAMPAIGN_STAGGER: Duration = Duration::from_millis(20);
 
 /// Maximum election timeouts for which a node that may not lead defers to the others.
 const RELUCTANCE: u32 = 3;
@@ -164,7 +158,7 @@ impl Quiescer {
                 let ending = replica.clone();
                 self.shards.spawn(async move { ending.end_lease().await });
                 if first_in_line(shard, node, &order) != Some(self.node) {
-                    self.campaign(&replica, CAMPAIGN_STAGGER);
+                    self.campaign(&replica, false);
                 }
             }
             self.act(shard, actions);
@@ -330,7 +324,7 @@ impl Quiescer {
                     replica.allow_elections(false);
                 }
                 Action::StartClock => self.start_clock(shard, &replica),
-                Action::Campaign => self.campaign(&replica, Duration::ZERO),
+                Action::Campaign => self.campaign(&replica, true),
             }
         }
     }
@@ -359,27 +353,12 @@ impl Quiescer {
         replica.raft().runtime_config().tick(true);
     }
 
-    fn campaign(&self, replica: &Replica, delay: Duration) {
+    fn campaign(&self, replica: &Replica, is_first_in_line: bool) {
         if !self.may_lead.get() || replica.is_deferred() {
             return;
         }
-        let (replica, transport) = (replica.clone(), self.transport.clone());
-        let steps = (self.election_max * 2).as_millis() / CAMPAIGN_STEP.as_millis();
-        self.shards.spawn(async move {
-            if !delay.is_zero() {
-                Runtime::sleep(delay).await;
-            }
-            for _ in 0..steps {
-                let leader = replica.leader();
-                if replica.leads() || leader.is_some_and(|leader| transport.is_alive(leader.place.node)) {
-                    return;
-                }
-                if replica.raft().trigger().elect(true).await.is_err() {
-                    // It has stopped.
-                    return;
-                }
-                Runtime::sleep(CAMPAIGN_STEP).await;
-            }
-        });
+        let replica = replica.clone();
+        self.shards
+            .spawn(async move { replica.campaign(is_first_in_line).await });
     }
 }

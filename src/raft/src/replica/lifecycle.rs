@@ -167,6 +167,7 @@ impl Replica {
         );
         let integrity = network.integrity();
         let followers = network.followers();
+        let election = network.election();
         let log = journal.shard(shard, id).observed_by(Rc::clone(&followers) as _);
         machine.read_from(journal.shard(shard, id));
         if let Some(snapshot) = machine.snapshot_id() {
@@ -202,6 +203,7 @@ impl Replica {
             log,
             announced_commit,
             followers,
+            election,
             entry_bytes: journal.entry_bytes(),
             proposals: Rc::default(),
             has_journal_failed: Cell::new(false),

@@ -174,6 +174,9 @@ impl Replica {
             ..VoteRequest::new(vote, campaign.last_log_id)
         };
         let mut response = self.0.raft.vote(request).await.ok()?;
+        if response.vote_granted && !active(Mutant::ElectionInterrupted) {
+            self.0.election.voted(CoreInstant::now(), self.longest_round_trip());
+        }
         response.vote_granted &= self.0.log.promised_first(vote) || active(Mutant::VotesTwice);
         Some(response)
     }

@@ -11,6 +11,7 @@ mod changes;
 mod common;
 mod databases;
 mod disk;
+mod elections;
 mod faults;
 mod fitness;
 mod flushes;
