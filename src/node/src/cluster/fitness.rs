@@ -16,6 +16,7 @@
 
 pub(crate) mod disk;
 mod flaps;
+mod pacing;
 mod report;
 mod silence;
 
@@ -31,11 +32,11 @@ use generation_peers::{Kind, Liveness, PeerId, Peers};
 
 use self::disk::Slowness;
 use self::flaps::Flaps;
+use self::pacing::Pacer;
 use self::report::Report;
 use self::silence::Silences;
 
-/// How often a report is repeated, and for how long one counts.
-const REPEAT: Duration = Duration::from_millis(500);
+/// For how long a report counts.
 const VALID: Duration = Duration::from_secs(3);
 
 /// See the module.
@@ -49,8 +50,7 @@ pub(crate) struct Assessor {
     flaps: Flaps,
     /// The other nodes' reports, and when each arrived.
     reports: BTreeMap<u64, (Report, Instant)>,
-    /// This node's last report, and when it was sent.
-    sent: (Report, Instant),
+    pacer: Pacer,
     /// An input has changed since the last assessment.
     is_stale: bool,
 }
@@ -71,7 +71,7 @@ impl Assessor {
             silences: (!timing.lease_reads && !active(Mutant::SilenceAwaited)).then_some(silences),
             flaps: Flaps::default(),
             reports: BTreeMap::new(),
-            sent: (Report::default(), now),
+            pacer: Pacer::new(now),
             is_stale: false,
         }
     }
@@ -105,7 +105,8 @@ impl Assessor {
 
     /// When an assessment is due before the next periodic one.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.silences.as_ref()?.next_deadline()
+        let silence = self.silences.as_ref().and_then(Silences::next_deadline);
+        silence.into_iter().chain(self.pacer.next_deadline()).min()
     }
 
     /// Whether an assessment is due before the next periodic one.
@@ -166,16 +167,17 @@ impl Assessor {
         };
         if may_report {
             self.send(now, report, nodes());
+        } else {
+            // A change that was held back is no longer due.
+            self.pacer = Pacer::new(now);
         }
         fitness
     }
 
-    fn send(&mut self, now: Instant, report: Report, nodes: impl Iterator<Item = u64>) {
-        let (last, at) = &self.sent;
-        if report == *last && (report == Report::default() || now < *at + REPEAT) {
+    fn send(&mut self, now: Instant, report: Report, nodes: impl ExactSizeIterator<Item = u64>) {
+        let Some(message) = self.pacer.offer(now, report, nodes.len()) else {
             return;
-        }
-        let message = report.encode();
+        };
         for node in nodes {
             // If it is lost, it is repeated or the last one expires.
             let _ = self.peers.send(
@@ -185,6 +187,5 @@ impl Assessor {
                 message.clone(),
             );
         }
-        self.sent = (report, now);
     }
 }
