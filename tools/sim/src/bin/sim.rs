@@ -115,6 +115,9 @@ enum Command {
         /// Prints a line of JSON for each size instead, for `sim page`.
         #[arg(long)]
         json: bool,
+        /// Prints what the nodes log, as `replay` does. `generation_sim=info` names the replicas of shards that have no leader.
+        #[arg(long, value_name = "FILTER", conflicts_with = "json")]
+        log: Option<Targets>,
     },
     /// Draws a page of what `sim large --json` has printed: cost against size.
     Page {
@@ -208,6 +211,7 @@ fn execute(command: Command) -> Result<bool, String> {
             mesh,
             seed,
             json,
+            log,
         } => {
             let setup = |nodes| LargeSetup {
                 nodes,
@@ -217,9 +221,11 @@ fn execute(command: Command) -> Result<bool, String> {
                 mesh,
                 seed,
             };
-            nodes
-                .into_iter()
-                .try_fold(true, |held, nodes| Ok(run_large(&setup(nodes), json)? && held))
+            logged(log.unwrap_or_default(), || {
+                nodes
+                    .into_iter()
+                    .try_fold(true, |held, nodes| Ok(run_large(&setup(nodes), json)? && held))
+            })
         }
         Command::Page { results, output } => draw_page(&results, &output),
         Command::Scenarios => {

@@ -4,8 +4,8 @@
 //! One run takes a cluster through its [phases](PHASES), one after the other. Each says how long in simulated time what it is about took, what
 //! nodes sent meanwhile, what the controller's leader had to do beside the others, and what the simulation took of this machine.
 //!
-//! Nodes are configured as operators of large clusters do it: replicas beat, nodes ping and gossip once a second. Otherwise they are what runs in
-//! production.
+//! Heartbeats, pings and gossip run once a second, which keeps the simulation affordable, and their timeouts keep the default proportions.
+//! Otherwise the nodes are what runs in production.
 //!
 //! Not here: faults in the middle of things, and histories that are judged (`scenario`, `runner`). What is judged here is that every phase
 //! comes to its end in time.
@@ -290,7 +290,7 @@ impl<'a> Cluster<'a> {
             nodes: 1,
             peer_limits: PeerLimits {
                 ping_interval: HEARTBEAT,
-                suspect_after: 4 * HEARTBEAT,
+                suspect_after: 5 * HEARTBEAT,
                 mesh_nodes: self.setup.mesh,
                 ..PeerLimits::default()
             },
@@ -455,6 +455,34 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Logs the replicas of the shards that have no leader.
+    fn log_leaderless(&self) {
+        let on = |node| {
+            self.sim
+                .replicas(node)
+                .iter()
+                .flat_map(Replicas::replicas)
+                .collect::<Vec<_>>()
+        };
+        let replicas = || {
+            self.nodes_up()
+                .flat_map(|node| on(node).into_iter().map(move |replica| (node, replica)))
+        };
+        let leaders = replicas().filter(|(_, (_, replica))| replica.leads());
+        let led: BTreeSet<u16> = leaders.map(|(_, (shard, _))| shard).collect();
+        for (node, (shard, replica)) in replicas().filter(|(_, (shard, _))| !led.contains(shard)) {
+            tracing::info!(
+                shard,
+                node = node + 1,
+                term = replica.term(),
+                last_index = replica.last_index(),
+                leader = replica.leader().map(|leader| leader.place.node),
+                campaigns = replica.raft().runtime_config().is_elect_enabled(),
+                "a shard has no leader"
+            );
+        }
+    }
+
     /// The node that leads the controller.
     fn controller(&self) -> Option<usize> {
         self.nodes_up().find(|node| self.sim.leads_controller(*node))
@@ -493,6 +521,7 @@ impl<'a> Cluster<'a> {
         })?;
         let half_led = self.sim.now();
         self.wait(phase, "every shard has a leader", |cluster| {
+            cluster.log_leaderless();
             cluster.groups().led == shards
         })?;
         let all_led = self.sim.now();

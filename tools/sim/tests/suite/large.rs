@@ -17,13 +17,13 @@ fn thirty_nodes_come_through_every_phase() {
         let phase = outcome.phases.iter().find(|other| other.name == phase).unwrap();
         phase.took_ms[what] / 1e3
     };
-    // Gossip takes a few rounds of a second to everybody; a dead node is missed after four, of which the first had begun before.
+    // Gossip takes a few rounds of a second to everybody; a dead node is missed after three, of which the first had begun before.
     assert!(
         (0.1..15.0).contains(&took_s("map change", "known to all")),
         "{outcome:?}"
     );
     assert!(
-        (2.5..15.0).contains(&took_s("zone failover", "all led again")),
+        (2.0..4.0).contains(&took_s("zone failover", "all led again")),
         "{outcome:?}"
     );
     assert!(took_s("zone failover", "replicated again") > 15.0, "{outcome:?}");
