@@ -107,16 +107,24 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
         drift: calm.end.saturating_sub(calm.start) / growth::PARTS,
         is_over: AtomicBool::new(false),
     };
-    let (events, samples, tallies) = thread::scope(|scope| {
+    let parts_path = site.program.directory.join("memory.log");
+    let (events, samples, tallies, logged) = thread::scope(|scope| {
         let applications = load::APPLICATIONS
             .each_ref()
             .map(|application| scope.spawn(|| load::run(application, &shared)));
         let sampler = scope.spawn(|| usage::watch(&shared));
+        let logger = scope.spawn(|| usage::log_memory_parts(&shared, &parts_path));
         let events = events::play(site, shared.began, duration);
         thread::sleep(duration.saturating_sub(shared.began.elapsed()));
         shared.is_over.store(true, Ordering::Relaxed);
         let tallies = applications.map(|thread| thread.join().expect("no application panics"));
-        (events, sampler.join().expect("the sampler does not panic"), tallies)
+        let samples = sampler.join().expect("the sampler does not panic");
+        (
+            events,
+            samples,
+            tallies,
+            logger.join().expect("the logger does not panic"),
+        )
     });
 
     let mut failures: Vec<String> = events.iter().filter_map(events::Happened::failure).collect();
@@ -145,5 +153,7 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
     let drawn = chart::draw(&samples, &events, site.limit_bytes).map_err(LoadError::Program)?;
     fs::write(&path, drawn).map_err(LoadError::system(&path.display().to_string()))?;
     println!("{} shows them over time.", path.display());
+    logged.map_err(LoadError::system(&parts_path.display().to_string()))?;
+    println!("{} shows what held the memory.", parts_path.display());
     Ok(failures)
 }

@@ -1,6 +1,7 @@
 //! What the nodes use, over time.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::thread;
@@ -10,6 +11,9 @@ use crate::load::Shared;
 use crate::site::{NODES, Site};
 
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How often the nodes are asked what holds their memory.
+const PARTS_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) const MIB: f64 = (1 << 20) as f64;
 
@@ -52,6 +56,22 @@ pub(crate) fn watch(shared: &Shared<'_>) -> Vec<Sample> {
         thread::sleep(INTERVAL);
     }
     samples
+}
+
+/// Logs what holds the nodes' memory, until the load is over. That shows which part grows.
+pub(crate) fn log_memory_parts(shared: &Shared<'_>, path: &Path) -> io::Result<()> {
+    let (mut log, mut due) = (File::create(path)?, Duration::ZERO);
+    while !shared.is_over() {
+        let at = shared.began.elapsed();
+        if at >= due {
+            let parts = shared.site.command("status --memory");
+            let parts = parts.unwrap_or_else(|error| error.to_string());
+            writeln!(log, "--- {} s\n{parts}", at.as_secs())?;
+            due = at + PARTS_INTERVAL;
+        }
+        thread::sleep(INTERVAL);
+    }
+    Ok(())
 }
 
 fn sample(site: &Site, node: usize, at: Duration) -> Option<Sample> {

@@ -7,6 +7,10 @@ use redis::{Commands as _, RedisResult};
 use super::{Redis, Shared, TIMEOUT, Tally, connect};
 use crate::site::{CACHE, QUEUES};
 
+/// Scripts that are loaded and never run, beside each that is. A node restarts with an empty script cache, which must be full again before
+/// the calm: while it fills, it looks like a leak.
+const UNUSED_SCRIPTS: usize = 9;
+
 pub(super) fn scripts(shared: &Shared<'_>, tally: &mut Tally) {
     let mut client = Redis::new(shared.site, 2, QUEUES);
     let comment = "-".repeat(1_000);
@@ -17,7 +21,15 @@ pub(super) fn scripts(shared: &Shared<'_>, tally: &mut Tally) {
             if number % 2 == 0 {
                 return redis::cmd("EVAL").arg(&script).arg(1).arg(&key).query(connection);
             }
-            let digest: String = redis::cmd("SCRIPT").arg("LOAD").arg(&script).query(connection)?;
+            let mut loads = redis::pipe();
+            for copy in 0..UNUSED_SCRIPTS {
+                loads
+                    .cmd("SCRIPT")
+                    .arg("LOAD")
+                    .arg(format!("{script} --{copy}"))
+                    .ignore();
+            }
+            let (digest,): (String,) = loads.cmd("SCRIPT").arg("LOAD").arg(&script).query(connection)?;
             redis::cmd("EVALSHA").arg(digest).arg(1).arg(&key).query(connection)
         });
         tally.check(answer.is_none_or(|answer: u64| answer == number), || {
