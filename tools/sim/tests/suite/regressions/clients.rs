@@ -1,5 +1,7 @@
 //! The simulated clients, whose defects look like those of the nodes.
 
+use std::time::Duration;
+
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_sim::{Endpoint, Sim, Way};
 
@@ -46,5 +48,19 @@ fn a_node_that_was_restarted_is_dialled_again() {
         cluster.sim.start(0);
         cluster.sim.until(|sim| (!endpoint.is_alive(sim, old)).then_some(()));
         assert!(matches!(connect(&mut cluster.sim, &mut endpoint), Way::Open(new, _) if new != old));
+    });
+}
+
+/// A watcher kept redialling a dead node, and the clients that shared its connections never learned that it was unreachable.
+#[test]
+fn a_client_does_not_wait_for_a_node_that_is_gone() {
+    guards_against(Mutant::UnreachableAwaited, || {
+        let mut cluster = Cluster::new(1, setup(1));
+        let mut endpoint = Endpoint::new(cluster.sim.client(generation_quic::Limits::default()), 1);
+        cluster.cut_power(0);
+        let began = cluster.sim.now();
+        assert_eq!(connect(&mut cluster.sim, &mut endpoint), Way::Failed);
+        // It dials twice, for a second each, and does not wait for the handshake's timeout.
+        assert!(cluster.sim.now() - began < Duration::from_secs(3));
     });
 }

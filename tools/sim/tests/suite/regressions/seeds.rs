@@ -29,9 +29,3 @@ fn holds(scenario: &str, seed: u64, bug: Mutant) {
 fn a_vote_that_is_being_taken_is_not_one_that_stays() {
     holds("managed-wavering", 626_866_808_700, Mutant::RemovalUnnoticed);
 }
-
-/// A simulated watcher kept redialling a dead node, and the clients that shared its connections never learned that it was unreachable.
-#[test]
-fn a_client_does_not_wait_for_a_node_that_is_gone() {
-    holds("cluster-pressure", 210_002_714, Mutant::UnreachableAwaited);
-}
