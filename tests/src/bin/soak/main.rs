@@ -112,13 +112,13 @@ fn soak(site: &Site, duration: Duration) -> Result<Vec<String>, LoadError> {
         let applications = load::APPLICATIONS
             .each_ref()
             .map(|application| scope.spawn(|| load::run(application, &shared)));
-        let sampler = scope.spawn(|| usage::watch(&shared));
+        let watcher = scope.spawn(|| usage::watch(&shared));
         let logger = scope.spawn(|| usage::log_memory_parts(&shared, &parts_path));
         let events = events::play(site, shared.began, duration);
         thread::sleep(duration.saturating_sub(shared.began.elapsed()));
         shared.is_over.store(true, Ordering::Relaxed);
         let tallies = applications.map(|thread| thread.join().expect("no application panics"));
-        let samples = sampler.join().expect("the sampler does not panic");
+        let samples = watcher.join().expect("the watcher does not panic");
         (
             events,
             samples,
