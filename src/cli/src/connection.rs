@@ -9,7 +9,7 @@ use generation_client::{Client, ClientConfig, ConnectError, Error, InDoubt, NotS
 use generation_health::survey::NOT_INITIALISED;
 
 use super::client_config::Selection;
-use super::{Exit, Failure, State};
+use super::{Exit, Failure, State, shell};
 
 /// The port of a node whose address names none.
 pub(crate) const DEFAULT_PORT: u16 = 7400;
@@ -47,6 +47,11 @@ impl Connection {
             };
             Failure::usage(format!("{error}{remedy}"))
         })
+    }
+
+    /// The option that selects the same cluster in a suggested command, whichever cluster is the shell's default.
+    pub(crate) fn config_option(&self) -> Result<String, Failure> {
+        Ok(format!("--config={}", shell::quoted(self.selection.find()?)))
     }
 
     /// Connects to the cluster that the options select.

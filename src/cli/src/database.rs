@@ -12,7 +12,7 @@ use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
 
 use crate::connection::{Connection, administrative, block_on, positive_duration};
-use crate::{Exit, Failure, Globals, serve};
+use crate::{Exit, Failure, Globals, serve, shell};
 
 /// Options of `generation database`.
 #[derive(Debug, clap::Args)]
@@ -158,11 +158,11 @@ impl Set {
             .into_iter()
             .flatten()
             .collect();
+        let config = self.connection.config_option()?;
         let changing = async {
             let listed = databases::change(client, self.number, &settings, self.wait).await?;
             let mut has_changed = !settings.is_empty();
-            for (role, patterns) in KeyRole::ALL.into_iter().zip([&self.worker_keys, &self.result_keys]) {
-                let Some(patterns) = patterns else { continue };
+            for (role, patterns) in self.key_patterns() {
                 match databases::change_worker_keys(client, self.number, (role, patterns), self.wait).await {
                     Ok(()) => has_changed = true,
                     Err(error) if has_changed => return Err(ChangeError::InDoubt(error.to_string())),
@@ -179,9 +179,46 @@ impl Set {
                     node, and restart the nodes";
                 Failure::new(Exit::Rejected, message)
             }
+            ChangeError::NotEmpty { .. } => {
+                let commands = self.commands_to_move_keys(&config);
+                let message = format!("{error}. Use another database, or stop its clients and move the keys:\n  {commands}");
+                Failure::new(Exit::Rejected, message)
+            }
             error => unchanged(error),
         })?;
         print(client, &[(self.number, listed)], &report, globals)
+    }
+
+    /// The patterns that the options give.
+    fn key_patterns(&self) -> impl Iterator<Item = (KeyRole, &KeyPatterns)> {
+        let options = KeyRole::ALL.into_iter().zip([&self.worker_keys, &self.result_keys]);
+        options.filter_map(|(role, patterns)| Some((role, patterns.as_ref()?)))
+    }
+
+    /// Shell commands that empty the database, make this whole change, and put the keys back. `config` selects the cluster.
+    fn commands_to_move_keys(&self, config: &str) -> String {
+        let (number, placement) = (self.number, Setting::Unsharded(self.unsharded).text().1);
+        let settings = [self.policy, self.quota, self.reads]
+            .into_iter()
+            .flatten()
+            .map(Setting::text);
+        let patterns = self
+            .key_patterns()
+            .map(|(role, patterns)| (role.name(), patterns.text()));
+        let mut change = format!("database set {number} --{placement}");
+        for (name, value) in settings.chain(patterns) {
+            // Writing to a string does not fail.
+            let _ = write!(change, " --{}={}", name.replace('_', "-"), shell::quoted(value));
+        }
+        let commands = [
+            format!("kv export database-{number}.ndjson --database {number}"),
+            format!("kv delete --all --database {number}"),
+            change,
+            format!("kv import database-{number}.ndjson --database {number}"),
+        ];
+        commands
+            .map(|command| format!("generation {command} {config}"))
+            .join(" &&\n  ")
     }
 }
 
@@ -189,6 +226,11 @@ impl Set {
 pub(crate) fn unchanged(error: ChangeError) -> Failure {
     match error {
         ChangeError::Refused(message) => Failure::new(Exit::Rejected, message),
+        ChangeError::NotEmpty { number, .. } => {
+            let message =
+                format!("{error}; `generation database set {number} --unsharded` prints the commands that move them");
+            Failure::new(Exit::Rejected, message)
+        }
         ChangeError::Failed(error) => administrative(error),
         ChangeError::InDoubt(message) => {
             Failure::new(Exit::InDoubt, message).in_doubt("see `generation database list`, or repeat the command")

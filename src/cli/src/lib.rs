@@ -23,6 +23,7 @@ pub mod man;
 pub mod repair;
 pub mod serve;
 pub mod setup;
+mod shell;
 pub mod snapshot;
 pub mod stats;
 pub mod status;

@@ -26,6 +26,17 @@ pub enum ChangeError {
     /// Nothing was changed.
     #[error("{0}")]
     Refused(String),
+    /// A change of placement was refused because of the database's keys, and nothing was changed.
+    #[error(
+        "database {number} has keys{}, and its placement changes only while it is empty",
+        if *.is_certain { "" } else { " (unless a shard did not answer: see `generation status`)" }
+    )]
+    NotEmpty {
+        /// The database.
+        number: u8,
+        /// Whether the keys were counted. The controller's refusal does not tell keys from a silent shard.
+        is_certain: bool,
+    },
     /// A request failed, and nothing was changed.
     #[error(transparent)]
     Failed(Error),
@@ -52,7 +63,10 @@ pub async fn change(
     wanted.check_quota(parts).map_err(ChangeError::Refused)?;
     let is_moving = wanted.is_unsharded != before.settings.is_unsharded;
     if is_moving && count_keys(client, number).await.map_err(ChangeError::Failed)? > 0 {
-        return Err(ChangeError::Refused(not_empty(number, wanted.is_unsharded)));
+        return Err(ChangeError::NotEmpty {
+            number,
+            is_certain: true,
+        });
     }
     let is_too_small = before
         .settings
@@ -102,7 +116,7 @@ pub async fn change_all(client: &Client, settings: &[Setting], patience: Duratio
         let obstacle = match advance_all(client, settings).await {
             Ok(None) => return Ok(()),
             Ok(Some(laggard)) => laggard,
-            Err(refusal @ ChangeError::Refused(_)) => return Err(refusal),
+            Err(refusal @ (ChangeError::Refused(_) | ChangeError::NotEmpty { .. })) => return Err(refusal),
             Err(error) => error.to_string(),
         };
         if Instant::now() >= deadline {
@@ -125,7 +139,10 @@ async fn advance_all(client: &Client, settings: &[Setting]) -> Result<Option<Str
         let missing = settings.iter().filter(|setting| !now.settings().contains(setting));
         for &setting in missing.filter(|_| !now.is_changing) {
             if matches!(setting, Setting::Unsharded(_)) && keys > 0 {
-                return Err(ChangeError::Refused(not_empty(number, !now.is_unsharded)));
+                return Err(ChangeError::NotEmpty {
+                    number,
+                    is_certain: true,
+                });
             }
             lacking.push((number, setting));
         }
@@ -218,19 +235,6 @@ fn request(number: u8, (name, value): &(&str, String)) -> BytesMut {
     body
 }
 
-/// The refusal of a change of placement, with the commands that take the keys across it.
-fn not_empty(number: u8, is_to_be_unsharded: bool) -> String {
-    let placement = if is_to_be_unsharded { "unsharded" } else { "sharded" };
-    format!(
-        "database {number} has keys, and its placement changes only while it is empty. Use another database, or stop its clients and \
-         move the keys:\n  \
-         generation kv export database-{number}.ndjson --database {number} &&\n  \
-         generation kv delete --all --database {number} &&\n  \
-         generation database set {number} --{placement} &&\n  \
-         generation kv import database-{number}.ndjson --database {number}"
-    )
-}
-
 async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
     let mut keys = 0;
     // A reply can show that its shard was split.
@@ -280,11 +284,10 @@ async fn applied(
                 None if is_set => return Ok(()),
                 Some(behind) if is_set => laggard = behind,
                 _ if now.revision > before && matches!(setting, Setting::Unsharded(_)) => {
-                    let problem = format!(
-                        "{}\nIf it has no keys, a shard did not answer: see `generation status`",
-                        not_empty(number, !now.is_unsharded)
-                    );
-                    return Err(ChangeError::Refused(problem));
+                    return Err(ChangeError::NotEmpty {
+                        number,
+                        is_certain: false,
+                    });
                 }
                 _ => {}
             }

@@ -158,6 +158,9 @@ impl Plan {
                 .await
                 .map_err(|error| match error {
                     ChangeError::Refused(message) => Error::Refused(message),
+                    ChangeError::NotEmpty { .. } => {
+                        Error::Refused(format!("{error}; stop its clients, and repeat the restore"))
+                    }
                     ChangeError::Failed(error) => error.into(),
                     ChangeError::InDoubt(message) => Error::Unavailable(message),
                 })?;

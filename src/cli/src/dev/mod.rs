@@ -525,7 +525,7 @@ fn announcement(
     let option = if args.data == Path::new(".generation") {
         String::new()
     } else {
-        format!(" --config {}", client_config.display())
+        format!(" --config {}", crate::shell::quoted(client_config))
     };
     let addresses: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
     let (cores, memory) = (args.cores, args.memory.display().iec());

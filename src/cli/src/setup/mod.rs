@@ -28,6 +28,7 @@ use super::certs::{DAY, ensure_gossip_keys, load_authority, write_file};
 use super::serve::{exact_size, print};
 use super::{Exit, Failure, Globals};
 use crate::cluster::Preset;
+use crate::shell::quoted;
 use application::{Application, Endpoint, URL_FILE};
 use host::Host;
 use listener_certificate::ListenerCertificate;
@@ -454,19 +455,6 @@ fn write_directory(directory: &Path, files: &[(&str, &str, u32)]) -> Result<(), 
     files.try_for_each(|(name, text, mode)| write_file(&directory.join(name), text.as_bytes(), *mode, false))
 }
 
-/// A path as one word of a shell.
-fn quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    if text
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte))
-    {
-        text
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}
-
 fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_addition: bool) -> String {
     let mut text = format!(
         "Wrote {}. Keep it private: {} can sign certificates.\n\n1. Copy and start each node. Its host needs the `generation` binary.\n\n",
@@ -474,7 +462,7 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_
         out.join("ca").display()
     );
     for node in nodes {
-        let (id, name, directory) = (node.id, &node.host.name, quoted(&node.directory(out)));
+        let (id, name, directory) = (node.id, &node.host.name, quoted(node.directory(out)));
         if nodes.iter().filter(|other| other.host.name == *name).count() > 1 {
             // The installer sets up one node on a host.
             let _ = writeln!(
@@ -523,7 +511,7 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_
         );
     }
     text.push('\n');
-    let admin = quoted(&out.join("admin/client.toml"));
+    let admin = quoted(out.join("admin/client.toml"));
     let _ = if is_addition {
         let hosts: Vec<String> = nodes.iter().map(|node| node.host.to_string()).collect();
         let hosts = hosts.join(" ");

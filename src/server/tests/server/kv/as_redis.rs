@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use generation_testkit::site::Site;
+use serde_json::json;
 
 use super::node::{Node, free_port, wait_until};
 use super::valkey::ask;
@@ -49,17 +50,21 @@ fn an_evicted_queue_is_a_warning_and_the_refusal_to_unshard_says_how_to_move_the
         assert!(!is_warned());
 
         let keys: u32 = ask(&mut client, "DBSIZE");
-        let refusal = node.run("database set 0 --unsharded");
+        let refusal = node.run("database set 0 --unsharded --policy volatile --quota 2MiB --reads session --worker-keys none --result-keys it's:*");
         let (_, commands) = refusal.stderr.split_once('\n').unwrap();
         let script = format!("generation() {{ \"$0\" \"$@\" --timeout 1m; }}\n{commands}");
         let mut shell = Command::new("sh");
         shell.args(["-c", &script, env!("CARGO_BIN_EXE_generation")]);
+        // The commands must not go to the shell's default cluster.
         let moved = shell
             .current_dir(node.directory())
-            .env("GENERATION_CONFIG", node.config())
+            .env("GENERATION_CONFIG", "another-cluster.toml")
             .output();
         assert!(moved.as_ref().unwrap().status.success(), "{moved:?}");
         assert_eq!(ask::<u32>(&mut client, "RENAME queue:39 work; DBSIZE"), keys);
+        let row = node.must("database list --json").json();
+        let settings = ["policy", "quota_bytes", "reads", "worker_keys", "result_keys"].map(|name| &row[name]);
+        assert_eq!(json!(settings), json!(["volatile", 2 << 20, "session", [], ["it's:*"]]));
     }
 }
 

@@ -79,7 +79,8 @@ impl Destination {
         if self.runtime.block_on(has_keys(&self.client.in_database(database)))? {
             return Err(Failure::usage(format!(
                 "the source has begun to use database {database}, which has other keys here. Delete them (`generation kv delete --all \
-                 --database {database}`) and run the same command, or import one database with /DATABASE at the end of the URL"
+                 --database {database}`, with the same --config as this import) and run the same command, or import one database with \
+                 /DATABASE at the end of the URL"
             )));
         }
         self.take_over(&[database].into(), &BTreeSet::new())
