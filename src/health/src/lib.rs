@@ -11,6 +11,7 @@ pub mod following;
 mod memory;
 pub mod monitor;
 mod quotas;
+pub mod redundancy;
 pub mod schedule_report;
 mod schedules;
 mod status;

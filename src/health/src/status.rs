@@ -14,7 +14,7 @@ use crate::following::Following;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
-use crate::{Schedules, warnings};
+use crate::{Schedules, redundancy, warnings};
 
 /// The nodes, shards and backups of a cluster at one moment.
 #[derive(Debug)]
@@ -314,6 +314,7 @@ impl Status {
             let _ = writeln!(text, "{id:>5}  {}", view.line());
         }
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
+        text.extend(redundancy::warning(&self.shards).map(|warning| format!("note: {warning}\n")));
         for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {
             let _ = writeln!(text, "WARNING: {}", quota.text());
         }

@@ -450,10 +450,7 @@ impl Join {
             let rest = |view: &View| silent(view).map(|node| format!("node {node} does not respond yet"));
             let is_done = |view: &View| silent(view).is_none() && view.is_settled();
             wait_aloud(globals, &client, self.wait, is_done, rest).await?;
-            // The nodes have joined, whether or not this look succeeds.
-            for line in View::of(&client).await.iter().flat_map(View::distances) {
-                eprintln!("warning: {line}");
-            }
+            show::warn_after_join(&client).await;
             if let Some(advice) = advice(&client).await {
                 eprintln!("note: {advice}");
             }

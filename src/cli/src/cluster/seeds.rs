@@ -8,6 +8,7 @@ use generation_proto::map::NodeState;
 use tokio::time::{Instant, sleep};
 
 use super::change::{unfinished, unfinished_if};
+use super::show::warn_after_join;
 use super::{Init, PAUSE, Preset, View, connect_to, describe_node, join, wait_aloud};
 use crate::{Exit, Failure, Globals};
 
@@ -54,6 +55,7 @@ pub(super) async fn form(init: &Init, preset: &Preset, globals: &Globals) -> Res
     let is_done = |view: &View| nodes.iter().all(|info| view.responds(info.node)) && view.is_settled();
     wait_aloud(globals, &client, init.wait, is_done, |_| None).await?;
     preset.apply(&client).await.map_err(unfinished)?;
+    warn_after_join(&client).await;
     client.close().await;
     Ok(nodes)
 }

@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use generation_client::Client;
 use generation_health::capacity;
 use generation_health::survey::{self as health, Group, Health, Member, Survey};
-use generation_health::{Schedules, warnings};
+use generation_health::{Schedules, redundancy, warnings};
 use generation_placement::cluster::growth::AUTO_SETTING;
 use generation_placement::cluster::growth::advice::Capacity;
 use generation_placement::cluster::preflight::SETTINGS;
@@ -177,7 +177,7 @@ impl View {
     }
 
     /// Round trips that are too long for the heartbeat interval, one line per node.
-    pub(super) fn distances(&self) -> Vec<String> {
+    fn distances(&self) -> Vec<String> {
         let of_node = |node| Some(format!("node {node}: {}", warnings::of_distance(&self.survey, node)?));
         self.survey.nodes().filter_map(of_node).collect()
     }
@@ -398,6 +398,7 @@ impl View {
             self.map.shards.len()
         );
         out.extend(self.capacity().as_ref().map(capacity::text));
+        out.extend(redundancy::warning(&self.groups).map(|warning| format!("note: {warning}\n")));
         out.extend(
             self.split_failure()
                 .map(|reason| format!("the last split was not made: {reason}\n")),
@@ -406,6 +407,18 @@ impl View {
             let _ = writeln!(out, "  {doing}");
         }
         out
+    }
+}
+
+/// Warns of the risks of a cluster that nodes have just joined. They have joined even if it cannot be examined.
+pub(super) async fn warn_after_join(client: &Client) {
+    let Ok(view) = View::of(client).await else { return };
+    // Until the cluster has settled, the replicas of a third node may not be planned.
+    let redundancy = redundancy::warning(&view.groups)
+        .filter(|_| view.is_settled())
+        .map(str::to_owned);
+    for line in view.distances().into_iter().chain(redundancy) {
+        eprintln!("warning: {line}");
     }
 }
 

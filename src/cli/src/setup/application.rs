@@ -152,7 +152,7 @@ impl<'a> Application<'a> {
     }
 
     /// The last step of a new cluster, which ends with the URL. `quota` is that of a database for queues.
-    pub(super) fn last_step(&self, out: &Path, quota: &str) -> String {
+    pub(super) fn last_step(&self, out: &Path, node_count: usize, quota: &str) -> String {
         let (Some(endpoint), Some(url)) = (&self.endpoint, self.shown_url()) else {
             return String::new();
         };
@@ -178,7 +178,7 @@ impl<'a> Application<'a> {
                 out.join("client/ca.pem").display()
             );
         }
-        if self.options.load_balancer.is_empty() {
+        if node_count >= 3 && self.options.load_balancer.is_empty() {
             text +=
                 "   Any node serves the URL. To outlast that node, use the nodes as Sentinels, or a load balancer.\n";
         }

@@ -36,6 +36,16 @@ impl Host {
         }
     }
 
+    /// The warning for a port that was probably meant for Redis clients.
+    pub(super) fn warning(&self) -> Option<String> {
+        (self.port == REDIS_PORT).then(|| {
+            format!(
+                "the port in {self} is for nodes, native clients and HTTPS, and not for Redis clients; name the hosts without a port \
+                 to serve Redis clients on {REDIS_PORT}"
+            )
+        })
+    }
+
     /// Its Redis listener. The port is below the node's, unless that would take privileges.
     pub(super) fn redis(&self) -> Self {
         let below = self.port.checked_sub(REDIS_DISTANCE).filter(|port| *port >= 1024);

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytesize::ByteSize;
+use generation_health::redundancy::TWO_REPLICAS;
 use generation_host::config::{Sources, gossip_port};
 use generation_host::tls::identity::{Role, check_name};
 use generation_host::tls::issue::Authority;
@@ -194,7 +195,12 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     } else {
         write_clients(args, &out, (&record, &application), (&authority, &trusted))?;
     }
-    let warnings = [nodes[0].memory.warning(), application.warning(&record.load_balancers)];
+    let warnings = [
+        nodes[0].memory.warning(),
+        application.warning(&record.load_balancers),
+        args.hosts.iter().find_map(Host::warning),
+        (record.nodes.len() == 2).then(|| TWO_REPLICAS.to_owned()),
+    ];
     for warning in warnings.into_iter().flatten() {
         eprintln!("warning: {warning}");
     }
@@ -529,7 +535,11 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_
     };
     if !is_addition {
         // With its workers' reserve it fills the budget.
-        text += &application.last_step(out, &exact_size(ByteSize(nodes[0].memory.least_budget() / 4)));
+        text += &application.last_step(
+            out,
+            nodes.len(),
+            &exact_size(ByteSize(nodes[0].memory.least_budget() / 4)),
+        );
     }
     text
 }

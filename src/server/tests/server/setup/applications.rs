@@ -136,6 +136,29 @@ fn an_own_certificate_is_shown_and_a_repeated_init_undoes_nothing() {
 }
 
 #[test]
+fn two_nodes_are_said_to_survive_no_failure_until_a_third_joins() {
+    const WARNING: &str = "stops serving when either node fails";
+    let (site, said) = set_up(2, "--as-redis");
+    assert!(said.contains(WARNING) && !said.contains("To outlast"), "{said}");
+    let _nodes = [1, 2].map(|id| start(&site, id, 0));
+    let is_warned = |command: &str| site.ok(&format!("{command} --timeout 1m")).contains(WARNING);
+    for command in ["cluster init --join-seeds --wait 2m", "status", "cluster status"] {
+        assert!(is_warned(command), "{command}");
+    }
+
+    let third = format!("127.0.0.1:{}", free_port());
+    assert!(
+        !site
+            .ok(&format!("setup --cluster prod --add {third}"))
+            .contains(WARNING)
+    );
+    let _third = start(&site, 3, 0);
+    for command in [&format!("cluster join {third} --wait 2m"), "status", "cluster status"] {
+        assert!(!is_warned(command), "{command}");
+    }
+}
+
+#[test]
 fn risks_are_warned_of_and_mistakes_write_nothing() {
     let (site, said) = set_up(1, "--redis-plaintext --password-file password");
     assert!(said.contains("warning: the Redis ports have no TLS"), "{said}");
@@ -150,6 +173,7 @@ fn risks_are_warned_of_and_mistakes_write_nothing() {
         0,
         "does not name db1",
     );
+    site.fails("setup --out ported db1:6379", 0, "name the hosts without a port");
     fs::write(site.path("weak"), "hunter2").unwrap();
     for (options, problem) in [
         ("--password-file weak", "too weak"),
