@@ -141,7 +141,8 @@ impl Restore {
             PolicyOutcome::Kept => "kept",
         };
         if restored.policy == PolicyOutcome::Kept && self.database.is_none() {
-            warnings.push("the backup's access policy is not applied; --policy replace applies it".to_owned());
+            let warning = "the backup's access policy is not applied, so its passwords and tokens are not restored; --policy replace applies it";
+            warnings.push(warning.to_owned());
         }
         if !restored.new_tokens.is_empty() {
             warnings.push(format!(

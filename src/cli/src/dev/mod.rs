@@ -558,7 +558,11 @@ fn announcement(
         addresses.join(", "),
         client_config.display(),
         redis_advice = match url.filter(|_| founding.as_redis) {
-            Some(url) => format!("The application's URL: {url}"),
+            Some(url) if args.as_redis => format!("The application's URL: {url}"),
+            Some(url) => format!(
+                "This directory was created with --as-redis, and its databases keep their settings. For a sharded cache, choose another \
+                 with --data.\nThe application's URL: {url}"
+            ),
             None => "By default the databases are sharded caches, which evict. For queues, or in place of a Redis server, use --as-redis."
                 .to_owned(),
         },

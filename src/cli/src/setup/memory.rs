@@ -76,7 +76,7 @@ impl Sizes {
             each.collect::<Vec<_>>().join(", ")
         };
         if self.is_budget_derived {
-            format!("A node holds entries of {}.", each(|size| size.budget_bytes))
+            format!("A node's budget for entries is {}.", each(|size| size.budget_bytes))
         } else {
             format!("A node takes at most {}.", each(|size| size.limit_bytes))
         }

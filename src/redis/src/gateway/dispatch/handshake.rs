@@ -175,7 +175,7 @@ fn authenticate(cx: &mut Dispatcher<'_>, user: &[u8], token: &[u8]) -> Result<()
     cx.client.is_throttled = verdict.is_err();
     let identity = verdict.map_err(|reason| match reason.as_str() {
         CROWDED => reason,
-        NO_POLICY_YET => format!("LOADING {reason}"),
+        NO_POLICY_YET => format!("LOADING {reason}; a new node waits for `generation cluster init` or `join`"),
         _ => format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"),
     })?;
     cx.client.identity = Some(identity.into());
