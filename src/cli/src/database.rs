@@ -225,12 +225,7 @@ impl Set {
 /// The failure of a change of settings.
 pub(crate) fn unchanged(error: ChangeError) -> Failure {
     match error {
-        ChangeError::Refused(message) => Failure::new(Exit::Rejected, message),
-        ChangeError::NotEmpty { number, .. } => {
-            let message =
-                format!("{error}; `generation database set {number} --unsharded` prints the commands that move them");
-            Failure::new(Exit::Rejected, message)
-        }
+        ChangeError::Refused(_) | ChangeError::NotEmpty { .. } => Failure::new(Exit::Rejected, error.to_string()),
         ChangeError::Failed(error) => administrative(error),
         ChangeError::InDoubt(message) => {
             Failure::new(Exit::InDoubt, message).in_doubt("see `generation database list`, or repeat the command")

@@ -116,7 +116,7 @@ pub async fn change_all(client: &Client, settings: &[Setting], patience: Duratio
         let obstacle = match advance_all(client, settings).await {
             Ok(None) => return Ok(()),
             Ok(Some(laggard)) => laggard,
-            Err(refusal @ (ChangeError::Refused(_) | ChangeError::NotEmpty { .. })) => return Err(refusal),
+            Err(refusal @ ChangeError::NotEmpty { .. }) => return Err(refusal),
             Err(error) => error.to_string(),
         };
         if Instant::now() >= deadline {

@@ -77,7 +77,13 @@ impl Preset {
             let settings = [Setting::Retention(Retention::NoEvict), Setting::Unsharded(true)];
             databases::change_all(client, &settings, PATIENCE)
                 .await
-                .map_err(unchanged)?;
+                .map_err(|error| match error {
+                    databases::ChangeError::NotEmpty { number, .. } => {
+                        let command = format!("generation database set {number} --unsharded --policy no-evict");
+                        Failure::new(Exit::Rejected, format!("{error}; `{command}` says how to move them"))
+                    }
+                    error => unchanged(error),
+                })?;
         }
         persist(async || application::add(client, self.password_sha256).await).await
     }
