@@ -8,9 +8,9 @@ pub const TWO_REPLICAS: &str =
 
 /// Returns [`TWO_REPLICAS`] if it is true of every shard among `groups`. Planned replicas count.
 #[must_use]
-pub fn warning(groups: &[Health]) -> Option<&'static str> {
+pub fn warning<'a>(groups: impl IntoIterator<Item = &'a Health>) -> Option<&'static str> {
     let mut shards = groups
-        .iter()
+        .into_iter()
         .filter(|health| matches!(health.group, Group::Shard(_)))
         .peekable();
     shards.peek()?;

@@ -413,9 +413,9 @@ impl View {
 /// Warns of the risks of a cluster that nodes have just joined. They have joined even if it cannot be examined.
 pub(super) async fn warn_after_join(client: &Client) {
     let Ok(view) = View::of(client).await else { return };
-    // Until the cluster has settled, the replicas of a third node may not be planned.
+    // The replicas of a third node may not be planned yet.
     let redundancy = redundancy::warning(&view.groups)
-        .filter(|_| view.is_settled())
+        .filter(|_| view.records.nodes().filter(|node| node.state.keeps_replicas()).count() == 2)
         .map(str::to_owned);
     for line in view.distances().into_iter().chain(redundancy) {
         eprintln!("warning: {line}");

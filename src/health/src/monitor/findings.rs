@@ -11,9 +11,9 @@ use super::Level;
 use super::observation::Observation;
 use super::series::Interval;
 use super::topology::{NodeState, Shard, ShardState, Topology};
-use crate::capacity;
 use crate::quotas::FullQuota;
 use crate::survey::{self, Health, Member};
+use crate::{capacity, redundancy};
 
 /// How long refused writes are reported after the last one.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(30);
@@ -98,6 +98,10 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, qu
     }
     if let Some(advice) = capacity::of(&now.survey).as_ref().and_then(capacity::advice) {
         let (summary, remedy) = advice.split_once(": ").unwrap_or((&advice, ""));
+        findings.push(Finding::new(Level::Notice, summary, remedy));
+    }
+    if let Some(warning) = redundancy::warning(topology.shards.iter().map(|shard| &shard.health)) {
+        let (summary, remedy) = warning.split_once("; ").unwrap_or((warning, ""));
         findings.push(Finding::new(Level::Notice, summary, remedy));
     }
     if refusals.memory.is_some() && !quotas.iter().any(|quota| quota.is_reached) {

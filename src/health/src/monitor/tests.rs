@@ -340,3 +340,18 @@ fn the_history_is_bounded() {
         (1_801, events::MAX_EVENTS)
     );
 }
+
+#[test]
+fn two_replicas_are_healthy_with_the_advice_to_add_a_node() {
+    let mut scene = Scene::new();
+    scene.map.nodes.pop();
+    scene.map.shards[0].replicas.pop();
+    scene.counters.remove(&3);
+    (1..=2).for_each(|node| scene.set(node, "shard.0.voters", 2));
+    let document = scene.next();
+    assert_eq!(document["health"], "healthy");
+    assert_eq!(
+        column(&document["findings"], "remedy"),
+        ["add a third node to survive a failure"]
+    );
+}
