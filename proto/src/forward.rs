@@ -2,33 +2,21 @@
 //!
 //! It is not a field of [`crate::RequestOptions`]. Few requests have it, and a node that skips it answers `Moved`.
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::BytesMut;
 
-use crate::frame::{Frame, HEADER_LEN};
-use crate::options::{next, request_tag};
-
-const OPTION: [u8; 2] = [request_tag::FORWARD, 0];
-
-/// Where a frame's header has the length of its options.
-const OPTIONS_LEN_AT: usize = 6;
+use crate::extra_option;
+use crate::frame::Frame;
+use crate::options::request_tag;
 
 /// Adds the option to the encoded request that begins at `start` and ends `out`.
 pub fn ask(out: &mut BytesMut, start: usize) {
-    let payload = out[start + HEADER_LEN..].to_vec();
-    out.truncate(start + HEADER_LEN);
-    out.put_slice(&OPTION);
-    out.put_slice(&payload);
-    let header = &mut out[start..];
-    header[..4].copy_from_slice(&((OPTION.len() + payload.len()) as u32).to_le_bytes());
-    let options_len = u16::from_le_bytes([header[OPTIONS_LEN_AT], header[OPTIONS_LEN_AT + 1]]) + OPTION.len() as u16;
-    header[OPTIONS_LEN_AT..OPTIONS_LEN_AT + 2].copy_from_slice(&options_len.to_le_bytes());
+    extra_option::add(out, start, request_tag::FORWARD, &[]);
 }
 
 /// Whether a request has the option.
 #[inline]
 pub fn is_asked(frame: &Frame) -> bool {
-    let mut options = frame.payload.get(..frame.options_len.into()).unwrap_or_default();
-    std::iter::from_fn(|| next(&mut options)).any(|(tag, _)| tag == request_tag::FORWARD)
+    extra_option::find(frame, request_tag::FORWARD).is_some()
 }
 
 #[cfg(test)]

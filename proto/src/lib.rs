@@ -17,8 +17,10 @@ pub mod backup;
 pub mod close_code;
 pub mod cluster;
 pub mod collection;
+pub mod credit;
 pub mod diagnostics;
 mod error;
+mod extra_option;
 pub mod forward;
 pub mod frame;
 pub mod glob;
@@ -69,7 +71,7 @@ pub use watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 pub const MAJOR: u16 = 1;
 
 /// The protocol's minor version. A higher minor only adds opcodes, options that may be ignored, and status codes.
-pub const MINOR: u16 = 12;
+pub const MINOR: u16 = 13;
 
 /// The first minor version whose clients follow a split of a shard.
 pub const SPLITS_MINOR: u16 = 11;

@@ -43,6 +43,8 @@ pub mod request_tag {
     pub const TRACE: u8 = 0x82;
     /// No value: forward the request instead of answering `Moved`; see [`crate::forward`]. May be ignored.
     pub const FORWARD: u8 = 0x88;
+    /// `u32`: bytes of notices that a watch on a shared stream may be sent; see [`crate::credit`]. May be ignored.
+    pub const CREDIT: u8 = 0x89;
     /// No value: the request was routed by the slot of an unsharded database. See [`crate::placement`]. May be ignored.
     pub const UNSHARDED: u8 = 0x90;
 }

@@ -115,7 +115,7 @@ use self::procedures::Procedures;
 use self::replies::Replies;
 use self::router::Router;
 use self::throttle::Throttle;
-use self::watches::{Sink, Watches};
+use self::watches::{NewWatch, Sink, Watches};
 use crate::cluster::databases::KnownDatabases;
 use crate::shard::assignment::Assignment;
 use crate::shard::group::GroupContext;
@@ -711,7 +711,12 @@ impl Service {
                     let sink = (Sink::Core { core, number }, self.clients.accounts.of(&request.identity));
                     self.watches.watch(
                         sink,
-                        (decoded.options.database, &watch, request.has_edits),
+                        NewWatch {
+                            watch: &watch,
+                            database: decoded.options.database,
+                            has_edits: request.has_edits,
+                            credit_bytes: generation_proto::credit::of(&request.frame),
+                        },
                         is_local,
                         Vec::new(),
                         now,
@@ -720,7 +725,7 @@ impl Service {
                 }
             }
             MeshMessage::Unwatch(number) => self.watches.unwatch_for(core, number),
-            MeshMessage::Notices(number, notices) => self.watches.relay(core, number, notices),
+            MeshMessage::Notices(number, notices) => self.watches.relay(core, number, notices, &mut self.replies),
             MeshMessage::NoticesTaken(number) => self.watches.taken(core, number),
             other => return Some(other),
         }

@@ -258,6 +258,11 @@ impl History {
         Some(self.after(version)?.chain(held.map(|(_, change)| change)))
     }
 
+    /// Whether a long unit is open, so that some databases have changes beyond those [shown](Self::shown) to all.
+    pub const fn has_open_unit(&self) -> bool {
+        self.beside.is_some()
+    }
+
     /// The last log entry whose changes it has.
     pub const fn shown(&self) -> u64 {
         self.shown

@@ -178,6 +178,11 @@ impl Channel {
         self.frontend
     }
 
+    /// The number of its watcher.
+    pub(super) fn watcher(&self) -> Option<u64> {
+        self.watcher
+    }
+
     pub(super) fn timers(&mut self) -> &mut Timers {
         &mut self.timers
     }
@@ -473,11 +478,8 @@ impl Channels {
         Room::Here(&mut found.output)
     }
 
-    /// Where an unsolicited reply is encoded, if all earlier output has been taken.
+    /// Where an unsolicited reply is encoded. The caller checks that the channel has room.
     pub(super) fn push(&mut self, channel: ChannelRef) -> Option<&mut BytesMut> {
-        if !self.is_drained(channel) {
-            return None;
-        }
         self.touch(channel);
         let found = find(&mut self.slab, channel)?;
         if found.output.capacity() == 0 {

@@ -33,7 +33,7 @@ use generation_proto::request::{Scan, Scope, ShardSession};
 use generation_proto::trace::TraceContext;
 use generation_proto::{
     Condition as WireCondition, Consistency, Frame, Limits, Operation, Request, RequestOptions, Session, Side, Status,
-    Watch,
+    Watch, credit,
 };
 use generation_redis::{Chunks, Submission};
 
@@ -54,7 +54,7 @@ use super::parts::Parts;
 use super::procedures::Procedures;
 use super::replies::{Hop, Replies};
 use super::router::Router;
-use super::watches::{Sink, Watches};
+use super::watches::{NewWatch, Sink, Watches};
 use crate::cluster::controller::Question;
 use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::LocalShards;
@@ -267,7 +267,7 @@ impl<'t> Dispatcher<'_, 't> {
                 self.batcher
                     .add_operation(shard, origin, batch::Operation::CloseSession { session });
             }
-            Operation::Ping { payload } => self.replies.ok(origin, payload),
+            Operation::Ping { payload } => self.ping(admitted, payload),
             Operation::Map => self.map(origin),
             Operation::Leaders => self.leaders(admitted),
             Operation::Stats => self.stats(admitted),
@@ -674,6 +674,16 @@ impl<'t> Dispatcher<'_, 't> {
         of == shard && (epoch, index) > (self.shards.epoch(), applied.unwrap_or(0))
     }
 
+    /// Answers a ping, which may carry credit for a watch of its channel.
+    fn ping(&mut self, admitted: &Admitted<'t>, payload: &[u8]) {
+        if let Origin::Channel { channel, id, .. } = admitted.origin
+            && let Some(credit_bytes) = admitted.incoming.request.as_frame().and_then(credit::of)
+        {
+            self.watches.grant(channel, id, credit_bytes, self.replies);
+        }
+        self.replies.ok(admitted.origin, payload);
+    }
+
     fn watch(&mut self, admitted: &Admitted<'t>, watch: &Watch<'_>) {
         let origin = admitted.origin;
         // The places ascend.
@@ -682,15 +692,26 @@ impl<'t> Dispatcher<'_, 't> {
             return;
         }
         let account = self.replies.account_of(origin).cloned().unwrap_or_default();
-        if !self.watches.has_room(watch, &account) {
+        // Cores ask each other with `MeshMessage::Watch`.
+        let Origin::Channel { channel, id, .. } = origin else {
+            return self.replies.ok(origin, &[]);
+        };
+        let has_edits = self
+            .replies
+            .channels()
+            .get(channel)
+            .is_some_and(|channel| channel.frontend() == super::Frontend::Redis);
+        let new = NewWatch {
+            watch,
+            database: admitted.request.options.database,
+            has_edits,
+            credit_bytes: admitted.incoming.request.as_frame().and_then(credit::of),
+        };
+        if !self.watches.has_room(&new, &account) {
             let message = "this client has its share of the core's watches: end some, or watch wider prefixes";
             return self.replies.refuse(origin, Status::Busy, message);
         }
         self.replies.ok(origin, &[]);
-        // Cores ask each other with `MeshMessage::Watch`.
-        let Origin::Channel { channel, id, .. } = origin else {
-            return;
-        };
         let router = self.router;
         let mut elsewhere: BTreeMap<CoreId, Vec<u16>> = BTreeMap::new();
         for place in watch.places.iter().filter(|place| !router.is_local(place.shard)) {
@@ -702,21 +723,10 @@ impl<'t> Dispatcher<'_, 't> {
         let (sink, helpers) = (Sink::Channel { channel, id }, elsewhere.keys().copied().collect());
         let is_local = |shard| router.is_local(shard);
         let identity = Arc::clone(&account.name);
-        let has_edits = self
-            .replies
-            .channels()
-            .get(channel)
-            .is_some_and(|channel| channel.frontend() == super::Frontend::Redis);
-        let watched = (admitted.request.options.database, watch, has_edits);
-        let number = self.watches.watch(
-            (sink, account),
-            watched,
-            is_local,
-            helpers,
-            self.moment.now,
-            self.shards,
-        );
-        self.replies.channels_mut().watch(channel, number);
+        let number = self
+            .watches
+            .watch((sink, account), new, is_local, helpers, self.moment.now, self.shards);
+        self.watches.attach(number, self.replies);
         for (core, shards) in elsewhere {
             let frame = admitted.incoming.frame().clone();
             let request = WatchRequest {

@@ -53,6 +53,7 @@ impl Service {
         };
         self.clients.openings.follow_pool(&room);
         self.replies.follow_pool(&room, caps);
+        self.watches.follow_pool(&room, caps);
         self.procedures.follow_pool(&room);
         if let Some(forwarder) = &mut self.forwarder {
             forwarder.follow_pool(&room);

@@ -10,6 +10,8 @@
 //! - The changes of one transaction are sent in one reply, unless they exceed [`TXN_REPLY_BYTES`].
 //! - A watcher gets more only after the transport has accepted its previous notices. Until then it costs only its position: history is kept
 //!   per shard, not per watcher. A watcher that is too slow finds its changes dropped, and delays no other.
+//! - Watchers that [share a channel](shared) get more only while they have credit.
+//! - A change wakes only the [watchers that may want it](followers).
 //! - Each watcher is sent its own copy of a long value, so watchers [take turns](pacer) at those.
 //! - A pass examines a bounded number of changes ([`NodeLimits::watch_scan`]), however far back watchers resume and however few changes
 //!   they want. Those that have more to examine take turns.
@@ -21,191 +23,81 @@
 //!
 //! Not here: what history is retained ([`generation_raft::history`]), and where requests come from.
 
+mod delivery;
+mod followers;
 mod pacer;
+mod shared;
+mod watcher;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::mutants::{Mutant, active};
-use generation_engine::{ChangeKind, Prior, Text, Version};
 use generation_env::CoreId;
 use generation_env::types::config::NodeLimits;
-use generation_env::types::memory::Charge;
+use generation_env::types::memory::{Gauge, Room};
 use generation_env::types::mesh::MeshMessage;
 use generation_env::types::origin::ChannelRef;
 use generation_env::types::stats::NodeStats;
-use generation_proto::limits::{FRAME_OVERHEAD, MIN_FRAME_LIMIT};
-use generation_proto::watch::{Notice, NoticeKind, Watch};
-use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions, shares};
-use generation_raft::history::{Histories, History, Remembered, end_of};
-use generation_redis::ChangeNote;
+use generation_proto::watch::{NoticeKind, Watch};
+use generation_proto::{Opcode, ReplyMeta, Status, credit, reply, shares};
+use generation_raft::history::{Histories, History};
 
+use self::delivery::{Delivery, REPLY_BYTES};
+use self::followers::{Follower, Followers};
 use self::pacer::Pacer;
+use self::shared::SharedChannels;
+pub(super) use self::watcher::Sink;
+use self::watcher::{PREFIX_BYTES, Wanted, Watcher};
 use super::accounts::Account;
 use super::channels::Channels;
 use super::replies::{LONG, Replies};
-use crate::shard::local::{LocalShards, Reached};
+use crate::shard::local::LocalShards;
 
 /// How often a replica announces that it is watched.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Bytes of notices after which a reply is sent.
-const REPLY_BYTES: usize = 64 << 10;
-
-/// Bytes of notices after which even a transaction continues in the next reply: every client reads a frame of this length.
-const TXN_REPLY_BYTES: usize = MIN_FRAME_LIMIT;
-
-/// Bytes of a prefix that count as much as a shard.
-const PREFIX_BYTES: usize = 32;
-
 /// One watcher may use this fraction of a pass's scan budget.
 const SCAN_SHARES: usize = 16;
 
-/// Where notices go.
+/// The scan budget that a visit to a watcher on a shared channel takes, so that a pass visits a bounded number.
+const VISIT_COST: usize = 128;
+
+/// The added weight of a watcher on a shared channel, in shards. The limits of connections and streams do not bound their number.
+const SHARED_COST: usize = 3;
+
+/// Approximate memory for one unit of weight, and the weight that a core accepts however little memory is left.
+const COST_BYTES: usize = 256;
+const LEAST_COST: usize = 16 << 10;
+
+/// Progress notices that the watchers on shared channels get in one round, over all shards.
+const PACED_MARKS: usize = 1024;
+
+/// Bytes of other cores' notices that may wait here before a watcher on a shared channel is ended.
+const RELAYED_BYTES: usize = 16 << 20;
+
+/// The arguments of a new watch.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Sink {
-    /// To a channel of this core, as replies to the request of this id.
-    Channel { channel: ChannelRef, id: u64 },
-    /// To the core that has the channel, where the watcher has this number.
-    Core { core: CoreId, number: u64 },
+pub(super) struct NewWatch<'a> {
+    pub(super) watch: &'a Watch<'a>,
+    pub(super) database: u8,
+    /// It is a Redis listener's.
+    pub(super) has_edits: bool,
+    /// Its first credit, if it shares its channel.
+    pub(super) credit_bytes: Option<u32>,
 }
 
-/// Which keys are watched.
-#[derive(Debug)]
-enum Wanted {
-    Key(Bytes),
-    Prefix(Bytes),
-    /// A key that has moved to another shard.
-    Moved,
-}
-
-#[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-struct Watcher {
-    sink: Sink,
-    database: u8,
-    wanted: Wanted,
-    values: bool,
-    /// It is a Redis listener's. It is told of the edits of collections too, as of their creation, and gets a
-    /// [`ChangeNote`] as each value.
-    has_edits: bool,
-    account: Rc<Account>,
-    /// Its weight against the limit of watched shards, in its account.
-    cost: Charge,
-    /// The long notices that another core has not taken, in its account and in the core's sum.
-    in_transit: Option<[Charge; 2]>,
-    /// The shards of this core that it watches.
-    shards: Box<[u16]>,
-    /// Shards that may have changes to send.
-    behind: Vec<u16>,
-    /// Whether it is in the ready list.
-    is_ready: bool,
-    /// Notices sent to another core have not been acknowledged yet.
-    is_waiting: bool,
-    /// Notices from other cores that wait for room in its channel.
-    relayed: Vec<(CoreId, Bytes)>,
-    /// Other cores that watch on its behalf.
-    helpers: Vec<CoreId>,
-}
-
-impl Watcher {
-    /// Sends notices to its sink.
-    fn send(&mut self, body: BytesMut, pacer: &Pacer, replies: &mut Replies, meta: &ReplyMeta) {
-        let long = Some(body.len()).filter(|len| *len >= LONG);
-        match self.sink {
-            Sink::Channel { channel, id } => {
-                if let Some(out) = replies.channels_mut().push(channel) {
-                    Reply {
-                        id,
-                        opcode: Opcode::Watch.code(),
-                        meta: *meta,
-                        options: ReplyOptions::default(),
-                        body: &body,
-                    }
-                    .encode(out);
-                }
-                if let Some(len) = long {
-                    replies.channels_mut().add_unread(channel, len);
-                }
-            }
-            Sink::Core { core, number } => {
-                self.is_waiting = true;
-                self.in_transit = long.map(|len| pacer.charge(&self.account, len));
-                replies.post(core, MeshMessage::Notices(number, body.freeze()));
-            }
-        }
+impl NewWatch<'_> {
+    /// Its weight, in shards.
+    fn cost(&self) -> usize {
+        self.watch.places.len() + self.watch.prefix.len() / PREFIX_BYTES + self.credit_bytes.map_or(0, |_| SHARED_COST)
     }
-
-    /// What examining one change counts against the scan budget: comparing a long prefix takes longer.
-    fn scan_cost(&self) -> usize {
-        let (Wanted::Key(bytes) | Wanted::Prefix(bytes)) = &self.wanted else {
-            return 1;
-        };
-        1 + bytes.len() / (8 * PREFIX_BYTES)
-    }
-
-    fn wants(&self, change: &Remembered) -> bool {
-        change.database == self.database
-            && (change.kind != ChangeKind::Edit || self.has_edits)
-            && match &self.wanted {
-                Wanted::Key(_) | Wanted::Prefix(_) if change.kind == ChangeKind::Flush => true,
-                Wanted::Key(key) => change.key() == &key[..],
-                Wanted::Prefix(prefix) => change.key().starts_with(prefix),
-                Wanted::Moved => false,
-            }
-    }
-
-    fn value<'c>(&self, change: &'c Remembered) -> Text<'c> {
-        if self.values && change.kind == ChangeKind::Put {
-            change.value()
-        } else {
-            Text::EMPTY
-        }
-    }
-
-    fn notice_len(&self, change: &Remembered) -> usize {
-        let value_len = if self.has_edits {
-            ChangeNote::LEN
-        } else {
-            self.value(change).len()
-        };
-        Notice::OVERHEAD + change.key().len() + value_len
-    }
-
-    /// Bytes of the notices for the changes up to the end of the current transaction.
-    fn txn_len<'c>(&self, changes: impl Iterator<Item = &'c Remembered>) -> usize {
-        let mut len = 0;
-        for change in changes {
-            len += if self.wants(change) { self.notice_len(change) } else { 0 };
-            if !change.continues {
-                break;
-            }
-        }
-        len
-    }
-}
-
-/// A watcher's position in one shard.
-#[derive(Debug)]
-struct Follower {
-    /// All changes up to this version were delivered. `None`: it starts at the current version.
-    sent: Option<u64>,
-    /// The epoch of that version.
-    epoch: u32,
-    /// The last position that the watcher was sent.
-    marked: u64,
-    /// Whether the shard is in the watcher's `behind` list.
-    is_behind: bool,
-    /// A progress notice is due, although there is no matching change.
-    is_due: bool,
 }
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// By watcher.
-    followers: BTreeMap<u64, Follower>,
+    followers: Followers,
     /// Until when changes are recorded.
     until: Option<Instant>,
     /// The replica was cut off, unsound or stalled when it was last checked.
@@ -232,6 +124,9 @@ pub(super) struct Watches {
     remembered: Vec<u16>,
     ready: Vec<u64>,
     pacer: Pacer,
+    shared: SharedChannels,
+    /// Bytes of short notices from other cores that wait for their channels.
+    relayed_bytes: Gauge,
     next_marks: Option<Instant>,
     next_announcement: Option<Instant>,
     /// Notices sent, and how many of them reported missing changes.
@@ -268,6 +163,8 @@ impl Watches {
             remembered: Vec::new(),
             ready: Vec::new(),
             pacer: Pacer::new(limits.unread_bytes),
+            shared: SharedChannels::default(),
+            relayed_bytes: Gauge::default(),
             next_marks: None,
             next_announcement: None,
             notices: 0,
@@ -288,52 +185,59 @@ impl Watches {
     /// Whether there are notices to send.
     pub(super) fn has_work(&self, channels: &Channels) -> bool {
         !self.ready.is_empty()
+            || self.shared.has_turn()
             || self.histories.has_news()
             || channels.has_watcher_events()
             || self.pacer.has_turn(channels)
     }
 
+    /// Follows a reading of the memory pool, within `caps`.
+    pub(super) fn follow_pool(&mut self, room: &Room, caps: &NodeLimits) {
+        self.most = room.seats(self.cost, COST_BYTES, LEAST_COST, caps.watched_shards);
+    }
+
     /// Whether this watch fits an account's share of the watched shards.
-    pub(super) fn has_room(&self, watch: &Watch<'_>, account: &Account) -> bool {
-        shares::admits(self.most, self.cost, account.watches.get(), cost(watch))
+    pub(super) fn has_room(&self, new: &NewWatch<'_>, account: &Account) -> bool {
+        shares::admits(self.most, self.cost, account.watches.get(), new.cost())
     }
 
     /// Starts watching this core's shards. `helpers` watch the others, and know the watcher by the returned number.
     pub(super) fn watch(
         &mut self,
         (sink, account): (Sink, Rc<Account>),
-        (database, watch, has_edits): (u8, &Watch<'_>, bool),
+        new: NewWatch<'_>,
         is_own: impl Fn(u16) -> bool,
         helpers: Vec<CoreId>,
         now: Instant,
         shards: &mut LocalShards,
     ) -> u64 {
+        let NewWatch {
+            watch,
+            database,
+            has_edits,
+            credit_bytes,
+        } = new;
+        let prefix = Bytes::copy_from_slice(watch.prefix);
         self.number += 1;
         let number = self.number;
         if let Sink::Core { core, number: theirs } = sink {
             self.of_cores.insert((core, theirs), number);
         }
-        let cost = cost(watch);
+        let cost = new.cost();
         self.cost += cost;
         let mut behind = Vec::new();
         for place in watch.places.iter().filter(|place| is_own(place.shard)) {
             self.remember(place.shard, now, shards);
             self.shards[usize::from(place.shard)].is_uninformed = is_uninformed(shards, place.shard, now);
-            let follower = Follower {
-                sent: (place.after != 0).then_some(place.after),
-                epoch: place.epoch,
-                marked: 0,
-                is_behind: true,
-                is_due: true,
-            };
+            let follower = Follower::new(place, prefix.clone(), credit_bytes.is_some());
             self.shards[usize::from(place.shard)].followers.insert(number, follower);
             behind.push(place.shard);
         }
-        let prefix = Bytes::copy_from_slice(watch.prefix);
         self.watchers.insert(
             number,
             Watcher {
                 sink,
+                credit_bytes: credit_bytes.map(i64::from),
                 database,
                 wanted: if watch.is_key {
                     Wanted::Key(prefix)
@@ -357,6 +261,39 @@ impl Watches {
         number
     }
 
+    /// Puts a new watcher on its channel: beside the others if it has credit, and otherwise in their place.
+    pub(super) fn attach(&mut self, number: u64, replies: &mut Replies) {
+        let Some(&Watcher {
+            sink: Sink::Channel { channel, id },
+            credit_bytes,
+            ..
+        }) = self.watchers.get(&number)
+        else {
+            return;
+        };
+        if credit_bytes.is_none() {
+            replies.channels_mut().watch(channel, number);
+        } else if let Some(replaced) = self.shared.insert(replies.channels_mut(), channel, id, number) {
+            self.end(replaced, replies);
+        }
+    }
+
+    /// Adds to the credit of the watcher that request `id` has started on a shared channel, or ends it.
+    pub(super) fn grant(&mut self, channel: ChannelRef, id: u64, credit_bytes: u32, replies: &mut Replies) {
+        if credit_bytes == credit::CANCEL {
+            if let Some(number) = self.shared.remove(replies.channels(), channel, id) {
+                self.end(number, replies);
+            }
+        } else if let Some(number) = self.shared.find(replies.channels(), channel, id)
+            && let Some(watcher) = self.watchers.get_mut(&number)
+        {
+            watcher.credit_bytes = watcher
+                .credit_bytes
+                .map(|left| left.saturating_add(credit_bytes.into()));
+            make_ready(&mut self.ready, number, watcher);
+        }
+    }
+
     /// Makes a shard record its changes, if it does not already.
     fn remember(&mut self, shard: u16, now: Instant, shards: &mut LocalShards) {
         let histories = &self.histories;
@@ -377,13 +314,15 @@ impl Watches {
     /// Has the watchers of a key told that their shard is gone, if `has_left` says so of their database, key and shard.
     pub(super) fn end_misplaced(&mut self, has_left: impl Fn(u8, &[u8], u16) -> bool) {
         for &shard in &self.remembered {
-            for (number, follower) in &mut self.shards[usize::from(shard)].followers {
-                let Some(watcher) = self.watchers.get_mut(number) else {
-                    continue;
-                };
-                if matches!(&watcher.wanted, Wanted::Key(key) if has_left(watcher.database, key, shard)) {
+            let followers = &mut self.shards[usize::from(shard)].followers;
+            for number in followers.numbers() {
+                if let Some(watcher) = self.watchers.get_mut(&number)
+                    && matches!(&watcher.wanted, Wanted::Key(key) if has_left(watcher.database, key, shard))
+                {
                     watcher.wanted = Wanted::Moved;
-                    put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
+                    if followers.wake(number) {
+                        put_behind(&mut self.watchers, &mut self.ready, shard, number);
+                    }
                 }
             }
         }
@@ -406,10 +345,29 @@ impl Watches {
     }
 
     /// Queues another core's notices for a channel of this core.
-    pub(super) fn relay(&mut self, core: CoreId, number: u64, notices: Bytes) {
-        if let Some(watcher) = self.watchers.get_mut(&number) {
-            watcher.relayed.push((core, notices));
-            make_ready(&mut self.ready, number, watcher);
+    pub(super) fn relay(&mut self, core: CoreId, number: u64, notices: Bytes, replies: &mut Replies) {
+        let Some(watcher) = self.watchers.get_mut(&number) else {
+            return;
+        };
+        if let (Sink::Channel { channel, id }, Some(_)) = (watcher.sink, watcher.credit_bytes)
+            && self.relayed_bytes.get() >= RELAYED_BYTES
+        {
+            if let Some(out) = replies.channels_mut().push(channel) {
+                let message = "too many notices are waiting to be read: resume the watch";
+                reply::refusal(Opcode::Watch.code(), id, Status::Busy, message).encode(out);
+            }
+            return self.grant(channel, id, credit::CANCEL, replies);
+        }
+        // The sender's pacer bounds the long ones.
+        let charge = self.relayed_bytes.charged(notices.len().min(LONG));
+        watcher.relayed.push((core, notices, charge));
+        make_ready(&mut self.ready, number, watcher);
+    }
+
+    /// Removes a watcher, here and on the cores that watch on its behalf.
+    fn end(&mut self, number: u64, replies: &mut Replies) {
+        for core in self.forget(number) {
+            replies.post(core, MeshMessage::Unwatch(number));
         }
     }
 
@@ -420,7 +378,7 @@ impl Watches {
         };
         self.cost -= watcher.cost.get();
         for &shard in &watcher.shards {
-            self.shards[usize::from(shard)].followers.remove(&number);
+            self.shards[usize::from(shard)].followers.remove(number);
         }
         watcher.helpers
     }
@@ -433,26 +391,29 @@ impl Watches {
         meta: &ReplyMeta,
         now: Instant,
     ) -> bool {
-        for number in replies.channels_mut().take_ended_watchers() {
-            for core in self.forget(number) {
-                replies.post(core, MeshMessage::Unwatch(number));
+        for ended in replies.channels_mut().take_ended_watchers() {
+            for number in self.shared.close(ended).unwrap_or_else(|| vec![ended]) {
+                self.end(number, replies);
             }
         }
         for number in replies.channels_mut().take_drained_watchers() {
-            if let Some(watcher) = self.watchers.get_mut(&number)
-                && !(watcher.behind.is_empty() && watcher.relayed.is_empty())
+            if !self.shared.drained(number)
+                && let Some(watcher) = self.watchers.get_mut(&number)
+                && watcher.has_backlog()
             {
                 make_ready(&mut self.ready, number, watcher);
             }
         }
         for shard in self.histories.take_news() {
-            shards.with_history(shard, &mut |history, _| {
+            let (followers, mut woken) = (&mut self.shards[usize::from(shard)].followers, None);
+            shards.with_history(shard, &mut |history, reached| {
                 if let Some(history) = history {
                     history.told();
+                    woken = Some(followers.wake_concerned(history, reached.epoch));
                 }
             });
-            for (number, follower) in &mut self.shards[usize::from(shard)].followers {
-                put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
+            for number in woken.unwrap_or_else(|| followers.wake_all()) {
+                put_behind(&mut self.watchers, &mut self.ready, shard, number);
             }
         }
         let mut wrote = false;
@@ -461,6 +422,12 @@ impl Watches {
             && let Some(number) = self.pacer.next_turn(replies.channels())
         {
             wrote |= self.notify_one(number, true, shards, replies, meta);
+        }
+        // Half of the budget stays for the watchers on other channels.
+        while self.scan_left > self.scan / 2
+            && let Some(number) = self.shared.next_turn(replies.channels())
+        {
+            wrote |= self.notify_one(number, false, shards, replies, meta);
         }
         let mut ready = std::mem::take(&mut self.ready).into_iter();
         while self.scan_left > 0
@@ -497,7 +464,20 @@ impl Watches {
             return false;
         };
         watcher.is_ready &= has_turn;
+        self.scan_left = self
+            .scan_left
+            .saturating_sub(watcher.credit_bytes.map_or(0, |_| VISIT_COST));
         match watcher.sink {
+            // It becomes ready again when it gets credit.
+            Sink::Channel { .. } if watcher.credit_bytes.is_some_and(|left| left <= 0) => return false,
+            Sink::Channel { channel, .. } if watcher.credit_bytes.is_some() => {
+                if !shared::has_room(replies.channels(), channel) {
+                    if !std::mem::replace(&mut watcher.is_ready, true) {
+                        self.shared.wait(replies.channels(), channel, number);
+                    }
+                    return false;
+                }
+            }
             // It becomes ready again when the channel has drained or closed.
             Sink::Channel { channel, .. } if !replies.channels().is_drained(channel) => return false,
             Sink::Core { .. } if watcher.is_waiting => return false,
@@ -506,7 +486,7 @@ impl Watches {
         let to_core = matches!(watcher.sink, Sink::Core { .. });
         let may_be_long = has_turn || self.pacer.has_room(&watcher.account, to_core, replies.channels());
         let (mut body, mut is_held) = (BytesMut::new(), false);
-        while let Some((_, notices)) = watcher.relayed.last()
+        while let Some((_, notices, _)) = watcher.relayed.last()
             && (body.is_empty() || body.len() + notices.len() <= REPLY_BYTES)
         {
             if notices.len() >= LONG && !may_be_long {
@@ -514,7 +494,7 @@ impl Watches {
                 break;
             }
             body.extend_from_slice(notices);
-            if let Some((core, _)) = watcher.relayed.pop() {
+            if let Some((core, ..)) = watcher.relayed.pop() {
                 replies.post(core, MeshMessage::NoticesTaken(number));
             }
         }
@@ -528,7 +508,7 @@ impl Watches {
                 is_uninformed,
                 ..
             } = &mut self.shards[usize::from(shard)];
-            let Some(follower) = followers.get_mut(&number) else {
+            let Some(follower) = followers.get_mut(number) else {
                 watcher.behind.pop();
                 continue;
             };
@@ -553,11 +533,11 @@ impl Watches {
                 });
             if !is_here || matches!(delivery.watcher.wanted, Wanted::Moved) {
                 delivery.notice(NoticeKind::Gone, 0, 0);
-                followers.remove(&number);
+                followers.remove(number);
             } else if !is_done {
                 break;
             } else {
-                delivery.follower.is_behind = false;
+                followers.rest(number);
             }
             watcher.behind.pop();
         }
@@ -569,6 +549,8 @@ impl Watches {
         }
         if is_held {
             self.pacer.hold(&watcher.account, to_core, number);
+        } else if watcher.credit_bytes.is_some() && watcher.has_backlog() {
+            make_ready(&mut self.ready, number, watcher);
         }
         if body.is_empty() {
             return false;
@@ -591,6 +573,8 @@ impl Watches {
         }
         if self.next_marks.is_none_or(|next| next <= now) {
             self.next_marks = Some(now + self.marks);
+            let is_watched = |shard: &&u16| !self.shards[usize::from(**shard)].followers.is_empty();
+            let paced_marks = PACED_MARKS.div_ceil(self.remembered.iter().filter(is_watched).count().max(1));
             for &shard in &self.remembered {
                 // Watchers of a replica that has left must be notified, although no more changes arrive.
                 let is_here = shards.with_history(shard, &mut |history, _| {
@@ -599,11 +583,13 @@ impl Watches {
                 let watched = &mut self.shards[usize::from(shard)];
                 watched.is_uninformed = is_uninformed(shards, shard, now);
                 let is_gone = !is_here || watched.is_uninformed;
-                for (number, follower) in &mut watched.followers {
-                    if is_gone || follower.sent.is_none_or(|sent| sent > follower.marked) {
-                        follower.is_due = true;
-                        put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
-                    }
+                let woken = if is_gone {
+                    watched.followers.wake_all()
+                } else {
+                    watched.followers.wake_for_marks(paced_marks)
+                };
+                for number in woken {
+                    put_behind(&mut self.watchers, &mut self.ready, shard, number);
                 }
             }
         }
@@ -646,25 +632,6 @@ fn is_uninformed(shards: &LocalShards, shard: u16, now: Instant) -> bool {
         .is_some_and(|group| group.is_uninformed(now))
 }
 
-fn note_of(change: &Remembered) -> ChangeNote {
-    let index = if active(Mutant::UnitEndUnnamed) {
-        Version::from(change.version).index()
-    } else {
-        change.index
-    };
-    ChangeNote {
-        index: index + u64::from(active(Mutant::ChangePostdated)),
-        was_absent: matches!(change.prior, Prior::Absent | Prior::Expired),
-        had_expired: change.prior == Prior::Expired,
-        has_lost_fields: change.prior == Prior::ExpiredFields,
-    }
-}
-
-/// A watcher's weight, in shards.
-fn cost(watch: &Watch<'_>) -> usize {
-    watch.places.len() + watch.prefix.len() / PREFIX_BYTES
-}
-
 fn make_ready(ready: &mut Vec<u64>, number: u64, watcher: &mut Watcher) {
     if !std::mem::replace(&mut watcher.is_ready, true) {
         ready.push(number);
@@ -672,323 +639,9 @@ fn make_ready(ready: &mut Vec<u64>, number: u64, watcher: &mut Watcher) {
 }
 
 /// Records that a shard may have changes for a watcher.
-fn put_behind(
-    watchers: &mut BTreeMap<u64, Watcher>,
-    ready: &mut Vec<u64>,
-    shard: u16,
-    number: u64,
-    follower: &mut Follower,
-) {
-    if std::mem::replace(&mut follower.is_behind, true) {
-        return;
-    }
+fn put_behind(watchers: &mut BTreeMap<u64, Watcher>, ready: &mut Vec<u64>, shard: u16, number: u64) {
     if let Some(watcher) = watchers.get_mut(&number) {
         watcher.behind.push(shard);
         make_ready(ready, number, watcher);
-    }
-}
-
-/// Delivers one shard's changes to one watcher.
-struct Delivery<'t> {
-    watcher: &'t Watcher,
-    follower: &'t mut Follower,
-    shard: u16,
-    /// See [`Reached::end_slot`]. It goes into the marks that reach the applied index.
-    end_slot: u16,
-    body: &'t mut BytesMut,
-    scan_left: &'t mut usize,
-    /// `None` if a long notice may be sent. Otherwise it is set when one is next.
-    is_held: Option<&'t mut bool>,
-    notices: &'t mut u64,
-    compacted: &'t mut u64,
-}
-
-impl Delivery<'_> {
-    /// Appends the pending notices. Returns `false` if it ran out of room or scan budget.
-    fn append(&mut self, history: &mut History, reached: Reached) -> bool {
-        let index = history.final_in(self.watcher.database).unwrap_or(reached.index);
-        let end = end_of(index);
-        if std::mem::replace(&mut self.follower.epoch, reached.epoch) != reached.epoch {
-            // No version of the other epoch is known here.
-            self.follower.sent = self.follower.sent.map(|_| 0);
-        }
-        if reached.born > 0 {
-            // What is older is in the parent's history.
-            self.follower.sent = self.follower.sent.map(|sent| sent.max(end_of(reached.born)));
-        }
-        self.end_slot = reached.end_slot;
-        let Some(sent) = self.follower.sent else {
-            self.mark(NoticeKind::Mark, end);
-            return true;
-        };
-        if sent > end {
-            // This replica is behind the one that was watched before.
-            return true;
-        }
-        if history.after(sent).is_none() && history.ask_for(sent) {
-            // The shard has news when the backfill has ended.
-            return true;
-        }
-        let Some(mut changes) = history.between(sent, index) else {
-            *self.compacted += 1;
-            self.mark(NoticeKind::Compacted, end);
-            return true;
-        };
-        let mut has_sent = false;
-        let scan_cost = self.watcher.scan_cost();
-        // A change of the current transaction is in this reply.
-        let mut is_within = false;
-        while let Some(change) = changes.next() {
-            if *self.scan_left == 0 && !is_within {
-                self.follower.is_due |= has_sent;
-                return false;
-            }
-            *self.scan_left = self.scan_left.saturating_sub(scan_cost);
-            let is_untold = change.kind == ChangeKind::Flush || (change.is_long && self.watcher.values);
-            if is_untold && self.watcher.wants(change) {
-                // No notice holds its keys or its value, so the watcher has to read again.
-                self.mark(NoticeKind::Compacted, change.version);
-                has_sent = true;
-            } else if self.watcher.wants(change) {
-                let mut len = self.watcher.notice_len(change);
-                if change.continues && !is_within {
-                    len += self.watcher.txn_len(changes.clone());
-                }
-                let limit = if is_within { TXN_REPLY_BYTES } else { REPLY_BYTES };
-                // The largest entry fits a frame alone.
-                if !self.body.is_empty() && self.body.len() + len + FRAME_OVERHEAD / 2 > limit {
-                    return false;
-                }
-                if len >= LONG
-                    && !is_within
-                    && let Some(is_held) = &mut self.is_held
-                {
-                    **is_held = true;
-                    // A watch that has just resumed would otherwise hear nothing until its turn, and give up.
-                    if !has_sent && std::mem::take(&mut self.follower.is_due) {
-                        self.notice(NoticeKind::Mark, sent, 0);
-                    }
-                    return false;
-                }
-                *self.notices += 1;
-                let note = self.watcher.has_edits.then(|| note_of(change).to_bytes());
-                let value = note
-                    .as_ref()
-                    .map_or_else(|| self.watcher.value(change), |note| Text::Flat(note));
-                Notice {
-                    kind: match change.kind {
-                        ChangeKind::Put => NoticeKind::Put,
-                        // To a watcher a collection is absent.
-                        ChangeKind::Delete | ChangeKind::Create | ChangeKind::Edit => NoticeKind::Delete,
-                        ChangeKind::Evict => NoticeKind::Evict,
-                        ChangeKind::Expire => NoticeKind::Expire,
-                        ChangeKind::Flush => NoticeKind::Compacted,
-                    },
-                    shard: self.shard,
-                    epoch: reached.epoch,
-                    version: change.version,
-                    expires_at_ms: match change.kind {
-                        ChangeKind::Put => reached.time.to_wall(change.expires_at_ms),
-                        ChangeKind::Create | ChangeKind::Edit => Notice::BECAME_COLLECTION,
-                        _ => 0,
-                    },
-                    key: change.key(),
-                    value: &value.to_cow(),
-                }
-                .encode(self.body);
-                (has_sent, is_within) = (true, true);
-            }
-            is_within &= change.continues;
-            self.follower.sent = Some(change.version);
-        }
-        if has_sent || self.follower.is_due {
-            self.mark(NoticeKind::Mark, end);
-        }
-        self.follower.sent = Some(end);
-        true
-    }
-
-    /// Appends a notice that the watcher has reached `version`.
-    fn mark(&mut self, kind: NoticeKind, version: u64) {
-        self.notice(kind, version, self.end_slot);
-        self.follower.sent = Some(version);
-        self.follower.marked = version;
-        self.follower.is_due = false;
-    }
-
-    fn notice(&mut self, kind: NoticeKind, version: u64, end_slot: u16) {
-        *self.notices += 1;
-        Notice {
-            kind,
-            shard: self.shard,
-            epoch: self.follower.epoch,
-            version,
-            expires_at_ms: end_slot.into(),
-            key: &[],
-            value: &[],
-        }
-        .encode(self.body);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use generation_engine::Change;
-    use generation_env::types::time::ShardTime;
-
-    use super::*;
-
-    #[test]
-    fn a_resumed_watch_examines_history_in_bounded_steps() {
-        let histories = Histories::new(1 << 20, || ());
-        let mut history = History::new(0, 0, &histories);
-        for index in 1..=1_000 {
-            history.hold(
-                index,
-                &Change {
-                    kind: ChangeKind::Put,
-                    database: 0,
-                    key: if index == 150 { b"wanted" } else { b"other" },
-                    value: Text::EMPTY,
-                    version: Version::new(index, 0),
-                    expires_at_ms: 0,
-                    continues: false,
-                    prior: Prior::Present,
-                },
-            );
-            history.show(index);
-        }
-        let watcher = Watcher {
-            sink: Sink::Core { core: 1, number: 1 },
-            database: 0,
-            wanted: Wanted::Prefix(Bytes::from_static(b"want")),
-            values: false,
-            has_edits: false,
-            account: Rc::default(),
-            cost: Charge::default(),
-            in_transit: None,
-            shards: [0].into(),
-            behind: vec![0],
-            is_ready: false,
-            is_waiting: false,
-            relayed: Vec::new(),
-            helpers: Vec::new(),
-        };
-        let mut follower = Follower {
-            sent: Some(end_of(0)),
-            epoch: 1,
-            marked: 0,
-            is_behind: true,
-            is_due: false,
-        };
-        let mut body = BytesMut::new();
-        for step in 1..=10 {
-            let mut delivery = Delivery {
-                watcher: &watcher,
-                follower: &mut follower,
-                shard: 0,
-                end_slot: 0,
-                body: &mut body,
-                scan_left: &mut 100,
-                is_held: None,
-                notices: &mut 0,
-                compacted: &mut 0,
-            };
-            let is_done = delivery.append(
-                &mut history,
-                Reached {
-                    epoch: 1,
-                    index: 1_000,
-                    time: ShardTime::default(),
-                    born: 0,
-                    end_slot: 0,
-                },
-            );
-            assert_eq!((is_done, follower.sent.unwrap() >> 16), (step == 10, step * 100));
-        }
-        let sent = Notice::decode_all(&body).map(|notice| notice.map(|notice| (notice.kind, notice.version >> 16)));
-        let sent: Vec<_> = sent.map(Result::unwrap).collect();
-        assert_eq!(sent, [(NoticeKind::Put, 150), (NoticeKind::Mark, 1_000)]);
-    }
-
-    #[test]
-    fn a_reply_ends_between_transactions() {
-        let histories = Histories::new(8 << 20, || ());
-        let mut history = History::new(0, 0, &histories);
-        // Transactions of three changes, some longer than a reply usually is.
-        for (index, len) in (1..).zip([10, 10, 30_000, 9_000, 9_000, 9_000, 30_000]) {
-            for position in 0..3 {
-                history.hold(
-                    index,
-                    &Change {
-                        kind: ChangeKind::Put,
-                        database: 0,
-                        key: b"k",
-                        value: vec![0; len].as_slice().into(),
-                        version: Version::new(index, position),
-                        expires_at_ms: 0,
-                        continues: position < 2,
-                        prior: Prior::Present,
-                    },
-                );
-            }
-            history.show(index);
-        }
-        let watcher = Watcher {
-            sink: Sink::Core { core: 1, number: 1 },
-            database: 0,
-            wanted: Wanted::Prefix(Bytes::new()),
-            values: true,
-            has_edits: false,
-            account: Rc::default(),
-            cost: Charge::default(),
-            in_transit: None,
-            shards: [0].into(),
-            behind: vec![0],
-            is_ready: false,
-            is_waiting: false,
-            relayed: Vec::new(),
-            helpers: Vec::new(),
-        };
-        for scan in [1, 4, 1_000] {
-            let mut follower = Follower {
-                sent: Some(end_of(0)),
-                epoch: 1,
-                marked: 0,
-                is_behind: true,
-                is_due: false,
-            };
-            let (mut is_done, mut total) = (false, 0);
-            while !is_done {
-                let (mut body, mut scan_left) = (BytesMut::new(), scan);
-                let mut delivery = Delivery {
-                    watcher: &watcher,
-                    follower: &mut follower,
-                    shard: 0,
-                    end_slot: 0,
-                    body: &mut body,
-                    scan_left: &mut scan_left,
-                    is_held: None,
-                    notices: &mut 0,
-                    compacted: &mut 0,
-                };
-                is_done = delivery.append(
-                    &mut history,
-                    Reached {
-                        epoch: 1,
-                        index: 7,
-                        time: ShardTime::default(),
-                        born: 0,
-                        end_slot: 0,
-                    },
-                );
-                let puts = Notice::decode_all(&body)
-                    .filter(|notice| notice.unwrap().kind == NoticeKind::Put)
-                    .count();
-                assert_eq!(puts % 3, 0, "half a transaction with a scan budget of {scan}");
-                total += puts;
-            }
-            assert_eq!(total, 21);
-        }
     }
 }
