@@ -1,5 +1,7 @@
 //! The client's own metrics.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::breaker::BreakerState;
@@ -51,4 +53,16 @@ pub struct NodeMetrics {
     pub failures: u32,
     /// How long it has been unresponsive, if it has failed since its last reply.
     pub silent_for: Option<Duration>,
+}
+
+/// How the client reaches nodes whose own addresses it cannot reach. It is all empty for a client that reaches every node directly.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct DetourMetrics {
+    /// Requests that a node was asked to forward to a leader. Each costs one more round trip between nodes.
+    pub forwarded: u64,
+    /// The nodes that do not answer this client, and whose requests go to others.
+    pub bypassed: Vec<u64>,
+    /// The nodes that are reached at a seed's address instead of their own, with that address.
+    pub through_seeds: BTreeMap<u64, SocketAddr>,
 }

@@ -327,6 +327,17 @@ impl NearCache {
         }
     }
 
+    /// Discards all entries and reads in flight, because the watch has ended.
+    pub fn clear(&mut self) {
+        for shard in &mut self.shards {
+            *shard = Shard {
+                generation: shard.generation + 1,
+                ..Shard::default()
+            };
+        }
+        (self.kept, self.recency, self.metrics.bytes) = Default::default();
+    }
+
     fn forget(&mut self, key: &[u8]) -> bool {
         let Some(kept) = self.kept.remove(key) else {
             return false;

@@ -4,7 +4,11 @@
 //! leader hint, which only a higher (epoch, term) replaces, so a late redirect from an old leader cannot undo a newer one. The hint of
 //! an unresponsive leader is dropped ([`Routes::suspect`], [`Routes::suspect_node`]), and the other replicas are tried in turn. Nodes
 //! also announce leader changes ([`Routes::hear`]).
+//!
+//! A cluster that is initialised again counts its maps from the start, but all its shards have higher epochs. Its map belongs to a later
+//! *history*, and replaces one of an earlier history whatever their own epochs are.
 
+use std::cmp::Ordering;
 use std::net::SocketAddr;
 
 use generation_proto::map::{MapError, Node, NodeState, Shard};
@@ -41,6 +45,8 @@ pub struct Routes {
     slots: SlotTable,
     leaders: Vec<Hint>,
     placement: Placement,
+    /// Counts the later histories whose shards had other slots.
+    layout: u32,
 }
 
 /// What is known of a shard's leader.
@@ -108,6 +114,7 @@ impl Routes {
             slots,
             leaders,
             placement: Placement::default(),
+            layout: 0,
         })
     }
 
@@ -232,17 +239,49 @@ impl Routes {
         if id == 0 { None } else { self.map.node(id) }
     }
 
+    /// Whether a map is of an earlier history than the installed one, the same, or a later one.
+    pub(crate) fn history_of(&self, map: &Map) -> Ordering {
+        // A node that is in no cluster has the epoch 0.
+        if map.epoch == 0 || self.map.epoch == 0 {
+            return map.epoch.cmp(&self.map.epoch);
+        }
+        let mut orders = map
+            .shards
+            .iter()
+            .zip(&self.map.shards)
+            .map(|(new, old)| new.epoch.cmp(&old.epoch));
+        let first = orders.next().unwrap_or(Ordering::Equal);
+        if orders.all(|order| order == first) {
+            first
+        } else {
+            Ordering::Equal
+        }
+    }
+
+    /// A number that changes when a later history gives the shards other slots.
+    pub const fn layout(&self) -> u32 {
+        self.layout
+    }
+
+    /// Whether a node has shown that a shard has a higher epoch than in the map.
+    pub fn is_outdated(&self) -> bool {
+        self.leaders
+            .iter()
+            .zip(&self.map.shards)
+            .any(|(hint, shard)| hint.epoch > shard.epoch)
+    }
+
     /// Installs a map if it is newer. Leader hints with a higher (epoch, term) than the map's are kept.
     pub fn install(&mut self, map: Map) -> Result<Installed, MapError> {
-        if map.epoch < self.map.epoch {
-            return Ok(Installed::Older);
-        }
-        let installed = if map.epoch == self.map.epoch {
-            Installed::Same
-        } else {
-            Installed::Newer
+        let history = self.history_of(&map);
+        let installed = match history.then(map.epoch.cmp(&self.map.epoch)) {
+            Ordering::Less => return Ok(Installed::Older),
+            Ordering::Equal => Installed::Same,
+            Ordering::Greater => Installed::Newer,
         };
+        let is_rearranged = history.is_gt() && (map.ranges != self.map.ranges || self.placement.founding().is_some());
         let mut routes = Self::new(map)?;
+        routes.layout = self.layout + u32::from(is_rearranged);
         for (new, old) in routes.leaders.iter_mut().zip(&self.leaders) {
             // A hint set aside has no leader but keeps its term, so it does not survive the map that names one again.
             if old.node != 0 {

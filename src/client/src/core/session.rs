@@ -49,6 +49,10 @@ impl SessionToken {
         self.seen.get(&shard).copied().unwrap_or_default()
     }
 
+    pub(super) fn epochs(&self) -> impl Iterator<Item = (u16, u32)> {
+        self.seen.iter().map(|(shard, (epoch, _))| (*shard, *epoch))
+    }
+
     /// Whether it has seen a shard with this number or a higher one.
     #[must_use]
     pub fn reaches(&self, shard: u16) -> bool {

@@ -22,6 +22,11 @@ impl WatchToken {
         self.0.seen(shard)
     }
 
+    /// The shards that have a position, in ascending order, each with the epoch of that position.
+    pub fn positions(&self) -> impl Iterator<Item = (u16, u32)> {
+        self.0.epochs()
+    }
+
     /// Records that all changes of a shard up to this version were received.
     pub fn advance(&mut self, shard: u16, epoch: u32, version: u64) {
         self.0.observe(shard, epoch, version);

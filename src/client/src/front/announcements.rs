@@ -5,8 +5,6 @@
 
 use std::sync::{Arc, Weak};
 
-use generation_proto::ShardLeader;
-
 use super::mailbox::Mailbox;
 use super::pool::Key;
 use super::state::Inner;
@@ -15,17 +13,13 @@ use crate::core::refresh::Reason;
 /// Number of nodes to connect to when the only connected one falls silent. One is too few, because it may be down too.
 const FALLBACK_NODES: usize = 2;
 
-/// Processes the mailbox until the client is closed or dropped.
+/// Processes the mailbox until the client is dropped.
 pub(super) async fn listen(inner: Weak<Inner>, mailbox: Arc<Mailbox>) {
     loop {
-        let updates = mailbox.take().await;
-        let Some(inner) = inner.upgrade().filter(|_| !updates.closed) else {
-            return;
-        };
-        if !updates.leaders.is_empty() {
-            inner.apply_announcements(updates.leaders.values());
-        }
-        if let Some(node) = updates.silent {
+        let silent = mailbox.wait().await;
+        let Some(inner) = inner.upgrade() else { return };
+        inner.apply_announcements();
+        if let Some(node) = silent {
             inner.connect_to_others(node);
             inner.mark_replaced();
         }
@@ -33,15 +27,21 @@ pub(super) async fn listen(inner: Weak<Inner>, mailbox: Arc<Mailbox>) {
 }
 
 impl Inner {
-    fn apply_announcements<'l>(self: &Arc<Self>, leaders: impl Iterator<Item = &'l ShardLeader>) {
+    /// Applies the announcements that are waiting. They are taken under the lock of the routes, so when this returns, a reader of the
+    /// routes sees all that have arrived.
+    pub(super) fn apply_announcements(self: &Arc<Self>) {
+        if !self.pool.mailbox().has_leaders() {
+            return;
+        }
         let mut routes = self.write_routes();
         let (mut moved, mut unknown) = (0, false);
-        for announced in leaders {
+        for announced in self.pool.mailbox().take_leaders().values() {
             if routes.hear(announced) {
                 moved += 1;
                 unknown |= routes.leader(announced.shard).is_none();
             }
         }
+        unknown |= routes.is_outdated();
         drop(routes);
         if unknown {
             self.refresh_soon(Reason::Leader, None);

@@ -1,6 +1,7 @@
 //! One attempt at a request: send it to a given node, decode the reply, and update routes and node health from the result.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -68,7 +69,7 @@ impl Inner {
         let is_detour = to.shard().is_some_and(is_detour);
         // A change of leader is no reason to give up on a node that forwards.
         let shard = to.shard().filter(|_| !is_detour);
-        let may_bypass = is_forwardable && to.shard().is_some();
+        let may_bypass = (is_forwardable && to.shard().is_some()) || to == To::Any;
         let connection = match self.pool.open_at(key) {
             Some(connection) => connection,
             // Rare paths are boxed here and below, to keep every request's future small.
@@ -100,6 +101,7 @@ impl Inner {
             encode(&Request { id, options, operation }, out);
             if is_detour {
                 forward::ask(out, start);
+                self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
             }
         };
         let has_long_reply = matches!(
@@ -220,6 +222,9 @@ impl Inner {
         if reply.opcode != opcode.code() && !is_refusal {
             return Err(protocol_error(peer, is_write, "the reply does not match the request's operation").into());
         }
+        self.ensure_background();
+        // A reply does not name its shard's epoch. The node has announced it on this connection.
+        self.apply_announcements();
         let shard_epoch = {
             let routes = self.read_routes();
             let known = routes.epoch();
@@ -238,7 +243,7 @@ impl Inner {
         let found = match class {
             Class::Ok => true,
             Class::Answer if reply.meta.status() == Some(Status::NotFound) => false,
-            _ => return Err(self.refused(to, target, key, &connection, &reply, is_write, allowed)),
+            _ => return Err(self.refused(to, target, &connection, &reply, is_write, allowed)),
         };
         let meta = Meta {
             version: reply.meta.version,
@@ -265,12 +270,10 @@ impl Inner {
         })
     }
 
-    #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in one place")]
     fn refused(
         self: &Arc<Self>,
         to: To,
         target: Target,
-        key: Key,
         connection: &Arc<Connection>,
         reply: &Reply<'_>,
         is_write: bool,
@@ -301,8 +304,10 @@ impl Inner {
             (Some(Status::Moved), To::Shard(shard)) => {
                 redirected = self.moved(shard, target.node, reply);
             }
+            // The node may be cut off from a majority that has another leader.
+            (Some(Status::NoQuorum), _) => self.refresh_soon(Reason::Leader, None),
             (Some(Status::ShuttingDown), _) => {
-                self.pool.retire(key, connection);
+                self.pool.retire(connection);
                 self.unreachable(target);
             }
             _ => {}
@@ -348,8 +353,10 @@ impl Inner {
 
     /// Handles an unanswered request: suspects the shard's leader and refreshes the map.
     pub(crate) fn silent(self: &Arc<Self>, to: To, target: Target) {
-        if let To::Shard(shard) = to
-            && self.write_routes().suspect(shard, target.node)
+        if to == To::Any
+            || to
+                .shard()
+                .is_some_and(|shard| self.write_routes().suspect(shard, target.node))
         {
             self.refresh_soon(Reason::Leader, None);
         }
@@ -431,7 +438,7 @@ pub(super) fn is_administrative_change(operation: &Operation<'_>) -> bool {
     }
 }
 
-fn check_value(operation: &Operation<'_>, connection: &Connection) -> Result<(), Error> {
+pub(super) fn check_value(operation: &Operation<'_>, connection: &Connection) -> Result<(), Error> {
     if let Operation::Put { value, .. } = operation {
         let limit = connection.peer.limits.max_value_len;
         if value.len() > limit {

@@ -44,14 +44,14 @@ use tokio::time::sleep;
 
 pub use self::atomic::{Election, Lock, LockGuard, Observer};
 use super::client::ClientBuilder;
-use super::feeds::WatchEvent;
+use super::events::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::ops::{Delete, Get, Incr, Put, Touch};
 use super::scan::{Cursor, Listing, ScanPage, ScanStream};
 use super::watch::WatchStream;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error};
-use crate::core::metrics::Metrics;
+use crate::core::metrics::{DetourMetrics, Metrics};
 use crate::core::reply::{GetReply, NodeStats, ScanEntry, SwapReply, WriteReply};
 use crate::core::session::SessionToken;
 use crate::core::watch::WatchToken;
@@ -229,6 +229,11 @@ impl Client {
     /// The client's counters and its view of each node; see [`crate::Client::metrics`].
     pub fn metrics(&self) -> Metrics {
         self.client.metrics()
+    }
+
+    /// As [`crate::Client::detours`].
+    pub fn detours(&self) -> DetourMetrics {
+        self.client.detours()
     }
 
     /// Fetches the counters of every node, with one result per node; see [`crate::Client::stats`].

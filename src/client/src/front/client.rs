@@ -11,13 +11,11 @@ use generation_proto::reply::Stat;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Map, Operation, RequestOptions};
 
-use super::announcements::listen;
 use super::attempt::{TRACE, To};
 use super::collection::{LoadCollection, ReadCollection};
 use super::config::{ClientConfig, Credential};
 use super::handle::Client;
 use super::lock::{Election, Lock};
-use super::maps::refresh_periodically;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::near::Near;
 use super::ops::{Delete, Get, Incr, Put, Touch};
@@ -32,7 +30,7 @@ use crate::core::collection::CollectionItem;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error, NotSent};
 use crate::core::hedge::HedgePolicy;
-use crate::core::metrics::Metrics;
+use crate::core::metrics::{DetourMetrics, Metrics};
 use crate::core::reply::{Meta, NodeStats};
 use crate::core::retry::RetryPolicy;
 use crate::core::session::SessionToken;
@@ -61,7 +59,8 @@ impl Client {
     /// write in doubt is retried with the same number until its timeout, and the shard returns the original result. [`Error::InDoubt`]
     /// remains possible if the write times out or its session ends. A session ends after ten idle minutes, or with [`Client::close`].
     ///
-    /// The new client shares connections and routes with this one. Create one per program and clone it.
+    /// The new client shares connections and routes with this one, and all such clients share their sessions. So the call is as
+    /// cheap as a clone, and can be made for each write.
     ///
     /// ```
     /// # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }
@@ -75,7 +74,7 @@ impl Client {
     #[must_use]
     pub fn exactly_once(&self) -> Self {
         Self {
-            sessions: Some(Arc::default()),
+            sessions: Some(Arc::clone(&self.inner.sessions)),
             ..self.clone()
         }
     }
@@ -412,6 +411,11 @@ impl Client {
         }
     }
 
+    /// The metrics of requests that do not go straight to a node's own address, as behind a published port. It sends no request.
+    pub fn detours(&self) -> DetourMetrics {
+        self.inner.detours()
+    }
+
     /// Fetches the counters of every node, with one result per node in the order of the map.
     pub async fn stats(&self) -> Vec<(u64, Result<NodeStats, Error>)> {
         let nodes: Vec<u64> = self.inner.current_map().nodes.iter().map(|node| node.id).collect();
@@ -617,11 +621,12 @@ impl Client {
         self.inner.retries_left()
     }
 
-    /// Closes the connections and waits until the nodes are notified. Requests in flight fail.
+    /// Closes this client and all that share its connections, within about two seconds.
+    ///
+    /// It finishes the release of every lock whose guard was dropped, ends the sessions, and notifies the nodes. Watches and waits for
+    /// locks end with [`NotSent::Closed`], and requests in flight fail. A guard that is still alive reports its lock as lost. That lock is
+    /// left to expire, because the work that it protects may still run.
     pub async fn close(&self) {
-        if let Some(sessions) = &self.sessions {
-            sessions.close(&self.inner).await;
-        }
         self.inner.close().await;
     }
 }
@@ -883,14 +888,7 @@ impl ClientBuilder {
             is_direct,
         };
         let inner = Inner::connect(identity, settings).await?;
-        tokio::spawn(listen(Arc::downgrade(&inner), Arc::clone(inner.pool.mailbox())));
-        tokio::spawn(refresh_periodically(
-            Arc::downgrade(&inner),
-            inner.settings.refresh_interval,
-        ));
-        if inner.pool.identity.has_files() {
-            tokio::spawn(super::renewal::follow(Arc::downgrade(&inner.pool)));
-        }
+        inner.ensure_background();
         let near = self.near.map(|(prefix, bytes)| Near::start(&inner, &prefix, bytes));
         Ok(Client {
             inner,

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use generation_proto::collection::{ItemPage, Items, Kind, Load, Loaded, Query, QueryReply, Resume};
 use generation_proto::reply::ReplyError;
-use generation_proto::{Operation, RequestOptions, Status};
+use generation_proto::{Operation, Status};
 use tokio::time::{Instant, sleep};
 
 use super::answer::Answer;
@@ -321,7 +321,8 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
         let deadline = Instant::now() + client.inner.allowed(self.timeout);
         let mut timeout = self.timeout;
         loop {
-            let send = |route, timeout| write(client, route, Operation::Load(load), RequestOptions::default(), timeout);
+            let operation = Operation::Load(load);
+            let send = |route, timeout| write(client, route, &operation, None, timeout);
             let answer = match client.inner.routed((client.database, key), timeout, send).await {
                 Err(refusal @ Error::Rejected(Rejected::ValueTooLarge { .. })) => {
                     match Box::pin(upload::load(client, load, self.timeout)).await {

@@ -13,6 +13,8 @@
 //! - When the connection ends, each request learns whether it can have been executed: if it was handed to QUIC, unless the node
 //!   stopped in good order, which it does only after it has answered what it took (close code `shutting down`).
 
+mod transfer;
+
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::{
-    Decoder, Frame, Limits, Operation, Reply, Request, RequestOptions, ShardLeader, Side, Status, close_code,
+    Decoder, Frame, Limits, Operation, Reply, Request, RequestOptions, ShardLeader, Status, close_code,
 };
 use quinn::{ReadError, RecvStream, SendStream, VarInt};
 use tokio::sync::futures::Notified;
@@ -30,9 +32,11 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::health::NodeHealth;
+use super::idle::{CHECK_INTERVAL, IdleTimer, now_ms};
 use super::mailbox::Mailbox;
 use super::probe::is_port_closed;
-use super::streams::{CancelOnDrop, Loss, NoFrame, Subscription, code_name, describe, read_frame};
+use super::streams::{CancelOnDrop, Loss, code_name, describe};
+use super::watch_table::WatchTable;
 use crate::core::pending::Pending;
 use crate::core::silence::{Hearing, LOOK, Silence, is_lost};
 
@@ -75,6 +79,8 @@ pub(crate) struct Peer {
     pub(crate) node: u64,
     pub(crate) core: u16,
     pub(crate) cores: u16,
+    /// Its minor version of the protocol.
+    pub(crate) minor: u16,
     pub(crate) limits: Limits,
     /// Longest frame payload it accepts, and so makes, in bytes.
     pub(crate) max_frame_len: usize,
@@ -97,7 +103,11 @@ pub(crate) struct Connection {
     permits: Semaphore,
     /// Room for large requests on their way. A node keeps at most one longest frame's worth of unfinished ones for a connection
     /// and leaves what is beyond it unread, where it uses up the connection's flow control.
-    uploads: Semaphore,
+    uploads: Arc<Semaphore>,
+    /// The queue of those who wait for a stream.
+    opening: tokio::sync::Mutex<()>,
+    pub(super) watches: WatchTable,
+    idle: IdleTimer,
     sweeper: Notify,
     open: AtomicBool,
     /// What is heard of the node while it owes answers.
@@ -148,15 +158,6 @@ struct Waiting {
     progress: Progress,
 }
 
-/// When deadlines are looked at again.
-enum Next {
-    At(Instant),
-    /// Nothing is unanswered.
-    WhenWoken,
-    /// The connection has ended.
-    Never,
-}
-
 enum Progress {
     Unanswered(Option<Waker>),
     Done(Result<Frame, Loss>),
@@ -185,7 +186,10 @@ impl Connection {
         let connection = Arc::new(Self {
             peer,
             health,
-            uploads,
+            uploads: Arc::new(uploads),
+            opening: tokio::sync::Mutex::default(),
+            watches: WatchTable::default(),
+            idle: IdleTimer::new(now_ms()),
             quic,
             state: Mutex::new(State {
                 pending: Pending::default(),
@@ -220,7 +224,7 @@ impl Connection {
 
     /// Whether requests can be sent.
     pub(crate) fn is_open(&self) -> bool {
-        self.open.load(Ordering::Acquire)
+        self.open.load(Ordering::Acquire) && !self.idle.has_expired(now_ms())
     }
 
     /// Whether the node owes answers and nothing was heard of it for at least as long as `hearing` means.
@@ -276,107 +280,28 @@ impl Connection {
         self.enqueue(shard, permit, (deadline, until), None, encode)?.await
     }
 
-    /// Sends a request of less than [`PERMIT_BYTES`] on the lane, for the task of `waker`. `None`: nothing was sent, because the connection
+    /// Sends a request of about `len` bytes on the lane, for the task of `waker`. `None`: nothing was sent, because the connection
     /// is full or closed.
     pub(super) fn try_request(
         &self,
         shard: u16,
+        len: usize,
         times: (Instant, Instant),
         waker: &Waker,
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Option<InFlight<'_>> {
-        let permit = self.permits.try_acquire().ok()?;
+        let permit = self.permits.try_acquire_many(permits_for(len)).ok()?;
         self.enqueue(Some(shard), permit, times, Some(waker.clone()), encode)
             .ok()
     }
 
-    /// Sends a request on a stream of its own and waits for its reply: past `until` while that is arriving, or `is_worth_waiting` holds.
-    pub(crate) async fn request_alone(
-        &self,
-        len: usize,
-        (deadline, until): (Instant, Instant),
-        is_worth_waiting: impl Fn() -> bool,
-        encode: impl FnOnce(u64, &mut BytesMut),
-    ) -> Result<Frame, Loss> {
-        let _permit = self.permit(len, until).await?;
-        let _upload = self.upload(len, until).await?;
-        let mut request = BytesMut::with_capacity(len);
-        encode(0, &mut request);
-        let opened = timeout_at(until, self.quic.open_bi()).await;
-        let (send, mut recv) = match opened {
-            Ok(Ok(streams)) => streams,
-            Ok(Err(error)) => return Err(Loss::NotExecuted(self.reason(&error))),
-            Err(_) => return Err(Loss::TimedOut { queued: false }),
-        };
-        let mut send = CancelOnDrop(Some(send));
-        let arriving = Mutex::new(None);
-        let arriving = || arriving.lock().unwrap_or_else(PoisonError::into_inner);
-        let exchange = async {
-            if let Err(error) = send.write(request.freeze()).await {
-                // A node that is stopping says so on every stream; what it had not read whole it has not executed.
-                return Err(match error {
-                    quinn::WriteError::Stopped(code) if code == SHUTTING_DOWN => NoFrame::Ended,
-                    quinn::WriteError::Stopped(code) => {
-                        NoFrame::Broken(format!("the node stopped reading the request: {}", code_name(code)))
-                    }
-                    other => NoFrame::Broken(other.to_string()),
-                });
-            }
-            let mut decoder = Decoder::new(Side::Client, self.peer.longest_reply());
-            read_frame(&mut recv, &mut decoder, || *arriving() = Some(Instant::now())).await
-        };
-        let reply = {
-            let (mut exchange, mut next) = (std::pin::pin!(exchange), until);
-            loop {
-                let reply = timeout_at(next, &mut exchange).await;
-                if reply.is_ok() {
-                    break reply;
-                }
-                let now = Instant::now();
-                next = attempt_end((deadline, until), self.quic.rtt(), *arriving());
-                if next <= now && is_worth_waiting() {
-                    next = deadline.min(now + LOOK);
-                }
-                if next <= now {
-                    break reply;
-                }
-            }
-        };
-        if reply.is_ok() {
-            send.disarm();
+    /// Opens a stream. While the node allows no more, callers queue.
+    pub(super) async fn open_stream(&self) -> Result<(CancelOnDrop, RecvStream), Loss> {
+        let _turn = self.opening.lock().await;
+        match self.quic.open_bi().await {
+            Ok((send, recv)) => Ok((CancelOnDrop(Some(send)), recv)),
+            Err(error) => Err(Loss::NotExecuted(self.reason(&error))),
         }
-        match reply {
-            Ok(Ok(frame)) => Ok(frame),
-            Ok(Err(NoFrame::Ended)) => {
-                let wait = deadline.min(Instant::now() + LAST_WORD);
-                match timeout_at(wait, self.is_shut_down()).await {
-                    Ok(()) => Err(Loss::NotExecuted("the node is shutting down".into())),
-                    Err(_) => Err(Loss::Lost("the node ended the stream without a reply".into())),
-                }
-            }
-            Ok(Err(NoFrame::Broken(reason))) => Err(Loss::Lost(match self.quic.close_reason() {
-                Some(error) => self.reason(&error),
-                None => reason.into(),
-            })),
-            Err(_) => Err(Loss::TimedOut { queued: true }),
-        }
-    }
-
-    /// Sends a request on a stream of its own that is answered again and again, until what this gives is dropped.
-    pub(crate) async fn subscribe(&self, request: Bytes, deadline: Instant) -> Result<Subscription, Loss> {
-        let opened = timeout_at(deadline, self.quic.open_bi()).await;
-        let (send, recv) = match opened {
-            Ok(Ok(streams)) => streams,
-            Ok(Err(error)) => return Err(Loss::NotExecuted(self.reason(&error))),
-            Err(_) => return Err(Loss::TimedOut { queued: false }),
-        };
-        let mut send = CancelOnDrop(Some(send));
-        if let Some(send) = &mut send.0 {
-            let written = send.write_chunk(request).await;
-            written.map_err(|error| Loss::Lost(error.to_string().into()))?;
-        }
-        let decoder = Decoder::new(Side::Client, self.peer.longest_reply());
-        Ok(Subscription::new(send, recv, decoder))
     }
 
     /// Permits that are taken: at least one for each request that is unanswered or not yet written.
@@ -421,7 +346,7 @@ impl Connection {
     }
 
     async fn permit(&self, len: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, Loss> {
-        let permits = (1 + len / PERMIT_BYTES).min(MAX_PERMITS) as u32;
+        let permits = permits_for(len);
         if let Ok(permit) = self.permits.try_acquire_many(permits) {
             return Ok(permit);
         }
@@ -429,18 +354,6 @@ impl Connection {
         match Box::pin(timeout_at(deadline, self.permits.acquire_many(permits))).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) => Err(Loss::NotExecuted(self.closed_reason())),
-            Err(_) => Err(Loss::TimedOut { queued: false }),
-        }
-    }
-
-    async fn upload(&self, len: usize, deadline: Instant) -> Result<Option<SemaphorePermit<'_>>, Loss> {
-        if len < LARGE_REQUEST_BYTES {
-            return Ok(None);
-        }
-        let most = (self.peer.max_frame_len / PERMIT_BYTES).max(1);
-        let permits = len.div_ceil(PERMIT_BYTES).min(most) as u32;
-        match timeout_at(deadline, self.uploads.acquire_many(permits)).await {
-            Ok(permit) => Ok(permit.ok()),
             Err(_) => Err(Loss::TimedOut { queued: false }),
         }
     }
@@ -593,22 +506,25 @@ impl Connection {
         }
     }
 
-    /// Gives up what is past its deadline, or was sent to a leader that is gone; says when to look again.
-    fn sweep(self: &Arc<Self>, now: Instant) -> Next {
+    /// Gives up what is past its deadline, or was sent to a leader that is gone; says when to look again, unless the connection has ended.
+    fn sweep(self: &Arc<Self>, now: Instant) -> Option<Instant> {
         // Before the lock: QUIC has one of its own.
         let (quic, time) = (self.quic.stats(), self.health.now());
         let (heard, rtt) = (quic.udp_rx.datagrams, quic.path.rtt);
+        if self.idle.check(heard, now_ms()) && self.open.load(Ordering::Acquire) {
+            self.stop_sending(&"the connection was silent for too long".into());
+        }
         let mut guard = self.lock();
         let state = &mut *guard;
         if state.ended {
-            return Next::Never;
+            return None;
         }
         if state.pending.is_empty() && state.alone == 0 {
             state.silence.rest();
             state.earliest = None;
             drop(guard);
             self.set_hearing(Hearing::Heard);
-            return Next::WhenWoken;
+            return Some(now + CHECK_INTERVAL);
         }
         let mut hearing = state.silence.look_with_rtt(heard, time, rtt);
         if state.refused_at == Some(heard) {
@@ -655,7 +571,7 @@ impl Connection {
             waker.wake();
         }
         self.set_hearing(hearing);
-        Next::At(next)
+        Some(next)
     }
 
     fn set_hearing(&self, hearing: Hearing) {
@@ -668,6 +584,10 @@ impl Connection {
             self.mailbox.silent(self.peer.node);
         }
     }
+}
+
+fn permits_for(len: usize) -> u32 {
+    (1 + len / PERMIT_BYTES).min(MAX_PERMITS) as u32
 }
 
 /// When an attempt is given up, on a path with this round trip, where a piece of a large reply was last `arriving` then.
@@ -847,14 +767,10 @@ async fn probe_port(connection: Arc<Connection>, heard: u64) {
 }
 
 async fn sweep(connection: Arc<Connection>) {
-    loop {
-        match connection.sweep(Instant::now()) {
-            Next::At(next) => tokio::select! {
-                () = connection.sweeper.notified() => {}
-                () = sleep_until(next) => {}
-            },
-            Next::WhenWoken => connection.sweeper.notified().await,
-            Next::Never => break,
+    while let Some(next) = connection.sweep(Instant::now()) {
+        tokio::select! {
+            () = connection.sweeper.notified() => {}
+            () = sleep_until(next) => {}
         }
     }
 }

@@ -7,6 +7,7 @@
 //! - A node that answers `Moved` all the same is of an older release, and is not asked to forward for a while.
 
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -14,6 +15,7 @@ use generation_proto::{Opcode, OpcodeKind};
 use tokio::time::sleep;
 
 use super::state::Inner;
+use crate::core::metrics::DetourMetrics;
 use crate::core::routing::{Routes, Target};
 
 /// How long a node must have been unresponsive to be bypassed. It is less than the timeout of an attempt that can be repeated.
@@ -33,12 +35,35 @@ impl Inner {
         self.health.of(node).is_down_for(BYPASS_AFTER)
     }
 
-    /// A node that can forward a shard's requests.
+    /// A node that can forward a shard's requests. A connected one is preferred, because the others may be out of reach too.
     pub(super) fn detour(&self, routes: &Routes, shard: u16, attempt: u32) -> Option<Target> {
-        routes.detour(shard, attempt, |node| {
+        let connected = self.pool.open_keys();
+        let is_connected = |node| {
+            routes
+                .node(node)
+                .is_some_and(|node| connected.iter().any(|key| key.addr == node.addr))
+        };
+        let is_usable = |node| {
             let health = self.health.of(node);
             !health.is_down() && health.forwards()
-        })
+        };
+        // A connected node that keeps failing the request may be cut off itself.
+        let near = routes.detour(shard, attempt, |node| {
+            attempt % 4 != 3 && is_connected(node) && is_usable(node)
+        });
+        near.or_else(|| routes.detour(shard, attempt, is_usable))
+    }
+
+    pub(super) fn detours(&self) -> DetourMetrics {
+        let routes = self.read_routes();
+        let nodes = || routes.map().nodes.iter().map(|node| node.id);
+        DetourMetrics {
+            forwarded: self.counters.forwarded.load(Ordering::Relaxed),
+            bypassed: nodes().filter(|node| self.is_bypassed(*node)).collect(),
+            through_seeds: nodes()
+                .filter_map(|node| Some((node, self.pool.seed_routes.of(node)?)))
+                .collect(),
+        }
     }
 
     /// Whether `target` is to forward a shard's requests.

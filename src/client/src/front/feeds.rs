@@ -16,97 +16,40 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::{
-    Class, Frame, Notice, NoticeKind, Operation, PlaceList, Reply, Request, RequestOptions, Status, watch,
+    Class, Frame, Notice, NoticeKind, Operation, Place, PlaceList, Reply, Request, Status, credit, watch,
 };
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::answer::{lost, protocol_error};
+use super::connection::Connection;
 use super::detours::BYPASS_AFTER;
+use super::events::{Change, ChangeKind, WatchEvent};
+use super::lifetime::AbortOnDrop;
 use super::options::in_database;
 use super::pool::Key;
 use super::scan::{Scan, keep_both};
 use super::state::Inner;
+use super::streams::Loss;
+use super::subscriptions::{PING_INTERVAL, Subscription};
 use crate::core::error::{ConnectError, Error, NotSent, Refusal, Rejected};
 use crate::core::refresh::Reason;
 use crate::core::retry::{backoff, jittered};
 use crate::core::routing::Routes;
 use crate::core::routing::Target;
-use crate::core::silence::Hearing;
 use crate::core::succession::{Succession, lineage};
 use crate::core::watch::{Following, Heard, Listing, WatchToken};
 
 /// Default for how long a shard may be without a subscription.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Idle time after which a subscribed node is pinged, and the timeout of that ping.
-const QUIET: Duration = Duration::from_secs(1);
-/// Capacity of the event channel, in batches.
-const BATCHES: usize = 4;
+/// Capacity of the channels to the task and from it, in replies or pages.
+const BATCHES: usize = 1;
+/// Watches on a connection from which on a lock is polled instead, if each takes one of the node's 64 streams.
+const MAX_DEDICATED_FOR_LOCKS: usize = 32;
 /// Retry delay for a page of a listing.
 const AGAIN: Duration = Duration::from_millis(100);
 /// Entries per page of a listing.
 const PAGE_ENTRIES: u32 = 1000;
-
-/// How an entry has changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum ChangeKind {
-    /// It was written, or its time to live has changed.
-    Put,
-    /// It was removed by a request.
-    Delete,
-    /// It was removed to make room.
-    Evict,
-    /// It was removed because it expired.
-    Expire,
-}
-
-impl ChangeKind {
-    /// Its name, as the command line spells it.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Delete => "delete",
-            Self::Evict => "evict",
-            Self::Expire => "expire",
-        }
-    }
-}
-
-/// A change of an entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    /// The kind of change.
-    pub kind: ChangeKind,
-    /// The key.
-    pub key: Bytes,
-    /// The new value; empty after a removal, or in a watch without values.
-    pub value: Bytes,
-    /// The version of the change, which increases for each key.
-    pub version: u64,
-    /// When the entry expires, in milliseconds since the Unix epoch by the cluster's clock; `None` if it never does or was removed.
-    pub expires_at_ms: Option<u64>,
-    /// The shard it is in.
-    pub shard: u16,
-}
-
-/// An event of a watch.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WatchEvent {
-    /// An entry has changed, or is listed.
-    Change(Change),
-    /// Changes of this shard are missing, so earlier knowledge of its keys may be wrong. Later changes are delivered. With
-    /// [`Watch::with_entries`](crate::Watch::with_entries) its entries are listed again.
-    Compacted {
-        /// The shard.
-        shard: u16,
-    },
-    /// All entries of this shard have been delivered since its last [`WatchEvent::Compacted`], or since the start.
-    Listed {
-        /// The shard.
-        shard: u16,
-    },
-}
 
 /// A message from the task to the consumer.
 #[derive(Debug)]
@@ -120,6 +63,8 @@ pub(super) enum Update {
     },
     /// The shard has a subscription.
     Begun(u16),
+    /// Every watched shard has a subscription, for the first time.
+    Started,
     /// The shard has lost its subscription.
     Lost(u16),
     /// The shard has given keys to another, whose changes it does not report.
@@ -127,10 +72,21 @@ pub(super) enum Update {
     Failed(Error),
 }
 
+/// Who reads a watch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Consumer {
+    Application,
+    /// It can poll instead.
+    Lock,
+    /// It always reads, and has a stream of its own, so that its progress notices do not take turns with those of other watches.
+    NearCache,
+}
+
 /// The parameters of a watch.
 #[derive(Debug, Clone)]
 pub(super) struct Spec {
     pub(super) client: Arc<Inner>,
+    pub(super) consumer: Consumer,
     pub(super) database: u8,
     pub(super) prefix: Vec<u8>,
     pub(super) is_key: bool,
@@ -144,6 +100,7 @@ impl Spec {
     pub(super) fn new(client: Arc<Inner>, prefix: &[u8], is_key: bool) -> Self {
         Self {
             client,
+            consumer: Consumer::Application,
             database: 0,
             prefix: prefix.to_vec(),
             is_key,
@@ -161,14 +118,14 @@ impl Spec {
     }
 
     /// For each shard, whether it is watched from the start; and the shards that were split off since the token, which follow.
-    fn shards(&self) -> (Vec<bool>, Succession) {
-        let (routes, mut succession) = (self.client.read_routes(), Succession::default());
+    fn shards(&self, routes: &Routes) -> (Vec<bool>, Succession) {
+        let mut succession = Succession::default();
         let has_position = |shard| self.from.at(shard) != (0, 0);
         let is_wanted = |shard| {
-            if !self.concerns(&routes, shard) {
+            if !self.concerns(routes, shard) {
                 return false;
             }
-            if !has_position(shard) && lineage(&routes, shard).any(has_position) {
+            if !has_position(shard) && lineage(routes, shard).any(has_position) {
                 // Its listing may have been under way.
                 succession.wait(shard, self.with_entries);
                 return false;
@@ -178,7 +135,7 @@ impl Spec {
             }
             // A key is watched where the token left it, or else where it is.
             let owner = routes.shard_of_slot(routes.placement().slot_of(self.database, &self.prefix));
-            lineage(&routes, owner)
+            lineage(routes, owner)
                 .find(|other| has_position(*other))
                 .unwrap_or(owner)
                 == shard
@@ -190,37 +147,25 @@ impl Spec {
     pub(super) fn follow(self) -> Receiver {
         let (sender, receiver) = mpsc::channel(BATCHES);
         let (reports, inbox) = mpsc::channel(BATCHES);
-        let (wanted, succession) = self.shards();
-        let now = Instant::now();
-        let follower = Follower {
-            following: Following::new(wanted.len() as u16, &self.from),
-            succession,
-            gaps: BTreeSet::new(),
-            listings: BTreeMap::new(),
-            feeds: BTreeMap::new(),
-            alone_since: wanted.iter().map(|is_wanted| is_wanted.then_some(now)).collect(),
-            begun: vec![false; wanted.len()],
-            was_whole: false,
-            numbers: 0,
-            failures: 0,
-            next_try: now,
-            last_error: None,
-            reports,
-            watch: self,
-        };
+        let closing = self.client.closing.raised();
+        let running = Box::pin(Follower::new(self, reports).run(inbox, sender));
+        let task = tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = closing => {}
+                () = running => {}
+            }
+        });
         Receiver {
-            _task: AbortOnDrop(tokio::spawn(follower.run(inbox, sender))),
+            _task: AbortOnDrop(task),
             updates: receiver,
-            wanted,
         }
     }
 }
 
-/// The consumer's end of the channel. Dropping it ends the task.
+/// The consumer's end of the channel. Dropping it ends the task. It closes without an error if the client is closed or the runtime ends.
 pub(super) struct Receiver {
     updates: mpsc::Receiver<Vec<Update>>,
-    /// For each shard, whether it is watched from the start.
-    pub(super) wanted: Vec<bool>,
     _task: AbortOnDrop,
 }
 
@@ -231,21 +176,6 @@ impl Receiver {
 
     pub(super) async fn recv(&mut self) -> Option<Vec<Update>> {
         self.updates.recv().await
-    }
-}
-
-/// Aborts a task when dropped.
-pub(super) struct AbortOnDrop(JoinHandle<()>);
-
-impl AbortOnDrop {
-    pub(super) const fn new(task: JoinHandle<()>) -> Self {
-        Self(task)
-    }
-}
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 
@@ -274,10 +204,12 @@ struct Reading {
 }
 
 struct Follower {
-    watch: Spec,
+    watch: Arc<Spec>,
+    /// The [`Routes::layout`] that its shards are of.
+    layout: u32,
     following: Following,
     succession: Succession,
-    /// The shards that were split off, and whose first notice is to report a gap.
+    /// The shards whose first notice is to report a gap.
     gaps: BTreeSet<u16>,
     /// By shard.
     listings: BTreeMap<u16, Reading>,
@@ -298,23 +230,98 @@ struct Follower {
 }
 
 impl Follower {
+    fn new(watch: Spec, reports: mpsc::Sender<(u64, Report)>) -> Self {
+        let inner = Arc::clone(&watch.client);
+        let (routes, now) = (inner.read_routes(), Instant::now());
+        let (wanted, succession) = watch.shards(&routes);
+        Self {
+            layout: routes.layout(),
+            following: Following::new(routes.shards(), &watch.from),
+            succession,
+            gaps: BTreeSet::new(),
+            listings: BTreeMap::new(),
+            feeds: BTreeMap::new(),
+            alone_since: wanted.iter().map(|is_wanted| is_wanted.then_some(now)).collect(),
+            begun: vec![false; wanted.len()],
+            was_whole: false,
+            numbers: 0,
+            failures: 0,
+            next_try: now,
+            last_error: None,
+            reports,
+            watch: Arc::new(watch),
+        }
+    }
+
+    /// Starts over in a cluster that was initialised again. Each shard that had a position reports a gap at once, because its keys may be
+    /// in others by now, and so does each new one when it is watched.
+    fn restart(&mut self) -> Vec<Update> {
+        let followed = (0..self.begun.len() as u16).filter(|shard| self.following.at(*shard) != (0, 0));
+        let former: BTreeSet<u16> = followed
+            .chain(self.watch.from.positions().map(|(shard, _)| shard))
+            .collect();
+        let has_gap = !former.is_empty() || !self.gaps.is_empty();
+        let watch = Spec {
+            from: WatchToken::default(),
+            ..Spec::clone(&self.watch)
+        };
+        *self = Self {
+            numbers: self.numbers,
+            was_whole: self.was_whole,
+            ..Self::new(watch, self.reports.clone())
+        };
+        self.gaps = self.alone().filter(|_| has_gap).collect();
+        let mut updates = Vec::new();
+        for shard in former {
+            updates.extend([Update::Lost(shard), Update::Event(WatchEvent::Compacted { shard })]);
+            if self.watch.with_entries && !self.gaps.contains(&shard) {
+                updates.push(Update::Event(WatchEvent::Listed { shard }));
+            }
+        }
+        updates
+    }
+
+    /// Whether the token is of an earlier history, and names other shards than are watched. For the same ones the nodes report the gaps.
+    fn has_foreign_token(&self) -> bool {
+        let oldest = self
+            .inner()
+            .read_routes()
+            .map()
+            .shards
+            .iter()
+            .map(|shard| shard.epoch)
+            .min();
+        let positions = || self.watch.from.positions();
+        let newest = positions().map(|(_, epoch)| epoch).max();
+        newest > Some(0) && newest < oldest && !positions().map(|(shard, _)| shard).eq(self.alone())
+    }
+
+    /// Hands updates to the consumer. The time that it takes to make room does not count against the patience. `false`: it has gone.
+    async fn deliver(&mut self, out: &mpsc::Sender<Vec<Update>>, updates: Vec<Update>) -> bool {
+        let start = Instant::now();
+        let is_delivered = updates.is_empty() || out.send(updates).await.is_ok();
+        for since in self.alone_since.iter_mut().flatten() {
+            *since += start.elapsed();
+        }
+        is_delivered
+    }
+
     fn inner(&self) -> &Arc<Inner> {
         &self.watch.client
     }
 
     async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Report)>, out: mpsc::Sender<Vec<Update>>) {
         let inner = Arc::clone(self.inner());
+        let mut is_foreign = self.has_foreign_token();
         loop {
             let mut moved = std::pin::pin!(inner.moved.notified());
             moved.as_mut().enable();
-            if !self.follow_splits() {
-                let error = NotSent::Protocol {
-                    peer: inner.settings.cluster.clone(),
-                    reason: "the cluster was bootstrapped with another shard count; start the watch again".to_owned(),
-                };
-                // The consumer may have gone.
-                let _ = out.send(vec![Update::Failed(error.into())]).await;
-                return;
+            if std::mem::take(&mut is_foreign) || !self.follow_splits() {
+                let updates = self.restart();
+                if !self.deliver(&out, updates).await {
+                    return;
+                }
+                continue;
             }
             self.follow_leaders();
             let now = Instant::now();
@@ -341,7 +348,7 @@ impl Follower {
                 }
             }
             let is_over = matches!(updates.last(), Some(Update::Failed(_)));
-            if !updates.is_empty() && out.send(updates).await.is_err() || is_over {
+            if !self.deliver(&out, updates).await || is_over {
                 return;
             }
         }
@@ -352,8 +359,9 @@ impl Follower {
         let inner = Arc::clone(self.inner());
         let routes = inner.read_routes();
         let known = self.begun.len() as u16;
-        if routes.shards() != known
-            && (routes.shards() < known || routes.placement().founding().is_none_or(|founding| founding > known))
+        if routes.layout() != self.layout
+            || routes.shards() != known
+                && (routes.shards() < known || routes.placement().founding().is_none_or(|founding| founding > known))
         {
             return false;
         }
@@ -455,7 +463,7 @@ impl Follower {
             }
         }
         for (target, mut shards) in wanted.into_values() {
-            // Merge with the core's existing subscription, so that it needs one stream.
+            // Merge with the core's existing subscription, so that it needs one request.
             let same: Vec<u64> = self
                 .feeds
                 .iter()
@@ -472,21 +480,7 @@ impl Follower {
                 .iter()
                 .map(|&shard| self.following.follow(shard, number))
                 .collect();
-            let (mut buffer, mut request) = (BytesMut::new(), BytesMut::new());
-            let operation = Operation::Watch(watch::Watch {
-                prefix: &self.watch.prefix,
-                is_key: self.watch.is_key,
-                values: self.watch.values,
-                places: PlaceList::build(places, &mut buffer),
-            });
-            let options = in_database(self.watch.database);
-            Request {
-                id: 0,
-                options,
-                operation,
-            }
-            .encode(&mut request);
-            let task = feed(inner.clone(), target, request.freeze(), number, self.reports.clone());
+            let task = feed(Arc::clone(&self.watch), target, places, number, self.reports.clone());
             let task = AbortOnDrop(tokio::spawn(task));
             self.feeds.insert(number, Feed { target, _task: task });
         }
@@ -535,6 +529,20 @@ impl Follower {
         let malformed = |error: generation_proto::reply::ReplyError| protocol_error(&peer, false, &error.to_string());
         let reply = Reply::decode(frame).map_err(malformed)?;
         if Status::class_of_code(reply.meta.status) != Class::Ok {
+            let routes = self.inner().read_routes();
+            let is_outside = routes.epoch() == 0 || routes.layout() != self.layout;
+            let is_of_other_map =
+                reply.meta.map_epoch != routes.epoch() || routes.is_outdated() || routes.layout() != self.layout;
+            drop(routes);
+            // A node that was wiped may have other shards, or none yet.
+            if (self.was_whole || is_outside)
+                && is_of_other_map
+                && reply.meta.status() != Some(Status::PermissionDenied)
+            {
+                self.inner().refresh_soon(Reason::Leader, None);
+                let (code, message) = (reply.meta.status, reply.options.message.unwrap_or_default().to_owned());
+                return Err(NotSent::Other { peer, code, message }.into());
+            }
             return Err(Refusal {
                 status: reply.meta.status,
                 shard: 0,
@@ -581,7 +589,9 @@ impl Follower {
         self.alone_since[usize::from(shard)] = None;
         if self.alone_since.iter().all(Option::is_none) {
             self.failures = 0;
-            self.was_whole = true;
+            if !std::mem::replace(&mut self.was_whole, true) {
+                updates.push(Update::Started);
+            }
             for (&shard, reading) in self.listings.iter_mut().filter(|(_, reading)| reading.task.is_none()) {
                 let task = list(self.watch.clone(), shard, reading.number, self.reports.clone());
                 reading.task = Some(AbortOnDrop(tokio::spawn(task)));
@@ -678,67 +688,81 @@ const fn change_kind(kind: NoticeKind) -> Option<ChangeKind> {
 }
 
 /// Subscribes with one core and relays its replies until the subscription ends.
-async fn feed(inner: Arc<Inner>, target: Target, request: Bytes, number: u64, reports: mpsc::Sender<(u64, Report)>) {
-    let relayed = relay(&inner, target, request, number, &reports).await;
-    if let Err(error) = relayed {
-        // This fails only if the watch has ended.
-        let _ = reports.send((number, Report::Ended(error))).await;
-    }
+async fn feed(watch: Arc<Spec>, target: Target, places: Vec<Place>, number: u64, reports: mpsc::Sender<(u64, Report)>) {
+    let inner = &watch.client;
+    // Boxed, because a client may have tens of thousands of these tasks.
+    let error = match Box::pin(subscribe(&watch, target, places)).await {
+        Ok((connection, mut subscription)) => loop {
+            match subscription.next().await {
+                Ok(frame) => {
+                    if reports.send((number, Report::Reply(frame))).await.is_err() {
+                        return;
+                    }
+                }
+                Err(loss) => {
+                    // Otherwise the watch would return to it as soon as the map names it again.
+                    if matches!(loss, Loss::TimedOut { .. }) && !connection.health.has_answered_within(PING_INTERVAL) {
+                        connection.health.trip(target.addr, PING_INTERVAL, inner.random());
+                    }
+                    inner.unreachable(target);
+                    break lost(loss, &connection.peer.addr, false, PING_INTERVAL);
+                }
+            }
+        },
+        Err(error) => error,
+    };
+    // This fails only if the watch has ended.
+    let _ = reports.send((number, Report::Ended(error))).await;
 }
 
-async fn relay(
-    inner: &Arc<Inner>,
-    target: Target,
-    request: Bytes,
-    number: u64,
-    reports: &mpsc::Sender<(u64, Report)>,
-) -> Result<(), Error> {
-    let wait = inner.settings.connect_timeout;
+async fn subscribe(watch: &Spec, target: Target, places: Vec<Place>) -> Result<(Arc<Connection>, Subscription), Error> {
+    let (inner, key) = (&watch.client, Key::of(target));
+    let (wait, peer) = (inner.settings.connect_timeout, || target.addr.to_string());
     let deadline = Instant::now() + wait;
-    let peer = target.addr.to_string();
-    let connecting = inner.pool.get(Key::of(target), Some(target.node), deadline);
-    let connected = inner.unless_bypassed(target, true, connecting).await;
-    let (silent, after) = (peer.clone(), BYPASS_AFTER);
-    let connection = match connected.unwrap_or_else(|| Err(ConnectError::NoAnswer { peer: silent, after }.into())) {
-        Ok(connection) => connection,
-        Err(error) => {
-            inner.unreachable(target);
-            return Err(error);
+    let connected = match inner.pool.open_at(key) {
+        Some(connection) => Some(Ok(connection)),
+        None => {
+            inner
+                .unless_bypassed(target, true, inner.pool.get(key, Some(target.node), deadline))
+                .await
         }
     };
-    let lost = |loss| {
-        inner.unreachable(target);
-        lost(loss, &peer, false, wait)
+    let connection = connected
+        .unwrap_or_else(|| {
+            Err(ConnectError::NoAnswer {
+                peer: peer(),
+                after: BYPASS_AFTER,
+            }
+            .into())
+        })
+        .inspect_err(|_| inner.unreachable(target))?;
+    inner.ensure_background();
+    let mut buffer = BytesMut::new();
+    let operation = Operation::Watch(watch::Watch {
+        prefix: &watch.prefix,
+        is_key: watch.is_key,
+        values: watch.values,
+        places: PlaceList::build(places, &mut buffer),
+    });
+    let request = Request {
+        id: 0,
+        options: in_database(watch.database),
+        operation,
     };
-    let mut subscription = connection.subscribe(request, deadline).await.map_err(lost)?;
-    loop {
-        if let Ok(frame) = timeout(QUIET, subscription.next()).await {
-            let report = Report::Reply(frame.map_err(lost)?);
-            if reports.send((number, report)).await.is_err() {
-                return Ok(());
-            }
-            continue;
-        }
-        // Distinguish an idle node from a dead one.
-        let until = Instant::now() + QUIET;
-        let ping = |id, out: &mut _| {
-            let operation = Operation::Ping { payload: &[] };
-            let options = RequestOptions::default();
-            Request { id, options, operation }.encode(out);
-        };
-        if let Err(loss) = connection.request(None, 64, (until, until), ping).await {
-            // Otherwise the watch would return to it as soon as the map names it again.
-            if connection.is(Hearing::Gone) {
-                connection.health.trip(target.addr, QUIET, inner.random());
-            }
-            return Err(lost(loss));
-        }
-    }
+    let subscription = if connection.peer.minor >= credit::SINCE_MINOR && watch.consumer != Consumer::NearCache {
+        Subscription::shared(Arc::clone(&connection), &request)
+    } else if watch.consumer == Consumer::Lock && connection.watches.len() >= MAX_DEDICATED_FOR_LOCKS {
+        return Err(Rejected::InvalidArgument("the node's release allows few watches".to_owned()).into());
+    } else {
+        let subscribed = Subscription::dedicated(Arc::clone(&connection), &request, deadline).await;
+        subscribed.map_err(|loss| lost(loss, &peer(), false, wait))?
+    };
+    Ok((connection, subscription))
 }
 
 /// Lists the current entries of a shard.
-async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, Report)>) {
-    let until = Instant::now() + watch.patience;
+async fn list(watch: Arc<Spec>, shard: u16, number: u64, reports: mpsc::Sender<(u64, Report)>) {
+    let mut until = Instant::now() + watch.patience;
     let report = |report| reports.send((number, report));
     let change = |key, value, version, expires_at_ms| Change {
         kind: ChangeKind::Put,
@@ -803,8 +827,9 @@ async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, 
             .into_iter()
             .map(|entry| change(entry.key, entry.value, entry.version, entry.expires_at_ms));
         let sent = report(Report::Listed(shard, entries.collect(), page.next.is_none())).await;
+        // The watch itself reports a later history, and starts another listing.
         match page.next {
-            Some(next) if sent.is_ok() => cursor = next,
+            Some(next) if sent.is_ok() => (cursor, until) = (next.in_any_history(), Instant::now() + watch.patience),
             _ => return,
         }
     }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use super::hints::Hints;
 use super::near::Near;
-use super::once::Sessions;
+use super::sessions::Sessions;
 use super::state::Inner;
 
 /// A client of one cluster.
 ///
 /// It is cheap to clone, and clones share connections: make one for a program and use it from all tasks. Concurrent requests are batched.
-/// It must be used inside a tokio runtime. Dropping the last clone closes the connections.
+/// It must be used inside a tokio runtime, and each runtime that uses it gets its own connections.
+/// Dropping the last clone closes the connections.
 #[derive(Clone)]
 pub struct Client {
     pub(super) inner: Arc<Inner>,
@@ -19,7 +20,7 @@ pub struct Client {
     pub(super) sessions: Option<Arc<Sessions>>,
     /// The near cache, if configured.
     pub(super) near: Option<Arc<Near>>,
-    /// The watches of its locks.
+    /// The watches and wait queues of its locks.
     pub(super) hints: Arc<Hints>,
     /// The database of its keys.
     pub(super) database: u8,

@@ -3,20 +3,20 @@
 //!
 //! When, and whether there is budget for it, is the core's decision ([`crate::core::hedge`]).
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use generation_proto::{Operation, RequestOptions};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use super::answer::{Answer, Failure};
 use super::attempt::{To, request_len};
 use super::pool::Key;
-use super::state::Inner;
-use crate::core::hedge::{HedgePolicy, is_as_busy};
+use super::state::{FOREVER, Inner};
+use crate::core::hedge::{HedgePolicy, Latencies, is_as_busy};
 use crate::core::routing::Target;
 
 /// Hedge delays that a read waits at most while all replicas are busy.
@@ -43,11 +43,24 @@ impl Inner {
         read: &Read<'_>,
     ) -> Result<Answer, Failure> {
         let latencies = &self.latencies[usize::from(!is_any_replicas)];
-        let start = Instant::now();
-        let mut first = pin!(self.ask(target, read));
-        let delay = latencies.delay(policy.delay);
+        let (first, delay) = (pin!(self.ask(target, read)), latencies.delay(policy.delay));
+        self.hedge_after(first, Instant::now(), delay, latencies, target, read)
+            .await
+    }
+
+    /// As [`Inner::hedged`], for a `first` request that has begun at `start`.
+    pub(super) async fn hedge_after(
+        self: &Arc<Self>,
+        mut first: Pin<&mut impl Future<Output = Result<Answer, Failure>>>,
+        start: Instant,
+        delay: Duration,
+        latencies: &Latencies,
+        target: Target,
+        read: &Read<'_>,
+    ) -> Result<Answer, Failure> {
         for wait in 1..=MAX_WAITS {
-            if let Ok(answer) = timeout(delay, first.as_mut()).await {
+            let since = if wait == 1 { start } else { Instant::now() };
+            if let Ok(answer) = timeout_at(since + delay.min(FOREVER), first.as_mut()).await {
                 if answer.is_ok() {
                     latencies.note(start.elapsed());
                 }
@@ -69,7 +82,7 @@ impl Inner {
         );
         self.counters.hedges.fetch_add(1, Ordering::Relaxed);
         let second_start = Instant::now();
-        let second = pin!(self.ask(other, read));
+        let second = Box::pin(self.ask(other, read));
         let (answer, loser) = match select(first, second).await {
             Either::Left((Ok(answer), _)) => (Ok(answer), Some((other, second_start))),
             Either::Right((Ok(answer), _)) => {

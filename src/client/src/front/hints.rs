@@ -1,7 +1,7 @@
-//! Watches on the keys of locks, shared by all of a client's holders and waiters.
+//! The state that all of a client's holders and waiters of one lock share: a watch of its key, and the queue of its waiters.
 //!
 //! A watch only says when to look: a lock is acquired and renewed by conditional writes, so a late or missing hint costs time and never
-//! safety. Each watch takes one of a connection's streams, so their number is bounded.
+//! safety. A key that cannot be watched is polled.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::feeds::{AbortOnDrop, ChangeKind, WatchEvent};
+use super::events::{ChangeKind, WatchEvent};
+use super::lifetime::{OnDrop, Restartable};
 use super::state::Inner;
 use super::watch::Watch;
 use crate::core::error::Error;
 
-/// Keys that one client watches for locks: half the streams that a node allows a connection.
-const MAX_WATCHES: usize = 32;
 /// The delay before a watch that failed is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// How often a key that is not watched should be checked.
@@ -33,48 +32,80 @@ pub(super) enum Hint {
     Value(Bytes),
 }
 
-/// The watches of one client, by name.
+/// The locks that one client uses, by name.
 #[derive(Default)]
-pub(super) struct Hints(Mutex<BTreeMap<Name, Weak<Feed>>>);
+pub(super) struct Hints(Mutex<BTreeMap<Name, Weak<LockState>>>);
 
 /// A database and a key.
 type Name = (u8, Vec<u8>);
 
-/// One watch, which ends with its last subscription.
-struct Feed {
+/// The shared state of one lock. It ends with its last user, and so does its watch.
+pub(super) struct LockState {
+    all: Arc<Hints>,
+    name: Name,
+    /// Held by the one waiter that asks the cluster. The others queue for it, in the order of their arrival.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Notified when a holder in this client has released the lock.
+    pub(super) released: Notify,
+    sender: watch::Sender<Hint>,
     hints: watch::Receiver<Hint>,
-    _task: AbortOnDrop,
+    watch: Restartable,
 }
 
 /// The hints about one key.
 pub(super) struct Subscription {
-    /// `None` beyond [`MAX_WATCHES`].
-    feed: Option<(Arc<Feed>, watch::Receiver<Hint>)>,
+    _lock: Arc<LockState>,
+    hints: watch::Receiver<Hint>,
 }
 
 impl Hints {
-    /// Subscribes to a key. The first hint is its current state, as soon as that is known.
-    pub(super) fn subscribe(&self, inner: &Arc<Inner>, database: u8, key: &[u8]) -> Subscription {
+    /// The state of a lock. Its key is watched from the first subscription on.
+    pub(super) fn of(self: &Arc<Self>, database: u8, key: &[u8]) -> Arc<LockState> {
         let name = (database, key.to_vec());
-        let mut feeds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        feeds.retain(|_, feed| feed.strong_count() > 0);
-        let feed = feeds.get(&name).and_then(Weak::upgrade).or_else(|| {
-            (feeds.len() < MAX_WATCHES).then(|| {
-                let (sender, hints) = watch::channel(Hint::Unknown);
-                let task = tokio::spawn(follow(Arc::clone(inner), name.clone(), sender));
-                let feed = Arc::new(Feed {
-                    hints,
-                    _task: AbortOnDrop::new(task),
-                });
-                feeds.insert(name, Arc::downgrade(&feed));
-                feed
-            })
+        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let (sender, hints) = watch::channel(Hint::Unknown);
+            let lock = Arc::new(LockState {
+                all: Arc::clone(self),
+                name: name.clone(),
+                turn: tokio::sync::Mutex::default(),
+                released: Notify::new(),
+                sender,
+                hints,
+                watch: Restartable::default(),
+            });
+            locks.insert(name, Arc::downgrade(&lock));
+            lock
+        })
+    }
+}
+
+impl LockState {
+    /// Subscribes to the key. The first hint is its current state, as soon as that is known.
+    pub(super) fn subscribe(self: &Arc<Self>, inner: &Arc<Inner>) -> Subscription {
+        self.watch.ensure(|| {
+            let (inner, name, sender) = (Arc::clone(inner), self.name.clone(), self.sender.clone());
+            async move {
+                let _unwatched = OnDrop::new(|| drop(sender.send_replace(Hint::Unknown)));
+                tokio::select! {
+                    () = follow(&inner, name, &sender) => {}
+                    () = sender.closed() => {}
+                    () = inner.closing.raised() => {}
+                }
+            }
         });
         Subscription {
-            feed: feed.map(|feed| {
-                let hints = feed.hints.clone();
-                (feed, hints)
-            }),
+            _lock: Arc::clone(self),
+            hints: self.hints.clone(),
+        }
+    }
+}
+
+impl Drop for LockState {
+    fn drop(&mut self) {
+        let mut locks = self.all.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if locks.get(&self.name).is_some_and(|lock| lock.strong_count() == 0) {
+            locks.remove(&self.name);
         }
     }
 }
@@ -82,22 +113,17 @@ impl Hints {
 impl Subscription {
     /// Waits for the next hint. While the key is not watched, that is [`Hint::Unknown`] at every [`POLL_INTERVAL`].
     pub(super) async fn next(&mut self) -> Hint {
-        if let Some((_, hints)) = &mut self.feed {
-            let is_watched = *hints.borrow() != Hint::Unknown;
-            tokio::select! {
-                Ok(()) = hints.changed() => return hints.borrow_and_update().clone(),
-                () = sleep(POLL_INTERVAL), if !is_watched => return Hint::Unknown,
-                else => {}
-            }
+        let is_watched = *self.hints.borrow() != Hint::Unknown;
+        tokio::select! {
+            _ = self.hints.changed() => self.hints.borrow_and_update().clone(),
+            () = sleep(POLL_INTERVAL), if !is_watched => Hint::Unknown,
         }
-        sleep(POLL_INTERVAL).await;
-        Hint::Unknown
     }
 }
 
-async fn follow(inner: Arc<Inner>, (database, key): Name, hints: watch::Sender<Hint>) {
+async fn follow(inner: &Arc<Inner>, (database, key): Name, hints: &watch::Sender<Hint>) {
     loop {
-        if let Err(error) = publish(&inner, database, &key, &hints).await {
+        if let Err(error) = publish(inner, database, &key, hints).await {
             tracing::debug!(%error, "cannot watch a lock; polling it instead");
         }
         hints.send_replace(Hint::Unknown);
@@ -106,7 +132,10 @@ async fn follow(inner: Arc<Inner>, (database, key): Name, hints: watch::Sender<H
 }
 
 async fn publish(inner: &Arc<Inner>, database: u8, key: &[u8], hints: &watch::Sender<Hint>) -> Result<(), Error> {
-    let mut events = Watch::new(Arc::clone(inner), database, key, true).start().await?;
+    let mut events = Watch::new(Arc::clone(inner), database, key, true)
+        .for_lock()
+        .start()
+        .await?;
     let mut event = None;
     loop {
         let value = match event {

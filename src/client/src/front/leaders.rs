@@ -137,7 +137,10 @@ impl Inner {
             let mut moved = std::pin::pin!(self.moved.notified());
             moved.as_mut().enable();
             let is_elsewhere = leader() != before && leader() != Some(None);
-            if is_elsewhere && wants_leader(error) || timeout_at(until, moved).await.is_err() {
+            if self.pool.closed.is_raised()
+                || is_elsewhere && wants_leader(error)
+                || timeout_at(until, moved).await.is_err()
+            {
                 return;
             }
             if shard.is_none() && wants_leader(error) {

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::feeds::AbortOnDrop;
 use super::handle::Client;
-use super::hints::{Hint, Subscription};
+use super::hints::{Hint, LockState, Subscription};
+use super::lifetime::AbortOnDrop;
 use super::transaction::execute_alone;
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::transaction::{Condition, Op};
@@ -53,11 +53,13 @@ pub(super) struct Lease {
     pub(super) key: Vec<u8>,
     pub(super) value: Vec<u8>,
     pub(super) ttl: Duration,
+    pub(super) state: Arc<LockState>,
 }
 
 /// A lock that this process holds, and renews in the background; see [`Client::lock`].
 ///
-/// Dropping it releases the lock in the background. Call [`LockGuard::release`] before the runtime ends, or others wait for the time to live.
+/// Dropping it releases the lock in the background. Call [`LockGuard::release`] or [`Client::close`] before the runtime ends, or
+/// others wait for the time to live.
 #[must_use = "the lock is released when its guard is dropped"]
 pub struct LockGuard {
     /// `None` once it is being released.
@@ -76,7 +78,10 @@ impl LockGuard {
         let (sender, validity) = watch::channel(Ok(lease.valid_until(sent)));
         let renewed = Arc::clone(&lease);
         let task = tokio::spawn(async move {
-            let lost = renewed.keep(sent, &sender).await;
+            let lost = tokio::select! {
+                lost = renewed.keep(sent, &sender) => lost,
+                () = renewed.client.inner.closing.raised() => LockLost::NotRenewed { cause: Some(NotSent::Closed.into()) },
+            };
             tracing::debug!(%lost, token);
             sender.send_modify(|validity| *validity = Err(lost));
         });
@@ -85,7 +90,7 @@ impl LockGuard {
             token,
             validity,
             runtime: Handle::current(),
-            _renewal: AbortOnDrop::new(task),
+            _renewal: AbortOnDrop(task),
         }
     }
 
@@ -129,7 +134,21 @@ impl LockGuard {
     /// Releases the lock in a task, which goes on if nobody waits for it.
     fn start_release(&mut self) -> Option<JoinHandle<Result<bool, Error>>> {
         let lease = self.lease.take()?;
-        Some(self.runtime.spawn(async move { lease.release().await }))
+        let release = Arc::clone(&lease.client.inner).cleanups.track(async move {
+            let released = lease.release().await;
+            lease.state.released.notify_waiters();
+            released
+        });
+        // The runtime that has acquired it may have ended.
+        let has_ended = self.validity.has_changed().is_err();
+        Some(
+            Handle::try_current()
+                .ok()
+                .filter(|_| has_ended)
+                .as_ref()
+                .unwrap_or(&self.runtime)
+                .spawn(release),
+        )
     }
 }
 
@@ -186,11 +205,7 @@ impl Lease {
         if hints.is_none() {
             sleep(WATCH_DELAY).await;
         }
-        let hints = hints.get_or_insert_with(|| {
-            self.client
-                .hints
-                .subscribe(&self.client.inner, self.client.database, &self.key)
-        });
+        let hints = hints.get_or_insert_with(|| self.state.subscribe(&self.client.inner));
         loop {
             match hints.next().await {
                 Hint::Unknown => {}

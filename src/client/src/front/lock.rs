@@ -5,13 +5,15 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::handle::Client;
-use super::hints::{Hint, Subscription};
+use super::hints::{Hint, LockState, Subscription};
 use super::lease::{Lease, LockGuard, RETRY_DELAY, is_transient};
 use super::state::FOREVER;
 use super::transaction::Transact;
@@ -26,7 +28,8 @@ const MAX_OWNER_LEN: usize = 4096;
 /// The length of an id: 32 hexadecimal digits for the contender, and 8 for its attempt.
 const ID_LEN: usize = 40;
 
-/// A named lock; see [`Client::lock`]. It is not reentrant, and waiters are not served in order.
+/// A named lock; see [`Client::lock`]. It is not reentrant. The waiters of one client are served in order, and those of different
+/// clients are not.
 #[must_use = "a lock does nothing until it is acquired"]
 #[derive(Debug, Clone)]
 pub struct Lock {
@@ -102,6 +105,31 @@ impl Lock {
         let (inner, start) = (&self.client.inner, Instant::now());
         let deadline = start + wait.min(FOREVER);
         let give_up = deadline.max(start + inner.allowed(None));
+        let state = self.client.hints.of(self.client.database, &self.key);
+        let acquiring = async {
+            // A waiter whose time ends in the queue still asks once, because the lock may be free at this moment.
+            let _turn = if wait.is_zero() {
+                None
+            } else {
+                timeout_at(deadline, state.turn.lock()).await.ok()
+            };
+            self.contend(&state, deadline, give_up).await
+        };
+        tokio::select! {
+            biased;
+            () = inner.closing.raised() => Err(NotSent::Closed.into()),
+            acquired = acquiring => acquired,
+        }
+    }
+
+    /// Asks for the lock whenever it may be free, until `deadline`. Failed requests are retried until `give_up`.
+    async fn contend(
+        &self,
+        state: &Arc<LockState>,
+        deadline: Instant,
+        give_up: Instant,
+    ) -> Result<Option<LockGuard>, Error> {
+        let inner = &self.client.inner;
         let mut random = [0; 16];
         inner.pool.fill_random(&mut random)?;
         let contender = format!("{:032x}", u128::from_le_bytes(random));
@@ -110,8 +138,9 @@ impl Lock {
         loop {
             number = number.wrapping_add(1);
             let id = format!("{contender}{number:08x}");
+            let released = state.released.notified();
             let held = match self
-                .attempt(&id, std::mem::replace(&mut condition, Condition::Absent))
+                .attempt(state, &id, std::mem::replace(&mut condition, Condition::Absent))
                 .await
             {
                 Ok(Attempt::Acquired(guard)) => return Ok(Some(guard)),
@@ -139,12 +168,12 @@ impl Lock {
             if now >= deadline {
                 return Ok(None);
             }
-            let hints =
-                hints.get_or_insert_with(|| self.client.hints.subscribe(inner, self.client.database, &self.key));
+            let hints = hints.get_or_insert_with(|| state.subscribe(inner));
             // An expiry is acted on when it is due, without waiting for the shard's sweep to report it.
             let expiry = now + ttl.clamp(RETRY_DELAY, FOREVER);
             tokio::select! {
                 () = async { while matches!(hints.next().await, Hint::Value(_)) {} } => {}
+                () = released => {}
                 () = sleep_until(expiry.min(deadline)) => {}
             }
         }
@@ -179,14 +208,15 @@ impl Lock {
     }
 
     /// Writes the entry if `condition` holds. It runs as a task, so that a lock acquired for a caller who has left is released.
-    async fn attempt(&self, id: &str, condition: Condition) -> Result<Attempt, Error> {
+    async fn attempt(&self, state: &Arc<LockState>, id: &str, condition: Condition) -> Result<Attempt, Error> {
         let lease = Lease {
             client: self.client.clone(),
             key: self.key.clone(),
             value: [id.as_bytes(), b" ", &self.owner].concat(),
             ttl: self.ttl,
+            state: Arc::clone(state),
         };
-        let task = tokio::spawn(async move {
+        let attempt = async move {
             let transaction = Transaction::new()
                 .when(&lease.key, condition)
                 .then(Op::put(&lease.key, &lease.value).ttl(lease.ttl).pinned())
@@ -201,8 +231,15 @@ impl Lock {
             } else {
                 Attempt::Held(result)
             })
-        });
-        task.await.unwrap_or_else(|_| Err(NotSent::Closed.into()))
+        };
+        let (sender, outcome) = oneshot::channel();
+        let cleanups = &self.client.inner.cleanups;
+        // A guard that nobody takes begins its release before this task stops counting.
+        tokio::spawn(cleanups.track(async move { drop(sender.send(attempt.await)) }));
+        cleanups
+            .track(outcome)
+            .await
+            .unwrap_or_else(|_| Err(NotSent::Closed.into()))
     }
 }
 
@@ -245,7 +282,7 @@ impl Observer {
             }
             let hints = self
                 .hints
-                .get_or_insert_with(|| client.hints.subscribe(&client.inner, client.database, key));
+                .get_or_insert_with(|| client.hints.of(client.database, key).subscribe(&client.inner));
             let differs = async {
                 loop {
                     match hints.next().await {

@@ -3,6 +3,7 @@
 //! Only the newest announcement of each shard is kept, so the mailbox is bounded by the number of shards.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use generation_proto::ShardLeader;
@@ -10,17 +11,17 @@ use tokio::sync::Notify;
 
 /// Updates that have not been processed yet.
 #[derive(Debug, Default)]
-pub(super) struct Updates {
-    pub(super) leaders: BTreeMap<u16, ShardLeader>,
+struct Updates {
+    leaders: BTreeMap<u16, ShardLeader>,
     /// A node that has fallen silent.
-    pub(super) silent: Option<u64>,
-    pub(super) closed: bool,
+    silent: Option<u64>,
 }
 
 /// The queue from the connections to the listener task.
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
     updates: Mutex<Updates>,
+    has_leaders: AtomicBool,
     arrived: Notify,
 }
 
@@ -33,6 +34,7 @@ impl Mailbox {
     /// Records a node's announcement of shard leaders.
     pub(crate) fn announce(&self, leaders: impl Iterator<Item = ShardLeader>) {
         self.put(|updates| {
+            self.has_leaders.store(true, Ordering::Release);
             for announced in leaders {
                 let newest = updates.leaders.entry(announced.shard).or_insert(announced);
                 if (announced.leader.epoch, announced.leader.term) > (newest.leader.epoch, newest.leader.term) {
@@ -47,13 +49,24 @@ impl Mailbox {
         self.put(|updates| updates.silent = Some(node));
     }
 
-    /// Ends the listener task.
-    pub(crate) fn close(&self) {
-        self.put(|updates| updates.closed = true);
+    /// Whether announcements are waiting.
+    pub(super) fn has_leaders(&self) -> bool {
+        self.has_leaders.load(Ordering::Acquire)
     }
 
-    pub(super) async fn take(&self) -> Updates {
+    pub(super) fn take_leaders(&self) -> BTreeMap<u16, ShardLeader> {
+        let mut updates = self.updates.lock().unwrap_or_else(PoisonError::into_inner);
+        self.has_leaders.store(false, Ordering::Release);
+        std::mem::take(&mut updates.leaders)
+    }
+
+    /// Waits for an update. Returns the node that has fallen silent, if one has.
+    pub(super) async fn wait(&self) -> Option<u64> {
         self.arrived.notified().await;
-        std::mem::take(&mut self.updates.lock().unwrap_or_else(PoisonError::into_inner))
+        self.updates
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .silent
+            .take()
     }
 }

@@ -13,11 +13,13 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryFutureExt};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::lifetime::OnDrop;
 use super::pool::Key;
-use super::seeds::{PlacedMap, STAGGER};
+use super::seed_routes::STAGGER;
+use super::seeds::PlacedMap;
 use super::state::Inner;
 use crate::core::error::{Error, NotSent};
-use crate::core::refresh::Reason;
+use crate::core::refresh::{Reason, Refresh};
 use crate::core::reply::Meta;
 use crate::core::retry::jittered;
 use crate::core::routing::Installed;
@@ -33,7 +35,8 @@ impl Inner {
         let known = self.read_routes().epoch();
         let begun = self.refresh_state().wanted(reason, known, self.now());
         let Some(mut pause) = begun else { return };
-        let inner = self.clone();
+        let (inner, other) = (self.clone(), self.clone());
+        let interrupted = OnDrop::new(move || *other.refresh_state() = Refresh::default());
         tokio::spawn(async move {
             loop {
                 if !pause.is_zero() {
@@ -49,10 +52,11 @@ impl Inner {
                     None => break,
                 }
             }
+            interrupted.cancel();
         });
     }
 
-    fn refresh_state(&self) -> std::sync::MutexGuard<'_, crate::core::refresh::Refresh> {
+    fn refresh_state(&self) -> std::sync::MutexGuard<'_, Refresh> {
         self.refresh.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -153,6 +157,13 @@ impl Inner {
     fn install(&self, (map, placement): PlacedMap) -> Result<(), Error> {
         let epoch = map.epoch;
         let mut routes = self.write_routes();
+        let history = routes.history_of(&map);
+        if history.is_lt() {
+            return Ok(());
+        }
+        if history.is_gt() && routes.epoch() > 0 {
+            tracing::warn!("the cluster was initialised again or recovered: earlier writes may be gone");
+        }
         let installed = routes.install(map).map_err(|error| NotSent::Protocol {
             peer: self.settings.cluster.clone(),
             reason: error.to_string(),
@@ -162,7 +173,12 @@ impl Inner {
             .founding()
             .or(routes.placement().founding().filter(|_| installed == Installed::Older));
         routes.place(placement.split_from(founding.unwrap_or(0)));
-        let epochs: Vec<u32> = (self.shards.load(Ordering::Relaxed)..routes.shards())
+        let first_new = if history.is_gt() {
+            0
+        } else {
+            self.shards.load(Ordering::Relaxed)
+        };
+        let epochs: Vec<u32> = (first_new..routes.shards())
             .map(|shard| routes.shard_epoch(shard))
             .collect();
         let shards = usize::from(routes.shards());
@@ -174,16 +190,16 @@ impl Inner {
             return Ok(());
         }
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen.len() < shards {
+        if seen.len() < shards || history.is_gt() {
             seen.resize(shards, (0, 0));
         }
-        // Replies of a new shard may have come before the map that has its epoch.
+        // Replies of a new shard may have come before the map that has its epoch. An index of an earlier history means nothing.
         for (seen, epoch) in seen[shards - epochs.len()..]
             .iter_mut()
             .zip(epochs)
             .filter(|(seen, _)| seen.1 > 0)
         {
-            seen.0 = seen.0.max(epoch);
+            *seen = (*seen).max((epoch, if history.is_gt() { 0 } else { seen.1 }));
         }
         self.shards.store(shards as u16, Ordering::Relaxed);
         drop(seen);

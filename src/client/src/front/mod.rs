@@ -4,15 +4,17 @@
 //!
 //! | layer | files, in order |
 //! |---|---|
-//! | transport | [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`connection`], [`pool`], [`answer`] |
-//! | cluster state | [`seeds`], [`state`], [`leaders`], [`maps`], [`announcements`] |
-//! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`get`], [`once`], [`scatter`] |
-//! | listing and watching | [`options`], [`scan`], [`feeds`], [`watch`], [`near`], [`hints`] |
+//! | transport | [`lifetime`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`quic`] |
+//! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
+//! | cluster state | [`seeds`], [`sessions`], [`state`], [`leaders`], [`maps`], [`announcements`], [`background`] |
+//! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
+//! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`hints`] |
 //! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`collection`], [`lease`], [`lock`], [`client`], [`blocking`] |
 
 mod announcements;
 mod answer;
 mod attempt;
+mod background;
 pub mod blocking;
 mod client;
 mod collection;
@@ -20,15 +22,19 @@ mod config;
 mod connection;
 mod crypto;
 mod detours;
+mod direct;
 mod dispatch;
+mod events;
 mod feeds;
 mod get;
 mod handle;
 mod health;
 mod hedging;
 mod hints;
+mod idle;
 mod leaders;
 mod lease;
+mod lifetime;
 mod lock;
 mod mailbox;
 mod maps;
@@ -43,23 +49,28 @@ mod placement;
 mod pool;
 mod prefix;
 mod probe;
+mod quic;
 mod renewal;
 mod scan;
 mod scatter;
+mod seed_routes;
 mod seeds;
+mod sessions;
 mod state;
 mod streams;
+mod subscriptions;
 mod targets;
 mod tls;
 mod transaction;
 mod upload;
 mod watch;
+mod watch_table;
 
 pub use client::ClientBuilder;
 pub use collection::{LoadCollection, ReadCollection};
 pub use config::{ClientConfig, ConfigError, Credential};
 pub use crypto::crypto_provider;
-pub use feeds::{Change, ChangeKind, WatchEvent};
+pub use events::{Change, ChangeKind, WatchEvent};
 pub use handle::Client;
 pub use lease::{LockGuard, LockLost};
 pub use lock::{Election, Holder, Lock, Observer};

@@ -7,54 +7,58 @@ use std::time::Duration;
 use generation_proto::Consistency;
 use tokio::task::coop::consume_budget;
 
-use super::feeds::{AbortOnDrop, Spec, Update, WatchEvent};
+use super::events::WatchEvent;
+use super::feeds::{Consumer, Spec, Update};
+use super::lifetime::{OnDrop, Restartable, Signal};
 use super::state::{FOREVER, Inner};
 use crate::core::error::Error;
 use crate::core::near::{Load, NearCache, NearMetrics};
 use crate::core::reply::GetReply;
 
+/// The delay before a watch that was refused is started again.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+
 /// A near cache and the task that keeps it true, which ends with it.
 pub(super) struct Near {
     prefix: Vec<u8>,
     cache: Arc<Mutex<NearCache>>,
-    _task: AbortOnDrop,
+    task: Restartable,
+    /// Ends the task by being dropped.
+    dropped: Signal,
 }
 
 impl Near {
     /// Keeps at most `bytes` of the keys that begin with `prefix`.
     pub(super) fn start(inner: &Arc<Inner>, prefix: &[u8], bytes: usize) -> Arc<Self> {
         let shards = inner.read_routes().shards();
-        let cache = Arc::new(Mutex::new(NearCache::new(shards, bytes)));
-        // Whoever cannot watch reads from nodes, for as long as it takes.
-        let spec = Spec {
-            values: false,
-            patience: FOREVER,
-            ..Spec::new(Arc::clone(inner), prefix, false)
+        let near = Self {
+            prefix: prefix.to_vec(),
+            cache: Arc::new(Mutex::new(NearCache::new(shards, bytes))),
+            task: Restartable::default(),
+            dropped: Signal::default(),
         };
-        let mut updates = spec.follow();
-        let kept = Arc::clone(&cache);
-        let task = tokio::spawn(async move {
-            let mut shards = shards;
-            while let Some(batch) = updates.recv().await {
-                let begun = batch.iter().filter_map(|update| {
-                    if let Update::Begun(shard) = update {
-                        Some(shard + 1)
-                    } else {
-                        None
-                    }
-                });
-                shards = begun.fold(shards, u16::max);
-                take(&mut lock(&kept), batch);
-            }
-            for shard in 0..shards {
-                lock(&kept).set_live(shard, false);
+        near.ensure_watched(inner);
+        Arc::new(near)
+    }
+
+    fn ensure_watched(&self, inner: &Arc<Inner>) {
+        self.task.ensure(|| {
+            // Whoever cannot watch reads from nodes, for as long as it takes.
+            let spec = Spec {
+                consumer: Consumer::NearCache,
+                values: false,
+                patience: FOREVER,
+                ..Spec::new(Arc::clone(inner), &self.prefix, false)
+            };
+            let (cache, dropped, closing) = (Arc::clone(&self.cache), self.dropped.raised(), inner.closing.raised());
+            async move {
+                tokio::select! {
+                    () = invalidate(&spec, &cache) => {}
+                    () = dropped => {}
+                    () = closing => {}
+                }
             }
         });
-        Arc::new(Self {
-            prefix: prefix.to_vec(),
-            cache,
-            _task: AbortOnDrop::new(task),
-        })
     }
 
     pub(super) fn metrics(&self) -> NearMetrics {
@@ -74,6 +78,7 @@ impl Near {
         }
         // An answer from here waits for nothing. A task that reads in a loop must still let others run, above all the watch.
         consume_budget().await;
+        self.ensure_watched(inner);
         let now = inner.now();
         let load = match lock(&self.cache).read(shard, key, consistency, now) {
             Ok(reply) => return Ok(reply),
@@ -116,17 +121,30 @@ fn lock(cache: &Mutex<NearCache>) -> MutexGuard<'_, NearCache> {
     cache.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Applies a watch to the cache. Whenever the watch ends, the cache is emptied.
+async fn invalidate(spec: &Spec, cache: &Mutex<NearCache>) {
+    loop {
+        let unwatched = OnDrop::new(|| lock(cache).clear());
+        let mut updates = spec.clone().follow();
+        while let Some(batch) = updates.recv().await {
+            take(&mut lock(cache), batch);
+        }
+        drop(unwatched);
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}
+
 fn take(cache: &mut NearCache, batch: Vec<Update>) {
     for update in batch {
         match update {
             Update::Event(WatchEvent::Change(change)) => cache.changed(&change.key),
             Update::Event(WatchEvent::Compacted { shard }) | Update::Narrowed(shard) => cache.compacted(shard),
-            Update::Event(WatchEvent::Listed { .. }) => {}
+            Update::Event(WatchEvent::Listed { .. }) | Update::Started => {}
             Update::At { shard, epoch, version } => cache.told(shard, epoch, version),
             Update::Begun(shard) => cache.set_live(shard, true),
             Update::Lost(shard) => cache.set_live(shard, false),
             Update::Failed(error) => {
-                tracing::warn!(%error, "near cache disabled: keys cannot be watched");
+                tracing::warn!(%error, "near cache suspended: keys cannot be watched");
             }
         }
     }

@@ -7,57 +7,25 @@
 //!   session only if no attempt can have been executed.
 //! - What an earlier attempt may have done outweighs what the last one did not: such a write ends in doubt.
 
-use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use generation_proto::{Operation, RequestOptions, Session, ShardSession, Status};
-use tokio::sync::{Notify, OwnedMutexGuard};
+use generation_proto::{Operation, RequestOptions, ShardSession, Status};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::answer::{Answer, Failure};
 use super::attempt::{To, request_len};
+use super::sessions::{Begun, Number, Sessions};
 use super::state::Inner;
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
 use crate::core::retry::{Attempts, Causes, Doubt};
-use crate::core::session::WriteSession;
 
 /// How long an attempt waits for its reply before the write is sent again: longer than a node that is well ever takes.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long the closing of sessions may take all in all.
 const CLOSING: Duration = Duration::from_secs(1);
-
-/// The sessions of one client, by shard.
-#[derive(Debug, Default)]
-pub(crate) struct Sessions {
-    shards: Mutex<BTreeMap<u16, Arc<SessionCell>>>,
-}
-
-/// The session in one shard.
-#[derive(Debug, Default)]
-struct SessionCell {
-    session: Mutex<Option<WriteSession>>,
-    /// Held by whoever opens a session.
-    opening: Arc<tokio::sync::Mutex<()>>,
-    /// A number was given back, or there is another session.
-    freed: Notify,
-}
-
-/// What came of asking for a number.
-enum Begun {
-    Numbered(Number),
-    /// The window is full.
-    Full,
-    /// No session is open.
-    Closed,
-}
-
-/// The number of a write; given back when it is dropped.
-struct Number {
-    cell: Arc<SessionCell>,
-    session: Session,
-}
 
 /// What an answer leaves to be asked for again.
 pub(crate) struct Unfinished {
@@ -79,80 +47,22 @@ impl From<Error> for Unanswered {
     }
 }
 
-impl Sessions {
-    fn of_shard(&self, shard: u16) -> Arc<SessionCell> {
-        let mut shards = self.shards.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(shards.entry(shard).or_default())
-    }
-
+impl Inner {
     /// Closes every session, as far as that is possible at once. What is not closed expires.
-    pub(crate) async fn close(&self, inner: &Arc<Inner>) {
-        let cells = std::mem::take(&mut *self.shards.lock().unwrap_or_else(PoisonError::into_inner));
-        let closings = cells.into_iter().filter_map(|(shard, cell)| {
-            let id = cell.session().take()?.id();
-            let close = Operation::CloseSession(ShardSession { id, shard });
-            Some(inner.call(To::Shard(shard), close, RequestOptions::default(), None, Some(CLOSING)))
+    pub(super) async fn close_sessions(self: &Arc<Self>, sessions: &Sessions) {
+        let closings = sessions.take_all().into_iter().map(|session| {
+            let close = Operation::CloseSession(session);
+            self.call(
+                To::Shard(session.shard),
+                close,
+                RequestOptions::default(),
+                None,
+                Some(CLOSING),
+            )
         });
-        // One that fails is one that expires.
         drop(timeout(CLOSING, futures_util::future::join_all(closings)).await);
     }
-}
 
-impl SessionCell {
-    fn session(&self) -> MutexGuard<'_, Option<WriteSession>> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn begin(self: &Arc<Self>, count: u64) -> Begun {
-        match &mut *self.session() {
-            None => Begun::Closed,
-            Some(session) => session.begin(count).map_or(Begun::Full, |session| {
-                Begun::Numbered(Number {
-                    cell: Arc::clone(self),
-                    session,
-                })
-            }),
-        }
-    }
-
-    fn opened(&self, id: u128) {
-        *self.session() = Some(WriteSession::new(id));
-        self.freed.notify_waiters();
-    }
-
-    /// The shard does not know the session of this id.
-    fn expired(&self, id: u128) {
-        let mut session = self.session();
-        if session.as_ref().is_some_and(|session| session.id() == id) {
-            *session = None;
-        }
-        drop(session);
-        self.freed.notify_waiters();
-    }
-}
-
-impl Number {
-    /// The option for the next attempt.
-    fn again(&self) -> Session {
-        match &*self.cell.session() {
-            Some(session) if session.id() == self.session.id => session.again(&self.session),
-            _ => self.session,
-        }
-    }
-}
-
-impl Drop for Number {
-    fn drop(&mut self) {
-        if let Some(session) = &mut *self.cell.session()
-            && session.id() == self.session.id
-        {
-            session.end(&self.session);
-        }
-        self.cell.freed.notify_waiters();
-    }
-}
-
-impl Inner {
     /// Sends a write of `count` keys of one shard until it is answered or its time is over, under one number.
     ///
     /// `unfinished` finds in an answer whether anything is left to be asked for again.
@@ -182,18 +92,17 @@ impl Inner {
         self.budget.deposit();
         loop {
             if number.is_none() && opening.is_none() {
-                let mut freed = std::pin::pin!(cell.freed.notified());
-                freed.as_mut().enable();
                 match cell.begin(count) {
                     Begun::Numbered(begun) => number = Some(begun),
-                    Begun::Full => {
-                        before(deadline, freed).await.ok_or_else(|| Error::from(in_time()))?;
+                    Begun::Queued(turn) => {
+                        number = before(deadline, turn).await.ok_or_else(|| Error::from(in_time()))?.ok();
                         continue;
                     }
+                    Begun::Closed if self.closing.is_raised() => return Err(Error::from(NotSent::Closed).into()),
                     Begun::Closed => {
                         let lock = Arc::clone(&cell.opening).lock_owned();
                         let guard = before(deadline, lock).await.ok_or_else(|| Error::from(in_time()))?;
-                        if cell.session().is_none() {
+                        if !cell.is_open() {
                             opening = Some((guard, self.session_id()?));
                         }
                         continue;

@@ -153,7 +153,13 @@ impl<'c, K: AsRef<[u8]>, V: AsRef<[u8]>> Put<'c, K, V> {
             return Ok(write_extended(self.client, op, self.options, self.timeout).await?.write);
         }
         let (key, value) = (self.key.as_ref(), self.value.as_ref());
-        write(self.client, Operation::Put { key, value }, self.options, self.timeout).await
+        write(
+            self.client,
+            &Operation::Put { key, value },
+            Some(&self.options),
+            self.timeout,
+        )
+        .await
     }
 
     /// Sends the request, and returns the value that it replaced.
@@ -229,7 +235,13 @@ impl<'c, K: AsRef<[u8]>> Delete<'c, K> {
             return Ok(write_extended(self.client, op, self.options, self.timeout).await?.write);
         }
         let key = self.key.as_ref();
-        write(self.client, Operation::Delete { key }, self.options, self.timeout).await
+        write(
+            self.client,
+            &Operation::Delete { key },
+            Some(&self.options),
+            self.timeout,
+        )
+        .await
     }
 
     /// Sends the request, and returns the value that it removed.
@@ -318,7 +330,7 @@ impl<'c, K: AsRef<[u8]>> Incr<'c, K> {
         }
         let (key, delta) = (self.key.as_ref(), self.delta);
         let operation = Operation::Incr { key, delta };
-        write(self.client, operation, RequestOptions::default(), self.timeout).await
+        write(self.client, &operation, None, self.timeout).await
     }
 
     fn extend(mut self, option: impl FnOnce(Op) -> Op) -> Self {
@@ -389,7 +401,13 @@ impl<'c, K: AsRef<[u8]>> Touch<'c, K> {
             return Ok(write_extended(self.client, op, self.options, self.timeout).await?.write);
         }
         let key = self.key.as_ref();
-        write(self.client, Operation::Touch { key }, self.options, self.timeout).await
+        write(
+            self.client,
+            &Operation::Touch { key },
+            Some(&self.options),
+            self.timeout,
+        )
+        .await
     }
 
     fn extend(mut self, option: impl FnOnce(Op) -> Op) -> Self {
@@ -417,15 +435,15 @@ const fn if_version(version: u64) -> Wire {
 
 async fn write(
     client: &Client,
-    operation: Operation<'_>,
-    options: RequestOptions,
+    operation: &Operation<'_>,
+    options: Option<&RequestOptions>,
     timeout: Option<Duration>,
 ) -> Result<WriteReply, Error> {
     let key = operation.key().expect("invariant: every write here is about one key");
     check_key(key)?;
     let send = |route, timeout| transaction::write(client, route, operation, options, timeout);
     let answer = client.inner.routed((client.database, key), timeout, send).await?;
-    write_reply(&operation, &answer)
+    write_reply(operation, &answer)
 }
 
 /// Sends a write as a transaction of one operation. The future is boxed, so that it does not make every write's future larger.

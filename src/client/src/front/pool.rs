@@ -3,27 +3,34 @@
 //!
 //! There is one UDP socket for each server core: a train of datagrams that the kernel coalesces must not mix connection ids that
 //! belong to different cores. The core is chosen through the first byte of the initial destination connection id.
+//! A connection that is opened again takes a new socket, because a NAT or a firewall may have a dead entry for the old one's port.
+//!
+//! Each tokio runtime has its own sockets and connections, which end with it. So no request depends on a runtime other than its caller's.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
-use generation_proto::{Decoder, Limits, Operation, Reply, Request, RequestOptions, Side, Status, close_code};
-use quinn::congestion::CubicConfig;
+use generation_proto::{Decoder, Limits, Operation, Reply, Request, RequestOptions, Side, Status};
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{ConnectionId, Endpoint, EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
+use quinn::{ConnectionId, Endpoint, VarInt};
 use rustc_hash::FxHashMap;
+use tokio::runtime::{self, Handle};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connection::{Connection, Peer};
 use super::health::Health;
+use super::lifetime::{OnDrop, Signal};
 use super::mailbox::Mailbox;
-use super::streams::{NoFrame, describe, next_frame};
+use super::quic::{bind, explain, transport};
+use super::seed_routes::SeedRoutes;
+use super::streams::{NoFrame, next_frame};
 use super::tls::{Identity, Refused};
 use crate::core::error::{ConnectError, Error, NotSent};
 use crate::core::retry::{RetryPolicy, backoff, jittered};
@@ -31,25 +38,8 @@ use crate::core::routing::Target;
 
 /// Bytes of an initial destination connection id; RFC 9000 section 7.2 asks for 8 unpredictable ones at least.
 const CID_LEN: usize = 16;
-/// What a node may send ahead on one stream, in bytes: the largest page or value should not need many round trips.
-const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-/// What a node may send ahead on a connection, in bytes; bounds what a slow caller makes this process hold.
-const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// What is kept for retransmission on a connection, in bytes.
-const SEND_WINDOW_BYTES: u64 = 16 << 20;
-/// The buffers of each socket, in bytes. Linux's default of 208 KiB loses packets of large replies.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Silence after which a connection is given up.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Silence after which a connection is probed, so that an idle one stays open and a dead node is noticed.
-const KEEP_ALIVE: Duration = Duration::from_secs(3);
-/// Round-trip time assumed before one is measured: a lost first packet is sent again after three of them.
-const INITIAL_RTT: Duration = Duration::from_millis(100);
-/// Largest UDP payload that is probed for and accepted. Loopback and jumbo networks carry far more than 1,500 bytes, and a
-/// packet costs what it costs whatever its size.
-const MAX_UDP_PAYLOAD: u16 = 16_384;
-/// Initial congestion window in packets (RFC 9002, section 7.2).
-const INITIAL_WINDOW_PACKETS: u64 = 10;
+/// The reason with which a closing client ends its connections.
+const CLOSED: &str = "the client was closed";
 /// The name in TLS's server name indication. Nodes are known by their certificates' URI, so it carries no meaning.
 const SERVER_NAME: &str = "generation";
 
@@ -82,17 +72,53 @@ pub(crate) struct Pool {
     pace: RetryPolicy,
     random: Box<dyn Fn() -> u64 + Send + Sync>,
     state: Mutex<State>,
+    pub(super) seed_routes: SeedRoutes,
+    pub(super) closed: Signal,
     /// What the node that was connected to last accepts, and its longest frame: the nodes of a cluster have the same.
     limits: Mutex<(Limits, usize)>,
 }
 
 #[derive(Default)]
 struct State {
+    runtimes: Vec<OfRuntime>,
+}
+
+impl State {
+    /// The part of the caller's runtime; outside of a runtime, that of the first.
+    fn current(&mut self) -> Option<&mut OfRuntime> {
+        let id = Handle::try_current().ok().map(|handle| handle.id());
+        self.runtimes
+            .iter_mut()
+            .find(|runtime| id.is_none_or(|id| id == runtime.id))
+    }
+
+    fn link(&mut self, key: Key) -> Option<&mut Link> {
+        self.current()?.links.get_mut(&key)
+    }
+}
+
+/// The sockets and connections that one runtime drives.
+struct OfRuntime {
+    id: runtime::Id,
     /// The keys come from the cluster's own map, so nobody can choose them to collide.
     links: FxHashMap<Key, Link>,
     /// By core, and whether for IPv6.
     endpoints: HashMap<(u16, bool), Endpoint>,
-    closed: bool,
+    /// Every connection that is still in use, also those that were replaced in `links`.
+    connections: Vec<Weak<Connection>>,
+}
+
+impl OfRuntime {
+    /// Closes its connections, and returns those that were open.
+    fn close(self, reason: &str) -> Vec<Arc<Connection>> {
+        let mut connections: Vec<_> = self.connections.iter().filter_map(Weak::upgrade).collect();
+        connections.retain(|connection| {
+            let was_open = connection.is_open();
+            connection.close(reason);
+            was_open
+        });
+        connections
+    }
 }
 
 type Outcome = Option<Result<Arc<Connection>, ConnectError>>;
@@ -109,6 +135,15 @@ enum Link {
         failures: u32,
         until: Instant,
     },
+}
+
+impl Link {
+    fn open(&self) -> Option<&Arc<Connection>> {
+        match self {
+            Self::Open(connection) if connection.is_open() => Some(connection),
+            _ => None,
+        }
+    }
 }
 
 /// Connections live as long as whoever drives them, not as long as whoever uses them: a client that was never whole must not leave any.
@@ -142,6 +177,8 @@ impl Pool {
             pace,
             random,
             state: Mutex::new(State::default()),
+            seed_routes: SeedRoutes::default(),
+            closed: Signal::default(),
             limits: Mutex::new((Limits::default(), Limits::default().max_frame_len())),
         }
     }
@@ -171,6 +208,7 @@ impl Pool {
         let waited = timeout_at(deadline, outcome.wait_for(Option::is_some)).await;
         match waited {
             Ok(Ok(outcome)) => outcome.clone().unwrap_or(Err(interrupted(key))).map_err(Error::from),
+            Ok(Err(_)) if self.closed.is_raised() => Err(NotSent::Closed.into()),
             Ok(Err(_)) => Err(interrupted(key).into()),
             Err(_) => Err(ConnectError::NoAnswer {
                 peer: key.addr.to_string(),
@@ -182,10 +220,7 @@ impl Pool {
 
     /// The connection to `key`, if it is open.
     pub(crate) fn open_at(&self, key: Key) -> Option<Arc<Connection>> {
-        match self.lock().links.get(&key) {
-            Some(Link::Open(connection)) if connection.is_open() => Some(connection.clone()),
-            _ => None,
-        }
+        self.lock().link(key)?.open().cloned()
     }
 
     /// Whether the connection to `key` is open; if not, it is opened in the background.
@@ -196,10 +231,12 @@ impl Pool {
 
     /// Where there are open connections: for questions that every node answers.
     pub(crate) fn open_keys(&self) -> Vec<Key> {
-        let is_open = |link: &Link| matches!(link, Link::Open(connection) if connection.is_open());
-        let state = self.lock();
-        let links = state.links.iter().filter(|(_, link)| is_open(link));
-        links.map(|(key, _)| *key).collect()
+        let mut state = self.lock();
+        let links = state.current().into_iter().flat_map(|runtime| &runtime.links);
+        links
+            .filter(|(_, link)| link.open().is_some())
+            .map(|(key, _)| *key)
+            .collect()
     }
 
     /// What connections hear.
@@ -207,36 +244,52 @@ impl Pool {
         &self.mailbox
     }
 
-    /// The open connections.
+    /// The open connections of all runtimes.
     pub(super) fn open_connections(&self) -> Vec<Arc<Connection>> {
-        let open = |link: &Link| match link {
-            Link::Open(connection) if connection.is_open() => Some(Arc::clone(connection)),
-            _ => None,
-        };
-        self.lock().links.values().filter_map(open).collect()
+        let state = self.lock();
+        let links = state.runtimes.iter().flat_map(|runtime| runtime.links.values());
+        links.filter_map(Link::open).cloned().collect()
     }
 
     /// Permits taken on all connections.
     pub(crate) fn permits_taken(&self) -> usize {
-        let taken = |link: &Link| match link {
-            Link::Open(connection) if connection.is_open() => connection.permits_taken(),
-            _ => 0,
-        };
-        self.lock().links.values().map(taken).sum()
+        self.open_connections()
+            .iter()
+            .map(|connection| connection.permits_taken())
+            .sum()
     }
 
-    /// Sends nothing new over a connection whose node is stopping. What is under way on it goes on.
-    pub(crate) fn retire(&self, key: Key, connection: &Arc<Connection>) {
-        let mut state = self.lock();
-        if matches!(state.links.get(&key), Some(Link::Open(open)) if Arc::ptr_eq(open, connection)) {
-            state.links.remove(&key);
+    /// Sends nothing new over a connection. What is under way on it goes on.
+    pub(crate) fn retire(&self, connection: &Arc<Connection>) {
+        for runtime in &mut self.lock().runtimes {
+            runtime
+                .links
+                .retain(|_, link| !matches!(link, Link::Open(open) if Arc::ptr_eq(open, connection)));
+        }
+    }
+
+    /// Records that a seed's address has led to a node whose own address is `own`, and uses the seed's connection for that node.
+    pub(super) fn add_seed_route(&self, seed: Key, node: u64, own: SocketAddr) {
+        self.seed_routes.insert(node, seed.addr);
+        let own = Key { addr: own, ..seed };
+        if let Some(OfRuntime { links, .. }) = self.lock().current()
+            && !links
+                .get(&own)
+                .is_some_and(|link| link.open().is_some() || matches!(link, Link::Connecting(_)))
+            && links
+                .get(&seed)
+                .and_then(Link::open)
+                .is_some_and(|open| open.peer.node == node)
+            && let Some(link) = links.remove(&seed)
+        {
+            links.insert(own, link);
         }
     }
 
     /// Puts a new connection in the place of `old`, which stays open for what is under way. Fails if none could be opened.
     pub(super) async fn replace(&self, key: Key, old: &Arc<Connection>) -> Result<(), ConnectError> {
-        let new = self.connect(key, Some(old.peer.node)).await?;
-        match self.lock().links.get_mut(&key) {
+        let new = self.connect(key, Some(old.peer.node), false).await?;
+        match self.lock().link(key) {
             Some(Link::Open(open)) if Arc::ptr_eq(open, old) => *open = new,
             _ => new.close("another connection is used"),
         }
@@ -245,7 +298,7 @@ impl Pool {
 
     /// Has the next request connect at once, whatever came of the last attempt.
     pub(crate) fn forgive(&self, key: Key) {
-        if let Some(Link::Failed { until, .. }) = self.lock().links.get_mut(&key) {
+        if let Some(Link::Failed { until, .. }) = self.lock().link(key) {
             *until = Instant::now();
         }
     }
@@ -253,40 +306,56 @@ impl Pool {
     /// Closes what leads to addresses that `keep` refuses.
     pub(crate) fn prune(&self, keep: impl Fn(SocketAddr) -> bool) {
         let mut closed = Vec::new();
-        self.lock().links.retain(|key, link| {
-            let keep = keep(key.addr) || matches!(link, Link::Connecting(_));
-            if let (false, Link::Open(connection)) = (keep, &*link) {
-                closed.push(connection.clone());
-            }
-            keep
-        });
+        for runtime in &mut self.lock().runtimes {
+            runtime.links.retain(|key, link| {
+                let keep = keep(key.addr) || matches!(link, Link::Connecting(_));
+                if let (false, Link::Open(connection)) = (keep, &*link) {
+                    closed.push(connection.clone());
+                }
+                keep
+            });
+        }
         for connection in closed {
             connection.close("the node has left the cluster");
         }
     }
 
-    /// Closes everything. Connections under way are closed when they open.
+    /// Closes everything, and returns the connections that were open.
     pub(crate) fn close(&self) -> Vec<Arc<Connection>> {
-        self.mailbox.close();
         let mut state = self.lock();
-        state.closed = true;
-        let open: Vec<_> = state
-            .links
-            .drain()
-            .filter_map(|(_, link)| match link {
-                Link::Open(connection) => Some(connection),
-                _ => None,
-            })
-            .collect();
-        let endpoints: Vec<_> = state.endpoints.drain().map(|(_, endpoint)| endpoint).collect();
+        self.closed.raise();
+        let runtimes = std::mem::take(&mut state.runtimes);
         drop(state);
-        for connection in &open {
-            connection.close("the client was closed");
+        runtimes.into_iter().flat_map(|runtime| runtime.close(CLOSED)).collect()
+    }
+
+    /// Adds the caller's runtime, with a task that removes it again when the runtime drops its tasks.
+    fn add_runtime(self: &Arc<Self>) {
+        let mut state = self.lock();
+        if self.closed.is_raised() || state.current().is_some() {
+            return;
         }
-        for endpoint in endpoints {
-            endpoint.close(VarInt::from_u32(0), b"");
-        }
-        open
+        let (id, pool) = (Handle::current().id(), Arc::downgrade(self));
+        state.runtimes.push(OfRuntime {
+            id,
+            links: FxHashMap::default(),
+            endpoints: HashMap::new(),
+            connections: Vec::new(),
+        });
+        drop(state);
+        let removal = OnDrop::new(move || {
+            let ended = pool
+                .upgrade()
+                .and_then(|pool| pool.lock().runtimes.extract_if(.., |runtime| runtime.id == id).next());
+            if let Some(runtime) = ended {
+                runtime.close("the runtime has ended");
+            }
+        });
+        let closed = self.closed.raised();
+        tokio::spawn(async move {
+            closed.await;
+            drop(removal);
+        });
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -294,11 +363,13 @@ impl Pool {
     }
 
     fn lookup(self: &Arc<Self>, key: Key, node: Option<u64>) -> Result<Found, Error> {
-        let mut state = self.lock();
-        if state.closed {
-            return Err(NotSent::Closed.into());
+        if let Some(connection) = self.open_at(key) {
+            return Ok(Found::Open(connection));
         }
-        let failures = match state.links.get(&key) {
+        self.add_runtime();
+        let mut state = self.lock();
+        let links = &mut state.current().ok_or(NotSent::Closed)?.links;
+        let failures = match links.get(&key) {
             Some(Link::Open(connection)) if connection.is_open() => return Ok(Found::Open(connection.clone())),
             Some(Link::Connecting(outcome)) => return Ok(Found::Connecting(outcome.clone())),
             // Nodes may have swapped addresses. Requests for the former one must not keep a seed at that address from being asked.
@@ -313,12 +384,22 @@ impl Pool {
             Some(Link::Open(_)) | None => 0,
         };
         let (report, outcome) = watch::channel(None);
-        state.links.insert(key, Link::Connecting(outcome.clone()));
+        let is_repeated = links.insert(key, Link::Connecting(outcome.clone())).is_some();
         drop(state);
         let pool = self.clone();
         // A task of its own: the caller may go away, and others may be waiting for the same connection.
         tokio::spawn(async move {
-            let result = pool.connect(key, node).await;
+            let result = tokio::select! {
+                result = pool.connect(key, node, is_repeated) => result,
+                () = pool.closed.raised() => return,
+            };
+            // A load balancer may lead each connection to another node. The node passes requests on between its cores.
+            let is_behind_seed = node.is_some_and(|node| pool.seed_routes.of(node).is_some());
+            let result = result.or_else(|error| {
+                pool.open_at(Key { core: 0, ..key })
+                    .filter(|_| is_behind_seed)
+                    .ok_or(error)
+            });
             pool.settle(key, node, failures, &result);
             let _ = report.send(Some(result));
         });
@@ -331,16 +412,17 @@ impl Pool {
             self.health.of(node).failed(error, (self.random)());
         }
         let mut state = self.lock();
+        let Some(OfRuntime { links, .. }) = state.current() else {
+            return;
+        };
         match result {
-            Ok(connection) if state.closed => connection.close("the client was closed"),
             Ok(connection) => {
-                state.links.insert(key, Link::Open(connection.clone()));
+                links.insert(key, Link::Open(connection.clone()));
             }
-            Err(_) if state.closed => {}
             Err(error) => {
                 tracing::debug!(addr = %key.addr, core = key.core, %error, "cannot connect");
                 let wait = jittered(backoff(&self.pace, failures), (self.random)());
-                state.links.insert(
+                links.insert(
                     key,
                     Link::Failed {
                         node,
@@ -353,14 +435,44 @@ impl Pool {
         }
     }
 
-    async fn connect(&self, key: Key, node: Option<u64>) -> Result<Arc<Connection>, ConnectError> {
+    /// Connects to a node at its own address, or at a seed that leads to it. The error is that of its own address.
+    async fn connect(&self, key: Key, node: Option<u64>, is_repeated: bool) -> Result<Arc<Connection>, ConnectError> {
+        let dial = async |(addr, delay): (SocketAddr, Duration)| {
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            (addr, self.dial(Key { addr, ..key }, node, is_repeated).await)
+        };
+        let mut attempts = FuturesUnordered::new();
+        for candidate in self.seed_routes.candidates(node, key.addr) {
+            attempts.push(dial(candidate));
+        }
+        let mut failure = interrupted(key);
+        while let Some((addr, result)) = attempts.next().await {
+            match result {
+                Ok(connection) => {
+                    match node {
+                        Some(node) if addr == key.addr => self.seed_routes.remove(node),
+                        Some(node) => self.seed_routes.insert(node, addr),
+                        None => {}
+                    }
+                    return Ok(connection);
+                }
+                Err(error) if addr == key.addr => failure = error,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    async fn dial(&self, key: Key, node: Option<u64>, is_repeated: bool) -> Result<Arc<Connection>, ConnectError> {
         let peer = key.addr.to_string();
         let no_answer = ConnectError::NoAnswer {
             peer: peer.clone(),
             after: self.connect_timeout,
         };
         let refused = Refused::default();
-        let opening = self.open(key, node, &peer, &refused);
+        let opening = self.open(key, node, is_repeated, &peer, &refused);
         let opened = timeout(self.connect_timeout, opening).await.unwrap_or(Err(no_answer));
         opened.map_err(
             |error| match refused.lock().unwrap_or_else(PoisonError::into_inner).take() {
@@ -374,13 +486,14 @@ impl Pool {
         &self,
         key: Key,
         node: Option<u64>,
+        is_repeated: bool,
         peer: &str,
         refused: &Refused,
     ) -> Result<Arc<Connection>, ConnectError> {
         let failed = |error: quinn::ConnectionError| explain(peer, &error);
         let config = self.quic_config(key, node, refused.clone())?;
         let connecting = self
-            .endpoint(key)
+            .endpoint(key, is_repeated)
             .map_err(|error| ConnectError::Unreachable {
                 peer: peer.to_owned(),
                 reason: error.to_string(),
@@ -443,7 +556,15 @@ impl Pool {
         tracing::debug!(peer = %peer.addr, node = peer.node, core = peer.core, cores = peer.cores, "connected");
         let health = self.health.of(peer.node);
         let mailbox = Arc::clone(&self.mailbox);
-        Ok(Connection::start(peer, health, mailbox, quic, send, recv, decoder))
+        let connection = Connection::start(peer, health, mailbox, quic, send, recv, decoder);
+        match self.lock().current() {
+            Some(OfRuntime { connections, .. }) => {
+                connections.retain(|other| other.strong_count() > 0);
+                connections.push(Arc::downgrade(&connection));
+            }
+            None => connection.close(CLOSED),
+        }
+        Ok(connection)
     }
 
     fn read_hello(&self, peer: &str, frame: &generation_proto::Frame) -> Result<Peer, ConnectError> {
@@ -488,6 +609,7 @@ impl Pool {
             node: hello.node,
             core: hello.core,
             cores: hello.cores.max(1),
+            minor: hello.minor,
             limits,
             max_frame_len: hello.max_frame_len as usize,
         })
@@ -506,42 +628,15 @@ impl Pool {
         Ok(config)
     }
 
-    /// The socket for one core of the nodes.
-    fn endpoint(&self, key: Key) -> std::io::Result<Endpoint> {
+    /// The socket for one core of the nodes. `is_new`: later connections take another one than the earlier ones.
+    fn endpoint(&self, key: Key, is_new: bool) -> std::io::Result<Endpoint> {
         let mut state = self.lock();
+        let endpoints = &mut state.current().ok_or(std::io::ErrorKind::Interrupted)?.endpoints;
         let place = (key.core, key.addr.is_ipv6());
-        if let Some(endpoint) = state.endpoints.get(&place) {
-            return Ok(endpoint.clone());
+        if is_new || !endpoints.contains_key(&place) {
+            endpoints.insert(place, bind(key.addr.is_ipv6())?);
         }
-        let local: SocketAddr = if key.addr.is_ipv6() {
-            (Ipv6Addr::UNSPECIFIED, 0).into()
-        } else {
-            (Ipv4Addr::UNSPECIFIED, 0).into()
-        };
-        let socket = std::net::UdpSocket::bind(local)?;
-        size_buffers(&socket);
-        let mut config = EndpointConfig::default();
-        config
-            .max_udp_payload_size(MAX_UDP_PAYLOAD)
-            .expect("invariant: QUIC allows payloads from 1,200 bytes");
-        let endpoint = Endpoint::new(config, None, socket, Arc::new(TokioRuntime))?;
-        state.endpoints.insert(place, endpoint.clone());
-        Ok(endpoint)
-    }
-}
-
-/// Asks for buffers that hold a burst of replies. The kernel may grant less without an error.
-fn size_buffers(socket: &std::net::UdpSocket) {
-    let socket = socket2::SockRef::from(socket);
-    let asked = socket
-        .set_recv_buffer_size(SOCKET_BUFFER_BYTES)
-        .and(socket.set_send_buffer_size(SOCKET_BUFFER_BYTES));
-    let granted = asked.and(socket.recv_buffer_size());
-    if !granted.as_ref().is_ok_and(|bytes| *bytes >= SOCKET_BUFFER_BYTES) {
-        tracing::debug!(
-            ?granted,
-            "the socket buffer is small; raise net.core.rmem_max and net.core.wmem_max to 4 MiB"
-        );
+        Ok(endpoints[&place].clone())
     }
 }
 
@@ -550,120 +645,9 @@ enum Found {
     Connecting(watch::Receiver<Outcome>),
 }
 
-fn transport(loopback: bool) -> TransportConfig {
-    let mut probing = MtuDiscoveryConfig::default();
-    let mut transport = TransportConfig::default();
-    if loopback {
-        // There is no path to probe, and probes are padding, which is slow to read. Discovery stays on for its other half: an
-        // address of this machine may be forwarded to one that carries less, and that shows as a black hole.
-        let mut congestion = CubicConfig::default();
-        congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(MAX_UDP_PAYLOAD));
-        transport
-            .initial_mtu(MAX_UDP_PAYLOAD)
-            .congestion_controller_factory(Arc::new(congestion));
-        probing.upper_bound(MAX_UDP_PAYLOAD);
-    } else {
-        probing.upper_bound(super::mtu::probed_udp_payload());
-    }
-    transport
-        .mtu_discovery_config(Some(probing))
-        .initial_rtt(INITIAL_RTT)
-        .max_concurrent_bidi_streams(VarInt::from_u32(0))
-        .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .datagram_receive_buffer_size(None)
-        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
-        .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))
-        .send_window(SEND_WINDOW_BYTES)
-        .keep_alive_interval(Some(KEEP_ALIVE))
-        .max_idle_timeout(Some(
-            IDLE_TIMEOUT.try_into().expect("invariant: 10 s fit a QUIC time-out"),
-        ));
-    transport
-}
-
 fn interrupted(key: Key) -> ConnectError {
     ConnectError::Handshake {
         peer: key.addr.to_string(),
         reason: "the attempt was interrupted: the runtime is stopping".to_owned(),
     }
-}
-
-/// What went wrong while connecting, as the one who has to mend it needs to hear it. TLS alerts: RFC 8446 section 6.2, carried
-/// as QUIC error 0x100 + alert (RFC 9001 section 4.8).
-fn explain(peer: &str, error: &quinn::ConnectionError) -> ConnectError {
-    use quinn::ConnectionError as E;
-    let peer = peer.to_owned();
-    match error {
-        E::VersionMismatch => ConnectError::Version {
-            peer,
-            reason: "no common version of QUIC".to_owned(),
-        },
-        E::TimedOut => ConnectError::NoAnswer {
-            peer,
-            after: IDLE_TIMEOUT,
-        },
-        E::ApplicationClosed(close) if is_code(close, close_code::UNAUTHORIZED) => ConnectError::ClientCertificate {
-            peer,
-            reason: String::from_utf8_lossy(&close.reason).into_owned(),
-        },
-        E::ApplicationClosed(close) if is_code(close, close_code::VERSION) => ConnectError::Version {
-            peer,
-            reason: String::from_utf8_lossy(&close.reason).into_owned(),
-        },
-        E::ConnectionClosed(close) => {
-            let code = u64::from(close.error_code);
-            let Some(alert) = code.checked_sub(0x100).filter(|alert| *alert <= 0xff) else {
-                return ConnectError::Handshake {
-                    peer,
-                    reason: describe(error),
-                };
-            };
-            if alert == 120 {
-                return ConnectError::Version {
-                    peer,
-                    reason: "it supports none of this client's application protocols".to_owned(),
-                };
-            }
-            match client_certificate_alert(alert) {
-                Some(reason) => ConnectError::ClientCertificate {
-                    peer,
-                    reason: reason.to_owned(),
-                },
-                None => ConnectError::Handshake {
-                    peer,
-                    reason: format!("TLS alert {alert}: {close}"),
-                },
-            }
-        }
-        E::TransportError(local) if u64::from(local.code) == 0x178 => ConnectError::Version {
-            peer,
-            reason: "no common application protocol".to_owned(),
-        },
-        other => ConnectError::Handshake {
-            peer,
-            reason: describe(other),
-        },
-    }
-}
-
-fn is_code(close: &quinn::ApplicationClose, code: u32) -> bool {
-    close.error_code == VarInt::from_u32(code)
-}
-
-fn client_certificate_alert(alert: u64) -> Option<&'static str> {
-    Some(match alert {
-        42 => "it is not acceptable: create one with `generation certs client` for this cluster",
-        43 => "its type is not supported by the node: create one with `generation certs client`",
-        44 => "it was revoked",
-        45 => "it has expired: renew it with `generation certs client`",
-        46 => "the node cannot accept it: create one with `generation certs client` for this cluster",
-        // Decrypt error is what a signature by another authority of the same name comes out as; that certificate and key belong
-        // together has been checked before.
-        48 | 51 => {
-            "it was not signed by the cluster's authority: create one with `generation certs client` and that CA"
-        }
-        49 => "the node denies it access: check its name and the cluster's access policy",
-        116 => "none was presented: set `certificate` and `key`",
-        _ => return None,
-    })
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_proto::limits::MAX_KEY_LEN;
 use generation_proto::placement::UNSHARDED;
-use generation_proto::{Operation, RequestOptions, prefix};
+use generation_proto::{Operation, prefix};
 use tokio::time::Instant;
 
 use super::handle::Client;
@@ -75,7 +75,7 @@ impl<'c> DeletePrefix<'c> {
         let count = AtomicU64::new(0);
         let result = self.all_shards(&client, &count).await;
         if let (None, Some(sessions)) = (&self.client.sessions, &client.sessions) {
-            sessions.close(&client.inner).await;
+            client.inner.close_sessions(sessions).await;
         }
         let deleted = count.into_inner();
         result
@@ -120,7 +120,7 @@ impl<'c> DeletePrefix<'c> {
                 database: client.database.min(!UNSHARDED),
             };
             let sent = Instant::now();
-            let answer = write(client, route, step, RequestOptions::default(), self.timeout).await?;
+            let answer = write(client, route, &step, None, self.timeout).await?;
             stride.took(sent.elapsed());
             let deleted = prefix::Deleted::decode(&answer.body()).map_err(|error| answer.malformed(&error))?;
             count.fetch_add(deleted.count.into(), Ordering::Relaxed);

@@ -29,6 +29,13 @@ pub(super) async fn follow(pool: Weak<Pool>) {
         if was_renewed {
             let open = pool.open_keys().into_iter();
             outdated = open.filter_map(|key| Some((key, pool.open_at(key)?))).collect();
+            // Other runtimes open their own new connections.
+            for other in pool.open_connections() {
+                if !outdated.iter().any(|(_, own)| Arc::ptr_eq(own, &other)) {
+                    pool.retire(&other);
+                    tokio::spawn(drain(other));
+                }
+            }
         }
         let attempts = outdated
             .drain(..)
@@ -52,14 +59,17 @@ async fn replace(pool: &Pool, key: Key, old: Arc<Connection>) -> Option<(Key, Ar
         tracing::warn!(addr = %key.addr, %error, "cannot connect with the renewed certificate");
         return Some((key, old));
     }
-    tokio::spawn(async move {
-        let until = Instant::now() + DRAIN;
-        // A caller may have taken it from the pool a moment ago.
-        sleep(INTERVAL).await;
-        while old.is_open() && old.permits_taken() > 0 && Instant::now() < until {
-            sleep(INTERVAL).await;
-        }
-        old.close("the client's certificate was renewed");
-    });
+    tokio::spawn(drain(old));
     None
+}
+
+/// Closes a replaced connection when its requests have been answered.
+async fn drain(old: Arc<Connection>) {
+    let until = Instant::now() + DRAIN;
+    // A caller may have taken it from the pool a moment ago.
+    sleep(INTERVAL).await;
+    while old.is_open() && old.permits_taken() > 0 && Instant::now() < until {
+        sleep(INTERVAL).await;
+    }
+    old.close("the client's certificate was renewed");
 }

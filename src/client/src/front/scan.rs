@@ -16,15 +16,17 @@ use generation_proto::collection::Kind;
 use generation_proto::limits::MAX_BATCH;
 use generation_proto::reply::{Page, PageEntry, ReplyError};
 use generation_proto::{Operation, RequestOptions, request};
+use tracing::Instrument as _;
 
 use super::answer::Answer;
-use super::attempt::To;
+use super::attempt::{TRACE, To};
+use super::lifetime::AbortOnDrop;
 use super::options::{common_options, database_option, read_options};
 use super::pieces;
 use super::state::Inner;
 use crate::core::collection::ListedCollection;
 use crate::core::consistency::Consistency;
-use crate::core::error::{Error, Rejected};
+use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::reply::{Meta, ScanEntry};
 use crate::core::session::SessionToken;
 
@@ -32,6 +34,8 @@ use crate::core::session::SessionToken;
 const DEFAULT_PAGE_ENTRIES: u32 = 1000;
 
 /// The position from which a scan resumes. Its text form (`SHARD.POSITION`) can be stored, and is valid on every replica.
+///
+/// A scan fails at a cursor whose cluster has been initialised again since. The text form does not name the cluster's history.
 ///
 /// ```
 /// # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }
@@ -55,11 +59,40 @@ const DEFAULT_PAGE_ENTRIES: u32 = 1000;
 pub struct Cursor {
     shard: u16,
     position: u64,
+    source: Source,
+}
+
+/// The shard that has returned a cursor, and its epoch then; 0 if that is not known. Cursors are equal whatever their sources are.
+#[derive(Debug, Clone, Copy, Eq, Default)]
+struct Source {
+    shard: u16,
+    epoch: u32,
+}
+
+impl PartialEq for Source {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl std::hash::Hash for Source {
+    fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
 }
 
 impl Cursor {
     /// The beginning of the cluster's first shard.
-    pub const START: Self = Self { shard: 0, position: 0 };
+    pub const START: Self = Self {
+        shard: 0,
+        position: 0,
+        source: Source { shard: 0, epoch: 0 },
+    };
+
+    pub(super) fn in_any_history(self) -> Self {
+        Self {
+            source: Source::default(),
+            ..self
+        }
+    }
 
     /// The shard the scan is in.
     pub const fn shard(&self) -> u16 {
@@ -87,6 +120,7 @@ impl FromStr for Cursor {
         Ok(Self {
             shard: shard.parse().map_err(|_| error())?,
             position: position.parse().map_err(|_| error())?,
+            ..Self::START
         })
     }
 }
@@ -248,7 +282,9 @@ impl Scan {
         } else {
             Operation::Keys(scan)
         };
-        let answer = self.call(shard, operation).await?;
+        let answer = self.call(shard, operation).await;
+        self.check_history(cursor.source)?;
+        let answer = answer?;
         let body = answer.body();
         let (page, entries) = Page::decode(&body).map_err(|error| answer.malformed(&error))?;
         if page.done {
@@ -256,14 +292,14 @@ impl Scan {
             let _ =
                 self.finished
                     .compare_exchange(shard, shard.saturating_add(1), Ordering::Relaxed, Ordering::Relaxed);
-            if self.only.is_none() && self.after(cursor, &page).is_none() {
+            if self.only.is_none() && self.after(cursor, &page, &answer.meta).is_none() {
                 Box::pin(self.probe(shard)).await?;
             }
         }
         let mut listing = Listing {
             strings: Vec::new(),
             collections: Vec::new(),
-            next: self.after(cursor, &page),
+            next: self.after(cursor, &page, &answer.meta),
             meta: answer.meta,
         };
         let passed = self.with_values.then(|| Page::collections(&body));
@@ -282,6 +318,21 @@ impl Scan {
                 .extend(Box::pin(self.long_entry(entry.key, shard)).await?);
         }
         Ok(listing)
+    }
+
+    fn check_history(&self, source: Source) -> Result<(), Rejected> {
+        let routes = self.client.read_routes();
+        // A shard that the map lacks was either split off, with a higher epoch than the first, or is of an earlier history.
+        let shard = if source.shard < routes.shards() {
+            source.shard
+        } else {
+            0
+        };
+        if source.epoch == 0 || routes.shard_epoch(shard) <= source.epoch {
+            return Ok(());
+        }
+        let message = "the cluster was initialised again or recovered during this scan: start the scan again";
+        Err(Rejected::InvalidArgument(message.to_owned()))
     }
 
     /// Reads a string that a page has passed over for its length, unless it is gone.
@@ -359,7 +410,7 @@ impl Scan {
     pub fn first(&self) -> Cursor {
         self.from.unwrap_or(Cursor {
             shard: self.only.unwrap_or(0),
-            position: 0,
+            ..Cursor::START
         })
     }
 
@@ -376,11 +427,16 @@ impl Scan {
         }
     }
 
-    fn after(&self, cursor: Cursor, page: &Page) -> Option<Cursor> {
+    fn after(&self, cursor: Cursor, page: &Page, meta: &Meta) -> Option<Cursor> {
+        let source = Source {
+            shard: cursor.shard,
+            epoch: meta.shard_epoch,
+        };
         if !page.done {
             return Some(Cursor {
                 shard: cursor.shard,
                 position: page.next,
+                source,
             });
         }
         let next = cursor.shard + 1;
@@ -388,6 +444,7 @@ impl Scan {
         more.then_some(Cursor {
             shard: next,
             position: 0,
+            source,
         })
     }
 }
@@ -412,7 +469,8 @@ pub struct ScanStream {
 /// The page at [`ScanStream::at`].
 enum Ahead {
     Unasked,
-    Asked(Pin<Box<dyn Future<Output = Fetched> + Send>>, Need),
+    /// A task fetches it, so that a stream which is not read leaves no request half done.
+    Asked(AbortOnDrop<Fetched>, Need),
     Here(Fetched, Need),
     Failed,
 }
@@ -421,7 +479,7 @@ enum Ahead {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     Now,
-    /// Its time may have passed while the entries before it were taken.
+    /// Its failure may be long past when the entries before it have been taken.
     Later,
 }
 
@@ -448,12 +506,17 @@ impl ScanStream {
             } else {
                 Need::Later
             };
-            self.ahead = Ahead::Asked(Box::pin(async move { scan.listing(cursor).await }), need);
+            let page = async move { scan.listing(cursor).await }.in_current_span();
+            let task = match TRACE.try_with(|context| *context) {
+                Ok(context) => tokio::spawn(TRACE.scope(context, page)),
+                Err(_) => tokio::spawn(page),
+            };
+            self.ahead = Ahead::Asked(AbortOnDrop(task), need);
         }
         if let Ahead::Asked(page, need) = &mut self.ahead
-            && let Poll::Ready(page) = page.as_mut().poll(cx)
+            && let Poll::Ready(page) = Pin::new(&mut page.0).poll(cx)
         {
-            self.ahead = Ahead::Here(page, *need);
+            self.ahead = Ahead::Here(page.unwrap_or_else(|_| Err(NotSent::Closed.into())), *need);
         }
     }
 }

@@ -21,12 +21,14 @@ use tracing::Instrument;
 use super::answer::{Answer, is_silence, keep};
 use super::attempt::{To, status_for};
 use super::dispatch::check_key;
-use super::once::{Sessions, Unfinished};
+use super::once::Unfinished;
 use super::placement::is_misrouted;
+use super::sessions::Sessions;
 use super::state::Inner;
 use crate::core::choice::{Turn, falls_back};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Refusal, Rejected};
+use crate::core::refresh::Reason;
 use crate::core::reply::{Entry, GetReply, Meta, WriteReply};
 use crate::core::retry::{Attempts, is_hurried};
 use crate::core::routing::Target;
@@ -575,6 +577,9 @@ impl<'s> Scatter<'s> {
     }
 
     fn refused(&self, result: &MultiResult<'_>, answer: &Answer) -> Error {
+        if result.status == Status::NoQuorum.code() {
+            self.inner.refresh_soon(Reason::Leader, None);
+        }
         Refusal {
             status: result.status,
             shard: result.shard,

@@ -3,7 +3,8 @@
 //! Names are resolved when the client starts, each time no node of the map answers, and every now and then. All addresses of a name
 //! are tried. A resolver that fails does not take away the addresses it gave before.
 //!
-//! A node that was removed from its cluster is only asked who the members are. One that is in no cluster yet counts only if no other answers.
+//! A node that was removed from its cluster is only asked who the members are. One that is in no cluster yet counts only if no other answers,
+//! and so does one that is cut off from the majority, because its leaders and its view of the nodes are wrong.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -16,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use futures_util::stream::FuturesUnordered;
 use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
@@ -26,12 +27,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::answer::{lost, protocol_error};
 use super::connection::Connection;
 use super::pool::{Key, Pool};
+use super::seed_routes::STAGGER;
 use crate::core::error::{ConnectError, Error, NotSent};
 
-/// Delay between attempts at successive nodes: a healthy first node is preferred, and a silent one causes little delay.
-pub(super) const STAGGER: Duration = Duration::from_millis(150);
+/// How long other nodes are asked for a better map than that of a node which is cut off, beside the round trips of a handshake.
+const CUT_OFF_WAIT: Duration = Duration::from_millis(500);
 
-/// Most nodes that are tried from the map of a removed one.
+/// Most nodes that are tried from the map of one that was removed or is cut off.
 const MEMBERS_ASKED: usize = 16;
 
 /// Resolves a seed to addresses. The default uses the system's resolver; implement this trait for another kind of service discovery.
@@ -144,13 +146,24 @@ impl Seeds {
                 _ => ConnectError::NoSeed(errors),
             })?;
         self.answered.store(node, Ordering::Relaxed);
+        if self.all.len() > 1 && pool.seed_routes.of(node).is_some() {
+            // The other seeds may be the published ports of the other nodes.
+            let _ = timeout(STAGGER, self.resolve()).await;
+            let known = self.all.iter().flat_map(|seed| seed.known().clone());
+            pool.seed_routes.set_unlisted(
+                known
+                    .filter(|addr| map.0.nodes.iter().all(|node| node.addr != *addr))
+                    .collect(),
+            );
+        }
         Ok(map)
     }
 
-    /// The map of the connected node or, if that was removed from the cluster, of a member that it names.
+    /// The map of the connected node or, if that was removed from the cluster or is cut off, of a member that it names.
     pub(super) async fn map_through(&self, pool: &Arc<Pool>, connection: &Arc<Connection>) -> Result<Sent, Error> {
         let (node, map) = (connection.peer.node, fetch_map(connection, self.wait).await?);
-        if self.is_direct || !is_removed(node, &map.0) {
+        let was_removed = is_removed(node, &map.0);
+        if self.is_direct || !(was_removed || is_cut_off(&map.0)) {
             return Ok((node, map));
         }
         let removed = || {
@@ -165,11 +178,21 @@ impl Seeds {
             let key = Key { addr, core: 0 };
             let connection = pool.get(key, Some(id), Instant::now() + self.wait).await?;
             match fetch_map(&connection, self.wait).await? {
-                map if is_removed(id, &map.0) => Err(removed()),
+                map if is_removed(id, &map.0) || (!was_removed && (map.0.epoch == 0 || is_cut_off(&map.0))) => {
+                    Err(removed())
+                }
                 map => Ok((id, map)),
             }
         });
-        first_of_cluster(attempts).await.map_err(|_| removed())
+        if was_removed {
+            return first_of_cluster(attempts).await.map_err(|_| removed());
+        }
+        let wait = (CUT_OFF_WAIT + 4 * connection.rtt()).min(self.wait / 2);
+        let better = timeout(wait, select_ok(attempts.map(Box::pin))).await;
+        Ok(better
+            .ok()
+            .and_then(Result::ok)
+            .map_or((node, map), |(better, _)| better))
     }
 
     /// Looks where the seeds are now, for when they are needed and the resolver does not answer.
@@ -186,7 +209,11 @@ impl Seeds {
             let key = Key { addr, core: 0 };
             let map = async {
                 let connection = pool.get(key, None, Instant::now() + self.wait).await?;
-                self.map_through(pool, &connection).await
+                let sent = self.map_through(pool, &connection).await?;
+                if let Some(node) = sent.1.0.node(connection.peer.node).filter(|node| node.addr != addr) {
+                    pool.add_seed_route(key, node.id, node.addr);
+                }
+                Ok(sent)
             };
             map.await.map_err(|error| not_usable(addr, error))
         });
@@ -262,6 +289,12 @@ fn first_of_cluster<E>(
 /// Whether the node that has sent a map was removed from the cluster. No other node lists itself as down.
 fn is_removed(sender: u64, map: &Map) -> bool {
     map.node(sender).is_some_and(|node| node.state == NodeState::Down)
+}
+
+/// Whether the node that has sent a map is in contact with no majority of the nodes.
+fn is_cut_off(map: &Map) -> bool {
+    let down = map.nodes.iter().filter(|node| node.state == NodeState::Down).count();
+    down > 0 && 2 * down >= map.nodes.len()
 }
 
 /// Why there is no map from an address.

@@ -6,13 +6,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use futures_util::future::{join, join_all};
 use generation_proto::{Map, splitmix};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::health::Health;
+use super::lifetime::{Cleanups, Restartable, Signal};
 use super::pool::Pool;
 use super::seeds::{Resolver, Seeds};
+use super::sessions::Sessions;
 use super::tls::Identity;
 use crate::core::consistency::Consistency;
 use crate::core::error::ConnectError;
@@ -26,6 +29,9 @@ use crate::core::silence::Hearing;
 
 /// Effectively unlimited, but safe to add to an `Instant`.
 pub(super) const FOREVER: Duration = Duration::from_hours(24 * 365 * 10);
+
+/// How long a closing client waits for the releases of locks.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client's configuration.
 #[derive(Debug, Clone)]
@@ -69,6 +75,12 @@ pub(crate) struct Inner {
     pub(super) refresh: Mutex<Refresh>,
     /// Notified when a leader changes.
     pub(super) moved: Notify,
+    /// The write sessions of all its exactly-once clients.
+    pub(super) sessions: Arc<Sessions>,
+    pub(super) background: Restartable,
+    /// Raised when the client begins to close. Its connections stay open for the `cleanups`.
+    pub(super) closing: Signal,
+    pub(super) cleanups: Cleanups,
     /// Origin of [`Inner::now`].
     origin: Instant,
 }
@@ -81,6 +93,7 @@ pub(super) struct Counters {
     pub(super) hedges: AtomicU64,
     pub(super) hedges_won: AtomicU64,
     pub(super) announced: AtomicU64,
+    pub(super) forwarded: AtomicU64,
 }
 
 impl Counters {
@@ -154,6 +167,10 @@ impl Inner {
             random,
             refresh: Mutex::default(),
             moved: Notify::new(),
+            sessions: Arc::default(),
+            background: Restartable::default(),
+            closing: Signal::default(),
+            cleanups: Cleanups::default(),
             origin,
         }))
     }
@@ -265,11 +282,14 @@ impl Inner {
         }
     }
 
-    /// Closes all connections and notifies the nodes, which would otherwise keep them until the idle timeout.
-    pub(crate) async fn close(&self) {
-        for connection in self.pool.close() {
-            connection.told().await;
-        }
+    /// Ends watches and waits for locks, and finishes releases and sessions. Then it closes all connections and notifies the nodes, which
+    /// would otherwise keep them until the idle timeout.
+    pub(crate) async fn close(self: &Arc<Self>) {
+        self.closing.raise();
+        join(self.cleanups.wait(CLEANUP_TIMEOUT), self.close_sessions(&self.sessions)).await;
+        let connections = self.pool.close();
+        self.moved.notify_waiters();
+        join_all(connections.iter().map(|connection| connection.told())).await;
     }
 
     /// A request's own timeout, or else the client's.

@@ -34,6 +34,14 @@ impl CancelOnDrop {
         Ok(())
     }
 
+    /// Writes requests, and leaves the stream open.
+    pub(super) async fn append(&mut self, requests: Bytes) -> Result<(), Loss> {
+        let Some(send) = &mut self.0 else { return Ok(()) };
+        send.write_chunk(requests)
+            .await
+            .map_err(|error| Loss::Lost(error.to_string().into()))
+    }
+
     pub(super) fn disarm(&mut self) {
         self.0 = None;
     }
@@ -47,38 +55,20 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// A request with repeated replies. Its stream stays open in both directions until this is dropped.
-pub(crate) struct Subscription {
-    _send: CancelOnDrop,
-    recv: RecvStream,
-    decoder: Decoder,
-}
-
-impl Subscription {
-    pub(super) const fn new(send: CancelOnDrop, recv: RecvStream, decoder: Decoder) -> Self {
-        Self {
-            _send: send,
-            recv,
-            decoder,
-        }
-    }
-
-    /// The next reply. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<Frame, Loss> {
-        next_frame(&mut self.recv, &mut self.decoder).await.map_err(|error| {
-            Loss::Lost(match error {
-                NoFrame::Ended => "the node ended the stream".into(),
-                NoFrame::Broken(reason) => reason.into(),
-            })
-        })
-    }
-}
-
 /// Why a stream gave no frame.
 pub(crate) enum NoFrame {
     /// The node ended it.
     Ended,
     Broken(String),
+}
+
+impl From<NoFrame> for Loss {
+    fn from(error: NoFrame) -> Self {
+        Self::Lost(match error {
+            NoFrame::Ended => "the node ended the stream".into(),
+            NoFrame::Broken(reason) => reason.into(),
+        })
+    }
 }
 
 /// Reads the next frame of a dedicated stream.

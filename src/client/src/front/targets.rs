@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
+use generation_proto::map::{Node, NodeState};
 use generation_proto::{Opcode, Operation, RequestOptions};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::attempt::To;
@@ -52,10 +54,20 @@ impl Inner {
             To::Any => {
                 let nodes = &routes.map().nodes;
                 let first = attempt as usize % nodes.len().max(1);
-                let in_turn = || nodes[first..].iter().chain(&nodes[..first]).map(|node| node.id);
-                in_turn()
-                    .find(|&id| !self.health.of(id).is_down())
-                    .or_else(|| in_turn().next())
+                let connected = self.pool.open_keys();
+                let rank = |node: &&Node| {
+                    // Every second attempt may need a connection, so that one node's refusals do not fail the request.
+                    let is_avoided = attempt.is_multiple_of(2) && connected.iter().all(|key| key.addr != node.addr);
+                    (
+                        self.health.of(node.id).is_down(),
+                        node.state == NodeState::Down,
+                        is_avoided,
+                    )
+                };
+                let in_turn = nodes[first..].iter().chain(&nodes[..first]);
+                in_turn
+                    .min_by_key(rank)
+                    .map(|node| node.id)
                     .and_then(any)
                     .ok_or_else(|| NotSent::NoLeader { shard: 0 }.into())
             }
@@ -117,7 +129,7 @@ impl Inner {
         }
         let now = self.now();
         let own = self.settings.zone.as_deref();
-        let (mut connected, mut others, mut down) = (Vec::new(), Vec::new(), None);
+        let (mut connected, mut others, mut down) = (SmallVec::<[_; 5]>::new(), SmallVec::new(), None);
         for target in routes.replicas(shard) {
             let health = self.health.of(target.node);
             match health.admit() {
@@ -150,7 +162,12 @@ impl Inner {
             return Ok(chosen);
         }
         match down {
-            Some(down) => Err(down.into()),
+            Some(down) => {
+                let detour = self.detour(routes, shard, number);
+                detour
+                    .filter(|detour| self.is_detour(routes, shard, *detour))
+                    .ok_or_else(|| down.into())
+            }
             // A shard without replicas in the map: whoever there is may know better.
             None => leader_or_any(routes, shard, number),
         }

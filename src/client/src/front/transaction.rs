@@ -4,6 +4,7 @@ use std::future::IntoFuture;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::{TryFutureExt as _, future::Either};
 use generation_proto::reply::ReplyError;
 use generation_proto::txn::{Txn, TxnReply};
 use generation_proto::{Operation, RequestOptions};
@@ -11,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::answer::Answer;
 use super::attempt::{To, request_len};
+use super::direct::Call;
 use super::handle::Client;
 use super::options::{Sending, common_options, in_database};
 use super::placement::Route;
@@ -157,23 +159,38 @@ pub(super) async fn execute_alone(
 }
 
 /// Sends a write, in the client's session if it has one.
-pub(super) async fn write(
-    client: &Client,
-    Route { shard, database }: Route,
-    operation: Operation<'_>,
-    options: RequestOptions,
+pub(super) fn write<'a>(
+    client: &'a Client,
+    route: Route,
+    operation: &'a Operation<'a>,
+    options: Option<&'a RequestOptions>,
     timeout: Option<Duration>,
-) -> Result<Answer, Error> {
-    let inner = &client.inner;
-    let options = RequestOptions { database, ..options };
-    match &client.sessions {
-        None => inner.call(To::Shard(shard), operation, options, None, timeout).await,
-        Some(sessions) => {
-            let (allowed, len) = (inner.allowed(timeout), request_len(&operation));
-            let call = inner.call_once(sessions, shard, 1, operation, len, options, allowed, |_| None);
-            Box::pin(call).await.map_err(|unanswered| unanswered.error)
-        }
-    }
+) -> impl Future<Output = Result<Answer, Error>> + 'a {
+    let (inner, allowed) = (&client.inner, client.inner.allowed(timeout));
+    let Some(sessions) = &client.sessions else {
+        return Either::Left(inner.call_directly(Call {
+            route,
+            operation,
+            options,
+            consistency: None,
+            allowed,
+        }));
+    };
+    let options = RequestOptions {
+        database: route.database,
+        ..options.copied().unwrap_or_default()
+    };
+    let call = inner.call_once(
+        sessions,
+        route.shard,
+        1,
+        *operation,
+        request_len(operation),
+        options,
+        allowed,
+        |_| None,
+    );
+    Either::Right(Box::pin(call).map_err(|unanswered| unanswered.error))
 }
 
 async fn execute(client: &Client, txn: Txn<'_>, timeout: Option<Duration>) -> Result<Answer, Error> {
@@ -188,7 +205,7 @@ async fn execute(client: &Client, txn: Txn<'_>, timeout: Option<Duration>) -> Re
         } else if txn.is_read_only() {
             inner.call(to, txn.operation(), options, None, timeout).await
         } else {
-            write(client, route, txn.operation(), options, timeout).await
+            write(client, route, &txn.operation(), None, timeout).await
         }
     };
     inner.routed((client.database, txn.key()), timeout, send).await

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use generation_proto::Operation;
 use generation_proto::collection::{Items, Load, LoadPiece};
-use generation_proto::{Operation, RequestOptions};
 
 use super::answer::Answer;
 use super::handle::Client;
@@ -61,7 +61,7 @@ async fn send(client: &Client, load: Load<'_>, piece: LoadPiece<'_>, timeout: Du
         items: Items::new(&item).expect("invariant: it was encoded here"),
         ..load
     });
-    let send = |route, timeout| write(client, route, operation, RequestOptions::default(), timeout);
+    let send = |route, timeout| write(client, route, &operation, None, timeout);
     client
         .inner
         .routed((client.database, load.key), Some(timeout), send)

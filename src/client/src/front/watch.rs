@@ -10,7 +10,8 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::time::{Instant, timeout_at};
 
-use super::feeds::{Change, Receiver, Spec, Update, WatchEvent};
+use super::events::{Change, WatchEvent};
+use super::feeds::{Consumer, Receiver, Spec, Update};
 use super::state::{FOREVER, Inner};
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::watch::WatchToken;
@@ -33,6 +34,11 @@ impl Watch {
                 ..Spec::new(client, prefix, is_key)
             },
         }
+    }
+
+    pub(super) const fn for_lock(mut self) -> Self {
+        self.spec.consumer = Consumer::Lock;
+        self
     }
 
     /// Omits values, and delivers only the key and the kind of each change.
@@ -77,9 +83,7 @@ impl Watch {
             return Err(Rejected::EmptyKey.into());
         }
         let (patience, token) = (self.spec.patience, self.spec.from.clone());
-        let mut receiver = self.spec.follow();
-        let mut unheard = std::mem::take(&mut receiver.wanted);
-        let mut left = unheard.iter().filter(|is_watched| **is_watched).count();
+        let (receiver, mut is_started) = (self.spec.follow(), false);
         let mut stream = WatchStream {
             receiver,
             updates: VecDeque::new(),
@@ -87,16 +91,16 @@ impl Watch {
             is_over: false,
         };
         let (deadline, mut has_event) = (Instant::now() + patience, std::collections::BTreeSet::new());
-        while left > 0 {
+        while !is_started {
             let batch = match timeout_at(deadline, stream.receiver.recv()).await {
                 Ok(Some(batch)) if stream.updates.len() < EARLY => batch,
+                Ok(None) => return Err(NotSent::Closed.into()),
                 _ => return Err(NotSent::Timeout { after: patience }.into()),
             };
             for update in batch {
                 match update {
-                    Update::Begun(shard) => {
-                        left -= usize::from(unheard.get_mut(usize::from(shard)).is_some_and(std::mem::take));
-                    }
+                    Update::Started => is_started = true,
+                    Update::Begun(_) => {}
                     Update::Failed(error) => return Err(error),
                     // So that the token resumes every shard from the start. A position behind an event waits for that event.
                     Update::At { shard, epoch, version } if !has_event.contains(&shard) => {
@@ -122,7 +126,8 @@ impl Watch {
 
 /// The events of a watch.
 ///
-/// It ends after an error; [`Watch::resume`] with [`WatchStream::token`] continues from there.
+/// It ends after an error; [`Watch::resume`] with [`WatchStream::token`] continues from there. The error is [`NotSent::Closed`] if the
+/// client was closed, or the runtime that started the watch has ended.
 pub struct WatchStream {
     receiver: Receiver,
     updates: VecDeque<Update>,
@@ -154,7 +159,7 @@ impl Stream for WatchStream {
                         return Poll::Ready(Some(Ok(event)));
                     }
                     Update::At { shard, epoch, version } => this.token.advance(shard, epoch, version),
-                    Update::Begun(_) | Update::Lost(_) | Update::Narrowed(_) => {}
+                    Update::Started | Update::Begun(_) | Update::Lost(_) | Update::Narrowed(_) => {}
                     Update::Failed(error) => {
                         this.is_over = true;
                         return Poll::Ready(Some(Err(error)));
@@ -166,7 +171,7 @@ impl Stream for WatchStream {
             }
             match this.receiver.poll_recv(cx) {
                 Poll::Ready(Some(batch)) => this.updates.extend(batch),
-                Poll::Ready(None) => this.is_over = true,
+                Poll::Ready(None) => this.updates.push_back(Update::Failed(NotSent::Closed.into())),
                 Poll::Pending => return Poll::Pending,
             }
         }

@@ -81,7 +81,7 @@ async fn an_expired_session_is_replaced_for_new_writes_and_leaves_old_ones_in_do
 
 #[tokio::test]
 async fn an_id_is_opened_once_and_a_failed_opening_sends_no_write() {
-    let (_authority, node, client) = start().await;
+    let (authority, node, client) = start().await;
     // The node asserts that no id comes twice.
     node.script(|seen| {
         if is(seen, Opcode::OpenSession, 0) {
@@ -92,7 +92,7 @@ async fn an_id_is_opened_once_and_a_failed_opening_sends_no_write() {
     });
     assert_eq!(client.incr("n", 1).await.unwrap().counter, 1);
     assert_eq!((node.count(Opcode::OpenSession), node.sessions()), (2, 2));
-    let other = client.exactly_once();
+    let other = authority.builder(&[&node]).connect().await.unwrap().exactly_once();
     node.script(|seen| match seen.opcode {
         Opcode::OpenSession => Act::Refuse(Status::Busy, ReplyOptions::default()),
         _ => Act::Serve,

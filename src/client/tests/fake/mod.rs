@@ -840,7 +840,8 @@ impl World {
                 }
                 HelloReply {
                     major: generation_proto::MAJOR,
-                    minor: generation_proto::MINOR,
+                    // Each of its watches has a stream. The server's tests cover shared ones.
+                    minor: generation_proto::credit::SINCE_MINOR - 1,
                     node: self.id,
                     core,
                     cores: self.cores,

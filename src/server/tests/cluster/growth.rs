@@ -3,6 +3,7 @@
 use std::fs;
 
 use futures_util::{FutureExt as _, TryStreamExt as _};
+use generation_client::WatchEvent;
 
 use crate::load::{Load, assert_all_there, block_on, connect};
 use crate::processes::PATIENCE;
@@ -20,7 +21,7 @@ fn init_chooses_the_shard_count_and_joining_nodes_adopt_it() {
     block_on(async {
         let early = connect(&config).await;
         assert_eq!(early.known_map().shards.len(), 3);
-        let mut watch = Box::pin(async { early.watch("").patience(PATIENCE).start().await?.try_next().await });
+        let mut watch = Box::pin(early.watch("").patience(PATIENCE).start());
         assert!(watch.as_mut().now_or_never().is_none());
         let said = site.run("cluster init --nodes 5 --timeout 30s");
         assert!(said.contains("with 5 shards"), "{said}");
@@ -28,8 +29,7 @@ fn init_chooses_the_shard_count_and_joining_nodes_adopt_it() {
         while early.map().await.is_err() {
             assert!(std::time::Instant::now() < deadline);
         }
-        let ended = watch.await.unwrap_err().to_string();
-        assert!(ended.contains("another shard count"), "{ended}");
+        let mut watch = watch.await.unwrap();
         // Read-your-writes covers the shards that the client did not know at first.
         for key in 0.. {
             let _ = early.put(format!("early-{key}"), "value").await;
@@ -38,6 +38,8 @@ fn init_chooses_the_shard_count_and_joining_nodes_adopt_it() {
             }
             assert!(key < 1_000);
         }
+        // So does the watch.
+        while !matches!(watch.try_next().await.unwrap(), Some(WatchEvent::Change(change)) if change.shard == 4) {}
     });
     assert!(site.refusal("cluster init --shards 2", 1).contains("already belongs"));
     let load = Load::start(config.clone(), "kept");

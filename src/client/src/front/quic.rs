@@ -1,0 +1,171 @@
+//! The client's sockets and QUIC settings, and the meaning of a failed handshake.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use generation_proto::close_code;
+use quinn::congestion::CubicConfig;
+use quinn::{Endpoint, EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
+
+use super::idle::{IDLE_TIMEOUT, KEEP_ALIVE};
+use super::streams::describe;
+use crate::core::error::ConnectError;
+
+/// What a node may send ahead on one stream, in bytes: the largest page or value should not need many round trips.
+const STREAM_WINDOW_BYTES: u32 = 8 << 20;
+/// What a node may send ahead on a connection, in bytes; bounds what a slow caller makes this process hold.
+const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+/// What is kept for retransmission on a connection, in bytes.
+const SEND_WINDOW_BYTES: u64 = 16 << 20;
+/// The buffers of each socket, in bytes. Linux's default of 208 KiB loses packets of large replies.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+/// Round-trip time assumed before one is measured: a lost first packet is sent again after three of them.
+const INITIAL_RTT: Duration = Duration::from_millis(100);
+/// Largest UDP payload that is probed for and accepted. Loopback and jumbo networks carry far more than 1,500 bytes, and a
+/// packet costs what it costs whatever its size.
+const MAX_UDP_PAYLOAD: u16 = 16_384;
+/// Initial congestion window in packets (RFC 9002, section 7.2).
+const INITIAL_WINDOW_PACKETS: u64 = 10;
+
+/// Opens a socket, which the current runtime drives.
+pub(super) fn bind(is_ipv6: bool) -> std::io::Result<Endpoint> {
+    let local: SocketAddr = if is_ipv6 {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    };
+    let socket = std::net::UdpSocket::bind(local)?;
+    size_buffers(&socket);
+    let mut config = EndpointConfig::default();
+    config
+        .max_udp_payload_size(MAX_UDP_PAYLOAD)
+        .expect("invariant: QUIC allows payloads from 1,200 bytes");
+    Endpoint::new(config, None, socket, Arc::new(TokioRuntime))
+}
+
+/// Asks for buffers that hold a burst of replies. The kernel may grant less without an error.
+fn size_buffers(socket: &std::net::UdpSocket) {
+    let socket = socket2::SockRef::from(socket);
+    let asked = socket
+        .set_recv_buffer_size(SOCKET_BUFFER_BYTES)
+        .and(socket.set_send_buffer_size(SOCKET_BUFFER_BYTES));
+    let granted = asked.and(socket.recv_buffer_size());
+    if !granted.as_ref().is_ok_and(|bytes| *bytes >= SOCKET_BUFFER_BYTES) {
+        tracing::debug!(
+            ?granted,
+            "the socket buffer is small; raise net.core.rmem_max and net.core.wmem_max to 4 MiB"
+        );
+    }
+}
+
+pub(super) fn transport(loopback: bool) -> TransportConfig {
+    let mut probing = MtuDiscoveryConfig::default();
+    let mut transport = TransportConfig::default();
+    if loopback {
+        // There is no path to probe, and probes are padding, which is slow to read. Discovery stays on for its other half: an
+        // address of this machine may be forwarded to one that carries less, and that shows as a black hole.
+        let mut congestion = CubicConfig::default();
+        congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(MAX_UDP_PAYLOAD));
+        transport
+            .initial_mtu(MAX_UDP_PAYLOAD)
+            .congestion_controller_factory(Arc::new(congestion));
+        probing.upper_bound(MAX_UDP_PAYLOAD);
+    } else {
+        probing.upper_bound(super::mtu::probed_udp_payload());
+    }
+    transport
+        .mtu_discovery_config(Some(probing))
+        .initial_rtt(INITIAL_RTT)
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .datagram_receive_buffer_size(None)
+        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
+        .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))
+        .send_window(SEND_WINDOW_BYTES)
+        .keep_alive_interval(Some(KEEP_ALIVE))
+        .max_idle_timeout(Some(
+            IDLE_TIMEOUT.try_into().expect("invariant: 10 s fit a QUIC time-out"),
+        ));
+    transport
+}
+
+/// What went wrong while connecting, as the one who has to mend it needs to hear it. TLS alerts: RFC 8446 section 6.2, carried
+/// as QUIC error 0x100 + alert (RFC 9001 section 4.8).
+pub(super) fn explain(peer: &str, error: &quinn::ConnectionError) -> ConnectError {
+    use quinn::ConnectionError as E;
+    let peer = peer.to_owned();
+    match error {
+        E::VersionMismatch => ConnectError::Version {
+            peer,
+            reason: "no common version of QUIC".to_owned(),
+        },
+        E::TimedOut => ConnectError::NoAnswer {
+            peer,
+            after: IDLE_TIMEOUT,
+        },
+        E::ApplicationClosed(close) if is_code(close, close_code::UNAUTHORIZED) => ConnectError::ClientCertificate {
+            peer,
+            reason: String::from_utf8_lossy(&close.reason).into_owned(),
+        },
+        E::ApplicationClosed(close) if is_code(close, close_code::VERSION) => ConnectError::Version {
+            peer,
+            reason: String::from_utf8_lossy(&close.reason).into_owned(),
+        },
+        E::ConnectionClosed(close) => {
+            let code = u64::from(close.error_code);
+            let Some(alert) = code.checked_sub(0x100).filter(|alert| *alert <= 0xff) else {
+                return ConnectError::Handshake {
+                    peer,
+                    reason: describe(error),
+                };
+            };
+            if alert == 120 {
+                return ConnectError::Version {
+                    peer,
+                    reason: "it supports none of this client's application protocols".to_owned(),
+                };
+            }
+            match client_certificate_alert(alert) {
+                Some(reason) => ConnectError::ClientCertificate {
+                    peer,
+                    reason: reason.to_owned(),
+                },
+                None => ConnectError::Handshake {
+                    peer,
+                    reason: format!("TLS alert {alert}: {close}"),
+                },
+            }
+        }
+        E::TransportError(local) if u64::from(local.code) == 0x178 => ConnectError::Version {
+            peer,
+            reason: "no common application protocol".to_owned(),
+        },
+        other => ConnectError::Handshake {
+            peer,
+            reason: describe(other),
+        },
+    }
+}
+
+fn is_code(close: &quinn::ApplicationClose, code: u32) -> bool {
+    close.error_code == VarInt::from_u32(code)
+}
+
+fn client_certificate_alert(alert: u64) -> Option<&'static str> {
+    Some(match alert {
+        42 => "it is not acceptable: create one with `generation certs client` for this cluster",
+        43 => "its type is not supported by the node: create one with `generation certs client`",
+        44 => "it was revoked",
+        45 => "it has expired: renew it with `generation certs client`",
+        46 => "the node cannot accept it: create one with `generation certs client` for this cluster",
+        // Decrypt error is what a signature by another authority of the same name comes out as; that certificate and key belong
+        // together has been checked before.
+        48 | 51 => {
+            "it was not signed by the cluster's authority: create one with `generation certs client` and that CA"
+        }
+        49 => "the node denies it access: check its name and the cluster's access policy",
+        116 => "none was presented: set `certificate` and `key`",
+        _ => return None,
+    })
+}

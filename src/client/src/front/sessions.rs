@@ -1,0 +1,174 @@
+//! The write sessions of one client: one for each shard, with a queue of the writes that wait for room in its window.
+//!
+//! A write that ends hands out the numbers that it has freed, in the order of the queue, so only the writes that can go on are woken.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use generation_proto::{Session, ShardSession};
+use tokio::sync::oneshot;
+
+use crate::core::session::WriteSession;
+
+/// The sessions of one client, by shard.
+#[derive(Default)]
+pub(crate) struct Sessions {
+    shards: Mutex<BTreeMap<u16, Arc<SessionCell>>>,
+}
+
+/// The session in one shard.
+#[derive(Default)]
+pub(super) struct SessionCell {
+    open: Mutex<Option<Open>>,
+    /// Held by whoever opens a session.
+    pub(super) opening: Arc<tokio::sync::Mutex<()>>,
+}
+
+struct Open {
+    session: WriteSession,
+    /// The waiting writes, each with the count of numbers that it needs.
+    queue: VecDeque<(u64, oneshot::Sender<Number>)>,
+}
+
+/// The result of asking for a number.
+pub(super) enum Begun {
+    Numbered(Number),
+    /// The window is full. The channel closes if the session ends first.
+    Queued(oneshot::Receiver<Number>),
+    /// No session is open.
+    Closed,
+}
+
+/// The number of a write; given back when it is dropped.
+pub(super) struct Number {
+    cell: Arc<SessionCell>,
+    pub(super) session: Session,
+}
+
+impl Sessions {
+    pub(super) fn of_shard(&self, shard: u16) -> Arc<SessionCell> {
+        let mut shards = self.shards.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(shards.entry(shard).or_default())
+    }
+
+    /// Forgets the open sessions, and returns them.
+    pub(super) fn take_all(&self) -> Vec<ShardSession> {
+        let shards = self.shards.lock().unwrap_or_else(PoisonError::into_inner);
+        shards
+            .iter()
+            .filter_map(|(&shard, cell)| {
+                Some(ShardSession {
+                    id: cell.lock().take()?.session.id(),
+                    shard,
+                })
+            })
+            .collect()
+    }
+}
+
+impl SessionCell {
+    fn lock(&self) -> MutexGuard<'_, Option<Open>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    /// Asks for `count` consecutive numbers.
+    pub(super) fn begin(self: &Arc<Self>, count: u64) -> Begun {
+        let Some(open) = &mut *self.lock() else {
+            return Begun::Closed;
+        };
+        if open.first_waiting().is_none()
+            && let Some(session) = open.session.begin(count)
+        {
+            return Begun::Numbered(Number {
+                cell: Arc::clone(self),
+                session,
+            });
+        }
+        let (sender, turn) = oneshot::channel();
+        open.queue.push_back((count, sender));
+        Begun::Queued(turn)
+    }
+
+    pub(super) fn opened(&self, id: u128) {
+        *self.lock() = Some(Open {
+            session: WriteSession::new(id),
+            queue: VecDeque::new(),
+        });
+    }
+
+    /// The shard does not know the session of this id.
+    pub(super) fn expired(&self, id: u128) {
+        self.lock().take_if(|open| open.session.id() == id);
+    }
+}
+
+impl Open {
+    /// The count of the first write in the queue whose caller still waits.
+    fn first_waiting(&mut self) -> Option<u64> {
+        while self.queue.front()?.1.is_closed() {
+            self.queue.pop_front();
+        }
+        Some(self.queue[0].0)
+    }
+
+    /// Numbers the first waiting write, if it fits.
+    fn admit(&mut self) -> Option<(Session, oneshot::Sender<Number>)> {
+        let count = self.first_waiting()?;
+        Some((self.session.begin(count)?, self.queue.pop_front()?.1))
+    }
+}
+
+impl Number {
+    /// The option for the next attempt.
+    pub(super) fn again(&self) -> Session {
+        match &*self.cell.lock() {
+            Some(open) if open.session.id() == self.session.id => open.session.again(&self.session),
+            _ => self.session,
+        }
+    }
+}
+
+impl Drop for Number {
+    fn drop(&mut self) {
+        let admitted: Vec<_> = match &mut *self.cell.lock() {
+            Some(open) if open.session.id() == self.session.id => {
+                open.session.end(&self.session);
+                std::iter::from_fn(|| open.admit()).collect()
+            }
+            _ => return,
+        };
+        for (session, sender) in admitted {
+            // Outside the lock, because the number of a caller who has just left is given back here.
+            drop(sender.send(Self {
+                cell: Arc::clone(&self.cell),
+                session,
+            }));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::session::SESSION_WINDOW;
+
+    #[test]
+    fn waiting_writes_get_their_numbers_in_order_and_only_when_they_fit() {
+        let cell = Sessions::default().of_shard(0);
+        cell.opened(1);
+        let first = cell.begin(1);
+        let [mut large, gone, mut small] = [SESSION_WINDOW, 1, 1].map(|count| match cell.begin(count) {
+            Begun::Queued(turn) => turn,
+            _ => panic!("it has overtaken the large write"),
+        });
+        drop((gone, first));
+        let large = large.try_recv().unwrap();
+        assert!(small.try_recv().is_err());
+        drop(large);
+        assert_eq!(small.try_recv().unwrap().session.seq, SESSION_WINDOW + 2);
+    }
+}
