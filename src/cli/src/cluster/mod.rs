@@ -344,18 +344,29 @@ impl Init {
                 None => 0,
             },
             shards: self.shards.unwrap_or(0),
-            epoch: 0,
+            epoch: sizing::first_epoch(&client).await,
         };
         let (info, config) = (describe(&client).await?, self.connection.config()?);
         let client = if preset.as_redis && self.nodes.is_none() && self.shards.is_none() {
             let by_cores = Sizing {
                 nodes: 0,
                 shards: info.cores,
-                epoch: 0,
+                ..sizing
             };
             match sizing::apply(client.clone(), &config, &info, by_cores).await {
                 // The node's own `shards`, its memory or its data allow no other count.
-                Err(failure) if failure.exit == Exit::Rejected => client,
+                Err(failure) if failure.exit == Exit::Rejected => {
+                    sizing::apply(
+                        client,
+                        &config,
+                        &info,
+                        Sizing {
+                            shards: info.shards,
+                            ..by_cores
+                        },
+                    )
+                    .await?
+                }
                 sized => sized?,
             }
         } else {

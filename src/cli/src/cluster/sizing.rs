@@ -1,6 +1,6 @@
 //! Gives a node its cluster's shard count, before it bootstraps or joins that cluster.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::BytesMut;
 use generation_client::{Client, ClientConfig};
@@ -14,6 +14,20 @@ use crate::{Exit, Failure};
 
 /// How long a node may take to restart.
 const RESTART_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The epoch of a cluster that the node of `client` is about to bootstrap, or 0 if the node keeps its own: a configured one, or that of
+/// its data.
+///
+/// It is the time in seconds, and so above that of an earlier cluster of the same nodes. Clients tell the two clusters apart by that.
+pub(super) async fn first_epoch(client: &Client) -> u32 {
+    if client.known_map().shards.first().is_some_and(|shard| shard.epoch > 1) {
+        return 0;
+    }
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    // That second ends first, so that no later cluster can take it too.
+    sleep(Duration::from_millis((1000 - now.subsec_millis()).into())).await;
+    u32::try_from(now.as_secs()).unwrap_or(0)
+}
 
 /// What a node must run with to join the cluster of `records`.
 pub(super) fn of_cluster(records: &Cluster) -> Option<Sizing> {
@@ -55,11 +69,12 @@ pub(super) async fn apply(
         Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt) => {}
         Err(failure) => return Err(failure),
     }
+    let addr = client.detours().through_seeds.remove(&info.node).unwrap_or(info.addr);
     client.close().await;
     let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {
         sleep(PAUSE).await;
-        let reason = match connect_to(config, &info.addr.to_string()).await {
+        let reason = match connect_to(config, &addr.to_string()).await {
             Ok((connected, _)) => {
                 client = connected;
                 let reply = ask(&client, info.node, sizing).await;
