@@ -81,8 +81,13 @@ impl Report {
             tokio::time::timeout(after, stats).await.map_err(late)?
         });
         let (mut report, mut failure) = (Self::default(), None);
-        for answer in join_all(answers).await {
+        let answers = join_all(answers).await;
+        let is_up = |id| map.node(id).is_some_and(|node| node.state != NodeState::Down);
+        let has_majority = 2 * answers.iter().flatten().filter(|answer| is_up(answer.node)).count() > map.nodes.len();
+        for answer in answers {
             match answer {
+                // It is cut off from the others, and learns of no change, like a node that is down.
+                Ok(answer) if has_majority && !is_up(answer.node) => {}
                 Ok(answer) => report.add(answer.node, answer.stats.iter().map(|(name, value)| (&**name, *value))),
                 Err(error) => failure = Some(error),
             }

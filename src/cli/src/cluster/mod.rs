@@ -267,7 +267,10 @@ pub async fn ask(client: &Client, verb: Verb, body: &[u8]) -> Result<Bytes, Fail
 /// A node that belongs to `client`'s cluster. It is not `newcomer`, which may be listed there and know nothing of it, unless the cluster
 /// has no other.
 pub async fn member(client: &Client, newcomer: u64) -> Result<u64, Failure> {
-    let map = client.map().await?;
+    let mut map = client.map().await?;
+    // A node that is cut off answers too, but cannot reach the controller.
+    map.nodes
+        .sort_by_key(|node| node.state == generation_proto::map::NodeState::Down);
     let is_alone = map.nodes.len() == 1;
     for node in map.nodes.iter().filter(|node| node.id != newcomer || is_alone) {
         let described = client.ask_cluster(Some(node.id), Verb::Describe, &[]).await;
