@@ -447,6 +447,9 @@ pub struct SweepArgs {
     /// Stop when a passing and a failing rate are within this percentage
     #[arg(long, value_name = "PER CENT", default_value_t = 5.0)]
     pub precision: f64,
+    /// After the search, raise the rate until it is twice the highest rate of successes
+    #[arg(long)]
+    pub past_saturation: bool,
     /// Do not load the data set first
     #[arg(long)]
     pub no_load: bool,

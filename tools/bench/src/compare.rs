@@ -249,7 +249,7 @@ pub struct Spread {
 impl Spread {
     /// The spread of some values; `None` of none.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let mut values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
+        let mut values: Vec<f64> = values.into_iter().filter(|value| !value.is_nan()).collect();
         values.sort_by(f64::total_cmp);
         let (min, max) = (*values.first()?, *values.last()?);
         let middle = values.len() / 2;
@@ -313,9 +313,9 @@ impl Metric {
         match self {
             Self::ServerCpu => result.server_cpu.map(|cpu| cpu.us_per_operation),
             Self::Rate => Some(result.rate_per_s),
-            Self::P50 => class.map(|class| class.latency.p50_us),
-            Self::P99 => class.map(|class| class.latency.p99_us),
-            Self::P999 => class.map(|class| class.latency.p99_9_us),
+            Self::P50 => class.map(|class| class.latency.distribution().quantile_us(0.5)),
+            Self::P99 => class.map(|class| class.latency.distribution().quantile_us(0.99)),
+            Self::P999 => class.map(|class| class.latency.distribution().quantile_us(0.999)),
         }
         .filter(|value| *value > 0.0)
     }

@@ -199,7 +199,7 @@ impl Observer for Screen {
             "{}  {done}{} ops/s  p99 {}  errors {}",
             self.step,
             table::short(progress.rate_per_s),
-            table::time(progress.p99_ns as f64 / 1e3),
+            table::time(progress.p99_us),
             progress.failed,
         ));
     }
@@ -408,6 +408,28 @@ fn canonical(args: &CanonicalArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
     Ok(code)
 }
 
+fn print_step(search: &SweepSettings, result: &RunResult, verdict: Verdict) {
+    let Mode::Open { rate_per_s, .. } = result.settings.mode else {
+        return;
+    };
+    let word = match verdict {
+        Verdict::Good => "good",
+        Verdict::Bad if result.failed() > 0 => "operations failed",
+        Verdict::Bad => "over the bound",
+        Verdict::GeneratorTooSlow => "the generator fell behind",
+    };
+    println!(
+        "{}{:>10}/s for {:>5.1} s  {:>8} successes/s  p50 {:>10}  p{} {:>10}  {word}",
+        table::failures(result),
+        table::short(rate_per_s),
+        result.measured_s,
+        table::short(result.rate_per_s),
+        table::time(result.latency_us(0.5)),
+        search.percentile,
+        table::time(search.latency_us(result))
+    );
+}
+
 fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let environment = Environment::capture();
     let (spec, settings) = (args.workload.spec(), args.load.settings(&ClosedArgs::default()));
@@ -422,6 +444,7 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
         bound_us: args.bound.as_secs_f64() * 1e6,
         precision: (args.precision / 100.0).clamp(0.001, 1.0),
         arrival: args.load.arrival,
+        past_saturation: args.past_saturation,
     };
     let mut screen = Screen::new(args.output.quiet);
     if !args.no_load && !spec.refill {
@@ -429,28 +452,7 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
     }
     screen.step(&connector.name());
     let bar = screen.bar.clone();
-    let each = |result: &RunResult, verdict: Verdict| {
-        let Mode::Open { rate_per_s, .. } = result.settings.mode else {
-            return;
-        };
-        let word = match verdict {
-            Verdict::Good => "good",
-            Verdict::Bad => "over the bound",
-            Verdict::GeneratorTooSlow => "the generator is too slow for this rate",
-        };
-        let (p50, tail) = (
-            table::time(result.latency_us(0.5)),
-            table::time(search.latency_us(result)),
-        );
-        bar.suspend(|| {
-            println!(
-                "{:>10}/s  p50 {p50:>10}  p{} {tail:>10}  failed {}  {word}",
-                table::short(rate_per_s),
-                search.percentile,
-                result.failed()
-            );
-        });
-    };
+    let each = |result: &RunResult, verdict| bar.suspend(|| print_step(&search, result, verdict));
     let probe = probe(&args.target);
     let context = SweepContext {
         stop,

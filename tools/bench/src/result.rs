@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
-use crate::measurement::{Counters, Ended, merge_histogram, new_histogram};
+use crate::measurement::{Counters, Distribution, Ended, new_histogram};
 use crate::schedule::Lateness;
 use crate::settings::RunSettings;
 use crate::workload::{Class, WorkloadSpec};
@@ -47,6 +47,9 @@ pub struct RunResult {
     pub failures: BTreeMap<String, u64>,
     /// Operations that were never answered; they are in the histograms with their age.
     pub unfinished: u64,
+    /// Unanswered operations that were never sent, because too many were in flight.
+    #[serde(default)]
+    pub unsent: u64,
     /// Keys found by reads.
     pub hits: u64,
     /// Keys not found by reads.
@@ -107,6 +110,7 @@ impl RunResult {
             completed: 0,
             failures: BTreeMap::new(),
             unfinished: 0,
+            unsent: 0,
             hits: 0,
             misses: 0,
             conflicts: 0,
@@ -145,18 +149,20 @@ impl RunResult {
         self.client_busy > SATURATED && !saturated
     }
 
-    /// Latency of all classes together; in nanoseconds.
-    pub fn latency(&self) -> Histogram<u64> {
-        let mut all = new_histogram();
-        for histogram in self.classes.iter().filter_map(|class| class.latency.histogram()) {
-            merge_histogram(&mut all, &histogram);
-        }
-        all
+    /// Share of all operations that failed, if there were operations.
+    pub fn failed_share(&self) -> Option<f64> {
+        let all = self.completed + self.failed();
+        (all > 0).then(|| self.failed() as f64 / all as f64)
     }
 
-    /// Percentile of the latency of all classes together, in microseconds.
+    /// Latency of all classes together.
+    pub fn latency(&self) -> Distribution {
+        self.classes.iter().map(|class| class.latency.distribution()).sum()
+    }
+
+    /// Percentile of the latency of all classes together, in microseconds; infinite if it falls on a failure.
     pub fn latency_us(&self, quantile: f64) -> f64 {
-        self.latency().value_at_quantile(quantile) as f64 / 1e3
+        self.latency().quantile_us(quantile)
     }
 }
 
@@ -190,6 +196,9 @@ pub struct Finding {
     pub value: f64,
     /// What the figure counts.
     pub unit: Unit,
+    /// Failed operations that the figure leaves out. Tables show their number in its place.
+    #[serde(default)]
+    pub failed: u64,
 }
 
 /// What a [`Finding`] counts.
@@ -215,6 +224,7 @@ impl Finding {
             name: name.into(),
             value,
             unit,
+            failed: 0,
         }
     }
 }
@@ -240,7 +250,7 @@ pub struct ClassResult {
 }
 
 impl ClassResult {
-    pub(crate) fn new(class: Class, latency: &Histogram<u64>, service: &Histogram<u64>) -> Self {
+    pub(crate) fn new(class: Class, latency: &Distribution, service: &Distribution) -> Self {
         Self {
             class,
             latency: Latencies::new(latency),
@@ -249,7 +259,7 @@ impl ClassResult {
     }
 }
 
-/// A distribution of times in microseconds.
+/// Times of successes and ages of unanswered operations, in microseconds. Reports show [`Latencies::distribution`] instead.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Latencies {
     /// Number of values.
@@ -270,10 +280,52 @@ pub struct Latencies {
     pub max_us: f64,
     /// The whole histogram of nanoseconds: base64 of HDR's compressed V2 encoding.
     pub hdr_v2: String,
+    /// The percentiles of all operations. Reports of release 0.5 and earlier lack them.
+    #[serde(default)]
+    pub with_failures: Option<Percentiles>,
+}
+
+/// Percentiles in microseconds, with failures as the slowest operations. One that falls on a failure is `None`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Percentiles {
+    /// Number of operations, with the failures.
+    pub count: u64,
+    /// Number of failures.
+    pub failed: u64,
+    /// 50th percentile.
+    pub p50_us: Option<f64>,
+    /// 90th percentile.
+    pub p90_us: Option<f64>,
+    /// 99th percentile.
+    pub p99_us: Option<f64>,
+    /// 99.9th percentile.
+    pub p99_9_us: Option<f64>,
+    /// 99.99th percentile.
+    pub p99_99_us: Option<f64>,
+    /// The histogram of the successes, encoded like [`Latencies::hdr_v2`], if anything failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successes_hdr_v2: Option<String>,
+}
+
+impl Percentiles {
+    fn new(times: &Distribution) -> Self {
+        let us = |quantile| Some(times.quantile_us(quantile)).filter(|us| us.is_finite());
+        Self {
+            count: times.count(),
+            failed: times.failed(),
+            p50_us: us(0.5),
+            p90_us: us(0.9),
+            p99_us: us(0.99),
+            p99_9_us: us(0.999),
+            p99_99_us: us(0.9999),
+            successes_hdr_v2: (times.failed() > 0).then(|| encode(times.successes())),
+        }
+    }
 }
 
 impl Latencies {
-    fn new(histogram: &Histogram<u64>) -> Self {
+    fn new(times: &Distribution) -> Self {
+        let histogram = &times.with_ages();
         let us = |quantile| histogram.value_at_quantile(quantile) as f64 / 1e3;
         Self {
             count: histogram.len(),
@@ -285,14 +337,31 @@ impl Latencies {
             p99_99_us: us(0.9999),
             max_us: histogram.max() as f64 / 1e3,
             hdr_v2: encode(histogram),
+            with_failures: Some(Percentiles::new(times)),
         }
     }
 
     /// The whole histogram, in nanoseconds; `None` if its text was damaged.
     pub fn histogram(&self) -> Option<Histogram<u64>> {
-        let bytes = STANDARD.decode(&self.hdr_v2).ok()?;
-        Deserializer::new().deserialize(&mut &bytes[..]).ok()
+        decode(&self.hdr_v2)
     }
+
+    /// All operations, with failures as the slowest. A damaged histogram contributes no successes.
+    pub fn distribution(&self) -> Distribution {
+        let all = self.with_failures.as_ref();
+        let successes = all
+            .and_then(|all| all.successes_hdr_v2.as_ref())
+            .unwrap_or(&self.hdr_v2);
+        Distribution::new(
+            decode(successes).unwrap_or_else(new_histogram),
+            all.map_or(0, |all| all.failed),
+        )
+    }
+}
+
+fn decode(text: &str) -> Option<Histogram<u64>> {
+    let bytes = STANDARD.decode(text).ok()?;
+    Deserializer::new().deserialize(&mut &bytes[..]).ok()
 }
 
 fn encode(histogram: &Histogram<u64>) -> String {
@@ -324,7 +393,7 @@ pub struct IntervalResult {
 }
 
 impl IntervalResult {
-    pub(crate) fn new(start_s: f64, length_s: f64, latency: &Histogram<u64>, counters: &Counters) -> Self {
+    pub(crate) fn new(start_s: f64, length_s: f64, latency: &Distribution, counters: &Counters) -> Self {
         Self {
             start_s,
             length_s,
@@ -364,7 +433,7 @@ mod tests {
         for value in [1, 1_000, 1_000_000, 3_000_000_000] {
             histogram.record(value).unwrap();
         }
-        let latencies = Latencies::new(&histogram);
+        let latencies = Latencies::new(&Distribution::new(histogram.clone(), 0));
         assert_eq!(latencies.histogram().unwrap(), histogram);
         assert_eq!(latencies.count, 4);
         assert!(

@@ -2,7 +2,7 @@
 //!
 //! Doubles the rate until runs break the bound (or the generator falls behind), then halves the gap between
 //! the last good and the first bad rate until it is small enough. A generator that falls behind at every rate is no finding about the
-//! server: the search ends, and says so.
+//! server: the search ends, and says so. After the search, a sweep can go on past saturation.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -32,6 +32,8 @@ pub struct SweepSettings {
     pub precision: f64,
     /// How arrivals are spaced.
     pub arrival: Arrival,
+    /// Whether to raise the rate after the search, until the server is offered twice what it can serve.
+    pub past_saturation: bool,
 }
 
 /// Everything outside the workload that a sweep needs.
@@ -117,8 +119,25 @@ pub fn conclusion(target: &str, percentile: f64, bound: &str, good: Option<&str>
     }
 }
 
-/// Runs until the knee is found. A rate is given up when two runs in a row at it were not good: one hiccup of the machine is not the
-/// server's knee.
+/// Each repetition of a step lasts so many times as long as the run before it.
+const REPEAT_FACTOR: u32 = 3;
+/// A generator that is late for a larger share of its sends is overloaded, not stalled, so a longer run would not help.
+const MAX_STALLED_SHARE: f64 = 0.1;
+/// Ratio between two rates past the knee.
+const OVERLOAD_STEP: f64 = 1.5;
+/// A sweep past saturation ends when it offers this multiple of the highest rate of successes.
+const OVERLOAD_FACTOR: f64 = 2.0;
+
+/// Whether a step is repeated after its run number `runs`. In a longer run, one stall of the machine has less weight.
+fn is_repeated(verdict: Verdict, late_share: f64, runs: u32) -> bool {
+    match verdict {
+        Verdict::Good => false,
+        Verdict::GeneratorTooSlow if late_share <= MAX_STALLED_SHARE => runs < 3,
+        Verdict::Bad | Verdict::GeneratorTooSlow => runs < 2,
+    }
+}
+
+/// Runs until the knee is found, and past it if asked. The last and longest run at a rate decides about that rate.
 pub fn sweep(
     connector: &dyn Connector,
     spec: &WorkloadSpec,
@@ -128,45 +147,64 @@ pub fn sweep(
     mut each: impl FnMut(&RunResult, Verdict),
 ) -> Result<Found, BenchError> {
     let SweepContext { stop, probe, progress } = context;
-    let mut found = Found::default();
-    let (mut bad, mut doubted) = (None::<f64>, None::<f64>);
-    let mut behind = 0;
-    while let Some(rate_per_s) = doubted.or_else(|| sweep.next(found.knee_per_s, bad)) {
-        let mode = Mode::Open {
-            rate_per_s,
-            arrival: sweep.arrival,
-        };
-        let settings = RunSettings {
-            mode,
+    // Returns the verdict on a rate, or `None` if the sweep was stopped or has lost its target.
+    let mut step = |rate_per_s, expects_bad: bool, runs: &mut Vec<RunResult>| -> Result<_, BenchError> {
+        let mut settings = RunSettings {
+            mode: Mode::Open {
+                rate_per_s,
+                arrival: sweep.arrival,
+            },
             ..settings.clone()
         };
-        let context = RunContext {
-            probe,
-            ..RunContext::plain(stop, &mut *progress)
-        };
-        let mut result = run(connector, spec, &settings, context)?;
-        let verdict = sweep.judge(&result);
-        result.verdict = Some(verdict);
-        let over = result.error.is_some() || stop.load(Ordering::Relaxed);
-        each(&result, verdict);
-        found.runs.push(result);
-        if over {
-            break;
+        let mut made = 0;
+        loop {
+            let context = RunContext {
+                probe,
+                ..RunContext::plain(stop, &mut *progress)
+            };
+            let mut result = run(connector, spec, &settings, context)?;
+            let verdict = sweep.judge(&result);
+            result.verdict = Some(verdict);
+            made += 1;
+            let over = result.error.is_some() || stop.load(Ordering::Relaxed);
+            let repeats = is_repeated(verdict, result.lateness.late_share(), made);
+            each(&result, verdict);
+            runs.push(result);
+            if over || !repeats || (expects_bad && verdict == Verdict::Bad) {
+                return Ok((!over).then_some(verdict));
+            }
+            settings.duration = settings.duration.saturating_mul(REPEAT_FACTOR);
         }
+    };
+    let mut found = Found::default();
+    let (mut bad, mut behind) = (None, 0);
+    while let Some(rate_per_s) = sweep.next(found.knee_per_s, bad) {
+        let Some(verdict) = step(rate_per_s, false, &mut found.runs)? else {
+            return Ok(found);
+        };
         if verdict == Verdict::Good {
-            (found.knee_per_s, doubted, behind) = (Some(rate_per_s), None, 0);
-        } else if doubted.take().is_none() {
-            doubted = Some(rate_per_s);
+            found.knee_per_s = Some(rate_per_s);
         } else {
             (bad, found.limit) = (Some(rate_per_s), Some(verdict));
-            behind = if verdict == Verdict::GeneratorTooSlow {
-                behind + 1
-            } else {
-                0
-            };
-            if behind >= MAX_BEHIND && found.knee_per_s.is_none() {
-                break;
-            }
+        }
+        behind = if verdict == Verdict::GeneratorTooSlow {
+            behind + 1
+        } else {
+            0
+        };
+        if behind >= MAX_BEHIND && found.knee_per_s.is_none() {
+            return Ok(found);
+        }
+    }
+    let Some(mut rate_per_s) = bad.filter(|_| sweep.past_saturation) else {
+        return Ok(found);
+    };
+    while rate_per_s < sweep.max_per_s {
+        rate_per_s = (rate_per_s * OVERLOAD_STEP).min(sweep.max_per_s);
+        let verdict = step(rate_per_s, true, &mut found.runs)?;
+        let peak_per_s = found.runs.iter().map(|run| run.rate_per_s).fold(0.0, f64::max);
+        if matches!(verdict, None | Some(Verdict::GeneratorTooSlow)) || rate_per_s >= OVERLOAD_FACTOR * peak_per_s {
+            break;
         }
     }
     Ok(found)
@@ -175,15 +213,15 @@ pub fn sweep(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measurement::new_histogram;
+    use crate::measurement::Distribution;
     use crate::result::ClassResult;
     use crate::workload::Class;
 
     #[test]
     fn only_the_chosen_percentile_is_bounded() {
-        let mut latency = new_histogram();
-        latency.record_n(1_000_000, 995).unwrap();
-        latency.record_n(50_000_000, 5).unwrap();
+        let mut latency = Distribution::default();
+        latency.record(1_000_000, 995);
+        latency.record(50_000_000, 5);
         let mut result = RunResult::empty("x", &WorkloadSpec::default(), &RunSettings::default());
         result.classes.push(ClassResult::new(Class::Get, &latency, &latency));
         for (percentile, verdict) in [(99.0, Verdict::Good), (99.9, Verdict::Bad)] {
@@ -195,6 +233,7 @@ mod tests {
                 bound_us: 10_000.0,
                 precision: 0.05,
                 arrival: Arrival::Poisson,
+                past_saturation: false,
             };
             assert_eq!(settings.judge(&result), verdict);
         }
@@ -220,6 +259,7 @@ mod tests {
             bound_us: 1_000.0,
             precision: 0.05,
             arrival: Arrival::Poisson,
+            past_saturation: false,
         };
         for knee in [150.0, 1_500.0, 77_000.0, 5e6] {
             let (mut good, mut bad) = (None, None);
@@ -253,8 +293,18 @@ mod tests {
             bound_us: 1_000.0,
             precision: 0.05,
             arrival: Arrival::Poisson,
+            past_saturation: false,
         };
         assert_eq!(settings.next(None, None), Some(5_000.0));
         assert_eq!(settings.next(None, Some(5_000.0)), None);
+    }
+
+    #[test]
+    fn a_stalled_generator_gets_more_runs_than_an_overloaded_one() {
+        let runs = |verdict, late_share| (1..10).find(|runs| !is_repeated(verdict, late_share, *runs));
+        assert_eq!(runs(Verdict::Good, 0.0), Some(1));
+        assert_eq!(runs(Verdict::Bad, 0.0), Some(2));
+        assert_eq!(runs(Verdict::GeneratorTooSlow, 0.011), Some(3));
+        assert_eq!(runs(Verdict::GeneratorTooSlow, 0.9), Some(2));
     }
 }

@@ -287,29 +287,39 @@ impl<'a> Generator<'a> {
             let wait = self.wait_before(schedule.peek_ns(), now_ns);
             idle &= !self.receive(wait)?;
         }
-        // What was due before the end and is late only because this thread overslept goes out now.
-        while schedule.peek_ns() < self.measured_ns.1 && self.in_flight.len() < max_in_flight {
-            let (intended_ns, now_ns) = (schedule.pop_ns(), self.clock.now_ns());
+        // What was due before the end goes out as soon as it has a place, within the drain time.
+        let deadline_ns = self.clock.now_ns() + duration_ns(self.settings.drain);
+        while schedule.peek_ns() < self.measured_ns.1 {
+            let now_ns = self.clock.now_ns();
+            if self.in_flight.len() >= max_in_flight {
+                if now_ns >= deadline_ns || self.stop.load(Ordering::Relaxed) {
+                    break;
+                }
+                held_before_ns = now_ns;
+                self.target.flush()?;
+                self.receive(Duration::from_millis(1))?;
+                continue;
+            }
+            let intended_ns = schedule.pop_ns();
             if intended_ns >= self.measured_ns.0 {
-                self.lateness.record(
-                    &self.settings.lateness,
-                    intended_ns,
-                    now_ns,
-                    intended_ns <= held_before_ns,
-                );
+                let held = intended_ns <= held_before_ns;
+                self.lateness.record(&self.settings.lateness, intended_ns, now_ns, held);
             }
             let operation = self.workload.next_operation();
             connection = self.connection_after(connection);
             self.send(connection, operation, intended_ns, now_ns)?;
         }
         // Arrivals that never found a place were still asked for: they are unanswered, not absent.
-        let drained = self.drain();
+        let drained = self.drain(deadline_ns);
         let now_ns = self.clock.now_ns();
         while schedule.peek_ns() < self.measured_ns.1 {
             let intended_ns = schedule.pop_ns();
-            self.lateness.held += u64::from(intended_ns >= self.measured_ns.0);
             let class = self.workload.next_operation().class;
-            self.unanswered(class, intended_ns, now_ns, now_ns, Failure::Unanswered);
+            if intended_ns >= self.measured_ns.0 {
+                self.lateness.held += 1;
+                self.unfinished += 1;
+                self.recorder.record_unsent(class, now_ns.saturating_sub(intended_ns));
+            }
         }
         drained.map(|()| false)
     }
@@ -358,7 +368,7 @@ impl<'a> Generator<'a> {
             }
             self.target.flush()?;
         }
-        self.drain()?;
+        self.drain(self.clock.now_ns() + duration_ns(self.settings.drain))?;
         Ok(false)
     }
 
@@ -377,8 +387,7 @@ impl<'a> Generator<'a> {
     }
 
     /// Waits for what is in flight, up to the drain time.
-    fn drain(&mut self) -> Result<(), TargetError> {
-        let deadline_ns = self.clock.now_ns() + duration_ns(self.settings.drain);
+    fn drain(&mut self, deadline_ns: u64) -> Result<(), TargetError> {
         self.target.flush()?;
         while !self.in_flight.is_empty() && self.clock.now_ns() < deadline_ns && !self.stop.load(Ordering::Relaxed) {
             self.receive(Duration::from_millis(1))?;

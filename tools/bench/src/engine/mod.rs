@@ -13,9 +13,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::SystemTime;
 
-use hdrhistogram::Histogram;
-
-pub use crate::measurement::{Counters, Ended, MAX_LATENCY_NS, merge_histogram, new_histogram};
+pub use crate::measurement::{Counters, Distribution, Ended, MAX_LATENCY_NS, merge_histogram, new_histogram};
 pub use crate::settings::{Mode, RunSettings};
 pub use script::{Notes, Script};
 
@@ -41,8 +39,8 @@ pub struct Progress {
     pub planned_operations: Option<u64>,
     /// Operations a second in the last interval.
     pub rate_per_s: f64,
-    /// 99th percentile of the last interval, in nanoseconds.
-    pub p99_ns: u64,
+    /// 99th percentile of the last interval, in microseconds; infinite if it falls on a failure.
+    pub p99_us: f64,
     /// Failures so far.
     pub failed: u64,
 }
@@ -120,7 +118,7 @@ pub fn run(
             scope.spawn(move || script(notes));
         }
         let mut handles = Vec::new();
-        let mut returns: Vec<Sender<Histogram<u64>>> = Vec::new();
+        let mut returns: Vec<Sender<Distribution>> = Vec::new();
         for (thread, target) in targets.into_iter().enumerate() {
             let (give_back, returned) = channel();
             returns.push(give_back);
@@ -177,7 +175,7 @@ struct Timeline {
     planned_s: f64,
     operations: u64,
     planned_operations: Option<u64>,
-    open: BTreeMap<u64, (usize, Histogram<u64>, Counters)>,
+    open: BTreeMap<u64, (usize, Distribution, Counters)>,
     done: Vec<IntervalResult>,
     failed: u64,
 }
@@ -200,7 +198,7 @@ impl Timeline {
     fn monitor(
         &mut self,
         intervals: &Receiver<Interval>,
-        returns: &[Sender<Histogram<u64>>],
+        returns: &[Sender<Distribution>],
         progress: &mut dyn FnMut(Progress),
     ) {
         while let Ok(interval) = intervals.recv() {
@@ -210,11 +208,8 @@ impl Timeline {
                 mut latency,
                 counters,
             } = interval;
-            let (seen, merged, total) = self
-                .open
-                .entry(index)
-                .or_insert_with(|| (0, new_histogram(), Counters::default()));
-            merge_histogram(merged, &latency);
+            let (seen, merged, total) = self.open.entry(index).or_default();
+            merged.merge(&latency);
             total.merge(&counters);
             *seen += 1;
             latency.reset();
@@ -233,7 +228,7 @@ impl Timeline {
         }
     }
 
-    fn close(&mut self, index: u64, latency: &Histogram<u64>, counters: &Counters) -> Progress {
+    fn close(&mut self, index: u64, latency: &Distribution, counters: &Counters) -> Progress {
         self.failed += counters.failed();
         self.operations += counters.completed + counters.failed();
         let start_s = index as f64 * self.interval_s;
@@ -244,7 +239,7 @@ impl Timeline {
             operations: self.operations,
             planned_operations: self.planned_operations,
             rate_per_s: result.rate_per_s,
-            p99_ns: latency.value_at_quantile(0.99),
+            p99_us: latency.quantile_us(0.99),
             failed: self.failed,
         };
         self.done.push(result);
@@ -260,7 +255,7 @@ fn merge(
     threads: Vec<ThreadResult>,
     timeline: Timeline,
 ) -> RunResult {
-    let mut classes: [Option<(Histogram<u64>, Histogram<u64>)>; Class::ALL.len()] = [const { None }; Class::ALL.len()];
+    let mut classes: [Option<(Distribution, Distribution)>; Class::ALL.len()] = [const { None }; Class::ALL.len()];
     let mut counters = Counters::default();
     let mut lateness = Lateness::default();
     let (mut rate_per_s, mut in_window, mut unfinished, mut client_cpu_ns) = (0.0, 0, 0, 0);
@@ -286,9 +281,9 @@ fn merge(
         counters.merge(&thread.counters);
         for (merged, recorded) in classes.iter_mut().zip(thread.classes) {
             let Some(recorded) = recorded else { continue };
-            let (latency, service) = merged.get_or_insert_with(|| (new_histogram(), new_histogram()));
-            merge_histogram(latency, &recorded.latency);
-            merge_histogram(service, &recorded.service);
+            let (latency, service) = merged.get_or_insert_default();
+            latency.merge(&recorded.latency);
+            service.merge(&recorded.service);
         }
     }
     let mut invalid = Vec::new();
@@ -334,6 +329,7 @@ fn merge(
             .map(|(kind, count)| (kind.name().to_owned(), *count))
             .collect(),
         unfinished,
+        unsent: counters.unsent,
         hits: counters.hits,
         misses: counters.misses,
         conflicts: counters.conflicts,

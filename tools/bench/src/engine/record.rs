@@ -6,19 +6,17 @@
 
 use std::sync::mpsc::{Receiver, Sender};
 
-use hdrhistogram::Histogram;
-
-use crate::measurement::{Counters, new_histogram};
-use crate::target::Outcome;
+use crate::measurement::{Counters, Distribution};
+use crate::target::{Failure, Outcome};
 use crate::workload::Class;
 
 /// Latencies of one class of operations.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ClassRecord {
     /// From the intended send time to the reply, in nanoseconds.
-    pub latency: Histogram<u64>,
+    pub latency: Distribution,
     /// From the actual send to the reply, in nanoseconds.
-    pub service: Histogram<u64>,
+    pub service: Distribution,
 }
 
 /// Records by class, in the order of [`Class::ALL`].
@@ -32,7 +30,7 @@ pub(super) struct Interval {
     /// Position in the run, from 0.
     pub index: u64,
     /// Latency of the operations that ended in it, in nanoseconds.
-    pub latency: Histogram<u64>,
+    pub latency: Distribution,
     /// What ended in it.
     pub counters: Counters,
 }
@@ -43,12 +41,12 @@ pub(super) struct Recorder {
     classes: Classes,
     /// Totals over the measured time and the drain after it.
     pub counters: Counters,
-    interval: Histogram<u64>,
+    interval: Distribution,
     interval_counters: Counters,
     run: Option<Run>,
     thread: usize,
     outlet: Sender<Interval>,
-    returned: Receiver<Histogram<u64>>,
+    returned: Receiver<Distribution>,
 }
 
 /// Operations with equal times, not yet in the histograms.
@@ -62,11 +60,11 @@ struct Run {
 
 impl Recorder {
     /// The recorder of thread `thread`, which hands intervals to `outlet` and reuses the histograms that come back.
-    pub(super) fn new(thread: usize, outlet: Sender<Interval>, returned: Receiver<Histogram<u64>>) -> Self {
+    pub(super) fn new(thread: usize, outlet: Sender<Interval>, returned: Receiver<Distribution>) -> Self {
         Self {
             classes: [const { None }; Class::ALL.len()],
             counters: Counters::default(),
-            interval: new_histogram(),
+            interval: Distribution::default(),
             interval_counters: Counters::default(),
             run: None,
             thread,
@@ -75,13 +73,14 @@ impl Recorder {
         }
     }
 
-    /// Records the end of one operation. Failures are counted. The age of those that nobody answered is kept too: dropping it would hide
-    /// the very time-outs that users feel. That of refusals is not: it would make a server that refuses look fast.
+    /// Records the end of one operation that was sent.
     #[inline]
     pub(super) fn record(&mut self, class: Class, latency_ns: u64, service_ns: u64, outcome: Outcome) {
         self.counters.count(outcome);
         self.interval_counters.count(outcome);
-        if matches!(outcome, Outcome::Failed(failure) if !failure.is_unanswered()) {
+        if let Outcome::Failed(failure) = outcome {
+            let age = |ns| failure.is_unanswered().then_some(ns);
+            self.record_failure(class, age(latency_ns), age(service_ns));
             return;
         }
         if let Some(run) = &mut self.run
@@ -101,26 +100,37 @@ impl Recorder {
         });
     }
 
+    /// Records an operation that was due `age_ns` ago and never sent, so that it has no service time.
+    pub(super) fn record_unsent(&mut self, class: Class, age_ns: u64) {
+        for counters in [&mut self.counters, &mut self.interval_counters] {
+            counters.count(Outcome::Failed(Failure::Unanswered));
+            counters.unsent += 1;
+        }
+        self.record_failure(class, Some(age_ns), None);
+    }
+
+    fn record_failure(&mut self, class: Class, latency_ns: Option<u64>, service_ns: Option<u64>) {
+        let record = self.classes[class.index()].get_or_insert_default();
+        record.latency.record_failure(latency_ns);
+        record.service.record_failure(service_ns);
+        self.interval.record_failure(latency_ns);
+    }
+
     /// Moves the gathered operations into the histograms.
     #[inline]
     fn settle(&mut self) {
         if let Some(run) = self.run.take() {
-            let class = self.classes[run.class.index()].get_or_insert_with(|| {
-                Box::new(ClassRecord {
-                    latency: new_histogram(),
-                    service: new_histogram(),
-                })
-            });
-            class.latency.saturating_record_n(run.latency_ns.max(1), run.count);
-            class.service.saturating_record_n(run.service_ns.max(1), run.count);
-            self.interval.saturating_record_n(run.latency_ns.max(1), run.count);
+            let class = self.classes[run.class.index()].get_or_insert_default();
+            class.latency.record(run.latency_ns, run.count);
+            class.service.record(run.service_ns, run.count);
+            self.interval.record(run.latency_ns, run.count);
         }
     }
 
     /// Ends the interval `index` and hands it over.
     pub(super) fn end_interval(&mut self, index: u64) {
         self.settle();
-        let fresh = self.returned.try_recv().unwrap_or_else(|_| new_histogram());
+        let fresh = self.returned.try_recv().unwrap_or_default();
         let latency = std::mem::replace(&mut self.interval, fresh);
         let counters = std::mem::take(&mut self.interval_counters);
         // The monitor goes away only when the run is being abandoned.
@@ -144,7 +154,6 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
-    use crate::target::Failure;
 
     #[test]
     fn gathered_operations_are_all_in_the_histograms() {
@@ -161,15 +170,21 @@ mod tests {
         recorder.record(Class::Put, 5_000, 4_000, Outcome::Stored);
         let (classes, counters) = recorder.finish();
         let get = classes[Class::Get.index()].as_ref().unwrap();
-        assert_eq!((get.latency.len(), get.service.max()), (4, 900));
-        assert_eq!(classes[Class::Put.index()].as_ref().unwrap().latency.len(), 2);
+        assert_eq!((get.latency.with_ages().len(), get.service.successes().max()), (4, 900));
+        assert_eq!(
+            classes[Class::Put.index()].as_ref().unwrap().latency.with_ages().len(),
+            2
+        );
         assert!(classes[Class::Cas.index()].is_none());
         assert_eq!(
             (counters.completed, counters.hits, counters.misses, counters.failed()),
             (5, 3, 1, 2)
         );
         let interval = intervals.recv().unwrap();
-        assert_eq!((interval.latency.len(), interval.counters.completed), (5, 4));
+        assert_eq!(
+            (interval.latency.with_ages().len(), interval.counters.completed),
+            (5, 4)
+        );
     }
 
     #[test]
@@ -179,6 +194,6 @@ mod tests {
         let mut recorder = Recorder::new(0, outlet, returned);
         recorder.record(Class::Get, u64::MAX, 0, Outcome::Miss);
         let (classes, _) = recorder.finish();
-        assert_eq!(classes[0].as_ref().unwrap().latency.len(), 1);
+        assert_eq!(classes[0].as_ref().unwrap().latency.with_ages().len(), 1);
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::Report;
-use super::table::{short, time};
+use super::table::{failures, short, time};
 use crate::compare::Metric;
 use crate::result::RunResult;
 
@@ -92,6 +92,9 @@ fn runs(text: &mut String, before: &RunResult, after: &RunResult) {
         let _ = writeln!(text, "note: the settings differ");
     }
     for (which, run) in [("first", before), ("second", after)] {
+        for line in failures(run).lines() {
+            let _ = writeln!(text, "the {which} run: {line}");
+        }
         if !run.valid {
             let reason = run.invalid.first().or(run.error.as_ref()).map_or("", String::as_str);
             let _ = writeln!(text, "note: the {which} run is invalid: {reason}");
@@ -106,13 +109,9 @@ fn runs(text: &mut String, before: &RunResult, after: &RunResult) {
         let Some(other) = after.classes.iter().find(|other| other.class == class.class) else {
             continue;
         };
-        let (old, new) = (&class.latency, &other.latency);
-        for (name, old, new) in [
-            ("p50", old.p50_us, new.p50_us),
-            ("p99", old.p99_us, new.p99_us),
-            ("p99.9", old.p99_9_us, new.p99_9_us),
-            ("max", old.max_us, new.max_us),
-        ] {
+        let (old, new) = (class.latency.distribution(), other.latency.distribution());
+        for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)] {
+            let (old, new) = (old.quantile_us(quantile), new.quantile_us(quantile));
             line(
                 text,
                 &format!("{} {name}", class.class.name()),
@@ -133,6 +132,10 @@ fn line(text: &mut String, name: &str, old: f64, new: f64, metric: Metric, withi
             time(value)
         }
     };
+    if old.is_infinite() || new.is_infinite() {
+        let _ = writeln!(text, "  {name:<16} {:>12} -> {:>12}", show(old), show(new));
+        return;
+    }
     let change = (new / old - 1.0) * 100.0;
     let judgement = if within_spread {
         "within the rounds' spread"

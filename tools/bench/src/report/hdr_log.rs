@@ -79,7 +79,7 @@ mod tests {
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
     use super::*;
-    use crate::engine::{Counters, RunSettings, new_histogram};
+    use crate::engine::{Counters, Distribution, RunSettings, new_histogram};
     use crate::report::FORMAT;
     use crate::result::IntervalResult;
     use crate::system::Environment;
@@ -94,7 +94,7 @@ mod tests {
             .map(|(index, ns)| {
                 let mut latency = new_histogram();
                 latency.record_n(*ns, 7).unwrap();
-                IntervalResult::new(index as f64, 1.0, &latency, &Counters::default())
+                IntervalResult::new(index as f64, 1.0, &Distribution::new(latency, 0), &Counters::default())
             })
             .collect();
         run

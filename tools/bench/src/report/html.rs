@@ -3,7 +3,6 @@
 
 use std::fmt::Write as _;
 
-use hdrhistogram::Histogram;
 use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
@@ -11,7 +10,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use super::Report;
 use super::table::{self, figure, short, time};
 use crate::compare::{Comparison, Metric, RowResult};
-use crate::engine::{Mode, merge_histogram, new_histogram};
+use crate::engine::{Distribution, Mode};
 use crate::result::{ClassResult, Event, RunResult};
 use crate::system::Environment;
 
@@ -27,11 +26,14 @@ const COLOURS: [RGBColor; 7] = [
     RGBColor(86, 180, 233),
     RGBColor(80, 80, 80),
 ];
+/// Names and quantiles of the curves of latency.
+const PERCENTILES: [(&str, f64); 4] = [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];
 const FONT: &str = "sans-serif";
+const OFFERED: &str = "offered operations/s";
 /// Share of a chart's height that labels of events may take.
 const LABELS: f64 = 0.2;
 
-/// A named line of points; one that is not a number is a gap.
+/// A named line of points; one that is not finite is a gap.
 struct Curve {
     name: String,
     points: Vec<(f64, f64)>,
@@ -50,7 +52,10 @@ pub struct Section {
 
 impl Section {
     fn write(&self, body: &mut String) {
-        let _ = write!(body, "<h2>{}</h2><table><tr>", escape(&self.title));
+        if !self.title.is_empty() {
+            let _ = write!(body, "<h2>{}</h2>", escape(&self.title));
+        }
+        body.push_str("<table><tr>");
         for name in &self.header {
             let _ = write!(body, "<th>{}</th>", escape(name));
         }
@@ -71,7 +76,7 @@ impl Section {
 /// # Errors
 /// What the plotting crate says of a chart it cannot draw.
 pub fn render_with(report: &Report, title: &str, sections: &[Section]) -> Result<String, String> {
-    let mut body = String::new();
+    let mut body = failures(report);
     for section in sections {
         section.write(&mut body);
     }
@@ -82,6 +87,23 @@ pub fn render_with(report: &Report, title: &str, sections: &[Section]) -> Result
         }
         Report::Comparison { .. } => Err("a comparison cannot be rendered as a run".to_owned()),
     }
+}
+
+/// The failures of all runs, which lead a page.
+fn failures(report: &Report) -> String {
+    let mut body = String::new();
+    let runs = report.every_run();
+    for run in &runs {
+        let rate = planned_rate(run).filter(|_| runs.len() > 1);
+        let rate = rate.map_or_else(String::new, |rate| format!("At {}/s: ", short(rate)));
+        for line in table::failures(run).lines() {
+            let _ = write!(body, "<p class=\"bad\">{rate}{}</p>", escape(line));
+        }
+    }
+    if !body.is_empty() {
+        body.push_str("<p>Failures count as slower than every success. Curves of latency end where they begin.</p>");
+    }
+    body
 }
 
 /// What a page says of runs.
@@ -123,11 +145,16 @@ fn of_sweep(runs: &[RunResult]) -> Result<String, String> {
             escape(&table::headline(first))
         );
     }
-    let _ = write!(body, "<h2>Latency by rate</h2>{}", by_rate(runs)?);
-    body.push_str("<table><tr><th>planned</th><th>operations/s</th><th>p50</th><th>p99</th><th>p99.9</th><th>max</th><th>failed</th><th></th></tr>");
+    body.push_str(&by_rate(runs)?);
+    body.push_str("<table><tr><th>offered/s</th><th>seconds</th><th>successes/s</th><th>p50</th><th>p99</th><th>p99.9</th><th>max</th><th>failed</th><th></th></tr>");
     for run in runs {
         let planned = planned_rate(run).map_or_else(|| "-".to_owned(), short);
-        let _ = write!(body, "<tr><td>{planned}</td><td>{}</td>", short(run.rate_per_s));
+        let _ = write!(
+            body,
+            "<tr><td>{planned}</td><td>{:.1}</td><td>{}</td>",
+            run.measured_s,
+            short(run.rate_per_s)
+        );
         for quantile in [0.5, 0.99, 0.999, 1.0] {
             let _ = write!(body, "<td>{}</td>", time(run.latency_us(quantile)));
         }
@@ -151,11 +178,11 @@ fn of_sweep(runs: &[RunResult]) -> Result<String, String> {
 pub fn render(report: &Report) -> Result<String, String> {
     match report {
         Report::Runs { environment, runs, .. } => {
-            let body = of_all(runs)?;
+            let body = failures(report) + &of_all(runs)?;
             Ok(page("Latency report", environment, &body))
         }
         Report::Comparison { comparison, .. } => {
-            let mut body = String::new();
+            let mut body = failures(report);
             if let Some((header, rows)) = table::ratios(comparison) {
                 let title = "Ratios".to_owned();
                 Section { title, header, rows }.write(&mut body);
@@ -185,7 +212,7 @@ pub fn render(report: &Report) -> Result<String, String> {
 }
 
 /// The distributions of runs, a curve a class of operations.
-fn of_runs(runs: &[RunResult]) -> Vec<(String, Histogram<u64>)> {
+fn of_runs(runs: &[RunResult]) -> Vec<(String, Distribution)> {
     let of_run = |run: &RunResult| {
         let name = |class: &ClassResult| {
             if run.classes.len() > 1 {
@@ -196,22 +223,22 @@ fn of_runs(runs: &[RunResult]) -> Vec<(String, Histogram<u64>)> {
         };
         let classes = run.classes.iter();
         classes
-            .filter_map(|class| Some((name(class), class.latency.histogram()?)))
+            .map(|class| (name(class), class.latency.distribution()))
             .collect::<Vec<_>>()
     };
     runs.iter().flat_map(of_run).collect()
 }
 
 /// The distributions of a row, a curve a server, all its rounds together; the baseline's second runs too.
-fn of_row(comparison: &Comparison, row: &RowResult) -> Vec<(String, Histogram<u64>)> {
+fn of_row(comparison: &Comparison, row: &RowResult) -> Vec<(String, Distribution)> {
     let of_server = |index: usize| {
-        let mut all = new_histogram();
+        let mut all = Distribution::default();
         for round in &row.rounds {
             let again = round
                 .last()
                 .filter(|_| index == 0 && round.len() > comparison.servers.len());
             for run in round.get(index).into_iter().chain(again) {
-                merge_histogram(&mut all, &run.latency());
+                all.merge(&run.latency());
             }
         }
         all
@@ -262,25 +289,19 @@ fn verdict(body: &mut String, run: &RunResult) {
 }
 
 fn figures(body: &mut String, run: &RunResult) {
-    body.push_str("<table><tr><th></th><th>count</th><th>mean</th><th>p50</th><th>p90</th><th>p99</th><th>p99.9</th><th>p99.99</th><th>max</th></tr>");
-    for class in &run.classes {
-        for (name, times) in [(class.class.name(), &class.latency), ("service time", &class.service)] {
-            let _ = write!(body, "<tr><td>{name}</td><td>{}</td>", times.count);
-            for us in [
-                times.mean_us,
-                times.p50_us,
-                times.p90_us,
-                times.p99_us,
-                times.p99_9_us,
-                times.p99_99_us,
-                times.max_us,
-            ] {
-                let _ = write!(body, "<td>{}</td>", time(us));
-            }
-            body.push_str("</tr>");
-        }
-    }
-    let _ = write!(body, "</table><p>{}</p>", escape(&table::yielded(run)));
+    let rows = run.classes.iter().flat_map(|class| {
+        [
+            table::latency_row(class.class.name(), &class.latency),
+            table::latency_row("service time", &class.service),
+        ]
+    });
+    let section = Section {
+        title: String::new(),
+        header: table::LATENCY_COLUMNS.map(str::to_owned).to_vec(),
+        rows: rows.collect(),
+    };
+    section.write(body);
+    let _ = write!(body, "<p>{}</p>", escape(&table::yielded(run)));
     if !run.findings.is_empty() {
         body.push_str("<table>");
         for finding in &run.findings {
@@ -318,13 +339,15 @@ fn comparison_figures(body: &mut String, comparison: &Comparison, row: &RowResul
 }
 
 /// Latency by percentile, the axis stretched towards 100 % (1 / (1 - q), logarithmic), as HDR plots do.
-fn by_percentile(distributions: &[(String, Histogram<u64>)]) -> Result<String, String> {
+fn by_percentile(distributions: &[(String, Distribution)]) -> Result<String, String> {
     let curves: Vec<_> = distributions
         .iter()
-        .map(|(name, histogram)| {
-            let points = histogram
+        .map(|(name, times)| {
+            let succeeded = times.successes().len() as f64 / times.count().max(1) as f64;
+            let points = times
+                .successes()
                 .iter_quantiles(5)
-                .map(|step| (step.quantile_iterated_to(), step.value_iterated_to()))
+                .map(|step| (step.quantile_iterated_to() * succeeded, step.value_iterated_to()))
                 .filter(|(quantile, _)| *quantile < 1.0)
                 .map(|(quantile, ns)| (1.0 / (1.0 - quantile), ns as f64 / 1e3))
                 .collect();
@@ -339,15 +362,15 @@ fn by_percentile(distributions: &[(String, Histogram<u64>)]) -> Result<String, S
     latency_over(&curves, 1.0..right, "percentile", percentile_label)
 }
 
-/// Latencies by the rate they were measured at, from valid runs; of two at one rate the better, which is the one a search believes.
+/// Successes and latencies by the offered rate, from valid runs. Of several at one rate it takes the last, as the search does.
 fn by_rate(runs: &[RunResult]) -> Result<String, String> {
     let mut steps: Vec<(f64, &RunResult)> = runs
         .iter()
+        .rev()
         .filter(|run| run.invalid.is_empty())
         .filter_map(|run| Some((planned_rate(run)?, run)))
         .collect();
-    let tail = |run: &RunResult| run.latency_us(0.999);
-    steps.sort_by(|(a, run_a), (b, run_b)| a.total_cmp(b).then(tail(run_a).total_cmp(&tail(run_b))));
+    steps.sort_by(|(a, _), (b, _)| a.total_cmp(b));
     steps.dedup_by(|(a, _), (b, _)| a.total_cmp(b).is_eq());
     let (Some((left, _)), Some((right, _))) = (steps.first(), steps.last()) else {
         return Ok(String::new());
@@ -360,8 +383,21 @@ fn by_rate(runs: &[RunResult]) -> Result<String, String> {
             .map(|(rate, run)| (*rate, run.latency_us(quantile)))
             .collect(),
     };
-    let curves = [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)].map(curve);
-    latency_over(&curves, rates, "operations/s", round_number)
+    let curves = PERCENTILES.map(curve);
+    let latency = latency_over(&curves, rates, OFFERED, round_number)?;
+    let rate_curve = |name: &str, of: fn(f64, &RunResult) -> f64| Curve {
+        name: name.to_owned(),
+        points: steps.iter().map(|(rate, run)| (*rate, of(*rate, run))).collect(),
+    };
+    let curves = [
+        rate_curve("offered/s", |rate, _| rate),
+        rate_curve("failed/s", |_, run| run.failed() as f64 / run.measured_s),
+        rate_curve("successes/s", |_, run| run.rate_per_s),
+    ];
+    let successes = rates_over(&curves, *right, OFFERED, &[])?;
+    Ok(format!(
+        "<h2>Successes by rate</h2>{successes}<h2>Latency by rate</h2>{latency}"
+    ))
 }
 
 /// The rate of an open loop.
@@ -420,27 +456,21 @@ fn percentile_label(x: f64) -> String {
 
 /// Latency and rate by interval, with the events as vertical lines.
 fn over_time(run: &RunResult) -> Result<String, String> {
-    let curve = |name: &str, of: &dyn Fn(&crate::result::IntervalResult) -> f64| Curve {
+    let mut latencies = PERCENTILES.map(|(name, _)| Curve {
         name: name.to_owned(),
-        points: run
-            .intervals
-            .iter()
-            .map(|interval| {
-                let value = if interval.latency.count > 0 {
-                    of(interval)
-                } else {
-                    f64::NAN
-                };
-                (interval.start_s + interval.length_s / 2.0, value)
-            })
-            .collect(),
-    };
-    let latencies = [
-        curve("p50", &|interval| interval.latency.p50_us),
-        curve("p99", &|interval| interval.latency.p99_us),
-        curve("p99.9", &|interval| interval.latency.p99_9_us),
-        curve("max", &|interval| interval.latency.max_us),
-    ];
+        points: Vec::new(),
+    });
+    for interval in &run.intervals {
+        let times = interval.latency.distribution();
+        for (curve, (_, quantile)) in latencies.iter_mut().zip(PERCENTILES) {
+            let value = if times.count() > 0 {
+                times.quantile_us(quantile)
+            } else {
+                f64::NAN
+            };
+            curve.points.push((interval.start_s + interval.length_s / 2.0, value));
+        }
+    }
     let end_s = run
         .intervals
         .last()
@@ -490,7 +520,12 @@ fn over_time(run: &RunResult) -> Result<String, String> {
             interval.failed as f64 / interval.length_s
         }));
     }
-    let rate = svg(&rates, |area| {
+    Ok(latency + &rates_over(&rates, end_s, "seconds", &run.events)?)
+}
+
+/// Draws rates over something else that runs from 0 to `end`, both axes linear.
+fn rates_over(rates: &[Curve], end: f64, what: &str, events: &[Event]) -> Result<String, String> {
+    svg(rates, |area| {
         let values = rates.iter().flat_map(|curve| &curve.points).map(|point| point.1);
         let high = values.fold(1.0, f64::max) * (1.1 + LABELS);
         let mut chart = ChartBuilder::on(area)
@@ -498,11 +533,12 @@ fn over_time(run: &RunResult) -> Result<String, String> {
             .margin_right(44)
             .x_label_area_size(40)
             .y_label_area_size(76)
-            .build_cartesian_2d(0.0..end_s, 0.0..high)
+            .build_cartesian_2d(0.0..end, 0.0..high)
             .map_err(|error| error.to_string())?;
         chart
             .configure_mesh()
-            .x_desc("seconds")
+            .x_desc(what)
+            .x_label_formatter(&|x| round_number(*x))
             .y_desc("operations/s")
             .y_label_formatter(&|y| round_number(*y))
             .bold_line_style(RGBColor(215, 215, 215))
@@ -512,10 +548,9 @@ fn over_time(run: &RunResult) -> Result<String, String> {
             .axis_desc_style((FONT, 14))
             .draw()
             .map_err(|error| error.to_string())?;
-        draw_curves(&mut chart, &rates)?;
-        draw_events(&mut chart, &run.events, end_s, |share| high * share)
-    })?;
-    Ok(latency + &rate)
+        draw_curves(&mut chart, rates)?;
+        draw_events(&mut chart, events, end, |share| high * share)
+    })
 }
 
 /// A vertical line with a label for each event; `height` gives the value at a share of the chart's height.
@@ -559,7 +594,7 @@ fn bounds(curves: &[Curve]) -> (f64, f64) {
             .iter()
             .flat_map(|curve| &curve.points)
             .map(|point| point.1)
-            .filter(|value| *value > 0.0)
+            .filter(|value| *value > 0.0 && value.is_finite())
     };
     let low = values().fold(f64::INFINITY, f64::min);
     let high = values().fold(0.0, f64::max);
@@ -579,7 +614,7 @@ where
     Y: plotters::coord::ranged1d::Ranged<ValueType = f64>,
 {
     for (curve, colour) in curves.iter().zip(COLOURS.into_iter().cycle()) {
-        for piece in curve.points.split(|point| point.1.is_nan()) {
+        for piece in curve.points.split(|point| !point.1.is_finite()) {
             let line = LineSeries::new(piece.iter().copied(), colour.stroke_width(2));
             // A point between two gaps is no line.
             let line = line.point_size(u32::from(piece.len() == 1) * 2);
@@ -679,8 +714,8 @@ mod tests {
             let mut run = RunResult::empty("x", &WorkloadSpec::default(), &RunSettings::default());
             let arrival = Arrival::Constant;
             run.settings.mode = Mode::Open { rate_per_s, arrival };
-            let mut times = new_histogram();
-            times.record_n(50_000, 10).unwrap();
+            let mut times = Distribution::default();
+            times.record(50_000, 10);
             run.classes = vec![ClassResult::new(Class::Get, &times, &times)];
             run
         };

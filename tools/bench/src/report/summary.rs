@@ -25,8 +25,11 @@ struct Pair<'c> {
 
 impl Pair<'_> {
     fn figure(&self, server: usize, metric: Metric) -> String {
-        let spread = self.row.spread(server, metric);
-        spread.map_or_else(|| "none".to_owned(), |spread| figure(spread.median))
+        match self.row.spread(server, metric) {
+            None => "none".to_owned(),
+            Some(spread) if spread.median.is_infinite() => "failed".to_owned(),
+            Some(spread) => figure(spread.median),
+        }
     }
 
     fn peer_name(&self) -> &str {

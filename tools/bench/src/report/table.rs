@@ -10,6 +10,7 @@ use crate::compare::{Comparison, Metric, RowResult, Spread};
 use crate::engine::Mode;
 use crate::result::{Finding, Latencies, RunResult, Unit};
 use crate::system::Environment;
+use crate::target::Failure;
 
 fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
@@ -36,9 +37,11 @@ pub fn short(value: f64) -> String {
     }
 }
 
-/// A time given in microseconds.
+/// A time given in microseconds. An infinite one stands for a failure.
 pub fn time(us: f64) -> String {
-    if us >= 1e6 {
+    if us.is_infinite() {
+        "failed".to_owned()
+    } else if us >= 1e6 {
         format!("{:.2} s", us / 1e6)
     } else if us >= 1e3 {
         format!("{:.2} ms", us / 1e3)
@@ -70,9 +73,6 @@ pub fn yielded(result: &RunResult) -> String {
         short(result.rate_per_s),
         result.measured_s
     );
-    if result.failed() > 0 {
-        let _ = write!(text, ", {} failed", result.failed());
-    }
     if let Some(ratio) = result
         .hit_ratio()
         .filter(|_| result.misses > 0 || result.workload.refill)
@@ -105,38 +105,70 @@ pub fn yielded(result: &RunResult) -> String {
     text
 }
 
-/// One run: rate, latencies by class, failures, verdict.
-pub fn run(result: &RunResult) -> String {
-    let mut text = format!("{}: {}\n", result.target, headline(result));
-    let mut latencies = table(&["", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"]);
-    let mut line = |name: String, times: &Latencies| {
-        let mut cells = vec![name, times.count.to_string()];
-        let columns = [
-            times.mean_us,
-            times.p50_us,
-            times.p90_us,
-            times.p99_us,
-            times.p99_9_us,
-            times.p99_99_us,
-            times.max_us,
-        ];
-        cells.extend(columns.map(time));
-        latencies.add_row(cells);
+/// The failures of a run by kind, the most frequent first.
+fn failure_kinds(result: &RunResult) -> String {
+    let sent = result.failures.iter().map(|(kind, count)| {
+        let unsent = if kind == Failure::Unanswered.name() {
+            result.unsent
+        } else {
+            0
+        };
+        (count.saturating_sub(unsent), kind.as_str())
+    });
+    let mut kinds: Vec<_> = sent
+        .chain([(result.unsent, "unsent")])
+        .filter(|(count, _)| *count > 0)
+        .collect();
+    kinds.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
+    let kinds: Vec<_> = kinds.iter().map(|(count, kind)| format!("{count} {kind}")).collect();
+    kinds.join(", ")
+}
+
+/// The lines that lead the report of a run with failures; empty without any.
+pub fn failures(result: &RunResult) -> String {
+    let Some(share) = result.failed_share().filter(|share| *share > 0.0) else {
+        return String::new();
     };
+    let mut text = format!(
+        "FAILED: {} of {} operations ({:.2} %) on {}: {}\n",
+        result.failed(),
+        result.completed + result.failed(),
+        share * 100.0,
+        result.target,
+        failure_kinds(result)
+    );
+    if result.classes.iter().any(|class| class.latency.with_failures.is_none()) {
+        text += "An earlier release wrote this report, so its percentiles leave out refusals and timeouts.\n";
+    }
+    text
+}
+
+/// Headings of a table of latencies.
+pub(super) const LATENCY_COLUMNS: [&str; 9] = ["", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"];
+
+/// A row under [`LATENCY_COLUMNS`].
+pub(super) fn latency_row(name: &str, times: &Latencies) -> Vec<String> {
+    let times = times.distribution();
+    let mut cells = vec![name.to_owned(), times.count().to_string(), time(times.mean_us())];
+    cells.extend([0.5, 0.9, 0.99, 0.999, 0.9999, 1.0].map(|quantile| time(times.quantile_us(quantile))));
+    cells
+}
+
+/// One run: failures, latencies by class, rate, verdict.
+pub fn run(result: &RunResult) -> String {
+    let mut text = format!("{}{}: {}\n", failures(result), result.target, headline(result));
+    let mut latencies = table(&LATENCY_COLUMNS);
     let open = matches!(result.settings.mode, Mode::Open { .. });
     for class in &result.classes {
-        line(class.class.name().to_owned(), &class.latency);
+        latencies.add_row(latency_row(class.class.name(), &class.latency));
         if open {
-            line("  service time".to_owned(), &class.service);
+            latencies.add_row(latency_row("  service time", &class.service));
         }
     }
     let _ = writeln!(text, "{latencies}");
     let _ = writeln!(text, "{}", yielded(result));
     if result.conflicts > 0 {
         let _ = writeln!(text, "{} conditions did not hold", result.conflicts);
-    }
-    for (kind, count) in &result.failures {
-        let _ = writeln!(text, "FAILED: {count} {kind}");
     }
     if open && result.lateness.held > 0 {
         let _ = writeln!(
@@ -158,6 +190,7 @@ pub fn run(result: &RunResult) -> String {
 /// A finding's figure with its unit.
 pub fn figure(finding: &Finding) -> String {
     match finding.unit {
+        _ if finding.failed > 0 => format!("{} failed", finding.failed),
         Unit::Time => time(finding.value),
         Unit::Bytes => format!("{:.1} MiB", finding.value / f64::from(1 << 20)),
         Unit::Count => format!("{:.0}", finding.value),
@@ -285,6 +318,7 @@ pub fn row(comparison: &Comparison, row: &RowResult) -> String {
         row.row.connections,
         row.rounds.len()
     );
+    text.extend(row.rounds.iter().flatten().map(failures));
     let mut lines = table(&[
         "server",
         "CPU/op",

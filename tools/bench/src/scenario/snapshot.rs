@@ -83,24 +83,38 @@ fn tails(result: &RunResult) -> Vec<Finding> {
         return Vec::new();
     };
     let tail = |within: &dyn Fn(f64, f64) -> bool| {
-        let mut all = new_histogram();
+        let (mut all, mut failed) = (new_histogram(), 0);
         let inside = |interval: &&IntervalResult| within(interval.start_s, interval.start_s + interval.length_s);
         for interval in result.intervals.iter().filter(inside) {
+            failed += interval.failed;
             if let Some(histogram) = interval.latency.histogram() {
                 merge_histogram(&mut all, &histogram);
             }
         }
-        (all.value_at_quantile(0.999) as f64 / 1e3, all.max() as f64 / 1e3)
+        (
+            all.value_at_quantile(0.999) as f64 / 1e3,
+            all.max() as f64 / 1e3,
+            failed,
+        )
     };
-    let (before, _) = tail(&|_, to| to <= begin_s);
-    let (during, worst) = tail(&|from, to| to > begin_s && from < end_s);
-    let (after, _) = tail(&|from, _| from >= end_s);
+    let (before, _, failed_before) = tail(&|_, to| to <= begin_s);
+    let (during, worst, failed_during) = tail(&|from, to| to > begin_s && from < end_s);
+    let (after, _, failed_after) = tail(&|from, _| from >= end_s);
+    let finding = |name, value, unit, failed| Finding {
+        failed,
+        ..Finding::new(name, value, unit)
+    };
     vec![
-        Finding::new("p99.9 before", before, Unit::Time),
-        Finding::new("p99.9 during", during, Unit::Time),
-        Finding::new("p99.9 during / before", during / before.max(0.001), Unit::Ratio),
-        Finding::new("longest during", worst, Unit::Time),
-        Finding::new("p99.9 after", after, Unit::Time),
+        finding("p99.9 before", before, Unit::Time, failed_before),
+        finding("p99.9 during", during, Unit::Time, failed_during),
+        finding(
+            "p99.9 during / before",
+            during / before.max(0.001),
+            Unit::Ratio,
+            failed_before + failed_during,
+        ),
+        finding("longest during", worst, Unit::Time, failed_during),
+        finding("p99.9 after", after, Unit::Time, failed_after),
         Finding::new("the snapshot took", (end_s - begin_s) * 1e6, Unit::Time),
     ]
 }
@@ -108,7 +122,7 @@ fn tails(result: &RunResult) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{Counters, RunSettings};
+    use crate::engine::{Counters, Distribution, RunSettings};
     use crate::result::Event;
     use crate::workload::WorkloadSpec;
 
@@ -119,7 +133,12 @@ mod tests {
             // 5 ms in the two intervals that the snapshot touches, 1 ms elsewhere.
             let ns = if index == 4 || index == 5 { 5_000_000 } else { 1_000_000 };
             latency.record_n(ns, 1_000).unwrap();
-            IntervalResult::new(f64::from(index) * 0.1, 0.1, &latency, &Counters::default())
+            IntervalResult::new(
+                f64::from(index) * 0.1,
+                0.1,
+                &Distribution::new(latency, 0),
+                &Counters::default(),
+            )
         });
         let event = |at_s, text: &str| Event {
             at_s,

@@ -27,7 +27,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 /// A GET of a 16-byte key as the harness writes it.
-const GET_LEN: usize = "*2\r\n$3\r\nGET\r\n$16\r\n0123456789abcdef\r\n".len();
+pub(crate) const GET_LEN: usize = "*2\r\n$3\r\nGET\r\n$16\r\n0123456789abcdef\r\n".len();
 
 /// Serves misses on one connection after the other; `before` may delay a reply, or end the connection with `false`.
 fn fake_redis(mut before: impl FnMut(u64) -> bool + Send + 'static) -> SocketAddr {
@@ -332,7 +332,7 @@ fn a_server_that_dies_leaves_what_was_measured() {
         panic!("another kind of report")
     };
     assert_eq!(runs[0].completed, completed);
-    assert!(runs[0].latency().len() > completed);
+    assert!(runs[0].latency().count() > completed);
 }
 
 #[test]
@@ -803,6 +803,10 @@ fn two_threads_share_the_rate_and_their_histograms_are_merged() {
 
 /// Searches for the knee among the rates 500 and 1,000, whatever the machine's speed.
 fn search(outcomes: Vec<Outcome>) -> Found {
+    search_up_to(outcomes, 1_000.0, false)
+}
+
+fn search_up_to(outcomes: Vec<Outcome>, max_per_s: f64, past_saturation: bool) -> Found {
     let mode = Mode::Open {
         rate_per_s: 500.0,
         arrival: Arrival::Constant,
@@ -817,7 +821,8 @@ fn search(outcomes: Vec<Outcome>) -> Found {
     };
     let rates = SweepSettings {
         start_per_s: 500.0,
-        max_per_s: 1_000.0,
+        max_per_s,
+        past_saturation,
         min_per_s: 500.0,
         percentile: 99.9,
         bound_us: 3.6e9,
@@ -853,7 +858,8 @@ fn one_bad_run_is_no_knee_and_two_are() {
     let (good, bad) = (Outcome::Hit { version: 0 }, Outcome::Failed(Failure::Busy));
     let found = search(vec![bad, good]);
     assert_eq!((found.knee_per_s, found.limit), (Some(1_000.0), None));
-    assert_eq!(found.runs.len(), 3);
+    let lengths_ms: Vec<_> = found.runs.iter().map(|run| run.settings.duration.as_millis()).collect();
+    assert_eq!(lengths_ms, [50, 150, 50], "only the repetition is longer");
     let found = search(vec![good, bad]);
     assert_eq!((found.knee_per_s, found.limit), (Some(500.0), Some(Verdict::Bad)));
     assert_eq!(found.runs.len(), 3);
@@ -889,4 +895,34 @@ fn an_operation_that_a_target_lacks_is_named_before_anything_is_sent() {
     assert_eq!(lacking(&etcd, "get,put,cas,multiget", 0), None);
     assert!(lacking(&etcd, "incr", 0).unwrap().contains("etcd has no counter"));
     assert!(lacking(&etcd, "put", 5).unwrap().contains("time to live"));
+}
+
+#[test]
+fn a_sweep_past_saturation_keeps_its_knee_and_draws_the_successes() {
+    let found = search_up_to(vec![Outcome::Miss, Outcome::Failed(Failure::Busy)], 1_500.0, true);
+    assert_eq!((found.knee_per_s, found.runs.len()), (Some(500.0), 4));
+    assert!(found.runs[3].settings.mode.to_string().contains("1500/s"));
+    let report = Report::Runs {
+        format: FORMAT,
+        environment: Box::new(Environment::capture()),
+        runs: found.runs,
+    };
+    let page = generation_bench::report::html::render(&report).unwrap();
+    assert!(page.find("At 1500/s: FAILED").unwrap() < page.find("Successes by rate").unwrap());
+    assert_eq!(page.matches("<svg").count(), 2);
+}
+
+#[test]
+fn operations_that_wait_for_a_place_at_the_end_are_still_sent() {
+    let mode = Mode::Open {
+        rate_per_s: 1_000.0,
+        arrival: Arrival::Constant,
+    };
+    let pool = RunSettings {
+        max_in_flight: 1,
+        drain: Duration::from_mins(1),
+        ..settings(mode, Duration::from_millis(50))
+    };
+    let result = measure(&Stalling::default(), &pool).unwrap();
+    assert_eq!((result.completed, result.failed()), (50, 0));
 }

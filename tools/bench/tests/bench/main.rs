@@ -3,4 +3,5 @@
 mod dev;
 mod harness;
 mod native;
+mod percentiles;
 mod restart;
