@@ -39,12 +39,12 @@ pub(crate) struct Outage {
     pub(crate) lasted_ms: f64,
 }
 
-/// How long an acknowledged write took.
+/// How long a write took.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Took {
     /// When it was to be sent, in seconds of the load.
     pub(crate) from_s: f64,
-    /// How long until it was acknowledged, in milliseconds.
+    /// How long until it was acknowledged, in milliseconds; infinite if it failed.
     pub(crate) lasted_ms: f64,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct ShardProbes {
     /// What the acknowledged keys begin with, and their numbers.
     #[serde(skip)]
     pub(crate) keys: (String, Vec<u64>),
-    /// How long the acknowledged ones took.
+    /// How long each write took.
     #[serde(skip)]
     pub(crate) took: Vec<Took>,
 }
@@ -184,7 +184,10 @@ async fn of_shard(
                     took.push(Took { from_s, lasted_ms: (now_s - from_s) * 1e3 });
                     numbers.push(number);
                 }
-                Err(kind) => *failures.entry(kind).or_default() += 1,
+                Err(kind) => {
+                    *failures.entry(kind).or_default() += 1;
+                    took.push(Took { from_s, lasted_ms: f64::INFINITY });
+                }
             },
             due = ticks.tick(), if !ended => {
                 let number = sent;

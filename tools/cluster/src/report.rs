@@ -77,8 +77,10 @@ pub(crate) struct Report {
     pub(crate) histogram: Vec<(Option<f64>, u64)>,
     /// How long the shards that a kill interrupted were without writes; `None`: there were none.
     pub(crate) interrupted: Option<Interrupted>,
-    /// How long writes took.
+    /// How long acknowledged writes took.
     pub(crate) writes: Writes,
+    /// How long all writes took. A figure that falls on a failure is infinite, and null in JSON.
+    pub(crate) writes_with_failures: Writes,
     /// Acknowledged writes that were not there afterwards; `None`: it was not looked for, for entries may go.
     pub(crate) lost: Option<u64>,
     /// How many shards each node led before the load and at the end.
@@ -114,8 +116,9 @@ impl From<Measured> for Report {
         let lasted = measured.probes.iter().flat_map(|probes| &probes.outages);
         let histogram = histogram(lasted.map(|outage| outage.lasted_ms));
         let interrupted = Interrupted::by(&measured.events, &measured.probes);
-        let writes = Writes::by(&measured.events, &measured.probes);
+        let writes = Writes::by(&measured.events, &measured.probes, false);
         Self {
+            writes_with_failures: Writes::by(&measured.events, &measured.probes, true),
             interrupted,
             writes,
             layout: LAYOUT,
@@ -189,7 +192,7 @@ impl std::fmt::Display for Interrupted {
     }
 }
 
-/// How long the probes' acknowledged writes took, at their 99th percentiles, in milliseconds; `None` where there were none.
+/// How long the probes' writes took, at their 99th percentiles, in milliseconds; `None` where there were none.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Writes {
     /// Of those sent before the first event.
@@ -200,7 +203,7 @@ pub(crate) struct Writes {
     pub(crate) by_shard: Vec<ShardWrites>,
 }
 
-/// How long one probe's acknowledged writes took, in milliseconds.
+/// How long one probe's writes took, in milliseconds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[expect(clippy::struct_field_names, reason = "the names in the JSON have their unit")]
 pub(crate) struct ShardWrites {
@@ -213,9 +216,10 @@ pub(crate) struct ShardWrites {
 }
 
 impl Writes {
-    fn by(events: &[Happened], probes: &[ShardProbes]) -> Self {
+    fn by(events: &[Happened], probes: &[ShardProbes], with_failures: bool) -> Self {
         let at = |probes: &[ShardProbes], percentile, from_s: f64, until_s: f64| {
             let took = probes.iter().flat_map(|probes| &probes.took);
+            let took = took.filter(|took| with_failures || took.lasted_ms.is_finite());
             let meanwhile = took.filter(|took| (from_s..until_s).contains(&took.from_s));
             let mut all_ms: Vec<f64> = meanwhile.map(|took| took.lasted_ms).collect();
             all_ms.sort_by(f64::total_cmp);
@@ -271,7 +275,11 @@ fn ms(time: f64) -> String {
 }
 
 fn short_ms(time: f64) -> String {
-    format!("{time:.1} ms")
+    if time.is_finite() {
+        format!("{time:.1} ms")
+    } else {
+        "failed".to_owned()
+    }
 }
 
 fn counts(failures: &BTreeMap<String, u64>) -> String {
@@ -343,7 +351,7 @@ impl Report {
                     }),
             ),
         ];
-        if let Some(before_ms) = self.writes.before_p99_ms {
+        if let Some(before_ms) = self.writes_with_failures.before_p99_ms {
             cluster.push(row("p99 of writes before the first event", short_ms(before_ms)));
         }
         if let Some(interrupted) = &self.interrupted {
@@ -371,7 +379,7 @@ impl Report {
         let events = self
             .events
             .iter()
-            .zip(&self.writes.meanwhile_p99_ms)
+            .zip(&self.writes_with_failures.meanwhile_p99_ms)
             .map(|(event, p99_ms)| {
                 let what = match &event.error {
                     Some(error) => format!("{}: FAILED: {error}", event.text),
@@ -416,7 +424,7 @@ impl Report {
 
     /// For people, on a terminal.
     pub(crate) fn text(&self) -> String {
-        let mut text = String::new();
+        let mut text = self.load.as_ref().map(table::failures).unwrap_or_default();
         for Section { title, header, rows } in self.sections() {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "\n{title}");
@@ -517,7 +525,15 @@ mod tests {
             keys: (String::new(), Vec::new()),
             took: took.collect(),
         };
-        let found = Writes::by(&[event(1.0, 2_000.0), event(3.0, 500.0), event(9.0, 1.0)], &[probes]);
+        let mut probes = [probes];
+        probes[0].took.push(Took {
+            from_s: 3.2,
+            lasted_ms: f64::INFINITY,
+        });
+        let events = [event(1.0, 2_000.0), event(3.0, 500.0), event(9.0, 1.0)];
+        let with_failures = Writes::by(&events, &probes, true);
+        assert_eq!(with_failures.meanwhile_p99_ms[1].map(short_ms).unwrap(), "failed");
+        let found = Writes::by(&events, &probes, false);
         assert_eq!(found.before_p99_ms, Some(1.0));
         assert_eq!(found.meanwhile_p99_ms, [Some(297.0), Some(1.0), None]);
     }
