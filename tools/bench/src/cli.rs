@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::ArgPredicate;
 use clap::{Args, Parser, Subcommand};
 
 use crate::compare::Row;
@@ -11,7 +12,9 @@ use crate::engine::{Mode, RunSettings};
 use crate::floor::MAX_WRITE_BYTES;
 use crate::peers::{Durability, Kind, Reads};
 use crate::schedule::{Arrival, LatenessLimit};
-use crate::workload::{KeyDistribution, Mix, SizeDistribution, TraceFormat, WorkloadSpec};
+use crate::target::options::ReadLevel;
+use crate::threshold::Threshold;
+use crate::workload::{CommandTemplate, KeyDistribution, Mix, Preset, SizeDistribution, TraceFormat, WorkloadSpec};
 
 const EXAMPLES: &str = "Examples:
   generation-bench                                              the canonical workload against a temporary node
@@ -24,13 +27,16 @@ const EXAMPLES: &str = "Examples:
   generation-bench sweep --target memcached --addr 127.0.0.1:11211 --bound 1ms
   generation-bench diff before.json after.json
 
-Exit codes: 0 ok, 1 the run is invalid or a comparison has failures, 2 usage, 5 a server was unreachable, did not start or was lost.";
+Exit codes: 0 ok, 1 the run is invalid or a comparison has failures, 2 usage, 3 a threshold was not met,
+5 a server was unreachable, did not start or was lost.";
 
 const RUN_EXAMPLES: &str = "Examples:
   20,000 operations per second, regardless of replies (open loop):
     generation-bench run --target redis --rate 20000
   The equivalent of redis-benchmark -c 50 -P 16 (closed loop):
     generation-bench run --target redis --closed --connections 50 --depth 16 --mix get
+  Your own commands, as a check in CI:
+    generation-bench run --target redis://localhost/1 --command '9:HGET u:__key__ f' --command 'HSET u:__key__ f __data__' --require 'p99<5ms'
   The hit ratio of a small, initially empty cache on a trace:
     generation-bench run --target memcached --trace web.trace.xz --trace-format u32be --mix get --refill --closed --once
 
@@ -129,15 +135,18 @@ pub enum TargetKind {
     GenerationClient,
     /// etcd.
     Etcd,
+    /// Generation's HTTP API, which only a URL selects.
+    #[value(skip)]
+    Http,
 }
 
 impl TargetKind {
     /// Where such a server listens if nobody says otherwise.
-    const fn default_addr(self) -> &'static str {
+    pub(crate) const fn default_addr(self) -> &'static str {
         match self {
             Self::Redis => "127.0.0.1:6379",
             Self::Memcached => "127.0.0.1:11211",
-            Self::Generation | Self::GenerationClient => "127.0.0.1:7400",
+            Self::Generation | Self::GenerationClient | Self::Http => "127.0.0.1:7400",
             Self::Etcd => "127.0.0.1:2379",
         }
     }
@@ -145,11 +154,25 @@ impl TargetKind {
 
 /// Which server, and how to reach it.
 #[derive(Clone, Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 #[command(next_help_heading = "Server")]
 pub struct TargetArgs {
-    /// Kind of server
+    /// A kind of server (redis, memcached, generation, generation-client, etcd), or a URL:
+    /// `redis[s]://[USER:PASSWORD@]HOST[:PORT][/DATABASE]`, or `http[s]://[TOKEN@]HOST[:PORT]` for the HTTP API
     #[arg(long, default_value = "redis")]
-    pub target: TargetKind,
+    pub target: String,
+    /// Number of the database [default: 0]
+    #[arg(long, value_name = "N")]
+    pub database: Option<u8>,
+    /// Consistency of reads: linearizable, session or stale:AGE (generation-client and HTTP)
+    #[arg(long, value_name = "LEVEL")]
+    pub reads: Option<ReadLevel>,
+    /// Give each client a near cache of this size, for session and stale reads (generation-client)
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u16).range(1..))]
+    pub near_cache: Option<u16>,
+    /// Write in a session (generation-client), or with idempotency keys (HTTP)
+    #[arg(long)]
+    pub exactly_once: bool,
     /// Server address; one per member of an etcd cluster [default: the server's standard port on localhost]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub addr: Vec<String>,
@@ -159,7 +182,7 @@ pub struct TargetArgs {
     /// Use Redis Cluster: discover the slots and connect to every master
     #[arg(long)]
     pub cluster: bool,
-    /// File with the password of a Redis server, or a token for Generation's Redis listener
+    /// File with the password of a Redis server, or a token for Generation's Redis listener or HTTP API
     #[arg(long, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
     /// Send each incr to a Redis server as the script of a rate limit
@@ -178,7 +201,7 @@ pub struct TargetArgs {
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub key: Option<PathBuf>,
     /// Name in the server's certificate, if it is not the address
-    #[arg(long, value_name = "NAME", requires = "ca")]
+    #[arg(long, value_name = "NAME")]
     pub server_name: Option<String>,
     /// Process ids of the server, to measure its CPU time
     #[arg(long, value_name = "PID", value_delimiter = ',')]
@@ -188,17 +211,6 @@ pub struct TargetArgs {
     pub relay_pid: Option<u32>,
 }
 
-impl TargetArgs {
-    /// The addresses given, else the usual one.
-    pub fn addrs(&self) -> Vec<String> {
-        if self.addr.is_empty() {
-            vec![self.target.default_addr().to_owned()]
-        } else {
-            self.addr.clone()
-        }
-    }
-}
-
 /// What is asked.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Workload")]
@@ -206,17 +218,29 @@ pub struct WorkloadArgs {
     /// Operations and their weights: get, put, cas, incr, multiget
     #[arg(long, value_name = "MIX", default_value = "get=90,put=10")]
     pub mix: Mix,
+    /// A workload of YCSB. It changes the defaults to zipf:0.99 and values of 1000 bytes
+    #[arg(long, conflicts_with_all = ["mix", "command", "transactions"])]
+    pub preset: Option<Preset>,
+    /// Send this Redis command instead of the mix, with the placeholders `__key__`, `__same_key__` and `__data__`. Repeatable
+    #[arg(long, value_name = "[WEIGHT:]COMMAND")]
+    #[arg(conflicts_with_all = ["mix", "ttl", "refill", "transactions", "wait_for_replica", "rate_limit"])]
+    pub command: Vec<String>,
+    /// Load the data set for --command by sending this command once for each key. Repeatable
+    #[arg(long, value_name = "COMMAND", requires = "command", conflicts_with = "no_load")]
+    pub load_command: Vec<String>,
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
     pub keys: u64,
     /// uniform, zipf:THETA, hotspot:KEYS:OPERATIONS or sequential
     #[arg(long, value_name = "LAW", default_value = "uniform")]
+    #[arg(default_value_if("preset", ArgPredicate::IsPresent, "zipf:0.99"))]
     pub distribution: KeyDistribution,
     /// Length of a key in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 16)]
     pub key_len: usize,
     /// Value sizes: 100, 50-500 or `lognormal:MEDIAN:SIGMA[:MAX]`
     #[arg(long, value_name = "SIZES", default_value = "100")]
+    #[arg(default_value_if("preset", ArgPredicate::IsPresent, "1000"))]
     pub value_size: SizeDistribution,
     /// Time to live of every write, such as 30s
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
@@ -241,11 +265,36 @@ pub struct WorkloadArgs {
     pub seed: u64,
 }
 
+/// Parses the values of an option. Clap would repeat a wrong one, with any secret in it.
+fn commands(option: &str, texts: &[String]) -> Result<Vec<CommandTemplate>, String> {
+    let parse = |(text, number): (&String, usize)| {
+        text.clone()
+            .try_into()
+            .map_err(|error| format!("{option} number {number}: {error}"))
+    };
+    texts.iter().zip(1..).map(parse).collect()
+}
+
 impl WorkloadArgs {
+    /// The commands that load the data set.
+    pub fn load_commands(&self) -> Result<Vec<CommandTemplate>, String> {
+        let commands = commands("--load-command", &self.load_command)?;
+        if commands.iter().any(|command| command.keys() != 1) {
+            return Err("--load-command needs exactly one __key__: repeat it with __same_key__".to_owned());
+        }
+        Ok(commands)
+    }
+
     /// The workload they describe.
-    pub fn spec(&self) -> WorkloadSpec {
-        WorkloadSpec {
-            mix: self.mix,
+    pub fn spec(&self) -> Result<WorkloadSpec, String> {
+        Ok(WorkloadSpec {
+            mix: if self.command.is_empty() {
+                self.preset.map_or(self.mix, Preset::mix)
+            } else {
+                Mix::NONE
+            },
+            read_modify_write: self.preset == Some(Preset::YcsbF),
+            commands: commands("--command", &self.command)?,
             keys: self.keys,
             distribution: self.distribution.clone(),
             key_len: self.key_len,
@@ -259,7 +308,7 @@ impl WorkloadArgs {
             trace: self.trace.clone(),
             trace_format: self.trace_format,
             seed: self.seed,
-        }
+        })
     }
 }
 
@@ -407,6 +456,9 @@ pub struct RunArgs {
     /// Do not load the data set first
     #[arg(long)]
     pub no_load: bool,
+    /// Exit with 3 unless this holds: 'p99<=5ms', 'get.max<1s', 'failed<=0.1%', 'rate>=9000' or 'hits>=90%'. Repeatable
+    #[arg(long, value_name = "THRESHOLD")]
+    pub require: Vec<Threshold>,
 }
 
 /// Arguments of `canonical`.
@@ -453,6 +505,9 @@ pub struct SweepArgs {
     /// Do not load the data set first
     #[arg(long)]
     pub no_load: bool,
+    /// Exit with 3 unless this holds: 'p99<=5ms', 'get.max<1s', 'failed<=0.1%', 'rate>=9000' or 'hits>=90%'. Repeatable
+    #[arg(long, value_name = "THRESHOLD")]
+    pub require: Vec<Threshold>,
 }
 
 fn percentile(text: &str) -> Result<f64, &'static str> {

@@ -16,7 +16,7 @@ use crate::result::{Finding, RunResult};
 use crate::schedule::Arrival;
 use crate::system::{Environment, Probe};
 use crate::target::Connector;
-use crate::workload::{Class, KeyDistribution, Mix, WorkloadSpec};
+use crate::workload::{Class, CommandTemplate, KeyDistribution, Mix, WorkloadSpec};
 
 /// One line of a comparison: operation, connections and depth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -470,13 +470,30 @@ pub fn load_keys(
     stop: &AtomicBool,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(), BenchError> {
-    let result = every_key(Class::Put, connector, workload, client_cpus, stop, progress)?;
+    load_with(None, connector, workload, client_cpus, stop, progress)
+}
+
+/// Sends `command`, or else a put, once for every key of a workload.
+pub fn load_with(
+    command: Option<&CommandTemplate>,
+    connector: &dyn Connector,
+    workload: &WorkloadSpec,
+    client_cpus: &[usize],
+    stop: &AtomicBool,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<(), BenchError> {
+    let mix = command.map_or(Mix::only(Class::Put), |_| Mix::NONE);
+    let result = every_key(mix, command, connector, workload, client_cpus, stop, progress)?;
     if result.failed() > 0 {
         return Err(BenchError::Load(format!(
-            "{} of {} writes failed: {:?}",
+            "{} of {} writes failed: {:?}{}",
             result.failed(),
             workload.keys,
-            result.failures
+            result.failures,
+            result
+                .first_refusal
+                .as_ref()
+                .map_or_else(String::new, |text| format!("; first error: {text}"))
         )));
     }
     Ok(())
@@ -490,12 +507,22 @@ pub fn count_keys(
     stop: &AtomicBool,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<u64, BenchError> {
-    Ok(every_key(Class::Get, connector, workload, client_cpus, stop, progress)?.hits)
+    Ok(every_key(
+        Mix::only(Class::Get),
+        None,
+        connector,
+        workload,
+        client_cpus,
+        stop,
+        progress,
+    )?
+    .hits)
 }
 
 /// Does one thing to every key, in batches.
 fn every_key(
-    class: Class,
+    mix: Mix,
+    command: Option<&CommandTemplate>,
     connector: &dyn Connector,
     workload: &WorkloadSpec,
     client_cpus: &[usize],
@@ -503,7 +530,9 @@ fn every_key(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<RunResult, BenchError> {
     let spec = WorkloadSpec {
-        mix: Mix::only(class),
+        mix,
+        commands: command.into_iter().cloned().collect(),
+        read_modify_write: false,
         distribution: KeyDistribution::Sequential,
         refill: false,
         trace: None,

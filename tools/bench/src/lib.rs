@@ -11,6 +11,7 @@
 pub mod cli;
 pub mod clock;
 pub mod compare;
+pub mod endpoint;
 pub mod engine;
 pub mod floor;
 mod measurement;
@@ -24,6 +25,7 @@ mod settings;
 pub mod sweep;
 pub mod system;
 pub mod target;
+pub mod threshold;
 pub mod workload;
 
 /// What ends a benchmark before anything was measured.

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use generation_bench::cli::{
     self, CanonicalArgs, Cli, ClosedArgs, Command, CompareArgs, FloorArgs, OutputArgs, RelayArgs, RunArgs, Scenario,
-    SweepArgs, TargetKind,
+    SweepArgs,
 };
 use generation_bench::compare::{self, CompareSettings, Comparison, Observer, Row, RowResult};
+use generation_bench::endpoint::{connector, loader};
 use generation_bench::engine::{Mode, Progress, RunContext, RunSettings, run};
 use generation_bench::peers::{DevSettings, Durability, Features, Kind, Server, generation_program};
 use generation_bench::relay::Relay;
@@ -22,14 +23,9 @@ use generation_bench::scenario::{self, ScenarioSettings, Watch};
 use generation_bench::schedule::Arrival;
 use generation_bench::sweep::{SweepContext, SweepSettings, Verdict, conclusion, sweep};
 use generation_bench::system::{self, Environment, Probe, ProcessProbe, RelayedProbe};
-use generation_bench::target::etcd::EtcdConnector;
-use generation_bench::target::generation::GenerationConnector;
-use generation_bench::target::memcached::MemcachedConnector;
-use generation_bench::target::native::NativeConnector;
-use generation_bench::target::resp::{RespConnector, RespOptions};
-use generation_bench::target::tls::TlsFiles;
 use generation_bench::target::{Connector, TargetError, resolve};
-use generation_bench::workload::{KeyDistribution, Mix, WorkloadSpec};
+use generation_bench::threshold::Threshold;
+use generation_bench::workload::{CommandTemplate, KeyDistribution, Mix, WorkloadSpec};
 use generation_bench::{BenchError, floor};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -75,55 +71,6 @@ fn main() -> ExitCode {
     }
 }
 
-fn connector(args: &cli::TargetArgs) -> Result<Box<dyn Connector>, BenchError> {
-    let read = |path: &PathBuf| match std::fs::read_to_string(path) {
-        Ok(password) => Ok(password.trim().to_owned()),
-        Err(error) => Err(BenchError::Settings(format!("cannot read {}: {error}", path.display()))),
-    };
-    let options = RespOptions {
-        password: args.password_file.as_ref().map(read).transpose()?,
-        waits_for_replica: args.wait_for_replica,
-        rate_limit: args.rate_limit,
-    };
-    if args.target != TargetKind::Redis
-        && (options.password.is_some() || options.rate_limit || options.waits_for_replica)
-    {
-        let message = "--password-file, --rate-limit and --wait-for-replica need --target redis";
-        return Err(BenchError::Settings(message.to_owned()));
-    }
-    let tls = args.ca.as_ref().map(|ca| TlsFiles {
-        ca: ca.clone(),
-        identity: args.cert.clone().zip(args.key.clone()),
-        server_name: args.server_name.clone(),
-    });
-    let addrs = args.addrs();
-    let addr = addrs[0].clone();
-    Ok(match args.target {
-        TargetKind::Etcd => Box::new(EtcdConnector { endpoints: addrs, tls }),
-        TargetKind::Redis => RespConnector {
-            addr,
-            tls,
-            cluster: args.cluster,
-        }
-        .with(options),
-        TargetKind::Memcached => Box::new(MemcachedConnector { addr, tls }),
-        TargetKind::GenerationClient => Box::new(NativeConnector {
-            config: args.config.clone(),
-        }),
-        TargetKind::Generation => Box::new(GenerationConnector {
-            config: args.config.clone(),
-        }),
-    })
-}
-
-/// Returns the connector that loads keys. It sends no `WAIT`, behind which Valkey 9.1 can leave a pipeline unanswered.
-fn loader(args: &cli::TargetArgs) -> Result<Box<dyn Connector>, BenchError> {
-    connector(&cli::TargetArgs {
-        wait_for_replica: false,
-        ..args.clone()
-    })
-}
-
 /// Returns the reader of the server's CPU time, if its processes are named.
 fn probe(args: &cli::TargetArgs) -> Option<Box<dyn Probe>> {
     let server = ProcessProbe {
@@ -138,6 +85,8 @@ fn probe(args: &cli::TargetArgs) -> Option<Box<dyn Probe>> {
 
 /// Exit code of what a signal has ended, as shells have it.
 const INTERRUPTED: u8 = 130;
+/// Exit code of a valid run that did not meet a threshold.
+const THRESHOLD_MISSED: u8 = 3;
 
 /// What goes on: one line that changes on a terminal, else a line now and then.
 struct Screen {
@@ -209,9 +158,19 @@ impl Observer for Screen {
     }
 }
 
-/// Loads what the workload reads, unless asked not to.
+/// Returns the workload, checked together with the thresholds on it.
+fn workload(args: &cli::WorkloadArgs, thresholds: &[Threshold]) -> Result<WorkloadSpec, BenchError> {
+    let spec = args.spec().map_err(BenchError::Settings)?;
+    for threshold in thresholds {
+        threshold.validate(&spec).map_err(BenchError::Settings)?;
+    }
+    Ok(spec)
+}
+
+/// Loads what the workload reads: strings for a mix, and what `commands` write.
 fn prepare(
     connector: &dyn Connector,
+    commands: &[CommandTemplate],
     spec: &WorkloadSpec,
     settings: &RunSettings,
     stop: &AtomicBool,
@@ -220,14 +179,13 @@ fn prepare(
     connector.check(spec)?;
     let keys = spec.key_count(spec.load_trace()?.as_deref());
     let loading = format!("loading {keys} keys");
-    screen.step(&loading);
-    compare::load_keys(
-        connector,
-        &WorkloadSpec { keys, ..spec.clone() },
-        &settings.client_cpus,
-        stop,
-        &mut |progress| screen.progress(progress),
-    )?;
+    let spec = WorkloadSpec { keys, ..spec.clone() };
+    let strings = spec.commands.is_empty().then_some(None);
+    for command in strings.into_iter().chain(commands.iter().map(Some)) {
+        screen.step(&loading);
+        let mut progress = |progress| screen.progress(progress);
+        compare::load_with(command, connector, &spec, &settings.client_cpus, stop, &mut progress)?;
+    }
     if stop.load(Ordering::Relaxed) {
         return Err(BenchError::Stopped(loading));
     }
@@ -236,7 +194,10 @@ fn prepare(
 
 fn run_one(args: &RunArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let environment = Environment::capture();
-    let (spec, mut settings) = (args.workload.spec(), args.load.settings(&args.closed));
+    let (spec, mut settings) = (
+        workload(&args.workload, &args.require)?,
+        args.load.settings(&args.closed),
+    );
     let connector = connector(&args.target)?;
     spec.validate()?;
     settings.validate().map_err(BenchError::Settings)?;
@@ -246,10 +207,12 @@ fn run_one(args: &RunArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     }
     let mut screen = Screen::new(args.output.quiet);
     if !args.no_load && !spec.refill {
-        prepare(&*loader(&args.target)?, &spec, &settings, stop, &mut screen)?;
+        let commands = args.workload.load_commands().map_err(BenchError::Settings)?;
+        prepare(&*loader(&args.target)?, &commands, &spec, &settings, stop, &mut screen)?;
     }
     let probe = probe(&args.target);
-    let result = measure(&*connector, &spec, &settings, probe.as_deref(), stop, &mut screen)?;
+    let mut result = measure(&*connector, &spec, &settings, probe.as_deref(), stop, &mut screen)?;
+    apply(&args.require, &mut result);
     print!("{}", table::machine(&environment));
     let code = exit_code(&result);
     write_report(
@@ -283,11 +246,23 @@ fn measure(
     Ok(result)
 }
 
+/// Adds the outcomes of thresholds to a result, and prints them.
+fn apply(thresholds: &[Threshold], result: &mut RunResult) {
+    result.thresholds = thresholds.iter().map(|threshold| threshold.check(result)).collect();
+    print!("{}", table::thresholds(result));
+}
+
+fn misses_threshold(result: &RunResult) -> bool {
+    result.thresholds.iter().any(|checked| !checked.met)
+}
+
 fn exit_code(result: &RunResult) -> ExitCode {
     ExitCode::from(if result.error.is_some() {
         5
     } else if result.interrupted {
         INTERRUPTED
+    } else if result.valid && misses_threshold(result) {
+        THRESHOLD_MISSED
     } else {
         u8::from(!result.valid)
     })
@@ -386,7 +361,7 @@ fn canonical(args: &CanonicalArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         arguments: Vec::new(),
     })?;
     server.describe(&mut environment);
-    prepare(server.connector(), &spec, &settings, stop, &mut screen)?;
+    prepare(server.connector(), &[], &spec, &settings, stop, &mut screen)?;
     let result = measure(
         server.connector(),
         &spec,
@@ -432,7 +407,10 @@ fn print_step(search: &SweepSettings, result: &RunResult, verdict: Verdict) {
 
 fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let environment = Environment::capture();
-    let (spec, settings) = (args.workload.spec(), args.load.settings(&ClosedArgs::default()));
+    let (spec, settings) = (
+        workload(&args.workload, &args.require)?,
+        args.load.settings(&ClosedArgs::default()),
+    );
     let connector = connector(&args.target)?;
     spec.validate()?;
     settings.validate().map_err(BenchError::Settings)?;
@@ -448,7 +426,8 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
     };
     let mut screen = Screen::new(args.output.quiet);
     if !args.no_load && !spec.refill {
-        prepare(&*loader(&args.target)?, &spec, &settings, stop, &mut screen)?;
+        let commands = args.workload.load_commands().map_err(BenchError::Settings)?;
+        prepare(&*loader(&args.target)?, &commands, &spec, &settings, stop, &mut screen)?;
     }
     screen.step(&connector.name());
     let bar = screen.bar.clone();
@@ -459,7 +438,7 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
         probe: probe.as_deref(),
         progress: &mut |progress| screen.progress(progress),
     };
-    let found = sweep(&*connector, &spec, &settings, &search, context, each)?;
+    let mut found = sweep(&*connector, &spec, &settings, &search, context, each)?;
     screen.bar.finish_and_clear();
     let bound = table::time(search.bound_us);
     let lost = found.runs.iter().find_map(|run| run.error.clone());
@@ -478,6 +457,10 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
             )
         );
     }
+    if let Some(knee) = found.knee_mut() {
+        apply(&args.require, knee);
+    }
+    let missed = found.runs.iter().any(misses_threshold);
     print!("{}", table::machine(&environment));
     write_report(
         &Report::Runs {
@@ -491,6 +474,8 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
         5
     } else if stop.load(Ordering::Relaxed) {
         INTERRUPTED
+    } else if missed {
+        THRESHOLD_MISSED
     } else {
         u8::from(found.knee_per_s.is_none())
     }))

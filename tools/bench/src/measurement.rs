@@ -148,6 +148,8 @@ pub struct Counters {
     pub completed: u64,
     /// Keys found by reads.
     pub hits: u64,
+    /// Gets that a near cache answered with a value.
+    pub near_hits: u64,
     /// Keys not found by reads.
     pub misses: u64,
     /// Conditions that did not hold.
@@ -164,6 +166,10 @@ impl Counters {
     pub fn count(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::Hit { .. } => self.hits += 1,
+            Outcome::NearHit => {
+                self.hits += 1;
+                self.near_hits += 1;
+            }
             Outcome::Miss => self.misses += 1,
             Outcome::Stored => {}
             Outcome::Conflict => self.conflicts += 1,
@@ -188,6 +194,7 @@ impl Counters {
     pub fn merge(&mut self, other: &Self) {
         self.completed += other.completed;
         self.hits += other.hits;
+        self.near_hits += other.near_hits;
         self.unsent += other.unsent;
         self.misses += other.misses;
         self.conflicts += other.conflicts;

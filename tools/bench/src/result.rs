@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::measurement::{Counters, Distribution, Ended, new_histogram};
 use crate::schedule::Lateness;
 use crate::settings::RunSettings;
-use crate::workload::{Class, WorkloadSpec};
+use crate::target::options::ClientOptions;
+use crate::workload::{Class, CommandTemplate, WorkloadSpec};
 
 /// One run against one target.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -24,6 +25,12 @@ pub struct RunResult {
     pub workload: WorkloadSpec,
     /// How it was asked.
     pub settings: RunSettings,
+    /// The database and the guarantees that the client asked for.
+    #[serde(default)]
+    pub client: ClientOptions,
+    /// The user's thresholds, and whether they were met.
+    #[serde(default)]
+    pub thresholds: Vec<ThresholdResult>,
     /// Whether the figures mean anything.
     pub valid: bool,
     /// Why they do not.
@@ -50,6 +57,12 @@ pub struct RunResult {
     /// Unanswered operations that were never sent, because too many were in flight.
     #[serde(default)]
     pub unsent: u64,
+    /// The first error that a Redis or HTTP server replied with.
+    #[serde(default)]
+    pub first_refusal: Option<String>,
+    /// Gets that a near cache answered with a value.
+    #[serde(default)]
+    pub near_hits: u64,
     /// Keys found by reads.
     pub hits: u64,
     /// Keys not found by reads.
@@ -111,6 +124,10 @@ impl RunResult {
             failures: BTreeMap::new(),
             unfinished: 0,
             unsent: 0,
+            first_refusal: None,
+            near_hits: 0,
+            client: ClientOptions::default(),
+            thresholds: Vec::new(),
             hits: 0,
             misses: 0,
             conflicts: 0,
@@ -164,6 +181,17 @@ impl RunResult {
     pub fn latency_us(&self, quantile: f64) -> f64 {
         self.latency().quantile_us(quantile)
     }
+}
+
+/// One threshold, applied to a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ThresholdResult {
+    /// The threshold as the user wrote it.
+    pub threshold: String,
+    /// The measured figure with its unit.
+    pub measured: String,
+    /// Whether the figure meets the threshold.
+    pub met: bool,
 }
 
 /// How one rate of a sweep did.
@@ -243,6 +271,9 @@ pub struct ServerCpu {
 pub struct ClassResult {
     /// The class.
     pub class: Class,
+    /// The command, if the class is that of the user's commands.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<CommandTemplate>,
     /// From the intended send time to the reply.
     pub latency: Latencies,
     /// From the actual send to the reply.
@@ -250,9 +281,15 @@ pub struct ClassResult {
 }
 
 impl ClassResult {
+    /// The name of the class, or the text of the command.
+    pub fn label(&self) -> &str {
+        self.command.as_ref().map_or(self.class.name(), CommandTemplate::text)
+    }
+
     pub(crate) fn new(class: Class, latency: &Distribution, service: &Distribution) -> Self {
         Self {
             class,
+            command: None,
             latency: Latencies::new(latency),
             service: Latencies::new(service),
         }

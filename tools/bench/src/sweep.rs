@@ -98,6 +98,14 @@ pub struct Found {
     pub limit: Option<Verdict>,
 }
 
+impl Found {
+    /// The run that passed at the knee.
+    pub fn knee_mut(&mut self) -> Option<&mut RunResult> {
+        let is_knee = |mode| matches!(mode, Mode::Open { rate_per_s, .. } if Some(rate_per_s) == self.knee_per_s);
+        self.runs.iter_mut().rfind(|run| is_knee(run.settings.mode))
+    }
+}
+
 /// What a search came to, in a sentence.
 ///
 /// `good` is the fastest rate that stayed under the bound, `limit` why the slowest of the rates above it did not.

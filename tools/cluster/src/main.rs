@@ -386,6 +386,7 @@ const OVERTIME: Duration = Duration::from_hours(1);
 fn connector(client: &Path) -> ClusterConnector {
     ClusterConnector {
         cluster: Arc::new(GenerationConnector {
+            database: 0,
             config: client.to_owned(),
         }),
     }

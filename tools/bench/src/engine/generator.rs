@@ -17,7 +17,7 @@ use crate::measurement::{Counters, Ended};
 use crate::schedule::{Lateness, Schedule};
 use crate::system::{CpuSample, Probe};
 use crate::target::{Completion, Failure, Outcome, Request, Target, TargetError, Token};
-use crate::workload::{Class, KeyBuffer, Operation, Trace, ValuePool, Workload, WorkloadSpec};
+use crate::workload::{Class, KeyBuffer, Operation, Series, Trace, ValuePool, Words, Workload, WorkloadSpec};
 
 /// What a target that has refused operations is left alone for before they are repeated.
 const REPEAT_PAUSE: Duration = Duration::from_millis(2);
@@ -28,8 +28,8 @@ struct InFlight {
     operation: Operation,
     intended_ns: u64,
     sent_ns: u64,
-    /// Second half of a compare-and-swap.
-    conditional: bool,
+    /// Second half of a compare-and-swap or a read-modify-write.
+    writing: bool,
 }
 
 /// What one thread brings back.
@@ -54,6 +54,7 @@ pub(super) struct ThreadResult {
     pub(super) server_cpu: Option<(CpuSample, CpuSample)>,
     pub(super) error: Option<TargetError>,
     pub(super) interrupted: bool,
+    pub(super) first_refusal: Option<String>,
 }
 
 pub(super) struct Generator<'a> {
@@ -66,6 +67,7 @@ pub(super) struct Generator<'a> {
     probe: Option<&'a dyn Probe>,
     keys: KeyBuffer,
     values: ValuePool,
+    words: Words,
     in_flight: Slab<InFlight>,
     /// Unanswered operations by connection (closed loop).
     outstanding: Vec<u32>,
@@ -130,11 +132,10 @@ impl<'a> Generator<'a> {
             recorder,
             keep,
         } = parts;
-        let max_value = if trace.is_some() {
-            crate::workload::MAX_VALUE_BYTES
-        } else {
-            spec.value_size.max_bytes()
-        };
+        let max_value = trace.as_deref().and_then(Trace::max_size).unwrap_or(0);
+        let max_value = max_value
+            .max(spec.value_size.max_bytes())
+            .min(crate::workload::MAX_VALUE_BYTES);
         Self {
             outstanding: vec![0; target.connections()],
             target,
@@ -146,6 +147,7 @@ impl<'a> Generator<'a> {
             probe,
             keys: KeyBuffer::new(spec.key_len, spec.multiget_keys),
             values: ValuePool::new(max_value as usize, spec.seed),
+            words: Words::default(),
             in_flight: Slab::with_capacity(4_096),
             completions: Vec::with_capacity(4_096),
             recorder,
@@ -215,7 +217,7 @@ impl<'a> Generator<'a> {
         for operation in left {
             self.keep(&operation, now_ns, Outcome::Failed(failure));
             self.unanswered(
-                operation.operation.class,
+                operation.operation.series,
                 operation.intended_ns,
                 operation.sent_ns,
                 now_ns,
@@ -238,11 +240,12 @@ impl<'a> Generator<'a> {
             server_cpu: self.server_cpu,
             error,
             interrupted,
+            first_refusal: self.target.first_refusal(),
         }
     }
 
     /// Accounts an operation that was asked for and never answered: its age so far is a lower bound.
-    fn unanswered(&mut self, class: Class, intended_ns: u64, sent_ns: u64, now_ns: u64, failure: Failure) {
+    fn unanswered(&mut self, class: Series, intended_ns: u64, sent_ns: u64, now_ns: u64, failure: Failure) {
         if intended_ns >= self.measured_ns.0 && intended_ns < self.measured_ns.1 {
             self.unfinished += 1;
             let (latency_ns, service_ns) = (now_ns.saturating_sub(intended_ns), now_ns.saturating_sub(sent_ns));
@@ -314,7 +317,7 @@ impl<'a> Generator<'a> {
         let now_ns = self.clock.now_ns();
         while schedule.peek_ns() < self.measured_ns.1 {
             let intended_ns = schedule.pop_ns();
-            let class = self.workload.next_operation().class;
+            let class = self.workload.next_operation().series;
             if intended_ns >= self.measured_ns.0 {
                 self.lateness.held += 1;
                 self.unfinished += 1;
@@ -418,16 +421,16 @@ impl<'a> Generator<'a> {
             operation,
             intended_ns,
             sent_ns: now_ns,
-            conditional: false,
+            writing: false,
         }) as Token;
         self.outstanding[connection] += 1;
         self.keys.clear();
-        match operation.class {
+        match operation.series.class {
             Class::Incr => self.keys.push_counter(operation.key),
             _ => self.keys.push(operation.key),
         }
-        let request = match operation.class {
-            Class::Get => Request::Get {
+        let request = match operation.series.class {
+            Class::Get | Class::Rmw => Request::Get {
                 key: self.keys.as_bytes(),
                 version: false,
             },
@@ -447,6 +450,18 @@ impl<'a> Generator<'a> {
                 value: self.values.value(operation.key, operation.value_len),
                 ttl_ms: self.spec.ttl_ms,
             },
+            Class::Command => {
+                let value = self.values.value(operation.key, operation.value_len);
+                let command = &self.spec.commands[usize::from(operation.series.command)];
+                command.fill(&mut self.words, value, |draws, out| {
+                    if draws {
+                        self.keys.clear();
+                        self.keys.push(self.workload.next_key());
+                    }
+                    out.extend_from_slice(self.keys.as_bytes());
+                });
+                Request::Command(&self.words)
+            }
             Class::MultiGet => {
                 for _ in 1..self.spec.multiget_keys {
                     let key = self.workload.next_key();
@@ -537,7 +552,7 @@ impl<'a> Generator<'a> {
             && operation.intended_ns >= start_ns
         {
             ended.push(Ended {
-                class: operation.operation.class,
+                class: operation.operation.series.class,
                 key: operation.operation.key,
                 intended_ns: operation.intended_ns - start_ns,
                 ended_ns: now_ns.saturating_sub(start_ns),
@@ -549,17 +564,20 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Records the end of an operation; returns what must follow it: a refill, or the write of a
+    /// Records the end of an operation; returns what must follow it: a refill, the write of a read-modify-write, or that of a
     /// compare-and-swap with the version it read.
     #[inline]
     fn account(&mut self, completion: &Completion, now_ns: u64) -> Option<(InFlight, Option<u64>)> {
         let operation = self.in_flight.try_remove(completion.token as usize)?;
-        let class = operation.operation.class;
+        let class = operation.operation.series.class;
         if class == Class::Cas
-            && !operation.conditional
+            && !operation.writing
             && let Outcome::Hit { version } = completion.outcome
         {
             return Some((operation, Some(version)));
+        }
+        if class == Class::Rmw && !operation.writing && !matches!(completion.outcome, Outcome::Failed(_)) {
+            return Some((operation, None));
         }
         self.keep(&operation, now_ns, completion.outcome);
         if self.phase != Phase::WarmUp {
@@ -571,7 +589,8 @@ impl<'a> Generator<'a> {
             if operation.intended_ns >= self.measured_ns.0 && in_time {
                 let latency_ns = now_ns.saturating_sub(operation.intended_ns);
                 let service_ns = now_ns.saturating_sub(operation.sent_ns);
-                self.recorder.record(class, latency_ns, service_ns, completion.outcome);
+                self.recorder
+                    .record(operation.operation.series, latency_ns, service_ns, completion.outcome);
             }
         }
         if self.spec.refill && class == Class::Get && completion.outcome == Outcome::Miss && self.phase != Phase::Drain
@@ -588,15 +607,15 @@ impl<'a> Generator<'a> {
         version: Option<u64>,
         now_ns: u64,
     ) -> Result<(), TargetError> {
-        let Some(version) = version else {
+        if operation.operation.series.class == Class::Get {
             let refill = Operation {
-                class: Class::Refill,
+                series: Class::Refill.into(),
                 ..operation.operation
             };
             return self.send(connection, refill, now_ns, now_ns);
-        };
+        }
         let token = self.in_flight.insert(InFlight {
-            conditional: true,
+            writing: true,
             ..operation
         }) as Token;
         self.outstanding[connection] += 1;
@@ -605,10 +624,10 @@ impl<'a> Generator<'a> {
         let value = self
             .values
             .value(operation.operation.key, operation.operation.value_len);
-        let request = Request::PutIfVersion {
-            key: self.keys.as_bytes(),
-            value,
-            version,
+        let (key, ttl_ms) = (self.keys.as_bytes(), self.spec.ttl_ms);
+        let request = match version {
+            Some(version) => Request::PutIfVersion { key, value, version },
+            None => Request::Put { key, value, ttl_ms },
         };
         self.target.submit(connection, token, &request)
     }

@@ -18,13 +18,13 @@ pub use crate::settings::{Mode, RunSettings};
 pub use script::{Notes, Script};
 
 use crate::clock::Clock;
-use crate::result::{ClassResult, IntervalResult, RunResult, ServerCpu};
+use crate::result::{IntervalResult, RunResult, ServerCpu};
 use crate::schedule::Lateness;
 use crate::system::{self, Probe};
 use crate::target::{Connector, TargetError};
-use crate::workload::{Class, WorkloadSpec};
+use crate::workload::WorkloadSpec;
 use generator::{Generator, GeneratorParts, ThreadResult};
-use record::{Interval, Recorder};
+use record::{Classes, Interval, Recorder};
 
 /// What a run tells while it goes on.
 #[derive(Clone, Copy, Debug)]
@@ -160,6 +160,7 @@ pub fn run(
         }
     });
     let mut result = merge(&connector.name(), spec, settings, results, timeline);
+    result.client = connector.options();
     result.stolen = system::Ticks::now().stolen_since(ticks);
     result.start_unix_s += wall
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -255,7 +256,8 @@ fn merge(
     threads: Vec<ThreadResult>,
     timeline: Timeline,
 ) -> RunResult {
-    let mut classes: [Option<(Distribution, Distribution)>; Class::ALL.len()] = [const { None }; Class::ALL.len()];
+    let mut classes = Classes::new();
+    let mut first_refusal = None;
     let mut counters = Counters::default();
     let mut lateness = Lateness::default();
     let (mut rate_per_s, mut in_window, mut unfinished, mut client_cpu_ns) = (0.0, 0, 0, 0);
@@ -279,11 +281,11 @@ fn merge(
         interrupted |= thread.interrupted;
         error = error.or(thread.error);
         counters.merge(&thread.counters);
-        for (merged, recorded) in classes.iter_mut().zip(thread.classes) {
-            let Some(recorded) = recorded else { continue };
-            let (latency, service) = merged.get_or_insert_default();
-            latency.merge(&recorded.latency);
-            service.merge(&recorded.service);
+        first_refusal = first_refusal.or(thread.first_refusal);
+        for (series, recorded) in thread.classes {
+            let merged = classes.entry(series).or_default();
+            merged.latency.merge(&recorded.latency);
+            merged.service.merge(&recorded.service);
         }
     }
     let mut invalid = Vec::new();
@@ -331,15 +333,14 @@ fn merge(
         unfinished,
         unsent: counters.unsent,
         hits: counters.hits,
+        near_hits: counters.near_hits,
+        first_refusal,
         misses: counters.misses,
         conflicts: counters.conflicts,
         lateness,
-        classes: Class::ALL
-            .into_iter()
-            .zip(classes)
-            .filter_map(|(class, histograms)| {
-                histograms.map(|(latency, service)| ClassResult::new(class, &latency, &service))
-            })
+        classes: classes
+            .iter()
+            .map(|(series, record)| record.result(*series, spec))
             .collect(),
         server_cpu: server.map(|(start, end)| used(start.cpu_ns, end.cpu_ns)),
         relay_cpu: server.and_then(|(start, end)| Some(used(start.relay_ns?, end.relay_ns?))),

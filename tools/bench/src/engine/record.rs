@@ -4,11 +4,13 @@
 //! do, are gathered and recorded once with their count. Intervals are handed to the monitor's thread, so
 //! that percentiles and compression never delay a send.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender};
 
 use crate::measurement::{Counters, Distribution};
+use crate::result::ClassResult;
 use crate::target::{Failure, Outcome};
-use crate::workload::Class;
+use crate::workload::{Series, WorkloadSpec};
 
 /// Latencies of one class of operations.
 #[derive(Debug, Default)]
@@ -19,8 +21,17 @@ pub(super) struct ClassRecord {
     pub service: Distribution,
 }
 
-/// Records by class, in the order of [`Class::ALL`].
-pub(super) type Classes = [Option<Box<ClassRecord>>; Class::ALL.len()];
+impl ClassRecord {
+    pub(super) fn result(&self, series: Series, spec: &WorkloadSpec) -> ClassResult {
+        ClassResult {
+            command: spec.command_of(series).cloned(),
+            ..ClassResult::new(series.class, &self.latency, &self.service)
+        }
+    }
+}
+
+/// Records by class, in report order.
+pub(super) type Classes = BTreeMap<Series, ClassRecord>;
 
 /// One interval of one thread, on its way to the monitor.
 #[derive(Debug)]
@@ -52,7 +63,7 @@ pub(super) struct Recorder {
 /// Operations with equal times, not yet in the histograms.
 #[derive(Debug, PartialEq)]
 struct Run {
-    class: Class,
+    class: Series,
     latency_ns: u64,
     service_ns: u64,
     count: u64,
@@ -62,7 +73,7 @@ impl Recorder {
     /// The recorder of thread `thread`, which hands intervals to `outlet` and reuses the histograms that come back.
     pub(super) fn new(thread: usize, outlet: Sender<Interval>, returned: Receiver<Distribution>) -> Self {
         Self {
-            classes: [const { None }; Class::ALL.len()],
+            classes: Classes::new(),
             counters: Counters::default(),
             interval: Distribution::default(),
             interval_counters: Counters::default(),
@@ -75,7 +86,7 @@ impl Recorder {
 
     /// Records the end of one operation that was sent.
     #[inline]
-    pub(super) fn record(&mut self, class: Class, latency_ns: u64, service_ns: u64, outcome: Outcome) {
+    pub(super) fn record(&mut self, class: Series, latency_ns: u64, service_ns: u64, outcome: Outcome) {
         self.counters.count(outcome);
         self.interval_counters.count(outcome);
         if let Outcome::Failed(failure) = outcome {
@@ -101,7 +112,7 @@ impl Recorder {
     }
 
     /// Records an operation that was due `age_ns` ago and never sent, so that it has no service time.
-    pub(super) fn record_unsent(&mut self, class: Class, age_ns: u64) {
+    pub(super) fn record_unsent(&mut self, class: Series, age_ns: u64) {
         for counters in [&mut self.counters, &mut self.interval_counters] {
             counters.count(Outcome::Failed(Failure::Unanswered));
             counters.unsent += 1;
@@ -109,8 +120,8 @@ impl Recorder {
         self.record_failure(class, Some(age_ns), None);
     }
 
-    fn record_failure(&mut self, class: Class, latency_ns: Option<u64>, service_ns: Option<u64>) {
-        let record = self.classes[class.index()].get_or_insert_default();
+    fn record_failure(&mut self, class: Series, latency_ns: Option<u64>, service_ns: Option<u64>) {
+        let record = self.classes.entry(class).or_default();
         record.latency.record_failure(latency_ns);
         record.service.record_failure(service_ns);
         self.interval.record_failure(latency_ns);
@@ -120,7 +131,7 @@ impl Recorder {
     #[inline]
     fn settle(&mut self) {
         if let Some(run) = self.run.take() {
-            let class = self.classes[run.class.index()].get_or_insert_default();
+            let class = self.classes.entry(run.class).or_default();
             class.latency.record(run.latency_ns, run.count);
             class.service.record(run.service_ns, run.count);
             self.interval.record(run.latency_ns, run.count);
@@ -142,7 +153,7 @@ impl Recorder {
         });
     }
 
-    /// The histograms by class, in the order of [`Class::ALL`], with the counters.
+    /// The histograms by class, in report order, with the counters.
     pub(super) fn finish(mut self) -> (Classes, Counters) {
         self.settle();
         (self.classes, self.counters)
@@ -154,6 +165,7 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
+    use crate::workload::Class;
 
     #[test]
     fn gathered_operations_are_all_in_the_histograms() {
@@ -161,21 +173,18 @@ mod tests {
         let (_give_back, returned) = channel();
         let mut recorder = Recorder::new(0, outlet, returned);
         for _ in 0..3 {
-            recorder.record(Class::Get, 1_000, 900, Outcome::Hit { version: 0 });
+            recorder.record(Class::Get.into(), 1_000, 900, Outcome::Hit { version: 0 });
         }
-        recorder.record(Class::Get, 2_000, 900, Outcome::Miss);
-        recorder.record(Class::Put, 2_000, 900, Outcome::Failed(Failure::Unanswered));
-        recorder.record(Class::Put, 1, 1, Outcome::Failed(Failure::Busy));
+        recorder.record(Class::Get.into(), 2_000, 900, Outcome::Miss);
+        recorder.record(Class::Put.into(), 2_000, 900, Outcome::Failed(Failure::Unanswered));
+        recorder.record(Class::Put.into(), 1, 1, Outcome::Failed(Failure::Busy));
         recorder.end_interval(0);
-        recorder.record(Class::Put, 5_000, 4_000, Outcome::Stored);
+        recorder.record(Class::Put.into(), 5_000, 4_000, Outcome::Stored);
         let (classes, counters) = recorder.finish();
-        let get = classes[Class::Get.index()].as_ref().unwrap();
+        let get = &classes[&Class::Get.into()];
         assert_eq!((get.latency.with_ages().len(), get.service.successes().max()), (4, 900));
-        assert_eq!(
-            classes[Class::Put.index()].as_ref().unwrap().latency.with_ages().len(),
-            2
-        );
-        assert!(classes[Class::Cas.index()].is_none());
+        assert_eq!(classes[&Class::Put.into()].latency.with_ages().len(), 2);
+        assert!(!classes.contains_key(&Class::Cas.into()));
         assert_eq!(
             (counters.completed, counters.hits, counters.misses, counters.failed()),
             (5, 3, 1, 2)
@@ -192,8 +201,8 @@ mod tests {
         let (outlet, _intervals) = channel();
         let (_give_back, returned) = channel();
         let mut recorder = Recorder::new(0, outlet, returned);
-        recorder.record(Class::Get, u64::MAX, 0, Outcome::Miss);
+        recorder.record(Class::Get.into(), u64::MAX, 0, Outcome::Miss);
         let (classes, _) = recorder.finish();
-        assert_eq!(classes[0].as_ref().unwrap().latency.with_ages().len(), 1);
+        assert_eq!(classes[&Class::Get.into()].latency.with_ages().len(), 1);
     }
 }

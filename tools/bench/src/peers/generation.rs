@@ -167,6 +167,7 @@ impl Server {
             version: version(&settings.program),
             processes: vec![child],
             connector: Box::new(GenerationConnector {
+                database: 0,
                 config: ready.client_config.clone(),
             }),
             resp: ready.resp(),

@@ -503,6 +503,11 @@ impl Server {
         Ok(())
     }
 
+    /// Address of the Redis listener, if the server has one.
+    pub fn resp_addr(&self) -> Option<&str> {
+        self.resp.as_ref().map(|(connector, _)| connector.addr.as_str())
+    }
+
     /// Name for reports.
     pub fn name(&self) -> &str {
         &self.name
@@ -538,7 +543,10 @@ impl Server {
             Control::RedisCluster => Ok(Arc::new(RespCluster {
                 nodes: self.nodes.iter().map(|node| node.addr).collect(),
             })),
-            Control::Generation { config, .. } => Ok(Arc::new(GenerationConnector { config: config.clone() })),
+            Control::Generation { config, .. } => Ok(Arc::new(GenerationConnector {
+                database: 0,
+                config: config.clone(),
+            })),
             Control::Redis | Control::Memcached => Err(self.unable("is a single node and cannot fail over")),
         }
     }
@@ -715,7 +723,7 @@ fn certificates(kind: Kind, directory: &Path) -> Result<Option<Certificates>, Pe
 
 fn tls_files(certificates: Option<&Certificates>) -> Option<TlsFiles> {
     certificates.map(|made| TlsFiles {
-        ca: made.ca.clone(),
+        ca: Some(made.ca.clone()),
         identity: None,
         server_name: None,
     })

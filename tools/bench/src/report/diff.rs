@@ -88,7 +88,7 @@ fn runs(text: &mut String, before: &RunResult, after: &RunResult) {
     if before.workload != after.workload {
         let _ = writeln!(text, "note: the workloads differ");
     }
-    if before.settings != after.settings {
+    if before.settings != after.settings || before.client != after.client {
         let _ = writeln!(text, "note: the settings differ");
     }
     for (which, run) in [("first", before), ("second", after)] {
@@ -106,20 +106,13 @@ fn runs(text: &mut String, before: &RunResult, after: &RunResult) {
         }
     }
     for class in &before.classes {
-        let Some(other) = after.classes.iter().find(|other| other.class == class.class) else {
+        let Some(other) = after.classes.iter().find(|other| other.label() == class.label()) else {
             continue;
         };
         let (old, new) = (class.latency.distribution(), other.latency.distribution());
         for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)] {
             let (old, new) = (old.quantile_us(quantile), new.quantile_us(quantile));
-            line(
-                text,
-                &format!("{} {name}", class.class.name()),
-                old,
-                new,
-                Metric::P50,
-                false,
-            );
+            line(text, &format!("{} {name}", class.label()), old, new, Metric::P50, false);
         }
     }
 }

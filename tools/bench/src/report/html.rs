@@ -76,7 +76,7 @@ impl Section {
 /// # Errors
 /// What the plotting crate says of a chart it cannot draw.
 pub fn render_with(report: &Report, title: &str, sections: &[Section]) -> Result<String, String> {
-    let mut body = failures(report);
+    let mut body = lead(report);
     for section in sections {
         section.write(&mut body);
     }
@@ -89,8 +89,8 @@ pub fn render_with(report: &Report, title: &str, sections: &[Section]) -> Result
     }
 }
 
-/// The failures of all runs, which lead a page.
-fn failures(report: &Report) -> String {
+/// The failures and thresholds of all runs, which lead a page.
+fn lead(report: &Report) -> String {
     let mut body = String::new();
     let runs = report.every_run();
     for run in &runs {
@@ -102,6 +102,12 @@ fn failures(report: &Report) -> String {
     }
     if !body.is_empty() {
         body.push_str("<p>Failures count as slower than every success. Curves of latency end where they begin.</p>");
+    }
+    for run in runs {
+        for (line, checked) in table::thresholds(run).lines().zip(&run.thresholds) {
+            let class = if checked.met { "small" } else { "bad" };
+            let _ = write!(body, "<p class=\"{class}\">{}</p>", escape(line));
+        }
     }
     body
 }
@@ -178,11 +184,11 @@ fn of_sweep(runs: &[RunResult]) -> Result<String, String> {
 pub fn render(report: &Report) -> Result<String, String> {
     match report {
         Report::Runs { environment, runs, .. } => {
-            let body = failures(report) + &of_all(runs)?;
+            let body = lead(report) + &of_all(runs)?;
             Ok(page("Latency report", environment, &body))
         }
         Report::Comparison { comparison, .. } => {
-            let mut body = failures(report);
+            let mut body = lead(report);
             if let Some((header, rows)) = table::ratios(comparison) {
                 let title = "Ratios".to_owned();
                 Section { title, header, rows }.write(&mut body);
@@ -216,7 +222,7 @@ fn of_runs(runs: &[RunResult]) -> Vec<(String, Distribution)> {
     let of_run = |run: &RunResult| {
         let name = |class: &ClassResult| {
             if run.classes.len() > 1 {
-                format!("{} {}", label(run), class.class.name())
+                format!("{} {}", label(run), class.label())
             } else {
                 label(run)
             }
@@ -291,7 +297,7 @@ fn verdict(body: &mut String, run: &RunResult) {
 fn figures(body: &mut String, run: &RunResult) {
     let rows = run.classes.iter().flat_map(|class| {
         [
-            table::latency_row(class.class.name(), &class.latency),
+            table::latency_row(class.label(), &class.latency),
             table::latency_row("service time", &class.service),
         ]
     });

@@ -52,9 +52,17 @@ pub fn time(us: f64) -> String {
 
 /// What a run asked of its target, in a line.
 pub fn headline(result: &RunResult) -> String {
+    let workload = &result.workload;
+    let operations = match &workload.weights().collect::<Vec<_>>()[..] {
+        [(only, _)] => vec![workload.name_of(*only).to_owned()],
+        all => all
+            .iter()
+            .map(|(series, weight)| format!("{}={weight}", workload.name_of(*series)))
+            .collect(),
+    };
     format!(
-        "{} {} over {} connections, {} keys ({}), values of {} B",
-        result.workload.mix,
+        "{} {} over {} connections, {} keys ({}), values of {} B{}",
+        operations.join(","),
         result.settings.mode,
         result.settings.connections,
         result.workload.keys,
@@ -63,6 +71,7 @@ pub fn headline(result: &RunResult) -> String {
             |path| path.display().to_string()
         ),
         result.workload.value_size,
+        result.client,
     )
 }
 
@@ -78,6 +87,9 @@ pub fn yielded(result: &RunResult) -> String {
         .filter(|_| result.misses > 0 || result.workload.refill)
     {
         let _ = write!(text, ", hit ratio {:.2} %", ratio * 100.0);
+    }
+    if result.client.near_cache_mib.is_some() {
+        let _ = write!(text, ", {} gets from the near cache", result.near_hits);
     }
     if let Some(cpu) = result.server_cpu {
         let _ = write!(
@@ -137,6 +149,9 @@ pub fn failures(result: &RunResult) -> String {
         result.target,
         failure_kinds(result)
     );
+    if let Some(refusal) = &result.first_refusal {
+        let _ = writeln!(text, "first error: {refusal}");
+    }
     if result.classes.iter().any(|class| class.latency.with_failures.is_none()) {
         text += "An earlier release wrote this report, so its percentiles leave out refusals and timeouts.\n";
     }
@@ -160,7 +175,7 @@ pub fn run(result: &RunResult) -> String {
     let mut latencies = table(&LATENCY_COLUMNS);
     let open = matches!(result.settings.mode, Mode::Open { .. });
     for class in &result.classes {
-        latencies.add_row(latency_row(class.class.name(), &class.latency));
+        latencies.add_row(latency_row(class.label(), &class.latency));
         if open {
             latencies.add_row(latency_row("  service time", &class.service));
         }
@@ -183,7 +198,18 @@ pub fn run(result: &RunResult) -> String {
     for finding in &result.findings {
         let _ = writeln!(text, "{}: {}", finding.name, figure(finding));
     }
+    text.push_str(&thresholds(result));
     text.push_str(&verdict(result));
+    text
+}
+
+/// A line for each threshold.
+pub fn thresholds(result: &RunResult) -> String {
+    let mut text = String::new();
+    for checked in &result.thresholds {
+        let word = if checked.met { "met" } else { "NOT MET" };
+        let _ = writeln!(text, "threshold {word}: {} ({})", checked.threshold, checked.measured);
+    }
     text
 }
 

@@ -31,7 +31,7 @@ pub struct Environment {
     pub durability: BTreeMap<String, String>,
     /// Seconds since 1970 at the start.
     pub unix_time_s: u64,
-    /// The command line.
+    /// The command line, without the credentials of URLs.
     pub command: Vec<String>,
     /// Whether this program was built with optimisation.
     pub optimised: bool,
@@ -81,7 +81,9 @@ impl Environment {
             unix_time_s: std::time::SystemTime::now()
                 .duration_since(std::time::UNIX_EPOCH)
                 .map_or(0, |since| since.as_secs()),
-            command: std::env::args().collect(),
+            command: std::env::args()
+                .map(|argument| crate::target::url::redact(&argument))
+                .collect(),
             optimised: !cfg!(debug_assertions),
         }
     }

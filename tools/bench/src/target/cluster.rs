@@ -397,6 +397,7 @@ impl Target for ClusterTarget {
             | Request::Transaction { keys: [key, _], .. }
             | Request::Incr { key } => key,
             Request::MultiGet { keys, key_len } => &keys[..key_len],
+            Request::Command(words) => words.key(),
         };
         let Some(member) = self
             .member_of(key)

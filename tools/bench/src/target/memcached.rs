@@ -35,6 +35,7 @@ impl StreamProtocol for Meta {
             Request::Put { key, value, ttl_ms: 0 } => set(out, key, value, ""),
             Request::Put { key, value, ttl_ms } => set(out, key, value, &format!(" T{}", ttl_ms.div_ceil(1_000))),
             Request::PutIfVersion { key, value, version } => set(out, key, value, &format!(" C{version}")),
+            Request::Command(_) => return Err(super::COMMANDS),
             Request::Transaction { .. } => return Err("transaction with a comparison"),
             Request::Incr { key } => {
                 out.extend_from_slice(b"ma ");

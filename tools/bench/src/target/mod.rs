@@ -3,24 +3,29 @@
 //! A target owns its connections and their protocol; it encodes requests into a buffer per connection,
 //! writes what has gathered when the engine says [`Target::flush`], and turns replies into
 //! [`Completion`]s. Every target is non-blocking and runs on the generator's own thread over the same
-//! readiness loop (mio), so that the client's cost favours none of them; only [`native`] brings its own. A target never reads a clock to
-//! measure: times are the engine's.
+//! readiness loop (mio), so that the client's cost favours none of them; only [`native`] and [`mod@http`] bring their own.
+//! A target never reads a clock to measure: times are the engine's.
 
 pub mod cluster;
 pub mod etcd;
 pub mod generation;
+pub mod http;
 pub mod memcached;
 pub mod native;
+pub mod options;
 pub mod resp;
 pub mod stream;
+mod tasks;
 pub mod tls;
+pub mod url;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::workload::{Class, WorkloadSpec};
+use crate::workload::{Class, Words, WorkloadSpec};
+use options::ClientOptions;
 
 /// Names an operation in flight; chosen by the engine, returned with the completion.
 pub type Token = u32;
@@ -72,6 +77,8 @@ pub enum Request<'a> {
         /// Length of each key in bytes.
         key_len: usize,
     },
+    /// One of the user's Redis commands.
+    Command(&'a Words),
 }
 
 /// How an operation ended.
@@ -82,6 +89,8 @@ pub enum Outcome {
         /// Version of the entry, in the target's own terms.
         version: u64,
     },
+    /// The key was in the client's near cache.
+    NearHit,
     /// The key was not there.
     Miss,
     /// The write was acknowledged.
@@ -250,6 +259,11 @@ pub trait Target: Send {
 
     /// Waits up to `wait` for the sockets (zero: not at all) and appends what completed.
     fn poll(&mut self, wait: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError>;
+
+    /// The first error reply, if the protocol has them as text.
+    fn first_refusal(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Opens the connections of one generator thread.
@@ -257,9 +271,18 @@ pub trait Connector: Send + Sync {
     /// Name for reports: `redis`, `redis-tls`, …
     fn name(&self) -> String;
 
+    /// The client's options, for reports.
+    fn options(&self) -> ClientOptions {
+        ClientOptions::default()
+    }
+
     /// Checks that the target has every operation of a workload, before anything is loaded for it.
-    fn check(&self, _: &WorkloadSpec) -> Result<(), TargetError> {
-        Ok(())
+    fn check(&self, spec: &WorkloadSpec) -> Result<(), TargetError> {
+        if spec.commands.is_empty() {
+            Ok(())
+        } else {
+            Err(no_commands(&self.name()))
+        }
     }
 
     /// Opens `connections` connections; blocks until all of them stand or one failed.
@@ -268,6 +291,25 @@ pub trait Connector: Send + Sync {
 
 /// How long a connection may take to stand.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The operation that all targets but RESP lack.
+const COMMANDS: &str = "--command, which needs a redis:// or rediss:// target";
+
+fn no_commands(name: &str) -> TargetError {
+    TargetError::Unsupported {
+        name: name.to_owned(),
+        operation: COMMANDS,
+    }
+}
+
+/// Shortens an error reply to one printable line of at most 300 characters.
+fn excerpt(reply: &str) -> String {
+    reply
+        .chars()
+        .filter(|character| !character.is_control())
+        .take(300)
+        .collect()
+}
 
 /// Lets a protocol encode each kind of request that a workload sends, for [`Connector::check`].
 fn try_requests(
@@ -288,7 +330,9 @@ fn try_requests(
         version: 1,
     };
     let several = Request::MultiGet { keys: key, key_len: 1 };
+    let words = Words::default();
     let sent = [
+        (!spec.commands.is_empty(), Request::Command(&words)),
         (spec.mix.has(Class::Get), get(false)),
         (spec.mix.has(Class::Put) || spec.refill, put),
         (spec.mix.has(Class::Cas), get(true)),

@@ -4,15 +4,15 @@
 //! client's.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use generation_client::{
-    Client, ClientConfig, Condition, Error, GetReply, NotSent, Op, Rejected, Relation, Transaction, WriteReply,
+    Client, ClientConfig, Condition, Consistency, Error, GetReply, NotSent, Op, Rejected, Relation, Transaction,
+    WriteReply,
 };
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::Notify;
 
+use super::options::{ClientOptions, ReadLevel};
+use super::tasks::Tasks;
 use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve};
 
 /// Where a cluster is: its `client.toml`.
@@ -20,9 +20,15 @@ use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetErro
 pub struct NativeConnector {
     /// The configuration file that `generation dev` writes.
     pub config: PathBuf,
+    /// The clients' options.
+    pub options: ClientOptions,
 }
 
 impl Connector for NativeConnector {
+    fn options(&self) -> ClientOptions {
+        self.options
+    }
+
     fn name(&self) -> String {
         "generation-client".to_owned()
     }
@@ -32,21 +38,40 @@ impl Connector for NativeConnector {
         let seed = config.seeds.first();
         let seed = seed.ok_or_else(|| TargetError::Settings(format!("{}: no seeds", self.config.display())))?;
         let addr = resolve(seed)?;
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(TargetError::Loop)?;
-        let connect = |_| runtime.block_on(Client::builder().config(config.clone()).connect());
+        let tasks = Tasks::new()?;
+        let connect = |_| {
+            let mut builder = Client::builder()
+                .config(config.clone())
+                .consistency(match self.options.reads {
+                    None | Some(ReadLevel::Linearizable) => Consistency::Linearizable,
+                    Some(ReadLevel::Session) => Consistency::ReadYourWrites,
+                    Some(ReadLevel::Stale { max_age_ms }) => {
+                        Consistency::Stale(Duration::from_millis(max_age_ms.into()))
+                    }
+                });
+            if let Some(mib) = self.options.near_cache_mib {
+                builder = builder.near_cache([crate::workload::KEY_PREFIX], usize::from(mib) << 20);
+            }
+            tasks
+                .block_on(builder.connect())
+                .map(|client| client.in_database(self.options.database))
+        };
         let clients = (0..connections).map(connect).collect::<Result<Vec<_>, _>>();
         let clients = clients.map_err(|error| TargetError::Unreachable {
             name: self.name(),
             addr,
             message: error.to_string(),
         })?;
+        let exactly_once: Vec<_> = clients.iter().map(Client::exactly_once).collect();
         Ok(Box::new(NativeTarget {
-            exactly_once: clients.iter().map(Client::exactly_once).collect(),
-            clients,
+            clients: if self.options.exactly_once {
+                exactly_once.clone()
+            } else {
+                clients
+            },
+            exactly_once,
             submitted: Vec::new(),
-            finished: Arc::default(),
-            runtime,
+            tasks,
         }))
     }
 }
@@ -57,30 +82,14 @@ struct NativeTarget {
     exactly_once: Vec<Client>,
     /// Requests that have no task yet, with their connections.
     submitted: Vec<(usize, Token, Call)>,
-    finished: Arc<Finished>,
-    runtime: Runtime,
-}
-
-/// Completions that the generator has not taken yet.
-#[derive(Default)]
-struct Finished {
-    completions: Mutex<Vec<Completion>>,
-    first: Notify,
-}
-
-impl Finished {
-    fn push(&self, completion: Completion) {
-        let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
-        if completions.is_empty() {
-            self.first.notify_one();
-        }
-        completions.push(completion);
-    }
+    tasks: Tasks,
 }
 
 /// A [`Request`] that owns its bytes.
 enum Call {
     Get(Vec<u8>),
+    /// The read of a compare-and-swap, which needs the current version.
+    GetVersion(Vec<u8>),
     Put {
         key: Vec<u8>,
         value: Vec<u8>,
@@ -93,14 +102,16 @@ enum Call {
 }
 
 impl Call {
-    fn of(request: &Request<'_>) -> Self {
+    fn of(request: &Request<'_>) -> Result<Self, TargetError> {
         let put = |key: &[u8], value: &[u8], ttl_ms, version| Self::Put {
             key: key.to_vec(),
             value: value.to_vec(),
             ttl_ms,
             version,
         };
-        match *request {
+        Ok(match *request {
+            Request::Command(_) => return Err(super::no_commands("generation-client")),
+            Request::Get { key, version: true } => Self::GetVersion(key.to_vec()),
             Request::Get { key, .. } => Self::Get(key.to_vec()),
             Request::Put { key, value, ttl_ms } => put(key, value, ttl_ms, None),
             Request::PutIfVersion { key, value, version } => put(key, value, 0, Some(version)),
@@ -115,12 +126,13 @@ impl Call {
             ),
             Request::Incr { key } => Self::Incr(key.to_vec()),
             Request::MultiGet { keys, key_len } => Self::MultiGet(keys.chunks(key_len).map(<[u8]>::to_vec).collect()),
-        }
+        })
     }
 
     async fn make(self, client: &Client) -> Outcome {
         match self {
             Self::Get(key) => read(client.get(key).await),
+            Self::GetVersion(key) => read(client.get(key).linearizable().await),
             Self::Put {
                 key,
                 value,
@@ -146,7 +158,7 @@ impl Call {
                 let (mut hits, mut misses) = (0, 0);
                 for reply in client.multi_get(keys).await {
                     match read(reply) {
-                        Outcome::Hit { .. } => hits += 1,
+                        Outcome::Hit { .. } | Outcome::NearHit => hits += 1,
                         Outcome::Miss => misses += 1,
                         failed => return failed,
                     }
@@ -163,7 +175,7 @@ impl Target for NativeTarget {
     }
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-        self.submitted.push((connection, token, Call::of(request)));
+        self.submitted.push((connection, token, Call::of(request)?));
         Ok(())
     }
 
@@ -173,32 +185,22 @@ impl Target for NativeTarget {
     }
 
     fn poll(&mut self, wait: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
-        self.runtime.block_on(async {
-            // Inside the runtime, as an application's tasks are. From outside, each would cost a wake-up and run behind the client's.
-            for (connection, token, call) in self.submitted.drain(..) {
-                let clients = if matches!(call, Call::Incr(_)) {
-                    &self.exactly_once
-                } else {
-                    &self.clients
-                };
-                let (client, finished) = (clients[connection].clone(), Arc::clone(&self.finished));
-                tokio::spawn(async move {
-                    let outcome = call.make(&client).await;
-                    finished.push(Completion {
-                        token,
-                        connection,
-                        outcome,
-                    });
-                });
+        let calls = self.submitted.drain(..).map(|(connection, token, call)| {
+            let clients = if matches!(call, Call::Incr(_)) {
+                &self.exactly_once
+            } else {
+                &self.clients
+            };
+            let client = clients[connection].clone();
+            async move {
+                Completion {
+                    token,
+                    connection,
+                    outcome: call.make(&client).await,
+                }
             }
-            if !wait.is_zero() {
-                // Either way the completions are taken next.
-                let _ = tokio::time::timeout(wait, self.finished.first.notified()).await;
-            }
-            // Resumes after the ready tasks have run and the sockets were polled.
-            tokio::task::yield_now().await;
         });
-        completions.append(&mut self.finished.completions.lock().unwrap_or_else(PoisonError::into_inner));
+        self.tasks.poll(calls, wait, completions);
         Ok(())
     }
 }
@@ -206,13 +208,14 @@ impl Target for NativeTarget {
 impl Drop for NativeTarget {
     fn drop(&mut self) {
         for client in &self.clients {
-            self.runtime.block_on(client.close());
+            self.tasks.block_on(client.close());
         }
     }
 }
 
 fn read(reply: Result<GetReply, Error>) -> Outcome {
     match reply {
+        Ok(reply) if reply.meta.is_near && reply.entry.is_some() => Outcome::NearHit,
         Ok(reply) => reply
             .entry
             .map_or(Outcome::Miss, |entry| Outcome::Hit { version: entry.version }),

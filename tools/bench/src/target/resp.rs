@@ -10,6 +10,7 @@ use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
 
 use super::cluster::{Cluster, Layout, Place, SLOTS};
+use super::options::ClientOptions;
 use super::stream::{Expected, StreamProtocol, StreamTarget, Tls};
 use super::tls::{TlsFiles, client_config};
 use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve, try_requests};
@@ -23,6 +24,7 @@ pub struct Resp {
     /// The last `MOVED`: slot and new address.
     moved: Option<(u16, String)>,
     options: RespOptions,
+    first_refusal: Option<String>,
 }
 
 /// What a client sends beyond plain commands.
@@ -30,6 +32,10 @@ pub struct Resp {
 pub struct RespOptions {
     /// Sent with `AUTH` on each connection.
     pub password: Option<String>,
+    /// Sent with the password.
+    pub user: Option<String>,
+    /// Chosen with `SELECT` on each connection, unless it is 0.
+    pub database: u8,
     /// Each write is followed by `WAIT 1 0`, and ends when a replica has it.
     pub waits_for_replica: bool,
     /// Each increment is an `EVAL` of a rate limit: `INCR`, and `PEXPIRE` for a new counter.
@@ -61,7 +67,20 @@ fn push_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+fn push_command<'a>(out: &mut Vec<u8>, words: impl ExactSizeIterator<Item = &'a [u8]>) {
+    out.push(b'*');
+    push_number(out, words.len() as u64);
+    out.extend_from_slice(b"\r\n");
+    for word in words {
+        push_bulk(out, word);
+    }
+}
+
 impl StreamProtocol for Resp {
+    fn first_refusal(&self) -> Option<String> {
+        self.first_refusal.clone()
+    }
+
     fn encode(&mut self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<Expected, &'static str> {
         match *request {
             // WATCH holds a connection from the read to the write, so that nothing can be pipelined behind it.
@@ -86,6 +105,7 @@ impl StreamProtocol for Resp {
                     push_bulk(out, ttl_ms.to_string().as_bytes());
                 }
             }
+            Request::Command(words) => push_command(out, words.iter()),
             Request::Transaction { .. } => return Err("transaction with a comparison"),
             Request::Incr { key } if self.options.rate_limit => {
                 out.extend_from_slice(b"*5\r\n");
@@ -124,6 +144,7 @@ impl StreamProtocol for Resp {
             RangeFrame::BulkString(_) => Outcome::Hit { version: 0 },
             RangeFrame::Null => Outcome::Miss,
             RangeFrame::SimpleString(_) | RangeFrame::Integer(_) => Outcome::Stored,
+            RangeFrame::Array(items) if items.is_empty() => Outcome::Miss,
             RangeFrame::Array(items) => {
                 let misses = items.iter().filter(|item| matches!(item, RangeFrame::Null)).count() as u32;
                 Outcome::Multi {
@@ -133,6 +154,7 @@ impl StreamProtocol for Resp {
             }
             RangeFrame::Error((from, to)) => {
                 let text = String::from_utf8_lossy(&bytes[from..to]).into_owned();
+                self.first_refusal.get_or_insert_with(|| super::excerpt(&text));
                 Outcome::Failed(self.failure(&text)?)
             }
         };
@@ -195,6 +217,10 @@ impl Connector for RespConnector {
     }
 
     fn check(&self, spec: &WorkloadSpec) -> Result<(), TargetError> {
+        if self.cluster && spec.commands.iter().any(|command| command.keys() == 0) {
+            let message = "with --cluster, each command needs a __key__ to be routed by";
+            return Err(TargetError::Settings(message.to_owned()));
+        }
         try_requests(&self.name(), spec, |request| match request {
             Request::MultiGet { .. } if self.cluster => Err(ACROSS_SLOTS),
             _ => Resp::default().encode(request, &mut Vec::new()).map(drop),
@@ -210,6 +236,10 @@ impl Connector for RespConnector {
 struct WithOptions(RespConnector, RespOptions);
 
 impl Connector for WithOptions {
+    fn options(&self) -> ClientOptions {
+        ClientOptions::in_database(self.1.database)
+    }
+
     fn name(&self) -> String {
         self.0.name()
     }
@@ -223,17 +253,35 @@ impl Connector for WithOptions {
     }
 }
 
-/// Opens streams, and authenticates them if there is a password.
+/// Opens streams, authenticates them if there is a password, and selects their database.
 fn open<P: StreamProtocol>(
-    (name, tls, password): (&str, Option<&Tls>, Option<&str>),
+    (name, tls, options): (&str, Option<&Tls>, &RespOptions),
     addrs: &[SocketAddr],
     protocol: P,
 ) -> Result<StreamTarget<P>, TargetError> {
     let mut streams = StreamTarget::connect(name, addrs, tls, protocol)?;
-    if let Some(password) = password {
-        let mut command = b"*2\r\n$4\r\nAUTH\r\n".to_vec();
-        push_bulk(&mut command, password.as_bytes());
-        streams.greet("AUTH", &command)?;
+    let mut greet = |what: &str, words: &[&str]| {
+        let mut command = Vec::new();
+        push_command(&mut command, words.iter().map(|word| word.as_bytes()));
+        streams.greet(what, &command)
+    };
+    if let Some(password) = &options.password {
+        let words: Vec<_> = [Some("AUTH"), options.user.as_deref(), Some(password)]
+            .into_iter()
+            .flatten()
+            .collect();
+        greet("AUTH", &words).map_err(|mut error| {
+            // The server's own words may repeat the password.
+            if let TargetError::Protocol { message, .. } = &mut error {
+                "AUTH was not accepted: check the user, the password, and whether the port needs TLS"
+                    .clone_into(message);
+            }
+            error
+        })?;
+    }
+    if options.database != 0 {
+        let database = options.database.to_string();
+        greet(&format!("SELECT {database}"), &["SELECT", &database])?;
     }
     Ok(streams)
 }
@@ -251,10 +299,11 @@ impl RespConnector {
             Some(files) => Some((client_config(files)?, files.server_name.clone())),
             None => None,
         };
-        let access = (name.as_str(), tls.as_ref(), options.password.as_deref());
+        let access = (name.as_str(), tls.as_ref(), options);
         let protocol = Resp {
             in_cluster: self.cluster,
             moved: None,
+            first_refusal: None,
             options: options.clone(),
         };
         if !self.cluster {
@@ -338,6 +387,10 @@ struct ClusterTarget {
 }
 
 impl Target for ClusterTarget {
+    fn first_refusal(&self) -> Option<String> {
+        self.streams.first_refusal()
+    }
+
     fn connections(&self) -> usize {
         self.connections
     }
@@ -349,6 +402,7 @@ impl Target for ClusterTarget {
             | Request::PutIfVersion { key, .. }
             | Request::Transaction { keys: [key, _], .. }
             | Request::Incr { key } => key,
+            Request::Command(words) => words.key(),
             Request::MultiGet { .. } => {
                 return Err(TargetError::Unsupported {
                     name: RespCluster::NAME.to_owned(),
@@ -406,7 +460,7 @@ impl StreamProtocol for ClusterSlots {
         };
         let ranges = match frame {
             RangeFrame::Array(ranges) => ranges,
-            // The reply to `AUTH`.
+            // The reply to `AUTH` or `SELECT`.
             RangeFrame::SimpleString(_) => return Ok(Some((length, Outcome::Stored))),
             _ => {
                 let reply = String::from_utf8_lossy(&bytes[..length]);

@@ -52,6 +52,11 @@ pub trait StreamProtocol: Send {
     /// # Errors
     /// A description of bytes that cannot be a reply.
     fn decode(&mut self, bytes: &[u8]) -> Result<Option<(usize, Outcome)>, String>;
+
+    /// See [`Target::first_refusal`].
+    fn first_refusal(&self) -> Option<String> {
+        None
+    }
 }
 
 /// What a TLS session is opened with: the configuration, and the name in the server's certificate if it is not its address.
@@ -134,15 +139,21 @@ impl<P: StreamProtocol> StreamTarget<P> {
         while answers.len() < self.connections.len() && Instant::now() < deadline {
             self.poll(Duration::from_millis(100), &mut answers)?;
         }
-        answers.retain(|answer| !matches!(answer.outcome, Outcome::Failed(_)));
-        match self.connections.first() {
-            Some(first) if answers.len() < self.connections.len() => Err(TargetError::Unreachable {
-                name: self.name.clone(),
-                addr: first.addr,
-                message: format!("{what} was not accepted within {CONNECT_TIMEOUT:?}"),
-            }),
-            _ => Ok(()),
-        }
+        let message = if answers
+            .iter()
+            .any(|answer| matches!(answer.outcome, Outcome::Failed(_)))
+        {
+            format!("{what} was refused")
+        } else if answers.len() < self.connections.len() {
+            format!("{what} got no reply within {CONNECT_TIMEOUT:?}")
+        } else {
+            return Ok(());
+        };
+        Err(TargetError::Protocol {
+            name: self.name.clone(),
+            addr: self.connections[0].addr,
+            message,
+        })
     }
 
     /// The protocol, for what it learned from replies.
@@ -217,6 +228,10 @@ impl<P: StreamProtocol> StreamTarget<P> {
 }
 
 impl<P: StreamProtocol> Target for StreamTarget<P> {
+    fn first_refusal(&self) -> Option<String> {
+        self.protocol.first_refusal()
+    }
+
     fn connections(&self) -> usize {
         self.connections.len()
     }
@@ -474,9 +489,11 @@ pub(super) fn dial(
 }
 
 /// Adds what to do about the handshake failures that users meet.
-fn describe_tls(message: String) -> String {
+pub(super) fn describe_tls(message: String) -> String {
     if message.contains("UnknownIssuer") || message.contains("BadSignature") {
-        format!("{message}; the server's certificate is not signed by the CA given with --ca")
+        format!(
+            "{message}; the server's certificate is not signed by the CA given with --ca, or without --ca by one that the system trusts"
+        )
     } else if message.contains("NotValidForName") {
         format!("{message}; pass the name in the server's certificate with --server-name")
     } else {

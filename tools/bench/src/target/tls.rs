@@ -13,8 +13,8 @@ use super::TargetError;
 /// Where the certificates of a client lie.
 #[derive(Clone, Debug, Default)]
 pub struct TlsFiles {
-    /// Authority that signed the server's certificate, PEM.
-    pub ca: PathBuf,
+    /// Authority that signed the server's certificate, PEM; the system's authorities when absent.
+    pub ca: Option<PathBuf>,
     /// The client's certificate chain and key, PEM, where the server asks for one.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// Name expected in the server's certificate; its address when absent.
@@ -49,13 +49,19 @@ pub fn roots(path: &Path) -> Result<RootCertStore, TargetError> {
     Ok(roots)
 }
 
+fn system_roots() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}
+
 /// A client configuration; TLS 1.2 and 1.3, as the peers offer them.
 pub fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, TargetError> {
     let provider = Arc::new(generation_client::crypto_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| TargetError::Settings(error.to_string()))?
-        .with_root_certificates(roots(&files.ca)?);
+        .with_root_certificates(files.ca.as_deref().map_or_else(|| Ok(system_roots()), roots)?);
     let config = match &files.identity {
         Some((chain, key)) => {
             let key_der = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;

@@ -4,7 +4,9 @@
 //! ([`Workload`]) and the encoding of key numbers and values as bytes. The same seed gives every target
 //! the same stream. Nothing here knows a protocol, a clock or a socket.
 
+mod command;
 mod keys;
+mod preset;
 mod sizes;
 mod trace;
 
@@ -15,7 +17,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
+pub use command::{CommandTemplate, MAX_COMMANDS, Words};
 pub use keys::{KeyDistribution, KeySource};
+pub use preset::Preset;
 pub use sizes::{MAX_VALUE_BYTES, SizeDistribution, SizeSource};
 pub use trace::{Trace, TraceError, TraceFormat};
 
@@ -35,17 +39,23 @@ pub enum Class {
     MultiGet,
     /// Write that follows a missed read (`refill`).
     Refill,
+    /// Read a key, then write it unconditionally: timed as one operation.
+    Rmw,
+    /// One of the user's own commands.
+    Command,
 }
 
 impl Class {
     /// Every class, in report order.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 8] = [
         Self::Get,
         Self::Put,
         Self::Cas,
         Self::Incr,
         Self::MultiGet,
         Self::Refill,
+        Self::Rmw,
+        Self::Command,
     ];
 
     /// Position in [`Class::ALL`].
@@ -62,6 +72,8 @@ impl Class {
             Self::Incr => "incr",
             Self::MultiGet => "multiget",
             Self::Refill => "refill",
+            Self::Rmw => "rmw",
+            Self::Command => "command",
         }
     }
 }
@@ -69,12 +81,15 @@ impl Class {
 /// Relative weights of the operation classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mix {
-    /// Weights in the order of [`Class::ALL`]; `Refill` is always zero, since misses cause refills.
+    /// Weights in the order of [`Class::ALL`], up to `Refill`. That one is always zero, since misses cause refills.
     pub weights: [u32; 6],
 }
 
 impl Mix {
-    /// A mix of one class alone.
+    /// The mix of a workload that has only commands.
+    pub const NONE: Self = Self { weights: [0; 6] };
+
+    /// A mix of one class alone, which must be one that has a weight.
     pub const fn only(class: Class) -> Self {
         let mut weights = [0; 6];
         weights[class.index()] = 1;
@@ -87,7 +102,7 @@ impl Mix {
 
     /// Whether the class can be drawn.
     pub const fn has(self, class: Class) -> bool {
-        self.weights[class.index()] > 0
+        class.index() < self.weights.len() && self.weights[class.index()] > 0
     }
 }
 
@@ -101,7 +116,7 @@ impl std::str::FromStr for Mix {
             let (name, weight) = part.split_once('=').unwrap_or((part, "1"));
             let class = Class::ALL
                 .into_iter()
-                .find(|class| class.name() == name && *class != Class::Refill)
+                .find(|class| class.name() == name && *class < Class::Refill)
                 .ok_or_else(|| format!("unknown operation {name:?}: use get, put, cas, incr or multiget"))?;
             let weight: u32 = weight
                 .parse()
@@ -163,6 +178,12 @@ pub struct WorkloadSpec {
     /// Whether each put is a transaction that writes two keys.
     #[serde(default)]
     pub transactions: bool,
+    /// Whether each put reads its key first, which makes it a [`Class::Rmw`].
+    #[serde(default)]
+    pub read_modify_write: bool,
+    /// The user's own commands, which are drawn like the classes of the mix.
+    #[serde(default)]
+    pub commands: Vec<CommandTemplate>,
     /// A trace to replay instead of drawing keys.
     pub trace: Option<PathBuf>,
     /// Format of the trace; by its name and first line when absent.
@@ -183,6 +204,8 @@ impl Default for WorkloadSpec {
             multiget_keys: 16,
             refill: false,
             transactions: false,
+            read_modify_write: false,
+            commands: Vec::new(),
             trace: None,
             trace_format: None,
             seed: 42,
@@ -190,6 +213,8 @@ impl Default for WorkloadSpec {
     }
 }
 
+/// First byte of every key that is read.
+pub const KEY_PREFIX: u8 = b'k';
 /// Longest key a workload may ask for, in bytes (contract: 1 to 65,535).
 pub const MAX_KEY_LEN: usize = 65_535;
 /// Shortest key: enough decimal digits for any key number.
@@ -212,6 +237,9 @@ impl WorkloadSpec {
     /// Checks every bound, so that drawing operations cannot fail.
     pub fn validate(&self) -> Result<(), WorkloadError> {
         let fail = |message: String| Err(WorkloadError::Invalid(message));
+        if self.commands.len() > MAX_COMMANDS {
+            return fail(format!("--command may be given at most {MAX_COMMANDS} times"));
+        }
         if self.keys == 0 {
             return fail("a workload needs at least one key (--keys)".to_owned());
         }
@@ -237,6 +265,43 @@ impl WorkloadSpec {
         self.value_size.validate().map_err(WorkloadError::Invalid)
     }
 
+    /// The operations that are drawn, with their weights.
+    pub fn weights(&self) -> impl Iterator<Item = (Series, u32)> {
+        let classes = Class::ALL
+            .into_iter()
+            .filter(|class| self.mix.has(*class))
+            .map(|class| {
+                let reads_first = class == Class::Put && self.read_modify_write;
+                (
+                    if reads_first { Class::Rmw } else { class }.into(),
+                    self.mix.weights[class.index()],
+                )
+            });
+        let commands = self.commands.iter().zip(0..);
+        classes.chain(commands.map(|(template, command)| {
+            (
+                Series {
+                    class: Class::Command,
+                    command,
+                },
+                template.weight(),
+            )
+        }))
+    }
+
+    /// The name of a class, or the first word of a command.
+    pub fn name_of(&self, series: Series) -> &str {
+        self.command_of(series)
+            .map_or(series.class.name(), CommandTemplate::name)
+    }
+
+    /// The command of a series, if it has one.
+    pub fn command_of(&self, series: Series) -> Option<&CommandTemplate> {
+        self.commands
+            .get(usize::from(series.command))
+            .filter(|_| series.class == Class::Command)
+    }
+
     /// Reads the trace the workload names, if any. Shared by all generator threads.
     pub fn load_trace(&self) -> Result<Option<Arc<Trace>>, WorkloadError> {
         let Some(path) = &self.trace else { return Ok(None) };
@@ -249,11 +314,26 @@ impl WorkloadSpec {
     }
 }
 
+/// Operations whose latencies are reported together: a class, or one of the user's commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Series {
+    /// The kind of operation.
+    pub class: Class,
+    /// Position in [`WorkloadSpec::commands`]; 0 for other classes.
+    pub command: u8,
+}
+
+impl From<Class> for Series {
+    fn from(class: Class) -> Self {
+        Self { class, command: 0 }
+    }
+}
+
 /// One operation to send; the key is a number until it is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// What to do.
-    pub class: Class,
+    pub series: Series,
     /// Number of the key.
     pub key: u64,
     /// Length of the value a write carries.
@@ -263,7 +343,7 @@ pub struct Operation {
 /// The stream of operations of one generator thread.
 #[derive(Debug)]
 pub struct Workload {
-    classes: Vec<(u32, Class)>,
+    classes: Vec<(u32, Series)>,
     total: u32,
     keys: KeySource,
     sizes: SizeSource,
@@ -276,9 +356,9 @@ impl Workload {
     pub fn new(spec: &WorkloadSpec, trace: Option<Arc<Trace>>, thread: usize, threads: usize) -> Self {
         let mut total = 0;
         let mut classes = Vec::new();
-        for class in Class::ALL.into_iter().filter(|class| spec.mix.has(*class)) {
-            total += spec.mix.weights[class.index()];
-            classes.push((total, class));
+        for (series, weight) in spec.weights() {
+            total += weight;
+            classes.push((total, series));
         }
         Self {
             classes,
@@ -293,27 +373,27 @@ impl Workload {
     /// The next operation. A trace starts again at its end.
     #[inline]
     pub fn next_operation(&mut self) -> Operation {
-        let class = if let [(_, class)] = self.classes[..] {
+        let series = if let [(_, class)] = self.classes[..] {
             class
         } else {
             let at = self.rng.random_range(0..self.total);
             self.classes
                 .iter()
                 .find(|(below, _)| at < *below)
-                .map_or(Class::Get, |(_, class)| *class)
+                .map_or(Class::Get.into(), |(_, class)| *class)
         };
         if let Some((trace, position, step)) = &mut self.trace {
             let access = trace.access(*position % trace.len());
             *position += *step;
             let value_len = access.size.unwrap_or_else(|| self.sizes.draw(&mut self.rng));
             return Operation {
-                class,
+                series,
                 key: access.key,
                 value_len,
             };
         }
         Operation {
-            class,
+            series,
             key: self.keys.draw(&mut self.rng),
             value_len: self.sizes.draw(&mut self.rng),
         }
@@ -383,7 +463,7 @@ impl KeyBuffer {
         let start = self.bytes.len();
         self.bytes.resize(start + self.len, b'0');
         let name = &mut self.bytes[start..];
-        name[0] = b'k';
+        name[0] = KEY_PREFIX;
         let mut rest = key;
         for digit in name[1..].iter_mut().rev() {
             if rest == 0 {
@@ -456,7 +536,7 @@ mod tests {
         assert_eq!(operations, draw());
         let puts = operations
             .iter()
-            .filter(|operation| operation.class == Class::Put)
+            .filter(|operation| operation.series.class == Class::Put)
             .count();
         assert!((850..1_150).contains(&puts), "{puts}");
         assert!(

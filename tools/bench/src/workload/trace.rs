@@ -252,6 +252,11 @@ impl Trace {
             size: self.sizes.get(key as usize).copied(),
         }
     }
+
+    /// The largest size of a value in bytes, if the format has sizes.
+    pub fn max_size(&self) -> Option<u32> {
+        self.sizes.iter().copied().max()
+    }
 }
 
 fn binary<const RECORD: usize>(

@@ -280,7 +280,7 @@ fn nobody_listening_on_udp_is_noticed_before_quic_gives_up() {
         "cluster = \"dev\"\nseeds = [\"{addr}\"]\nca = \"ca.pem\"\ncertificate = \"server.pem\"\nkey = \"server.key\"\n"
     );
     std::fs::write(&config, text).unwrap();
-    let Err(error) = GenerationConnector { config }.connect(1) else {
+    let Err(error) = GenerationConnector { database: 0, config }.connect(1) else {
         panic!("nobody listens, and yet it connected");
     };
     assert!(
@@ -399,7 +399,7 @@ fn a_wrong_certificate_is_named_as_such() {
     let target = |ca| RespConnector {
         addr: addr.to_string(),
         tls: Some(TlsFiles {
-            ca,
+            ca: Some(ca),
             identity: None,
             server_name: None,
         }),

@@ -5,3 +5,4 @@ mod harness;
 mod native;
 mod percentiles;
 mod restart;
+mod workloads;

@@ -162,6 +162,7 @@ pub(super) fn encode(request: &Request<'_>) -> Result<(Call, Bytes), &'static st
             };
             (Call::Swap, frame(&request))
         }
+        Request::Command(_) => return Err(crate::target::COMMANDS),
         Request::Transaction { keys, value } => {
             let compare = Compare {
                 result: 3,

@@ -63,10 +63,10 @@ impl Routes {
         &self.places
     }
 
-    /// The place to ask for a key; `token` is what the answer will name.
+    /// The place to ask for a slot; `token` is what the answer will name.
     #[inline]
-    pub(super) fn ask(&mut self, token: Token, key: &[u8]) -> usize {
-        let shard = self.slots.shard_of(key);
+    pub(super) fn ask(&mut self, token: Token, slot: u16) -> usize {
+        let shard = self.slots.shard_of_slot(slot);
         let token = token as usize;
         if token >= self.asked.len() {
             self.asked.resize(token + 1, 0);
@@ -193,9 +193,9 @@ mod tests {
             core,
         };
         let mut asks_after = |to: Moved| {
-            routes.ask(7, b"key");
+            routes.ask(7, 9);
             routes.moved(7, &to);
-            routes.ask(7, b"key")
+            routes.ask(7, 9)
         };
         assert_eq!(asks_after(moved(4, 0, 0)), 0, "nobody leads for the moment");
         assert_eq!(asks_after(moved(4, 2, 1)), 1);

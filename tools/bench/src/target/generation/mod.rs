@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use generation_client::ClientConfig;
+use generation_proto::placement::Placement;
 use generation_proto::request::KeyList;
 use generation_proto::txn::{Compare, Program, Relation, Step, Test};
 use generation_proto::{Condition, Limits, Map, Operation, RequestOptions};
@@ -25,6 +26,7 @@ use mio::{Events, Poll};
 use quinn_udp::BATCH_SIZE;
 
 use super::cluster::{Cluster, Layout, Place};
+use super::options::ClientOptions;
 use super::{CONNECT_TIMEOUT, Completion, Connector, Request, Target, TargetError, Token, resolve};
 use credentials::Credentials;
 use leaders::Routes;
@@ -36,9 +38,15 @@ use reply::{Greeting, MAP_ID};
 pub struct GenerationConnector {
     /// The configuration file that `generation dev` writes.
     pub config: PathBuf,
+    /// The database of all keys.
+    pub database: u8,
 }
 
 impl Connector for GenerationConnector {
+    fn options(&self) -> ClientOptions {
+        ClientOptions::in_database(self.database)
+    }
+
     fn name(&self) -> String {
         "generation".to_owned()
     }
@@ -47,7 +55,9 @@ impl Connector for GenerationConnector {
         let cluster = Credentials::read(&self.config)?;
         let mut last = TargetError::Settings(format!("{}: no seeds", self.config.display()));
         for seed in &cluster.seeds {
-            match resolve(seed).and_then(|addr| GenerationTarget::connect(addr, &cluster.crypto, connections)) {
+            match resolve(seed)
+                .and_then(|addr| GenerationTarget::connect(addr, &cluster.crypto, connections, self.database))
+            {
                 Ok(target) => return Ok(Box::new(target)),
                 Err(error) => last = cluster.explain(error),
             }
@@ -68,17 +78,23 @@ impl Cluster for GenerationConnector {
 
     fn layout(&self, node: SocketAddr) -> Result<Layout, TargetError> {
         let cluster = Credentials::read(&self.config)?;
-        let map = GenerationTarget::empty(1)?
+        let mut target = GenerationTarget::empty(1, self.database)?;
+        let map = target
             .scout(node, &cluster.crypto)
             .map_err(|error| cluster.explain(error))?;
-        Ok(leaders::layout(&map))
+        let mut layout = leaders::layout(&map);
+        if let Some(home) = target.placement.home(self.database) {
+            let owner = layout.owner[usize::from(home)];
+            layout.owner.fill(owner);
+        }
+        Ok(layout)
     }
 
     fn connect_to(&self, place: Place, connections: usize) -> Result<Box<dyn Target>, TargetError> {
         let cluster = Credentials::read(&self.config)?;
-        let mut target = GenerationTarget::empty(connections)?;
+        let mut target = GenerationTarget::empty(connections, self.database)?;
         target.open(place.addr, place.core as u8, &cluster.crypto, connections)?;
-        target.greet(false).map_err(|error| cluster.explain(error))?;
+        target.fetch_map().map_err(|error| cluster.explain(error))?;
         Ok(Box::new(target))
     }
 }
@@ -92,13 +108,15 @@ pub struct GenerationTarget {
     connections: usize,
     /// Which place leads a key's shard; absent while there is one.
     routes: Option<Routes>,
+    database: u8,
+    placement: Placement,
     receive: Vec<u8>,
     keys: BytesMut,
 }
 
 impl GenerationTarget {
-    fn connect(seed: SocketAddr, crypto: &ClientCrypto, connections: usize) -> Result<Self, TargetError> {
-        let mut target = Self::empty(connections)?;
+    fn connect(seed: SocketAddr, crypto: &ClientCrypto, connections: usize, database: u8) -> Result<Self, TargetError> {
+        let mut target = Self::empty(connections, database)?;
         let map = target.scout(seed, crypto)?;
         let routes =
             Routes::new(&map).map_err(|error| protocol_error(seed, format!("invalid cluster map: {error}")))?;
@@ -117,13 +135,15 @@ impl GenerationTarget {
     }
 
     /// A target without sockets yet.
-    fn empty(connections: usize) -> Result<Self, TargetError> {
+    fn empty(connections: usize, database: u8) -> Result<Self, TargetError> {
         Ok(Self {
             poll: Poll::new().map_err(TargetError::Loop)?,
             events: Events::with_capacity(1_024),
             ports: Vec::new(),
             connections,
             routes: None,
+            database,
+            placement: Placement::default(),
             receive: vec![0; TRAIN_BYTES * BATCH_SIZE],
             keys: BytesMut::new(),
         })
@@ -132,15 +152,24 @@ impl GenerationTarget {
     /// Asks one node for the map, over a connection of its own.
     fn scout(&mut self, seed: SocketAddr, crypto: &ClientCrypto) -> Result<Map, TargetError> {
         self.open(seed, 0, crypto, 1)?;
+        self.fetch_map()
+    }
+
+    /// Greets all ports, asks the first for the map, and keeps the placement of the databases.
+    fn fetch_map(&mut self) -> Result<Map, TargetError> {
+        let seed = self.ports[0].addr();
         let request = generation_proto::Request {
             id: MAP_ID,
             options: RequestOptions::default(),
             operation: Operation::Map,
         };
         self.ports[0].submit(&request);
-        self.greet(true)?
+        let (map, placement) = self
+            .greet(true)?
             .map
-            .ok_or_else(|| protocol_error(seed, "no cluster map was received".to_owned()))
+            .ok_or_else(|| protocol_error(seed, "no cluster map was received".to_owned()))?;
+        self.placement = placement;
+        Ok(map)
     }
 
     /// Ports of some connections to one place, not yet greeted.
@@ -221,7 +250,10 @@ impl Target for GenerationTarget {
     }
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-        let mut options = RequestOptions::default();
+        let mut options = RequestOptions {
+            database: self.placement.option(self.database),
+            ..RequestOptions::default()
+        };
         let (key, operation) = match *request {
             Request::Get { key, .. } => (key, Operation::Get { key }),
             Request::Put { key, value, ttl_ms } => {
@@ -246,6 +278,7 @@ impl Target for GenerationTarget {
                         .operation(),
                 )
             }
+            Request::Command(_) => return Err(super::no_commands("generation")),
             Request::Incr { key } => (key, Operation::Incr { key, delta: 1 }),
             Request::MultiGet { keys, key_len } => {
                 self.keys.clear();
@@ -256,7 +289,9 @@ impl Target for GenerationTarget {
             }
         };
         // A multi-get goes to the core of its first key; the node fetches the others.
-        let place = self.routes.as_mut().map_or(0, |routes| routes.ask(token, key));
+        let place = self.routes.as_mut().map_or(0, |routes| {
+            routes.ask(token, self.placement.slot_of(self.database, key))
+        });
         let request = generation_proto::Request {
             id: u64::from(token),
             options,

@@ -1,6 +1,7 @@
 //! What a frame of a node means to the engine: a completion, or what a greeting waits for.
 
 use generation_proto::options::Moved;
+use generation_proto::placement::Placement;
 use generation_proto::reply::MultiResult;
 use generation_proto::txn::TxnReply;
 use generation_proto::{Frame, Map, Opcode, Reply, Status};
@@ -18,7 +19,7 @@ pub(super) struct Greeting {
     /// Ports that were answered.
     pub(super) greeted: usize,
     /// The map, where it was asked for.
-    pub(super) map: Option<Map>,
+    pub(super) map: Option<(Map, Placement)>,
     /// Requests that came to a core that does not lead, and who does.
     pub(super) moved: Vec<(Token, Moved)>,
 }
@@ -45,7 +46,7 @@ pub(super) fn answer(
             *greeted = true;
             greeting.greeted += 1;
         } else {
-            greeting.map = Some(Map::decode(reply.body).map_err(|error| error.to_string())?);
+            greeting.map = Some(Map::decode_placed(reply.body).map_err(|error| error.to_string())?);
         }
         return Ok(());
     };

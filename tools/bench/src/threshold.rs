@@ -1,0 +1,198 @@
+//! Limits that users put on a run's figures, such as `get.p99<=5ms`. A figure that was not measured meets none.
+
+use std::cmp::Ordering;
+
+use crate::measurement::Distribution;
+use crate::report::table::time;
+use crate::result::{RunResult, ThresholdResult};
+use crate::workload::{Class, CommandTemplate, WorkloadSpec};
+
+#[derive(Clone, Debug, PartialEq)]
+enum Figure {
+    Latency { operation: Option<String>, quantile: f64 },
+    FailedCount,
+    FailedPercent,
+    HitPercent,
+    Rate,
+}
+
+/// A figure and its limit.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Threshold {
+    text: String,
+    figure: Figure,
+    side: Ordering,
+    inclusive: bool,
+    limit: f64,
+}
+
+impl std::str::FromStr for Threshold {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const FORM: &str = "expected a threshold in quotes, such as 'p99<=5ms', 'get.max<1s', 'failed<=0.1%', 'rate>=9000' or 'hits>=90%'";
+        let text: String = text.split_whitespace().collect();
+        let (name, rest) = text.split_once(['<', '>']).ok_or(FORM)?;
+        let limit = rest.strip_prefix('=').unwrap_or(rest);
+        let number = |text: &str, max: f64| {
+            text.parse()
+                .ok()
+                .filter(|number| (0.0..=max).contains(number))
+                .ok_or(FORM)
+        };
+        let (figure, limit) = match (name.to_lowercase().as_str(), limit.strip_suffix('%')) {
+            ("failed", None) => (Figure::FailedCount, number(limit, f64::MAX)?),
+            ("failed", Some(percent)) => (Figure::FailedPercent, number(percent, 100.0)?),
+            ("hits", Some(percent)) => (Figure::HitPercent, number(percent, 100.0)?),
+            ("rate", None) => (Figure::Rate, number(limit, f64::MAX)?),
+            (name, _) => {
+                let split = name
+                    .strip_suffix("max")
+                    .map(|before| (before, "100"))
+                    .or_else(|| name.rsplit_once('p'));
+                let (before, percentile) = split.ok_or(FORM)?;
+                let operation = match before {
+                    "" => None,
+                    _ => Some(before.strip_suffix('.').ok_or(FORM)?.to_owned()),
+                };
+                let quantile = number(percentile, 100.0)? / 100.0;
+                let limit = humantime::parse_duration(limit).map_err(|_| "expected a time with a unit, such as 5ms")?;
+                (Figure::Latency { operation, quantile }, limit.as_nanos() as f64 / 1e3)
+            }
+        };
+        let (side, sign) = match figure {
+            Figure::Rate | Figure::HitPercent => (Ordering::Greater, '>'),
+            _ => (Ordering::Less, '<'),
+        };
+        if !text.contains(sign) {
+            return Err(
+                "a threshold says what must hold: use < or <= for latency and failed, and > or >= for rate and hits",
+            );
+        }
+        Ok(Self {
+            inclusive: rest.starts_with('='),
+            text,
+            figure,
+            side,
+            limit,
+        })
+    }
+}
+
+impl Threshold {
+    /// Checks that the workload has the operation that the threshold names.
+    pub fn validate(&self, spec: &WorkloadSpec) -> Result<(), String> {
+        let Figure::Latency {
+            operation: Some(operation),
+            ..
+        } = &self.figure
+        else {
+            return Ok(());
+        };
+        let mut names: Vec<_> = spec.weights().map(|(series, _)| spec.name_of(series)).collect();
+        names.extend(spec.refill.then_some(Class::Refill.name()));
+        if names.contains(&operation.as_str()) {
+            return Ok(());
+        }
+        Err(format!(
+            "--require {}: the workload has no {operation}, only {}",
+            self.text,
+            names.join(", ")
+        ))
+    }
+
+    /// Applies the threshold to a run.
+    pub fn check(&self, result: &RunResult) -> ThresholdResult {
+        let percent = |part: u64, rest: u64| {
+            (part + rest > 0).then(|| {
+                let percent = part as f64 * 100.0 / (part + rest) as f64;
+                (percent, format!("{percent:.3} %"))
+            })
+        };
+        let measured = match &self.figure {
+            Figure::Latency { operation, quantile } => {
+                let classes = result.classes.iter().filter(|class| {
+                    let name = class.command.as_ref().map_or(class.class.name(), CommandTemplate::name);
+                    operation.as_ref().is_none_or(|operation| operation == name)
+                });
+                let times: Distribution = classes.map(|class| class.latency.distribution()).sum();
+                let us = times.quantile_us(*quantile);
+                (times.count() > 0).then(|| (us, time(us)))
+            }
+            Figure::FailedCount => result
+                .failed_share()
+                .map(|_| (result.failed() as f64, result.failed().to_string())),
+            Figure::FailedPercent => percent(result.failed(), result.completed),
+            Figure::HitPercent => percent(result.hits, result.misses),
+            Figure::Rate => Some((result.rate_per_s, format!("{:.1}/s", result.rate_per_s))),
+        };
+        let order = measured.as_ref().and_then(|(value, _)| value.partial_cmp(&self.limit));
+        ThresholdResult {
+            threshold: self.text.clone(),
+            measured: measured.map_or_else(|| "not measured".to_owned(), |(_, text)| text),
+            met: order == Some(self.side) || (self.inclusive && order == Some(Ordering::Equal)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::result::ClassResult;
+    use crate::settings::RunSettings;
+
+    #[test]
+    fn failures_and_missing_figures_do_not_pass() {
+        let met = |text: &str, result: &RunResult| text.parse::<Threshold>().unwrap().check(result).met;
+        let mut result = RunResult::empty("x", &WorkloadSpec::default(), &RunSettings::default());
+        assert!(!met("failed<=0", &result) && !met("p99<1s", &result));
+        let (mut gets, mut puts) = (Distribution::default(), Distribution::default());
+        gets.record(1_000, 99);
+        puts.record_failure(None);
+        result.classes = vec![
+            ClassResult::new(Class::Get, &gets, &gets),
+            ClassResult::new(Class::Put, &puts, &puts),
+        ];
+        (result.completed, result.hits, result.misses, result.rate_per_s) = (99, 9, 1, 99.0);
+        result.failures.insert("busy".to_owned(), 1);
+        for text in [
+            "p99 <= 1us",
+            "GET.max<1.5ms",
+            "failed<=1%",
+            "failed<2",
+            "rate>=99",
+            "hits>=90%",
+        ] {
+            assert!(met(text, &result), "{text}");
+        }
+        for text in [
+            "p99<1us",
+            "p99.9<1h",
+            "put.p50<1h",
+            "cas.p50<1h",
+            "failed<1%",
+            "failed<=0",
+            "rate>99",
+            "hits>90%",
+        ] {
+            assert!(!met(text, &result), "{text}");
+        }
+    }
+
+    #[test]
+    fn malformed_thresholds_are_refused() {
+        for text in [
+            "p99",
+            "p99<5",
+            "p999<5ms",
+            "p99>5ms",
+            "rate<5",
+            "rate>NaN",
+            "hits>0.9",
+            "getp99<1s",
+            "<",
+        ] {
+            assert!(text.parse::<Threshold>().is_err(), "{text}");
+        }
+    }
+}

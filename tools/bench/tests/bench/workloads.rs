@@ -1,0 +1,224 @@
+//! Users' own targets, workloads and thresholds, through the command line against a real node.
+
+use std::process::{Command, Output};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use generation_bench::compare::{count_keys, load_keys};
+use generation_bench::peers::{DevSettings, Durability, Server};
+use generation_bench::report::Report;
+use generation_bench::result::{ClassResult, RunResult};
+use generation_bench::target::cluster::ClusterConnector;
+use generation_bench::target::generation::GenerationConnector;
+use generation_bench::workload::WorkloadSpec;
+
+const HARNESS: &str = env!("CARGO_BIN_EXE_generation-bench");
+
+struct Node(Server);
+
+impl Node {
+    fn start(arguments: &[&str]) -> Self {
+        let settings = DevSettings {
+            name: "generation".to_owned(),
+            program: std::path::Path::new(HARNESS).with_file_name("generation"),
+            nodes: 1,
+            memory_mib: 256,
+            cpus: Vec::new(),
+            durability: Some(Durability::Memory),
+            files: None,
+            arguments: arguments.iter().map(ToString::to_string).collect(),
+        };
+        Self(Server::start_generation(&settings).unwrap())
+    }
+
+    fn path(&self, name: &str) -> std::path::PathBuf {
+        self.0.client_config().unwrap().with_file_name(name)
+    }
+
+    fn file(&self, name: &str) -> String {
+        std::fs::read_to_string(self.path(name)).unwrap().trim().to_owned()
+    }
+
+    fn http(&self) -> String {
+        self.file("http-url")
+            .replace("://", &format!("://{}@", self.file("token")))
+    }
+
+    fn redis(&self) -> String {
+        format!("redis://default:{}@{}", self.file("token"), self.0.resp_addr().unwrap())
+    }
+
+    /// Runs the harness, and checks its exit code and that it printed no token.
+    fn harness(&self, arguments: &str, code: i32) -> Output {
+        let output = Command::new(HARNESS)
+            .args(shlex::split(arguments).unwrap())
+            .args([
+                "--park",
+                "--connections=2",
+                "--config=client.toml",
+                "--json=out.json",
+                "--report=out.html",
+            ])
+            .current_dir(self.path(""))
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(code), "{arguments}: {output:?}");
+        assert!(!format!("{output:?}").contains(&self.file("token")));
+        output
+    }
+
+    /// Sends exactly 200 operations on 20 keys, and checks that the reports have no token.
+    fn run(&self, target: &str, options: &str, code: i32) -> RunResult {
+        let trace: Vec<_> = (0..200).map(|access| (access % 20).to_string()).collect();
+        std::fs::write(self.path("trace.txt"), trace.join("\n")).unwrap();
+        self.harness(
+            &format!("run --target {target} --closed --trace trace.txt --once {options}"),
+            code,
+        );
+        assert!(!(self.file("out.json") + &self.file("out.html")).contains(&self.file("token")));
+        Report::read(&self.path("out.json")).unwrap().every_run()[0].clone()
+    }
+
+    /// Like [`Self::run`], where every operation must succeed and find its key.
+    fn run_well(&self, target: &str, options: &str) -> RunResult {
+        let run = self.run(target, &format!("{options} --require failed<=0"), 0);
+        assert_eq!((run.completed, run.misses), (200, 0), "{target} {options}");
+        run
+    }
+}
+
+fn labels(run: &RunResult) -> Vec<&str> {
+    run.classes.iter().map(ClassResult::label).collect()
+}
+
+#[test]
+fn every_target_uses_the_chosen_database_sharded_or_not() {
+    for arguments in [&["--shards=3"][..], &["--shards=3", "--as-redis"]] {
+        let node = Node::start(arguments);
+        for (database, target) in [
+            "generation",
+            "generation",
+            "generation-client",
+            &node.http(),
+            &node.redis(),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let hits = || {
+                node.run(&format!("{}/{database}", node.redis()), "--no-load --mix get", 0)
+                    .hits
+            };
+            assert_eq!(hits(), 0);
+            node.run_well(target, &format!("--database {database} --mix get,put,incr,multiget"));
+            assert_eq!(hits(), 200);
+        }
+        let connector = ClusterConnector {
+            cluster: Arc::new(GenerationConnector {
+                config: node.path("client.toml"),
+                database: 9,
+            }),
+        };
+        let (spec, stop) = (
+            WorkloadSpec {
+                keys: 50,
+                ..WorkloadSpec::default()
+            },
+            AtomicBool::new(false),
+        );
+        load_keys(&connector, &spec, &[], &stop, &mut |_| {}).unwrap();
+        assert_eq!(count_keys(&connector, &spec, &[], &stop, &mut |_| {}).unwrap(), 50);
+    }
+}
+
+#[test]
+fn every_read_level_works_with_exactly_once_writes_and_the_near_cache_answers() {
+    let node = Node::start(&[]);
+    for target in ["generation-client", &node.http()] {
+        for level in ["linearizable", "session", "stale:1m"] {
+            let run = node.run_well(
+                target,
+                &format!("--reads {level} --exactly-once --ttl 1h --mix get,put,cas,incr,multiget"),
+            );
+            assert_eq!(
+                (run.client.reads, run.classes.len(), run.near_hits),
+                (level.parse().ok(), 5, 0)
+            );
+        }
+        assert_eq!(node.run_well(target, "--mix put --transactions").conflicts, 0);
+    }
+    // The cache answers once its watch has started, which a short run can precede.
+    assert!((0..20).any(|_| {
+        node.run_well("generation-client", "--mix get --reads stale:1m --near-cache 1")
+            .near_hits
+            > 0
+    }));
+}
+
+#[test]
+fn commands_are_loaded_weighted_and_reported_one_by_one() {
+    let node = Node::start(&[]);
+    let (read, write) = ("HGET h:__key__ f", "HSET h:__key__ f __data__");
+
+    let run = node.run_well(
+        &node.redis(),
+        &format!("--command '9:{read}' --command '{write}' --load-command '{write}' --require hget.p99<1h"),
+    );
+    assert_eq!(labels(&run), [read, write]);
+    assert!((165..195).contains(&run.hits), "{}", run.hits);
+    let run = node.run(&node.redis(), "--command 'GET h:__key__' --require p50<1h", 3);
+    assert_eq!((run.failures["rejected"], run.thresholds[0].met), (200, false));
+    assert!(run.first_refusal.unwrap().starts_with("WRONGTYPE"));
+}
+
+#[test]
+fn presets_have_the_mixes_of_ycsb_and_f_writes_what_it_has_read() {
+    let node = Node::start(&[]);
+    let run = node.run(&node.redis(), "--preset ycsb-f --no-load --value-size 7", 0);
+    assert_eq!(
+        (labels(&run), run.completed, run.workload.value_size.max_bytes()),
+        (vec!["get", "rmw"], 200, 7)
+    );
+    assert!(run.misses > 0 && run.hits > 0);
+    for (preset, mix) in [("a", "get=50,put=50"), ("b", "get=95,put=5"), ("c", "get")] {
+        let spec = node.run_well("generation", &format!("--preset ycsb-{preset}")).workload;
+        assert_eq!(
+            format!("{} {} {}", spec.mix, spec.distribution, spec.value_size),
+            format!("{mix} zipf:0.99 1000")
+        );
+    }
+}
+
+#[test]
+fn a_sweep_applies_thresholds_to_its_highest_passing_step() {
+    let sweep =
+        "sweep --target generation --keys 9 --seconds 0.2 --warmup 0 --max-rate 200 --bound 1h --late-limit 100";
+    let node = Node::start(&[]);
+    node.harness(&format!("{sweep} --require p50<1h"), 0);
+    node.harness(&format!("{sweep} --require rate>5000"), 3);
+}
+
+#[test]
+fn mistakes_are_explained_without_secrets() {
+    let node = Node::start(&[]);
+    let (redis, http) = (node.redis(), node.http());
+    for (target, options, code, cause) in [
+        ("generation", "--command PING", 2, "needs a redis://"),
+        ("generation-client", "--command PING --no-load", 2, "needs a redis://"),
+        (&http, "--command PING", 2, "needs a redis://"),
+        ("generation", "--reads session", 2, "generation-client"),
+        ("generation", "--database 16", 2, "0 to 15"),
+        ("generation", "--require cas.p99<1s", 2, "has no cas"),
+        ("generation-client", "--near-cache 1", 2, "--reads session"),
+        (&redis, "--reads session", 2, "database set"),
+        (&redis, "--cluster --command PING", 2, "needs a __key__"),
+        (&redis, "--ca ca.pem", 2, "rediss://"),
+        (&redis, "--database 99", 5, "SELECT 99 was refused"),
+        (&redis.replace('@', "x@"), "", 5, "AUTH was not accepted"),
+        (&http.replace('@', "x@"), "", 5, "HTTP 401"),
+        (&format!("{http}/elsewhere"), "", 5, "HTTP 404"),
+    ] {
+        let output = node.harness(&format!("run --keys 9 --target {target} {options}"), code);
+        assert!(String::from_utf8_lossy(&output.stderr).contains(cause), "{output:?}");
+    }
+}
