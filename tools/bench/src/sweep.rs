@@ -155,8 +155,9 @@ pub fn sweep(
     mut each: impl FnMut(&RunResult, Verdict),
 ) -> Result<Found, BenchError> {
     let SweepContext { stop, probe, progress } = context;
+    let duration = settings.duration;
     // Returns the verdict on a rate, or `None` if the sweep was stopped or has lost its target.
-    let mut step = |rate_per_s, expects_bad: bool, runs: &mut Vec<RunResult>| -> Result<_, BenchError> {
+    let mut step = |rate_per_s, is_past_knee: bool, runs: &mut Vec<RunResult>| -> Result<_, BenchError> {
         let mut settings = RunSettings {
             mode: Mode::Open {
                 rate_per_s,
@@ -164,8 +165,10 @@ pub fn sweep(
             },
             ..settings.clone()
         };
-        let mut made = 0;
+        // A backlog grows with time, so a step past the knee lasts as long as the repeated ones that it is drawn beside.
+        let mut made = u32::from(is_past_knee);
         loop {
+            settings.duration = duration.saturating_mul(REPEAT_FACTOR.pow(made));
             let context = RunContext {
                 probe,
                 ..RunContext::plain(stop, &mut *progress)
@@ -178,10 +181,9 @@ pub fn sweep(
             let repeats = is_repeated(verdict, result.lateness.late_share(), made);
             each(&result, verdict);
             runs.push(result);
-            if over || !repeats || (expects_bad && verdict == Verdict::Bad) {
+            if over || !repeats {
                 return Ok((!over).then_some(verdict));
             }
-            settings.duration = settings.duration.saturating_mul(REPEAT_FACTOR);
         }
     };
     let mut found = Found::default();

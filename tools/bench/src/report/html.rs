@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use plotters::coord::Shift;
+use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
@@ -365,7 +366,7 @@ fn by_percentile(distributions: &[(String, Distribution)]) -> Result<String, Str
         .collect();
     let last = curves.iter().filter_map(|curve| curve.points.last());
     let right = last.map(|point| point.0).fold(100.0, f64::max);
-    latency_over(&curves, 1.0..right, "percentile", percentile_label)
+    latency_over(&curves, (1.0..right).log_scale(), "percentile", percentile_label)
 }
 
 /// Successes and latencies by the offered rate, from valid runs. Of several at one rate it takes the last, as the search does.
@@ -378,10 +379,10 @@ fn by_rate(runs: &[RunResult]) -> Result<String, String> {
         .collect();
     steps.sort_by(|(a, _), (b, _)| a.total_cmp(b));
     steps.dedup_by(|(a, _), (b, _)| a.total_cmp(b).is_eq());
-    let (Some((left, _)), Some((right, _))) = (steps.first(), steps.last()) else {
+    let Some((right, _)) = steps.last() else {
         return Ok(String::new());
     };
-    let rates = *left..right.max(left * 1.1);
+    let rates = 0.0..*right;
     let curve = |(name, quantile): (&str, f64)| Curve {
         name: name.to_owned(),
         points: steps
@@ -414,13 +415,12 @@ const fn planned_rate(run: &RunResult) -> Option<f64> {
     }
 }
 
-/// Draws latencies over something else, both axes logarithmic.
-fn latency_over(
-    curves: &[Curve],
-    across: std::ops::Range<f64>,
-    what: &str,
-    label: impl Fn(f64) -> String,
-) -> Result<String, String> {
+/// Draws latencies on a logarithmic axis over something else.
+fn latency_over<X>(curves: &[Curve], across: X, what: &str, label: impl Fn(f64) -> String) -> Result<String, String>
+where
+    X: AsRangedCoord<Value = f64>,
+    X::CoordDescType: ValueFormatter<f64>,
+{
     svg(curves, |area| {
         let (low, high) = bounds(curves);
         let mut chart = ChartBuilder::on(area)
@@ -428,7 +428,7 @@ fn latency_over(
             .margin_right(44)
             .x_label_area_size(40)
             .y_label_area_size(76)
-            .build_cartesian_2d(across.log_scale(), (low..high).log_scale())
+            .build_cartesian_2d(across, (low..high).log_scale())
             .map_err(|error| error.to_string())?;
         chart
             .configure_mesh()

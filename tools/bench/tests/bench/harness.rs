@@ -902,6 +902,7 @@ fn a_sweep_past_saturation_keeps_its_knee_and_draws_the_successes() {
     let found = search_up_to(vec![Outcome::Miss, Outcome::Failed(Failure::Busy)], 1_500.0, true);
     assert_eq!((found.knee_per_s, found.runs.len()), (Some(500.0), 4));
     assert!(found.runs[3].settings.mode.to_string().contains("1500/s"));
+    assert_eq!(found.runs[3].settings.duration, found.runs[2].settings.duration);
     let report = Report::Runs {
         format: FORMAT,
         environment: Box::new(Environment::capture()),
