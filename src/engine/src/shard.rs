@@ -888,6 +888,11 @@ impl Shard {
         }
     }
 
+    /// Whether a database has had an entry since this replica was created or loaded from a snapshot.
+    pub const fn has_held(&self, database: u8) -> bool {
+        self.store.has_held(database)
+    }
+
     /// An order-independent digest of all entries (database, key, value, version, expiry, pin), the databases' rules and shard time. Replicas that have applied the
     /// same log have the same; it is maintained with each write, so asking costs nothing.
     pub fn state_hash(&self) -> u128 {

@@ -121,6 +121,8 @@ pub(crate) struct Store {
     victims_database: u8,
     flushed: Flushed,
     census: Census,
+    /// By database: whether this store has ever held one of its entries. It is not replicated.
+    has_held: [bool; crate::config::DATABASES as usize],
     own: OwnLists,
     lists: [List; LISTS],
     /// The oldest entry of each list that was not offered for removal; [`NIL`] if there is none.
@@ -158,6 +160,7 @@ impl Store {
             victims_database: 0,
             flushed: Flushed::default(),
             census: Census::default(),
+            has_held: Default::default(),
             own: OwnLists::default(),
             lists: [List::EMPTY; LISTS],
             kept: [NIL; LISTS],
@@ -230,6 +233,10 @@ impl Store {
 
     pub(crate) const fn census(&self) -> &Census {
         &self.census
+    }
+
+    pub(crate) const fn has_held(&self, database: u8) -> bool {
+        self.has_held[database as usize]
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -495,6 +502,7 @@ impl Store {
         );
         let cost = self.entries.cost(entry);
         self.census.add(self.database, self.entries.header(entry).flags(), cost);
+        self.has_held[usize::from(self.database)] = true;
         self.index.insert(self.database, hash, entry, &self.entries);
         if let Some(own) = self.own_list(entry).filter(|_| list != PINS) {
             self.entries.header_mut(entry).set_stamp(self.age.generation);
@@ -557,6 +565,7 @@ impl Store {
             flags,
         );
         self.add_to_census(entry);
+        self.has_held[usize::from(from.database)] = true;
         let own = self.own_list(entry);
         match if own.is_some() { Policy::Lru } else { self.policy } {
             Policy::S3Fifo => self.entries.header_mut(entry).set(MAIN, level >= LEVELS as u8 / 2),

@@ -46,6 +46,8 @@ pub struct Report {
     worker_keys: BTreeMap<u64, [WorkerKeys; DATABASES as usize]>,
     /// By node and core: the revision of each database.
     cores: BTreeMap<(u64, u64), [u64; DATABASES as usize]>,
+    /// By database: whether a replica has held keys of it, and has none left.
+    emptied: [bool; DATABASES as usize],
     /// By shard and node.
     replicas: BTreeMap<u64, BTreeMap<u64, Replica>>,
 }
@@ -143,6 +145,7 @@ impl Report {
             }
             ["shard", shard, "index", "", ""] => self.replica(shard, node)?.index = value,
             ["shard", shard, "pruning", "", ""] => self.replica(shard, node)?.is_pruning = value == 1,
+            ["shard", _, "database", number, "emptied"] => self.emptied[database(number)?] = true,
             ["shard", shard, "database", number, name] => {
                 let listed = self
                     .replica(shard, node)?
@@ -224,6 +227,11 @@ impl Report {
             sum.queue_evictions += most(|listed| listed.queue_evictions);
         }
         sum
+    }
+
+    /// Whether a database is known to have had keys. A replica knows only of those since the snapshot that it started from.
+    pub fn has_had_keys(&self, number: u8) -> bool {
+        self.emptied[usize::from(number)] || self.database(number).keys > 0
     }
 
     /// Database 0, and the others that are set or used.

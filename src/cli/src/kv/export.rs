@@ -6,6 +6,7 @@
 //!
 //! [`dump`] and [`mod@redis`] write for Redis instead, and take all databases.
 
+mod drained;
 mod dump;
 mod redis;
 mod values;
@@ -62,7 +63,7 @@ pub(crate) struct Args {
     /// Redis: keep the server's keys, except those that the export has.
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
-    /// Redis: first delete all keys in the server's databases that are written, or that are set or were followed here.
+    /// Redis: first delete all keys in the server's databases that are written, or that are known to have been used here.
     #[arg(long)]
     replace: bool,
     #[command(flatten)]

@@ -161,6 +161,9 @@ pub fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
         if is_elsewhere(shard, database) {
             (held.records, held.used_bytes) = (0, 0);
         }
+        if held.records == 0 && shard.has_held(database) {
+            stats::encode_of_shard(number, &[(&format!("database.{database}.emptied"), 1)], out);
+        }
         if held == DatabaseStats::default() && rule.database.revision == 0 {
             continue;
         }

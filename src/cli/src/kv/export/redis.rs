@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::time::Instant;
 
-use generation_backup::databases::Report;
 use generation_client::Client;
 use generation_proto::keyspace::DATABASES;
 use generation_proto::slot::slot_of;
@@ -13,6 +12,7 @@ use generation_rdb::{NEWEST_WRITTEN, REDIS_FIELD_EXPIRY, VALKEY, payload};
 use redis::{RedisError, RedisResult, Value};
 use tempfile::{SpooledData, SpooledTempFile};
 
+use super::drained::to_be_emptied;
 use super::{Args, Summary, values};
 use crate::kv::output::{Stop, millis, quoted, spool_failed, warn};
 use crate::kv::remote::{Address, Link, Server, Slots, info_field, refusal};
@@ -27,7 +27,7 @@ const MAX_PAYLOAD_BYTES: usize = 512 << 20;
 
 /// Copies the keys. The server and its databases are checked before anything is written.
 pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: bool) -> Result<Summary, Stop> {
-    server.require_other_cluster(client).await?;
+    let has_probed = server.require_other_cluster(client).await?;
     let databases = match (args.database, server.database) {
         (None, Some(number)) => [own_number(number)?].into(),
         _ => values::databases(client, args).await?,
@@ -85,7 +85,7 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
             return Err(primary.link.failure("FUNCTION RESTORE", &error).into());
         }
     }
-    let emptied = to_be_emptied(client, args, drained, json).await;
+    let emptied = to_be_emptied(client, args, drained, has_probed, json).await;
     for primary in primaries.values_mut().filter(|_| args.replace) {
         for database in targets.union(&emptied) {
             primary.link.ask::<()>(&["SELECT", &database.to_string()])?;
@@ -117,30 +117,6 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
         .values_mut()
         .try_for_each(|primary| primary.check_evictions(args.merge, json))?;
     Ok(summary)
-}
-
-/// Those of the server's `drained` databases that `--replace` empties: the ones that have been set or followed here. Any other may be
-/// another application's, and gets a warning.
-async fn to_be_emptied(client: &Client, args: &Args, mut drained: BTreeSet<u32>, json: bool) -> BTreeSet<u32> {
-    if args.merge || drained.is_empty() {
-        return BTreeSet::new();
-    }
-    let report = Report::take(client).await.unwrap_or_default();
-    drained.retain(|&database| {
-        let is_emptied = args.replace && report.settings()[database as usize].revision > 0;
-        let outcome = if is_emptied {
-            "so the server's is emptied too"
-        } else {
-            "and the server's keeps its keys: if those are from before the move, delete them there with FLUSHDB"
-        };
-        warn(
-            "empty_database",
-            &format!("database {database} is empty here, {outcome}"),
-            json,
-        );
-        is_emptied
-    });
-    drained
 }
 
 fn own_number(database: u32) -> Result<u8, Failure> {

@@ -279,7 +279,7 @@ async fn run_from_server(url: &str, args: &Args, connection: &Connection, json: 
     // Its failure is reported like any other of the source, after the summary in JSON.
     let checked = server.require_other_cluster(&client).await;
     let read =
-        move |sender: &keys::Sender| checked.and_then(|()| redis::read(&server, mapping, skips_collections, sender));
+        move |sender: &keys::Sender| checked.and_then(|_| redis::read(&server, mapping, skips_collections, sender));
     run_from_keys((read, None), &mapping.destinations(), args, client, json).await
 }
 

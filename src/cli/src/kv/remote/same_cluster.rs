@@ -35,8 +35,9 @@ const COUNTERS: [(&str, &str); 4] = [
 ];
 
 impl Server {
-    /// Fails if this server, or a primary that it announces, is a node of `client`'s cluster, or if that cannot be ruled out.
-    pub(crate) async fn require_other_cluster(&self, client: &Client) -> Result<(), Failure> {
+    /// Fails if this server, or a primary that it announces, is a node of `client`'s cluster, or if that cannot be ruled out. Returns
+    /// whether it has written a probe key.
+    pub(crate) async fn require_other_cluster(&self, client: &Client) -> Result<bool, Failure> {
         let check = Check {
             server: self.clone(),
             client: client.clone(),
@@ -96,7 +97,7 @@ struct Check {
 }
 
 impl Check {
-    fn run(&self) -> Result<(), Failure> {
+    fn run(&self) -> Result<bool, Failure> {
         let (_, mut primaries) = self.server.primaries()?;
         primaries.remove(&self.server.address);
         let mut undecided = Vec::new();
@@ -107,7 +108,7 @@ impl Check {
                 Verdict::Unknown(reason) => undecided.push((address, reason)),
             }
         }
-        for (address, reason) in undecided {
+        for &(address, reason) in &undecided {
             let has_probe = self.probe(address).map_err(|failure| {
                 let problem = format!(
                     "cannot tell whether it is a listener of this cluster: {reason}, and the check with a probe key failed: {}\nNothing \
@@ -120,7 +121,7 @@ impl Check {
                 return Err(self.same_cluster(address));
             }
         }
-        Ok(())
+        Ok(!undecided.is_empty())
     }
 
     /// Steps 1 and 2.

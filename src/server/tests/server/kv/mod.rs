@@ -13,4 +13,5 @@ mod mistakes;
 mod node;
 mod redis;
 mod same_cluster;
+mod shared_server;
 mod valkey;
