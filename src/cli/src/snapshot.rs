@@ -1,19 +1,18 @@
 //! `generation snapshot`: has the nodes take snapshots, and reads those in a node's data directory, without the node.
 
+mod now;
+
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bytesize::ByteSize;
-use futures_util::future::join_all;
 use generation_backup::DataDirectory;
-use generation_client::Client;
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, ReadFault, Reader, Summary, chunk_len};
 use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use serde_json::{Value, json};
 
-use super::connection::{Connection, block_on, positive_duration};
+use self::now::Now;
 use super::{Exit, Failure, Globals, serve};
 
 /// What the name of a complete snapshot ends with.
@@ -42,19 +41,6 @@ enum Command {
     List(Paths),
     /// Verify that snapshots are complete and that all checksums match.
     Verify(Paths),
-}
-
-/// Take snapshots. Requires an admin certificate, such as the one `generation dev` writes.
-#[derive(Debug, clap::Args)]
-struct Now {
-    #[command(flatten)]
-    connection: Connection,
-    /// Snapshot only this shard (repeatable).
-    #[arg(long = "shard", value_name = "SHARD")]
-    shards: Vec<u16>,
-    /// Timeout for each snapshot.
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = positive_duration)]
-    wait: Duration,
 }
 
 #[derive(Debug, clap::Args)]
@@ -103,61 +89,6 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         return Ok(Exit::Ok);
     }
     Err(Failure::new(Exit::Corruption, damaged.join("\n")))
-}
-
-impl Now {
-    fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let failures = block_on(async {
-            let client = self.connection.connect().await?;
-            let map = client.map().await?;
-            if let Some(shard) = self
-                .shards
-                .iter()
-                .find(|shard| usize::from(**shard) >= map.shards.len())
-            {
-                let last = map.shards.len() - 1;
-                return Err(Failure::usage(format!(
-                    "there is no shard {shard}; shards are 0 to {last}"
-                )));
-            }
-            let nodes = map.nodes.iter().map(|node| {
-                let held = map.shards.iter().enumerate().filter(|(number, shard)| {
-                    let asked = self.shards.is_empty() || self.shards.contains(&(*number as u16));
-                    asked && shard.replicas.iter().any(|replica| replica.node == node.id)
-                });
-                let held = held.map(|(number, _)| number as u16).collect();
-                self.of_node(&client, node.id, held, globals)
-            });
-            let failures: Vec<Failure> = join_all(nodes).await.into_iter().filter_map(Result::err).collect();
-            client.close().await;
-            Ok(failures)
-        })?;
-        let messages: Vec<&str> = failures.iter().map(|failure| &*failure.message).collect();
-        let message = messages.join("\n");
-        match failures.into_iter().next() {
-            None => Ok(Exit::Ok),
-            Some(first) => Err(Failure { message, ..first }),
-        }
-    }
-
-    /// Has one node take its snapshots, one after the other: its disk is one.
-    async fn of_node(&self, client: &Client, node: u64, shards: Vec<u16>, globals: &Globals) -> Result<(), Failure> {
-        for shard in shards {
-            let taken = client.take_snapshot(node, shard, self.wait).await;
-            let index = taken.map_err(|error| {
-                let failure = Failure::from(error);
-                let message = format!("node {node}, shard {shard}: {}", failure.message);
-                Failure { message, ..failure }
-            })?;
-            serve::print(&if globals.json {
-                let index = index.to_string();
-                format!("{}\n", json!({ "node": node, "shard": shard, "index": index }))
-            } else {
-                format!("node {node}, shard {shard}: snapshot at log index {index}\n")
-            })?;
-        }
-        Ok(())
-    }
 }
 
 /// Adds the snapshots at a path: itself, those of a data directory, or those in any other directory and below.

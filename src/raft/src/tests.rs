@@ -157,6 +157,42 @@ fn whoever_asks_for_a_snapshot_shares_the_one_that_is_taken() {
 }
 
 #[test]
+fn a_snapshot_that_began_before_a_write_does_not_answer_a_later_request() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    bench.run(async {
+        let (journal, replica) = start(&bench, &disk, &[1]).await;
+        leads(&replica).await;
+        let mut overlaps = 0;
+        for delay_us in (0..2_000).step_by(100) {
+            let index = replica.last_index() + 1;
+            let is_applied = || {
+                replica
+                    .machine()
+                    .applied()
+                    .is_some_and(|applied| applied.index >= index)
+            };
+            let request = async {
+                Runtime::sleep(Duration::from_micros(delay_us)).await;
+                replica.snapshot().await;
+                let mut began_early = false;
+                while !is_applied() {
+                    began_early |= replica.machine().is_building();
+                    Runtime::sleep(Duration::from_micros(10)).await;
+                }
+                overlaps += u32::from(began_early && replica.machine().is_building());
+                assert_eq!(replica.take_snapshot().await, Ok(index));
+            };
+            futures_util::future::join(write(&replica, 1_000, put(b"a", b"1", 0)), request).await;
+            write(&replica, 1_000, put(b"b", b"1", 0)).await;
+        }
+        assert!(overlaps > 0);
+        replica.stop().await;
+        journal.stop();
+    });
+}
+
+#[test]
 fn whoever_asks_for_a_snapshot_learns_that_it_cannot_be_written() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);

@@ -463,7 +463,8 @@ impl Client {
         TRACE.scope(context, work.into_future()).await
     }
 
-    /// Makes one node write a snapshot of its replica of a shard, or waits for the one in progress. Once the snapshot is durable, it
+    /// Makes one node write a snapshot of its replica of a shard. It has every write that was acknowledged before the call, unless
+    /// that replica cannot reach a majority or lags far behind. Once the snapshot is durable, the call
     /// returns the index of its last log entry. That can take long, so the call has its own `timeout`. It requires an administrator's
     /// certificate.
     pub async fn take_snapshot(&self, node: u64, shard: u16, timeout: Duration) -> Result<u64, Error> {

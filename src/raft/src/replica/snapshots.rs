@@ -36,8 +36,19 @@ impl Replica {
         }
     }
 
-    /// Takes a snapshot, or waits for the one in progress. Returns its last index once it is durable.
+    /// Takes a snapshot with every entry that this replica has applied. Returns its last index once it is durable.
     pub async fn take_snapshot(&self) -> Result<u64, SnapshotError> {
+        let applied = self.machine().applied().map_or(0, |applied| applied.index);
+        loop {
+            let index = self.join_snapshot().await?;
+            if index >= applied {
+                return Ok(index);
+            }
+        }
+    }
+
+    /// Takes a snapshot, or waits for the one in progress, which lacks the entries since its start.
+    async fn join_snapshot(&self) -> Result<u64, SnapshotError> {
         let machine = self.machine();
         let newest = machine.snapshot_index();
         if let (Some(index), false) = (newest, machine.is_building() || machine.needs_snapshot())

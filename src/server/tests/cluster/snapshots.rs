@@ -2,9 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
 
+use crate::backups::json;
 use crate::load::Load;
 use crate::processes::{Cluster, wait_until};
 
@@ -87,4 +91,34 @@ fn every_node_writes_a_snapshot_of_every_shard_when_an_administrator_asks() {
         "{errors}"
     );
     cluster.stop();
+}
+
+#[test]
+fn a_replica_that_moves_during_the_command_is_snapshotted_on_its_new_node() {
+    let cluster = Cluster::start(&["--nodes", "3", "--shards", "2"]);
+    cluster.wait_until_alike(3);
+    // Its output is full, so the command stops at its first line, before it asks for shard 1.
+    let (mut full, reader) = UnixStream::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    while full.write(b"\n").is_ok() {}
+    full.set_nonblocking(false).unwrap();
+    let mut running = cluster
+        .command()
+        .args(["snapshot", "now", "--wait", "3m", "--config"])
+        .arg(cluster.config())
+        .stdout(OwnedFd::from(full))
+        .spawn()
+        .unwrap();
+    wait_until("the first snapshot", || {
+        let mut replicas = (1..=3).filter_map(|node| cluster.replica(0, node));
+        replicas.any(|replica| replica["snapshot"].as_str().is_some_and(|index| index != "0"))
+    });
+    json(&cluster, "dev add-node --data data");
+    json(&cluster, "cluster decommission 3 --wait 2m");
+    let lines = io::read_to_string(reader).unwrap();
+    assert!(
+        running.wait().unwrap().success() && lines.contains("node 4, shard 1"),
+        "{}",
+        lines.trim()
+    );
 }

@@ -205,13 +205,8 @@ impl Splitter {
     async fn take_image(&self, replica: &Replica, attempt: Attempt) {
         self.with_source(attempt, |source| "taking a snapshot".clone_into(&mut source.progress));
         let mut image = Image::None;
-        // A snapshot that was under way may be from before the shard began to serve.
-        let (ownership, applied) = (
-            replica.ownership(),
-            replica.machine().applied().map(|applied| applied.index),
-        );
-        if ownership.following.is_none()
-            && replica.take_snapshot().await.is_ok_and(|index| Some(index) >= applied)
+        if replica.ownership().following.is_none()
+            && replica.take_snapshot().await.is_ok()
             && let Some(snapshot) = replica.machine().snapshot_file()
             && let Ok(file) = Outgoing::open(&snapshot).await
         {

@@ -270,17 +270,17 @@ fn prepare(ahead: &Ahead, file: impl Future<Output = Result<Outgoing, Refusal>> 
 
 /// Opens a snapshot with every write that was acknowledged before this call.
 async fn open(replica: Replica) -> Result<Outgoing, Refusal> {
-    let confirmed = replica.linearize().await.map_err(|_| {
+    replica.linearize().await.map_err(|_| {
         let message = "the replica cannot confirm that it is up to date";
         (Status::NoQuorum, message.to_owned())
     })?;
-    // A snapshot that is being written may have begun too early, or within a long unit.
+    // A snapshot may begin within a long unit.
     loop {
         while replica.machine().with(|machine| machine.has_committed_parts()) && !replica.has_ended() {
             Runtime::sleep(LONG_UNIT_POLL).await;
         }
         match replica.take_snapshot().await {
-            Ok(index) if index >= confirmed.index && replica.machine().is_snapshot_whole() => break,
+            Ok(_) if replica.machine().is_snapshot_whole() => break,
             Ok(_) => {}
             Err(error @ SnapshotError::NotWritten(_)) => return Err((Status::DiskFailed, error.to_string())),
             Err(SnapshotError::Stopped) => return Err(no_replica()),

@@ -54,6 +54,8 @@ impl Group {
             .ok_or("too many requests are waiting for a snapshot of the shard")?;
         let wake = self.wake();
         self.context.shards.spawn(async move {
+            // A follower first applies what has been acknowledged. Without a majority, the snapshot still saves what this replica has.
+            let _ = replica.linearize().await;
             complete(replica.take_snapshot().await);
             wake();
         });
