@@ -1,8 +1,6 @@
-//! The backups of a destination: listing them, choosing one, and retention.
+//! The backups of a destination: listing them, choosing one, and removing them.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -10,8 +8,8 @@ use generation_client::Client;
 
 use crate::cluster::{Shard, shard_count};
 use crate::destination::{Destination, Stored};
-use crate::listed::age;
 pub use crate::listed::{Listed, State};
+pub use crate::retention::Retention;
 use crate::{BackupId, Error, Incarnation, Manifest};
 
 /// Manifests that are read at a time.
@@ -19,15 +17,6 @@ const MANIFESTS_IN_FLIGHT: usize = 4;
 
 /// The most incarnations that a refusal lists.
 const MAX_CHOICES: usize = 20;
-
-/// Which backups are kept, for each incarnation. A backup is removed only if no rule keeps it, and the newest always stays.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Retention {
-    /// Keeps so many of the newest.
-    pub keep: Option<NonZeroUsize>,
-    /// Keeps those that are younger.
-    pub older_than: Option<Duration>,
-}
 
 /// All backups of a destination, oldest first. One whose manifest cannot be read does not hide the others.
 pub async fn list(destination: &dyn Destination) -> Result<Vec<Listed>, Error> {
@@ -132,86 +121,4 @@ pub async fn choose(destination: &dyn Destination, id: Option<&BackupId>) -> Res
         Some(id) => format!("{destination} has no backup {id}; `generation backup list` shows what it has"),
         None => return Err(none_complete(destination)),
     }))
-}
-
-impl Retention {
-    /// The backups among `all`, which are oldest first, that are not kept at `now_ms`. Unreadable ones are always kept.
-    pub fn surplus<'a>(&self, all: &'a [Listed], now_ms: u64) -> Vec<&'a Listed> {
-        let incarnations = Incarnation::all(all);
-        self.surplus_of(all, incarnations.iter().map(Incarnation::backups), now_ms)
-    }
-
-    /// The same, where the rules apply to each of `series` by itself.
-    pub fn surplus_of<'a, 'b>(
-        &self,
-        all: &'a [Listed],
-        series: impl Iterator<Item = &'b [&'b Manifest]>,
-        now_ms: u64,
-    ) -> Vec<&'a Listed> {
-        let expired: BTreeSet<&BackupId> = series.flat_map(|series| self.expired(series, now_ms)).collect();
-        let is_surplus = |listed: &&Listed| expired.contains(&listed.id) || listed.is_abandoned(now_ms);
-        all.iter().filter(is_surplus).collect()
-    }
-
-    /// Those of a series of backups, oldest first, that no rule keeps.
-    pub(crate) fn expired<'a>(&self, series: &[&'a Manifest], now_ms: u64) -> Vec<&'a BackupId> {
-        if *self == Self::default() {
-            return Vec::new();
-        }
-        let older = &series[..series.len().saturating_sub(self.keep.map_or(1, NonZeroUsize::get))];
-        let is_old = |id: &&BackupId| self.older_than.is_none_or(|limit| age(id, now_ms) > limit);
-        older.iter().map(|manifest| &manifest.id).filter(is_old).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::UNIX_EPOCH;
-
-    use super::*;
-    use crate::incarnation::tests::backup;
-
-    const HOUR_MS: u64 = 3_600_000;
-
-    /// A backup that started at `hour`: incomplete, damaged (`"!"`) or of a cluster.
-    fn listed(hour: u64, cluster: &str) -> Listed {
-        let id = BackupId::new(UNIX_EPOCH + Duration::from_hours(hour));
-        let state = match cluster {
-            "" => State::Incomplete,
-            "!" => State::Unreadable(Error::Usage(String::new())),
-            "lost" => return backup(hour, "a", 1, &[9], 0),
-            _ => return backup(hour, cluster, 1, &[1], 0),
-        };
-        Listed { id, state }
-    }
-
-    #[test]
-    fn retention_counts_only_complete_backups_and_keeps_the_newest_of_each_incarnation() {
-        let backups = [
-            (0, "lost"),
-            (1, "old"),
-            (2, "a"),
-            (3, ""),
-            (4, "a"),
-            (50, "a"),
-            (60, "a"),
-            (70, "!"),
-            (90, ""),
-        ];
-        let all = backups.map(|(hour, cluster)| listed(hour, cluster));
-        let removed = |keep, hours: Option<u64>| -> Vec<u64> {
-            let retention = Retention {
-                keep: NonZeroUsize::new(keep),
-                older_than: hours.map(Duration::from_hours),
-            };
-            let surplus = retention.surplus(&all, 100 * HOUR_MS);
-            surplus.iter().map(|listed| listed.id.started_ms() / HOUR_MS).collect()
-        };
-        assert_eq!(removed(0, None), [3]);
-        assert_eq!(removed(1, None), [2, 3, 4, 50]);
-        assert_eq!(removed(3, None), [2, 3]);
-        assert_eq!(removed(0, Some(0)), [2, 3, 4, 50]);
-        assert_eq!(removed(0, Some(60)), [2, 3, 4]);
-        assert_eq!(removed(3, Some(1)), [2, 3]);
-    }
 }

@@ -20,7 +20,7 @@ use crate::cluster::{RETRY_PAUSE, Shard, named, now_ms};
 use crate::destination::{Destination, Upload};
 use crate::download::Download;
 use crate::entry::count_keys;
-use crate::manifest::{Contents, Image, Manifest, Section};
+use crate::manifest::{Contents, Image, KeyCounts, Manifest, Section};
 use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
 use crate::restore::settings;
@@ -99,6 +99,7 @@ pub(crate) async fn take(
         failed_nodes: BTreeSet::new(),
         databases: Databases::default(),
         catalog: Catalog::default(),
+        keys: KeyCounts::default(),
         collections: 0,
         has_expiring_fields: false,
         founding: client.founding_shards(),
@@ -131,6 +132,8 @@ struct Copier<'a> {
     databases: Databases,
     /// The newest catalog in the images so far.
     catalog: Catalog,
+    /// The keys in the images so far.
+    keys: KeyCounts,
     /// The collections in the images so far.
     collections: u64,
     /// Whether one of them has fields that expire.
@@ -179,6 +182,7 @@ impl Copier<'_> {
                 .chain([(origin::SECTION.to_owned(), Section::of_origin(&origin))])
                 .chain(settings::section(&self.databases).map(|section| (settings::SECTION.to_owned(), section)))
                 .chain(libraries::section(&self.catalog))
+                .chain([Section::of_keys(&self.keys)])
                 .chain(Section::of_collections(self.collections))
                 .chain(self.has_expiring_fields.then(Section::of_expiring_fields))
                 .collect(),
@@ -262,6 +266,7 @@ impl Copier<'_> {
         timeout: Duration,
     ) -> Result<Image, Failure> {
         let (mut progress, mut contents, mut has_failed) = (self.progress, Contents::default(), false);
+        let mut keys = self.keys;
         if shard >= self.founding {
             download.leave_out(self.copied.clone());
         }
@@ -269,6 +274,9 @@ impl Copier<'_> {
         let batches = stream::poll_fn(|context| receiver.poll_recv(context)).inspect(|batch| match batch {
             Ok(entries) => {
                 contents.add(Vec::as_slice(entries));
+                for entry in entries.iter().filter(|entry| entry.begins_key()) {
+                    keys[usize::from(entry.database_number())] += 1;
+                }
                 progress.entries += count_keys(entries);
                 (self.observer)(progress);
             }
@@ -289,7 +297,7 @@ impl Copier<'_> {
         download.close().await;
         match written {
             Ok(()) => {
-                (self.progress, self.collections) = (progress, collections);
+                (self.progress, self.keys, self.collections) = (progress, keys, collections);
                 self.copied.extend(slots);
             }
             Err(error) if has_failed => return Err(Failure::Node(error, progressed_at)),

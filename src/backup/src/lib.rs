@@ -28,6 +28,7 @@ pub mod manifest;
 mod origin;
 mod progress;
 mod restore;
+mod retention;
 pub mod schedule;
 mod snapshot;
 mod source;

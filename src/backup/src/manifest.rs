@@ -32,6 +32,12 @@ pub(crate) const COLLECTIONS_SECTION: &str = "collections";
 /// The name of the section that says that the backup has fields that expire.
 const EXPIRING_FIELDS_SECTION: &str = "expiring_fields";
 
+/// The name of the section that holds the [`KeyCounts`].
+const KEYS_SECTION: &str = "keys";
+
+/// The number of keys of each database.
+pub(crate) type KeyCounts = [u64; generation_engine::DATABASES as usize];
+
 /// The newest format that this release reads and writes.
 pub const FORMAT: u64 = 3;
 
@@ -114,6 +120,12 @@ impl Section {
         (EXPIRING_FIELDS_SECTION.to_owned(), Self { required, data })
     }
 
+    /// The section with the databases' sizes, with its name. Only retention reads it.
+    pub(crate) fn of_keys(counts: &KeyCounts) -> (String, Self) {
+        let (required, data) = (false, counts.as_slice().into());
+        (KEYS_SECTION.to_owned(), Self { required, data })
+    }
+
     pub(crate) fn of_origin(origin: &Origin) -> Self {
         Self {
             required: false,
@@ -149,6 +161,15 @@ impl Manifest {
     /// The number of entries.
     pub fn entries(&self) -> u64 {
         self.shards.iter().map(|image| image.contents.entries).sum()
+    }
+
+    /// The number of keys in one database, if the release that took the backup has counted them.
+    pub(crate) fn keys_in(&self, database: u8) -> Option<u64> {
+        self.sections
+            .get(KEYS_SECTION)?
+            .data
+            .get(usize::from(database))?
+            .as_u64()
     }
 
     /// The length of all keys and values.

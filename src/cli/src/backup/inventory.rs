@@ -32,8 +32,8 @@ pub(super) struct Verify {
 #[command(group(clap::ArgGroup::new("rule").required(true).multiple(true)))]
 #[command(
     after_help = "The rules apply to each incarnation of each cluster by itself: a bootstrap or a recovery starts a new one. Protected \
-    backups stay. With both rules, a backup is removed only \
-    if neither keeps it. Incomplete backups are removed once they are a day old. Before anything is removed, the newest \
+    backups stay. With several rules, a backup is removed only \
+    if none keeps it. Incomplete backups are removed once they are a day old. Before anything is removed, the newest \
     backup that stays is verified."
 )]
 pub(super) struct Prune {
@@ -45,8 +45,17 @@ pub(super) struct Prune {
     /// Remove only backups that started longer ago than this, such as 30d.
     #[arg(long, value_name = "DURATION", group = "rule", value_parser = humantime::parse_duration)]
     older_than: Option<Duration>,
+    /// Keep the last backup of each of this many days (UTC) that have one.
+    #[arg(long, value_name = "N", group = "rule")]
+    keep_daily: Option<NonZeroUsize>,
+    /// Keep the last backup of each of this many weeks that have one.
+    #[arg(long, value_name = "N", group = "rule")]
+    keep_weekly: Option<NonZeroUsize>,
+    /// Also keep the last backup before a database lost most of its keys, for this long, such as 7d.
+    #[arg(long, value_name = "DURATION", conflicts_with = "id", value_parser = humantime::parse_duration)]
+    keep_before_flush: Option<Duration>,
     /// Remove this one backup, whatever its state, unless it is protected or the last good one.
-    #[arg(long, group = "rule", conflicts_with_all = ["keep", "older_than"])]
+    #[arg(long, group = "rule", conflicts_with_all = ["keep", "older_than", "keep_daily", "keep_weekly"])]
     id: Option<BackupId>,
     /// Apply the rules to all incarnations of a cluster together, so that those of earlier ones are removed too.
     #[arg(long, conflicts_with = "id")]
@@ -284,6 +293,9 @@ impl Prune {
                     .keep
                     .map(|keep| NonZeroUsize::new(keep).unwrap_or(NonZeroUsize::MIN)),
                 older_than: self.older_than,
+                daily: self.keep_daily.map_or(0, NonZeroUsize::get),
+                weekly: self.keep_weekly.map_or(0, NonZeroUsize::get),
+                before_flush: self.keep_before_flush.unwrap_or_default(),
             };
             let mut surplus = retention.surplus_of(all, series.iter().map(Vec::as_slice), now_ms());
             surplus.retain(|listed| !protected.contains(&listed.id));

@@ -30,6 +30,13 @@ pub struct Backup {
     /// Those that are younger are kept too.
     #[serde(deserialize_with = "duration")]
     pub keep_for: Duration,
+    /// The number of days whose last backup is kept too.
+    pub keep_daily: usize,
+    /// The number of weeks whose last backup is kept too.
+    pub keep_weekly: usize,
+    /// How long the last backup before a flush is kept after it.
+    #[serde(deserialize_with = "duration")]
+    pub keep_before_flush: Duration,
     /// The most bytes a second that are read from the cluster.
     pub rate: Option<ByteSize>,
 }
@@ -41,6 +48,9 @@ impl Default for Backup {
             interval: Duration::from_hours(1),
             keep: 24,
             keep_for: Duration::ZERO,
+            keep_daily: 0,
+            keep_weekly: 0,
+            keep_before_flush: Duration::from_hours(7 * 24),
             rate: None,
         }
     }
@@ -109,6 +119,9 @@ impl Backup {
         Retention {
             keep: NonZeroUsize::new(self.keep),
             older_than: Some(self.keep_for).filter(|age| !age.is_zero()),
+            daily: self.keep_daily,
+            weekly: self.keep_weekly,
+            before_flush: self.keep_before_flush,
         }
     }
 
@@ -138,6 +151,9 @@ impl std::fmt::Debug for Backup {
             .field("interval", &self.interval)
             .field("keep", &self.keep)
             .field("keep_for", &self.keep_for)
+            .field("keep_daily", &self.keep_daily)
+            .field("keep_weekly", &self.keep_weekly)
+            .field("keep_before_flush", &self.keep_before_flush)
             .field("rate", &self.rate)
             .finish_non_exhaustive()
     }

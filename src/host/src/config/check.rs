@@ -123,7 +123,19 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ),
     // A list, whose entries check their own keys.
     ("databases", &[]),
-    ("backup", &["destination", "interval", "keep", "keep_for", "rate"]),
+    (
+        "backup",
+        &[
+            "destination",
+            "interval",
+            "keep",
+            "keep_for",
+            "keep_daily",
+            "keep_weekly",
+            "keep_before_flush",
+            "rate",
+        ],
+    ),
     ("monitoring", &["slow_request", "otlp_endpoint", "trace_ratio"]),
     ("log", &["filter", "format"]),
 ];

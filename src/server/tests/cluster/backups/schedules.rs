@@ -59,6 +59,23 @@ fn one_node_backs_up_and_prunes_and_another_takes_over() {
 }
 
 #[test]
+fn the_last_backup_before_one_database_was_emptied_outlasts_newer_ones() {
+    let mut site = lone_site("[backup]\ndestination = \"backups\"\ninterval = \"1s\"\nkeep = 1");
+    site.start(1);
+    for entry in ["a 1", "b 2", "order 3 --database 4"] {
+        site.run(&format!("kv put {entry} --timeout 60s"));
+    }
+    let with_entries = |count: u64| {
+        let all = listed(&site, "backups").into_iter();
+        all.filter(|backup| backup["entries"] == count).count()
+    };
+    wait_until("a backup of all keys", || with_entries(3) > 0);
+    site.run("kv delete order --database 4 --timeout 60s");
+    wait_until("two later backups", || with_entries(2) >= 2);
+    assert_eq!(with_entries(3), 1);
+}
+
+#[test]
 fn a_node_that_cannot_write_hands_the_schedule_on() {
     let (directory, to) = destination();
     fs::write(directory.path().join("1"), "not a directory").unwrap();
