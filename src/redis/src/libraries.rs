@@ -134,6 +134,17 @@ impl Libraries {
             .map(|(name, library)| (name.as_str(), library.script.source()))
     }
 
+    /// The libraries that Redis, or else Valkey, refuses, each with the reason. Those servers hide Lua's own functions while a library
+    /// loads, and only Valkey has the name `server`.
+    pub fn refused_elsewhere(&self, is_valkey: bool, now: Instant) -> BTreeMap<&str, Refusal> {
+        let refused = self.0.iter().filter_map(|(name, library)| {
+            let checked =
+                Interpreter::new(Rc::new(move || now)).check_foreign(&library.script, is_valkey, LOAD_SLICES + 1);
+            Some((name.as_str(), Refusal(checked.err()?)))
+        });
+        refused.collect()
+    }
+
     /// Reads a catalog.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut all = Self::default();

@@ -138,9 +138,23 @@ impl Interpreter {
 
     /// Loads a library, and returns its functions. It cannot pause, so it takes from `slices` and fails without any.
     pub(crate) fn functions_of(&mut self, library: &Script, slices: &mut usize) -> Result<Vec<Function>, Error> {
+        self.load(task::check_library, library, slices)
+    }
+
+    /// Checks that Redis, or else Valkey, loads a library.
+    pub(crate) fn check_foreign(mut self, library: &Script, is_valkey: bool, mut slices: usize) -> Result<(), Error> {
+        let task: fn(&Stack<'_>) = if is_valkey {
+            |stack| task::check_foreign_library(stack, &["redis", "server"])
+        } else {
+            |stack| task::check_foreign_library(stack, &["redis"])
+        };
+        self.load(task, library, &mut slices).map(drop)
+    }
+
+    fn load(&mut self, task: fn(&Stack<'_>), library: &Script, slices: &mut usize) -> Result<Vec<Function>, Error> {
         let mut sandbox = self.sandbox()?;
         sandbox.host.set_script(library);
-        let mut event = sandbox.machine.start(task::check_library, 0);
+        let mut event = sandbox.machine.start(task, 0);
         while event == Event::Paused && *slices > 0 {
             *slices -= 1;
             event = sandbox.machine.resume();

@@ -8,6 +8,7 @@
 
 mod drained;
 mod dump;
+mod libraries;
 mod redis;
 mod values;
 
@@ -66,6 +67,9 @@ pub(crate) struct Args {
     /// Redis: first delete all keys in the server's databases that are written, or that are known to have been used here.
     #[arg(long)]
     replace: bool,
+    /// Redis: what to do with libraries of functions [default: refuse if the server has one of them with other code].
+    #[arg(long, value_name = "CHOICE")]
+    libraries: Option<libraries::Choice>,
     #[command(flatten)]
     tls: TlsOptions,
     #[command(flatten)]
@@ -191,6 +195,10 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
         (
             args.replace && !args.prefix.bytes().is_empty(),
             "--replace would also delete the server's keys outside --prefix: use --merge",
+        ),
+        (
+            url.is_none() && args.libraries.is_some_and(|choice| choice != libraries::Choice::Skip),
+            "--libraries keep and --libraries replace need a redis:// URL",
         ),
         (url.is_some() && args.format.is_some(), "--format is for files"),
         (

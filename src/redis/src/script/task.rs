@@ -128,6 +128,33 @@ pub(super) fn check_library(stack: &Stack<'_>) {
     stack.host::<Host>().reply.set(error.map(Value::Error));
 }
 
+/// Loads the library as another server does, with no global variable but a part of the table `redis` under each of `names`. The reply
+/// is its error, if it has one. The sandbox cannot be used afterwards.
+pub(super) fn check_foreign_library(stack: &Stack<'_>, names: &[&str]) {
+    let host = stack.host::<Host>();
+    let (_, loading) = host.tables.get().expect("invariant: the sandbox is open");
+    assert!(
+        stack.load(include_bytes!("foreign.lua"), b"@foreign"),
+        "invariant: it compiles"
+    );
+    stack.push_kept(loading);
+    stack.call(1, 1);
+    stack.get_field(-1, "part");
+    stack.get_field(-2, "globals");
+    let globals = stack.with_string(-1, |names| String::from_utf8_lossy(names).into_owned());
+    for name in globals.unwrap_or_default().split(' ') {
+        if names.contains(&name) {
+            stack.push_copy(-2);
+        } else {
+            stack.push_nil();
+        }
+        stack.set_global(name);
+    }
+    stack.pop(3);
+    let error = host.registration.load(stack, &host.body.take()).err();
+    host.reply.set(error.map(Value::Error));
+}
+
 /// Compiles the script and runs it.
 pub(super) fn run(stack: &Stack<'_>) {
     push_keys_and_arguments(stack, stack.host::<Host>().eval.take().args());

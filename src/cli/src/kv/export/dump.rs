@@ -38,7 +38,9 @@ pub(super) async fn write(
     // A scan may return a key twice, and a server refuses a file that has one twice.
     let (mut written, hashers) = (HashSet::new(), [RandomState::new(), RandomState::new()]);
     let newest = args.rdb_version.unwrap_or(REDIS_FIELD_EXPIRY);
-    for (_, source) in values::libraries(client, args, newest, json).await?.sources() {
+    let ours = super::libraries::read(client, args, newest, json).await?;
+    super::libraries::check_loadable(&ours, newest, json);
+    for (_, source) in ours.sources() {
         libraries::put(&mut start, source);
         version = libraries::VERSION;
     }

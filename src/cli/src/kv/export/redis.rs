@@ -13,7 +13,7 @@ use redis::{RedisError, RedisResult, Value};
 use tempfile::{SpooledData, SpooledTempFile};
 
 use super::drained::to_be_emptied;
-use super::{Args, Summary, values};
+use super::{Args, Summary, libraries, values};
 use crate::kv::output::{Stop, millis, quoted, spool_failed, warn};
 use crate::kv::remote::{Address, Link, Server, Slots, info_field, refusal};
 use crate::{Exit, Failure, State};
@@ -73,18 +73,12 @@ pub(super) async fn write(client: &Client, args: &Args, server: &Server, json: b
         let message = "there is no key to export, so --replace would only delete; check --database, or empty the server with FLUSHDB";
         return Err(Failure::usage(message).into());
     }
-    let libraries = values::libraries(client, args, newest, json).await?;
-    for primary in primaries.values_mut().filter(|_| !libraries.is_empty()) {
-        let mut restore = redis::pipe();
-        restore
-            .cmd("FUNCTION")
-            .arg("RESTORE")
-            .arg(libraries.dump())
-            .arg("REPLACE");
-        if let Some(Err(error)) = primary.link.ask_all::<()>("FUNCTION", &mut restore)?.pop() {
-            return Err(primary.link.failure("FUNCTION RESTORE", &error).into());
-        }
+    let ours = libraries::read(client, args, newest, json).await?;
+    let mut plans = Vec::new();
+    for Primary { address, link, .. } in primaries.values_mut() {
+        plans.push((libraries::Plan::new(&ours, address, link, args.libraries, json)?, link));
     }
+    plans.into_iter().try_for_each(|(plan, link)| plan.apply(link))?;
     let emptied = to_be_emptied(client, args, drained, has_probed, json).await;
     for primary in primaries.values_mut().filter(|_| args.replace) {
         for database in targets.union(&emptied) {

@@ -6,7 +6,6 @@ use std::pin::pin;
 use futures_util::TryStreamExt as _;
 use generation_client::{Client, GetReply, Meta};
 use generation_rdb::Head;
-use generation_redis::libraries::Libraries;
 
 use super::{Args, PAGE_ENTRIES, Summary};
 use crate::Failure;
@@ -158,19 +157,4 @@ pub(super) async fn read(
     }
     progress.finish();
     Ok(summary)
-}
-
-/// The libraries of functions that go with the keys. An export of a prefix has none, nor has one for a server that
-/// reads dumps only up to an older `version`.
-pub(super) async fn libraries(client: &Client, args: &Args, version: u16, json: bool) -> Result<Libraries, Failure> {
-    if !args.prefix.bytes().is_empty() {
-        return Ok(Libraries::default());
-    }
-    let libraries = crate::libraries::read(client, args.bulk.timeout).await?;
-    if version < generation_rdb::libraries::VERSION && !libraries.is_empty() {
-        let message = "the libraries of functions are left out, because they need Redis 7.0 or later";
-        warn("needs_recent_server", message, json);
-        return Ok(Libraries::default());
-    }
-    Ok(libraries)
 }
