@@ -46,6 +46,7 @@ pub(super) use self::state::STATE_PREFIX;
 use self::state::{Checkpoint, Position, SlotRanges};
 use self::writes::{CANNOT_APPLY, NEEDS_SNAPSHOT, Translator};
 use super::Args;
+use super::dump::Checked;
 use super::keys::Mapping;
 use crate::connection::Connection;
 use crate::kv::output::warn;
@@ -68,6 +69,9 @@ const BUFFER_BYTES: u64 = 4 << 30;
 /// Most new snapshots in a row that the source's writes call for, each within [`CALM`] of the last.
 const MAX_NEW_SNAPSHOTS: u32 = 3;
 const CALM: Duration = Duration::from_mins(10);
+
+/// The pauses before a snapshot that has not arrived is asked for again, in seconds. Each attempt makes the source fork.
+const SNAPSHOT_PAUSES_S: [u64; 5] = [1, 2, 4, 8, 16];
 
 /// The options of `--follow`, and of an append-only log.
 #[derive(Debug, clap::Args)]
@@ -297,8 +301,7 @@ async fn start<'a>(source: &Server, target: &'a Target<'a>, is_anew: bool) -> Re
     // One primary at a time, because the writes of each wait from its snapshot until that is stored.
     let mut begun = None;
     for primary in &survey.primaries {
-        let (server, address) = (source.clone(), primary.address.clone());
-        let (link, (history, position), snapshot) = blocking(move || Link::synchronise(server, address)).await?;
+        let (link, (history, position), snapshot) = synchronise(source, primary, target.json).await?;
         let feed = feed(target, (primary, link), (history.clone(), position))?;
         let dump = snapshot.admit(mapping, target.args, target.json)?;
         let replica = match &mut begun {
@@ -311,6 +314,38 @@ async fn start<'a>(source: &Server, target: &'a Target<'a>, is_anew: bool) -> Re
         replica.attach(checkpoint, 0, feed);
     }
     Ok((survey, begun.expect("invariant: a source has a primary")))
+}
+
+/// Gets a primary's snapshot, and asks again if the transfer breaks.
+async fn synchronise(
+    source: &Server,
+    primary: &Primary,
+    json: bool,
+) -> Result<(Link, (String, Position), Checked), Failure> {
+    let mut pauses = SNAPSHOT_PAUSES_S.into_iter();
+    loop {
+        let (server, address, run_id) = (source.clone(), primary.address.clone(), primary.run_id.clone());
+        let attempt = blocking(move || {
+            let info: String = server.connect(&address, 0)?.ask(&["INFO", "server"])?;
+            // It may have come back empty, and its snapshot would replace the copy.
+            if info_field(&info, "run_id") != run_id.as_deref() {
+                return Err(cannot_resume("the source has restarted, and may have lost keys"));
+            }
+            Link::synchronise(server, address)
+        });
+        let mut failure = match attempt.await {
+            Err(failure) if failure.exit == Exit::Unavailable => failure,
+            result => return result,
+        };
+        let Some(pause_s) = pauses.next() else {
+            failure.message += "\nNo snapshot has arrived whole. See the source's log: a busy one needs a higher \
+                `client-output-buffer-limit replica`, and a slow link a higher `repl-timeout`";
+            return Err(failure);
+        };
+        let message = format!("{}; asking for a new snapshot in {pause_s} s", failure.message);
+        warn("reconnecting", &message, json);
+        tokio::time::sleep(Duration::from_secs(pause_s)).await;
+    }
 }
 
 /// Goes on from the checkpoints, if each primary has its history and the cluster its data.
@@ -395,6 +430,8 @@ fn feed(
 struct Primary {
     address: Address,
     slots: SlotRanges,
+    /// The id of its process.
+    run_id: Option<String>,
     /// Its replication id.
     history: String,
     /// The one before its last failover, with the first offset that is not of that history.
@@ -446,6 +483,7 @@ impl Survey {
             primaries.push(Primary {
                 slots: SlotRanges(ranges.map(|(range, _)| *range).collect()),
                 address,
+                run_id: info_field(&server, "run_id").map(str::to_owned),
                 history: field("master_replid").unwrap_or_else(|| "?".to_owned()),
                 former: field("master_replid2").zip(field("second_repl_offset").and_then(|offset| offset.parse().ok())),
                 is_before_redis_7: major.is_some_and(|major: u32| major < 7),

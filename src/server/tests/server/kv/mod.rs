@@ -8,6 +8,7 @@ mod dumps;
 mod files;
 mod follow;
 mod follow_equality;
+mod follow_lifecycle;
 mod holdings;
 mod mistakes;
 mod node;

@@ -20,7 +20,7 @@ use crate::{Exit, Failure};
 /// Most blocks in flight for one primary.
 const WINDOW: usize = 2_048;
 
-/// The time to live up to which a key that the source deletes counts as expired, in milliseconds. The source's clock may be ahead.
+/// The time to live up to which a key or a field that the source deletes counts as expired, in milliseconds. The source's clock may be ahead.
 const EXPIRING_MS: i64 = 2_000;
 
 /// Writes of one lane, and at least one, with the marker that covers them.
@@ -31,7 +31,7 @@ pub(super) struct Call<'a> {
 
 /// What became of a [`Call`]. It is applied as a whole or not at all.
 pub(super) enum Outcome {
-    /// So many of its writes are more than the deletion of a key that had expired.
+    /// So many of its writes are more than the deletion of keys or fields that had expired.
     Applied { changes: u64 },
     /// The lane's writes up to this offset, among them its first, were applied before.
     Covered { offset: u64 },
@@ -96,13 +96,14 @@ impl Leaders {
             places.push(count);
             count += 1 + usize::from(write.effect == Effect::Deletion);
             match write.effect {
-                Effect::Write => block.add(&write.words),
+                Effect::Write | Effect::FieldDeletion => block.add(&write.words),
                 Effect::Deletion => {
                     block.add(&[b"PTTL", &write.words[1][..]]);
                     block.add(&write.words);
                 }
             }
         }
+        let expired_fields = self.count_field_expiries(writes).await?;
         block.add(&["SET", marker, &last.offset.to_string()]);
         Ok(match self.send(first.lane, block).await? {
             Ok(Value::Int(offset)) => Outcome::Covered {
@@ -110,11 +111,11 @@ impl Leaders {
             },
             Ok(Value::Array(replies)) if replies.len() > count => {
                 // An idle source still deletes the keys that expire.
-                let has_expired = |place: usize| matches!(replies[place], Value::Int(-2 | 0..=EXPIRING_MS));
+                let has_expired = |place: usize| is_expiring(&replies[place]);
                 let writes = writes.iter().zip(places);
                 let changes = writes.filter(|(write, place)| write.effect != Effect::Deletion || !has_expired(*place));
                 Outcome::Applied {
-                    changes: changes.count() as u64,
+                    changes: (changes.count() - expired_fields) as u64,
                 }
             }
             Ok(_) => return Err(unreadable(&"it is not that of a block")),
@@ -127,6 +128,28 @@ impl Leaders {
                 reason,
             },
         })
+    }
+
+    /// Counts the writes that delete only fields which have expired. That takes a block of its own, because one with a marker returns no
+    /// arrays. Beside other writes, which show anyway that the source is in use, none is counted.
+    async fn count_field_expiries(&self, writes: &[Write]) -> Result<usize, Failure> {
+        let has = |effect| writes.iter().any(|write| write.effect == effect);
+        if has(Effect::Write) || !has(Effect::FieldDeletion) {
+            return Ok(0);
+        }
+        let mut block = Block::new(writes[0].lane.database, None);
+        for write in writes.iter().filter(|write| write.effect == Effect::FieldDeletion) {
+            let (key, fields) = (&write.words[1], &write.words[2..]);
+            let count = fields.len().to_string();
+            let mut words: Vec<&[u8]> = vec![b"HPTTL", key, b"FIELDS", count.as_bytes()];
+            words.extend(fields.iter().map(Vec::as_slice));
+            block.add(&words);
+        }
+        let Ok(Value::Array(replies)) = self.send(writes[0].lane, block).await? else {
+            return Ok(0);
+        };
+        let is_expiry = |reply: &&Value| matches!(reply, Value::Array(ttls) if ttls.iter().all(is_expiring));
+        Ok(replies.iter().filter(is_expiry).count())
     }
 
     async fn send(&self, lane: Lane, mut block: Block) -> Result<Result<Value, Aborted>, Failure> {
@@ -159,6 +182,11 @@ impl Leaders {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+/// Whether a time to live is that of a key or a field which is absent, has expired, or is about to.
+const fn is_expiring(ttl_ms: &Value) -> bool {
+    matches!(ttl_ms, Value::Int(-2 | 0..=EXPIRING_MS))
 }
 
 /// Reads the reply of a block.

@@ -46,6 +46,24 @@ enum End {
     Failed(Failure),
 }
 
+/// Reads a snapshot, and tells a connection that has ended from a dump that is damaged.
+struct Transfer<R> {
+    socket: R,
+    interruption: Option<io::ErrorKind>,
+}
+
+impl<R: io::Read> io::Read for Transfer<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let result = self.socket.read(buffer);
+        self.interruption = match &result {
+            Ok(0) if !buffer.is_empty() => Some(io::ErrorKind::UnexpectedEof),
+            Ok(_) => None,
+            Err(error) => Some(error.kind()),
+        };
+        result
+    }
+}
+
 impl Link {
     /// Asks for a snapshot, and checks it. Returns its history and its position too. It blocks.
     pub(super) fn synchronise(
@@ -63,7 +81,14 @@ impl Link {
             _ => return Err(link.unexpected(&header)),
         };
         let name = format!("the snapshot of {}:{}", link.address.0.escape_debug(), link.address.1);
-        let snapshot = Checked::spool(&mut link.socket, name, len_bytes)?;
+        let mut transfer = Transfer {
+            socket: &mut link.socket,
+            interruption: None,
+        };
+        let snapshot = match (Checked::spool(&mut transfer, name, len_bytes), transfer.interruption) {
+            (Err(_), Some(kind)) => return Err(link.broken(kind.into())),
+            (snapshot, _) => snapshot?,
+        };
         let mut end = vec![0; mark.len()];
         link.socket.read_exact(&mut end).map_err(|error| link.broken(error))?;
         if end != mark.as_bytes() || len_bytes.is_some_and(|len_bytes| len_bytes != snapshot.survey.len_bytes) {
@@ -152,6 +177,16 @@ impl Link {
     }
 
     fn broken(&self, error: io::Error) -> Failure {
+        if matches!(
+            error.kind(),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+        ) {
+            return refusal(
+                Exit::Unavailable,
+                &self.address,
+                "replication failed: it has closed the connection",
+            );
+        }
         self.source.failure(&self.address, "replication", &error.into())
     }
 

@@ -9,6 +9,8 @@
 //! and no block runs whose first write is at or below it. So the checkpoint may lag, and anything may be sent again.
 //!
 //! A *run* is one copy, from its snapshots on. A checkpoint is found by the replication history that it names, whichever server has that.
+//!
+//! These keys are stored data: every release resumes from those of 0.5.0. A new field of a checkpoint needs a default.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;

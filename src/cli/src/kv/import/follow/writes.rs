@@ -20,7 +20,8 @@ const LIMITS: ParseLimits = ParseLimits {
     bytes: MAX_LONG_VALUE_LEN + (1 << 20),
 };
 
-/// The words and the bytes after which a long command is cut, where it can be.
+/// The words and the bytes after which a long command is cut, where it can be. Stored markers count these pieces, so an import
+/// could not resume after a change of either.
 const PIECE_WORDS: usize = 7_000;
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -42,6 +43,8 @@ pub(super) enum Effect {
     Write,
     /// It deletes one key, and is no sign of life if that has expired.
     Deletion,
+    /// It deletes fields of one hash, and is no sign of life if those have expired.
+    FieldDeletion,
 }
 
 /// One command on the keys of one lane.
@@ -438,8 +441,11 @@ impl Translator {
     /// Adds a command on the keys of one database. Its writes get their offsets later.
     fn add_write(&mut self, words: &[&[u8]], database: u8) -> Result<Option<Barrier>, Failure> {
         let name = words[0];
-        let is_deletion = words.len() == 2 && is_any(name, &["del", "unlink"]);
-        let effect = if is_deletion { Effect::Deletion } else { Effect::Write };
+        let effect = match words.len() {
+            2 if is_any(name, &["del", "unlink"]) => Effect::Deletion,
+            3.. if is_any(name, &["hdel"]) => Effect::FieldDeletion,
+            _ => Effect::Write,
+        };
         let layout = WriteLayout::of(words.iter().copied());
         let Some(WriteLayout { keys, pieces }) = layout.filter(|layout| !layout.keys.is_empty()) else {
             let advice = format!("--skip-command {} leaves out all such writes", shown(name));
