@@ -43,6 +43,8 @@ pub mod splitmix;
 pub mod status;
 #[doc(hidden)]
 pub mod submission;
+#[doc(hidden)]
+pub mod text_file;
 pub mod trace;
 pub mod txn;
 pub mod watch;

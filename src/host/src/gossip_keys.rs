@@ -102,7 +102,7 @@ impl KeyRing {
     pub fn parse(path: &Path, text: &str) -> Result<Self, KeyFileError> {
         let mut keys: Vec<Key> = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {
-            let line = line.trim();
+            let line = line.trim_start_matches('\u{feff}').trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }

@@ -15,6 +15,7 @@ use generation_access::{
 use generation_host::policy_file;
 use generation_host::tls::check::facts;
 use generation_host::tls::identity::Identity;
+use generation_proto::text_file::without_byte_order_marks;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
@@ -184,7 +185,9 @@ impl Credential {
     fn target(&self) -> Result<edit::Target, Failure> {
         let of_file = |path: &PathBuf| {
             let failed = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
-            let der = CertificateDer::from_pem_file(path).map_err(|error| failed(&error))?;
+            let pem = std::fs::read(path).map_err(|error| failed(&error))?;
+            let der =
+                CertificateDer::from_pem_slice(&without_byte_order_marks(&pem)).map_err(|error| failed(&error))?;
             let facts = facts(&der).ok_or_else(|| failed(&"it is not an X.509 certificate"))?;
             let identity = Identity::from_certificate(&der).map_err(|_| {
                 failed(&"it names no client, administrator or node; to end an authority, remove it from `tls.ca`")

@@ -16,8 +16,8 @@ const POLICY_FILE: &str = "policy.toml";
 /// The directory's token. The first call creates it.
 pub(super) fn token(data: &Path) -> Result<String, Failure> {
     let path = data.join(TOKEN_FILE);
-    match fs::read_to_string(&path) {
-        Ok(kept) if !kept.trim().is_empty() => Ok(kept.trim().to_owned()),
+    match fs::read_to_string(&path).map(|kept| kept.trim_start_matches('\u{feff}').trim().to_owned()) {
+        Ok(kept) if !kept.is_empty() => Ok(kept),
         _ => {
             let token = new_token()?;
             write_file(&path, format!("{token}\n").as_bytes(), 0o600, true)?;

@@ -14,6 +14,9 @@ use crate::access::new_token;
 const MIN_CHARACTERS: usize = 16;
 const MAX_BYTES: usize = 512;
 
+/// The longest file: the longest password in UTF-16, and some empty lines.
+const MAX_FILE_BYTES: usize = 4 * MAX_BYTES;
+
 /// The fewest different pairs of neighbouring characters. Those of a run, such as `aaa` or `123`, do not count.
 const MIN_PAIRS: usize = 10;
 
@@ -44,12 +47,33 @@ impl Password {
 
     /// The error never shows the password.
     fn from_input(input: impl Read) -> Result<Self, String> {
-        let text = io::read_to_string(input.take(MAX_BYTES as u64 + 3)).map_err(|error| error.to_string())?;
-        let text = text.strip_suffix('\n').unwrap_or(&text);
-        let text = text.strip_suffix('\r').unwrap_or(text);
-        if text.len() > MAX_BYTES || text.contains(char::is_control) {
+        let mut bytes = Vec::new();
+        input
+            .take(MAX_FILE_BYTES as u64 + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|error| error.to_string())?;
+        // This removes a byte-order mark, and reads UTF-16 if the mark says so.
+        let mut decoded = " ".repeat(4 * MAX_FILE_BYTES);
+        let (_, _, len, is_malformed) = encoding_rs::UTF_8
+            .new_decoder()
+            .decode_to_str(&bytes, &mut decoded, true);
+        let text = decoded[..len].trim_matches(['\r', '\n']);
+        if bytes.len() > MAX_FILE_BYTES || text.len() > MAX_BYTES || text.contains(['\r', '\n']) {
             return Err(format!(
                 "expected only the password, on one line of at most {MAX_BYTES} bytes"
+            ));
+        }
+        if is_malformed || text.contains('\0') {
+            return Err("the password is not in UTF-8; save the file in that encoding".to_owned());
+        }
+        // Whether it is a part of the password cannot be known.
+        if text.trim() != text {
+            return Err("the password begins or ends with white space; remove that from the file".to_owned());
+        }
+        if let Some(at) = text.chars().position(is_invisible) {
+            return Err(format!(
+                "character {} of the password is invisible; type the password into a new file",
+                at + 1
             ));
         }
         let characters: Vec<u32> = text.chars().map(u32::from).collect();
@@ -87,15 +111,34 @@ impl Password {
     }
 }
 
+/// Whether it is a control character, or one without width or a special space, as text that is copied from a web page can have.
+fn is_invisible(character: char) -> bool {
+    character.is_control()
+        || (character.is_whitespace() && character != ' ')
+        || matches!(character, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_byte_order_mark_and_empty_lines_are_no_part_of_a_password() {
+        let saved = "\u{feff}k7Qw9zpL2xR4m8Tc\r\n\r\n";
+        let wide: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for file in [saved.as_bytes(), &wide] {
+            assert_eq!(Password::from_input(file).unwrap().text, "k7Qw9zpL2xR4m8Tc");
+        }
+    }
 
     #[test]
     fn a_password_is_one_long_line_that_is_not_a_pattern() {
         let read = |text: &str| Password::from_input(text.as_bytes()).map(|password| password.percent_encoded());
         assert_eq!(read("k7/Qw@9z pLé2-xR4m\r\n").unwrap(), "k7%2FQw%409z%20pL%C3%A92-xR4m");
         for (text, problem) in [
+            ("k7Qw9zpL2xR4m8Tc \r\n", "white space"),
+            ("\tk7Qw9zpL2xR4m8Tc", "white space"),
+            ("k7Qw9zpL2xR4m8Tc\u{200b}", "character 17"),
             ("", "fewer than 16"),
             ("k7Qw9zpL2xR4m\n", "fewer than 16"),
             ("passwordpassword", "repeated"),

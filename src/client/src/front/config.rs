@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use generation_proto::text_file::without_byte_order_marks;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Deserialize;
@@ -141,9 +142,9 @@ impl Credential {
     fn pem_text(&self, what: &str) -> Result<Option<Vec<u8>>, ConnectError> {
         match self {
             Self::File(path) => std::fs::read(path)
-                .map(Some)
+                .map(|text| Some(without_byte_order_marks(&text)))
                 .map_err(|error| ConnectError::Config(format!("cannot read {what} {}: {error}", path.display()))),
-            Self::Pem(text) => Ok(Some(text.clone())),
+            Self::Pem(text) => Ok(Some(without_byte_order_marks(text))),
             Self::Der(_) => Ok(None),
         }
     }

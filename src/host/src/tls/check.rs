@@ -19,6 +19,13 @@ pub fn facts(der: &[u8]) -> Option<CertificateFacts> {
     })
 }
 
+/// The first and the last second in which a certificate is valid, in Unix time.
+pub fn validity_s(der: &[u8]) -> Option<[u64; 2]> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let validity = certificate.validity();
+    Some([validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0)))
+}
+
 impl CertificateCheck for Certificates {
     fn inspect(&self, chain: &[CertificateDer<'_>]) -> Result<CertificateFacts, String> {
         let mut leaf = chain

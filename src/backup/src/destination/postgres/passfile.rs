@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 
+use generation_proto::text_file::without_byte_order_marks;
+
 use super::settings::{Server, Settings, default_socket_directory};
 
 /// How much of the file is read.
@@ -19,6 +21,7 @@ pub(super) fn find(settings: &Settings, server: &Server) -> Option<Vec<u8>> {
     }
     let mut text = Vec::new();
     File::open(path).ok()?.take(MAX_LEN).read_to_end(&mut text).ok()?;
+    let text = without_byte_order_marks(&text);
 
     let host = if server.host == default_socket_directory() {
         "localhost"

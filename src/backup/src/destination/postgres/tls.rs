@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use generation_proto::text_file::without_byte_order_marks;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -91,7 +92,8 @@ fn root_certificates(settings: &TlsSettings, mode: SslMode) -> Result<Option<Vec
 }
 
 fn read_certificates(name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let pem = std::fs::read(path).map_err(|error| unusable(name, path, error))?;
+    let certificates = CertificateDer::pem_slice_iter(&without_byte_order_marks(&pem)).collect::<Result<Vec<_>, _>>();
     match certificates {
         Ok(certificates) if certificates.is_empty() => Err(unusable(name, path, "it holds no PEM certificate")),
         result => result.map_err(|error| unusable(name, path, error)),
@@ -110,7 +112,8 @@ fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     }
     let pem = std::fs::read(path).map_err(|error| unusable("sslkey", path, error))?;
     // The parser's error can quote the file.
-    PrivateKeyDer::from_pem_slice(&pem).map_err(|_| unusable("sslkey", path, "it holds no unencrypted PEM key"))
+    PrivateKeyDer::from_pem_slice(&without_byte_order_marks(&pem))
+        .map_err(|_| unusable("sslkey", path, "it holds no unencrypted PEM key"))
 }
 
 fn unusable(name: &str, path: &Path, problem: impl Display) -> Error {

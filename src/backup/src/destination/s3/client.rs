@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use generation_proto::text_file::without_byte_order_marks;
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::{BackoffConfig, Certificate, ClientOptions, RetryConfig};
 
@@ -214,5 +215,5 @@ fn extra_roots(env: Env<'_>) -> Result<Vec<Certificate>, Error> {
     };
     let unusable = |problem: String| Error::Usage(format!("cannot use {path} as AWS_CA_BUNDLE: {problem}"));
     let pem = std::fs::read(&path).map_err(|error| unusable(error.to_string()))?;
-    Certificate::from_pem_bundle(&pem).map_err(|error| unusable(with_causes(&error)))
+    Certificate::from_pem_bundle(&without_byte_order_marks(&pem)).map_err(|error| unusable(with_causes(&error)))
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use generation_proto::text_file::without_byte_order_marks;
 use redis::{ConnectionLike, Parser, RedisConnectionInfo, RedisResult, Value};
 use rustls::client::WebPkiServerVerifier;
 use rustls::{CertificateError, ClientConnection, RootCertStore, StreamOwned};
@@ -181,7 +182,7 @@ impl ConnectionLike for Connection {
 /// The items of a PEM file. There is at least one.
 fn read_all<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, Failure> {
     let bytes = std::fs::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
-    let items = T::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
+    let items = T::pem_slice_iter(&without_byte_order_marks(&bytes)).collect::<Result<Vec<_>, _>>();
     let items = items.ok().filter(|items| !items.is_empty());
     items.ok_or_else(|| Failure::usage(format!("{}: it contains no {what} in PEM form", path.display())))
 }

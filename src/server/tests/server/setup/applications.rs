@@ -175,7 +175,15 @@ fn risks_are_warned_of_and_mistakes_write_nothing() {
     );
     site.fails("setup --out ported db1:6379", 0, "name the hosts without a port");
     fs::write(site.path("weak"), "hunter2").unwrap();
+    let (mut expired, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    expired.not_after = rcgen::date_time_ymd(2001, 2, 3);
+    fs::write(site.path("old.crt"), expired.self_signed(&key).unwrap().pem()).unwrap();
+    fs::write(site.path("old.key"), key.serialize_pem()).unwrap();
     for (options, problem) in [
+        (
+            "--redis-certificate old.crt --redis-key old.key",
+            "expired at 2001-02-03",
+        ),
         ("--password-file weak", "too weak"),
         ("--password-file missing", "--password-file missing"),
         (
@@ -191,4 +199,24 @@ fn risks_are_warned_of_and_mistakes_write_nothing() {
         site.fails(&format!("setup --out bad {options} db1"), 2, problem);
         assert!(!site.path("bad").exists());
     }
+}
+
+#[test]
+fn keys_and_certificates_that_a_windows_editor_has_saved_are_read() {
+    let (site, _) = set_up(1, "--redis-certificate own.crt --redis-key own.key");
+    for directory in ["", "prod/ca", "prod/node-1", "prod/admin"] {
+        for entry in fs::read_dir(site.path(directory)).unwrap() {
+            let path = entry.unwrap().path();
+            if path
+                .extension()
+                .is_some_and(|ending| ["pem", "crt", "key", "keys"].iter().any(|one| ending == *one))
+            {
+                let text = fs::read_to_string(&path).unwrap().replace('\n', "\r\n");
+                fs::write(path, format!("\u{feff}{text}")).unwrap();
+            }
+        }
+    }
+    site.ok("setup --out again --cluster prod --ca prod/ca --redis-certificate own.crt --redis-key own.key localhost");
+    let _node = start(&site, 1, 0);
+    site.files.run("cluster init --replication-factor 1 --timeout 60s");
 }
