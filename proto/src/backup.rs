@@ -11,6 +11,9 @@ use crate::wire::take;
 /// The most bytes of an image in one reply.
 pub const MAX_PIECE_LEN: u32 = 1 << 20;
 
+/// The longest lease of [`Backup::Fill`].
+pub const MAX_FILL_MS: u32 = 60_000;
+
 const _: () = assert!(
     MAX_PIECE_LEN as usize + crate::limits::FRAME_OVERHEAD <= crate::limits::MIN_FRAME_LIMIT,
     "a piece fits every node's frames"
@@ -52,6 +55,14 @@ pub enum Backup {
     },
     /// The state of the receiving node's backup schedule. The reply is JSON, or empty if the node has no schedule.
     Schedule,
+    /// Lets a shard's leader fill its nodes completely for a time: its writes wait for the last of their budget, and its loads may use
+    /// the reserve. The reply is a [`Description`].
+    Fill {
+        /// The shard.
+        shard: u16,
+        /// The time from now on, of which at most [`MAX_FILL_MS`] count; 0 ends it.
+        lease_ms: u32,
+    },
 }
 
 /// A shard as its leader sees it.
@@ -124,6 +135,7 @@ impl Backup {
             Self::Describe { shard }
             | Self::Read { shard, .. }
             | Self::Close { shard, .. }
+            | Self::Fill { shard, .. }
             | Self::RaiseVersions { shard, .. } => Some(shard),
             Self::Schedule => None,
         }
@@ -131,7 +143,7 @@ impl Backup {
 
     /// Whether it changes nothing, so that a node's certificate may ask for it as well as an administrator's.
     pub const fn is_read_only(&self) -> bool {
-        !matches!(self, Self::RaiseVersions { .. })
+        !matches!(self, Self::RaiseVersions { .. } | Self::Fill { .. })
     }
 
     pub(crate) fn to_wire(self) -> BackupWire {
@@ -141,6 +153,7 @@ impl Backup {
             Self::Close { image, .. } => (3, image, 0, 0),
             Self::RaiseVersions { known_index, .. } => (4, 0, known_index, 0),
             Self::Schedule => (5, 0, 0, 0),
+            Self::Fill { lease_ms, .. } => (6, 0, 0, lease_ms),
         };
         BackupWire {
             verb,
@@ -169,6 +182,10 @@ impl Backup {
                 known_index: position,
             },
             5 => Self::Schedule,
+            6 => Self::Fill {
+                shard,
+                lease_ms: wire.len.get(),
+            },
             _ => return None,
         })
     }

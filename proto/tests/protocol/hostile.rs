@@ -520,7 +520,7 @@ mod allocator {
 #[test]
 fn a_backup_request_has_a_known_verb_and_zeros_in_what_it_does_not_use() {
     let mut body = [0; 25];
-    for verb in 1..=5 {
+    for verb in 1..=6 {
         body[0] = verb;
         assert_eq!(request(Opcode::Backup, &[], &body[..24]), Ok(()));
     }
@@ -528,7 +528,7 @@ fn a_backup_request_has_a_known_verb_and_zeros_in_what_it_does_not_use() {
     assert_eq!([status(&body), status(&body[..23])], [Status::Malformed; 2]);
     body[23] = 1;
     assert_eq!(status(&body[..24]), Status::Malformed);
-    body[0] = 6;
+    body[0] = 7;
     assert_eq!(status(&body[..24]), Status::UnknownOperation);
 }
 

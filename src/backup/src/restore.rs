@@ -11,6 +11,7 @@ mod capacity;
 mod checkpoint;
 mod collections;
 mod databases;
+mod fill;
 pub(crate) mod settings;
 mod writer;
 
@@ -24,7 +25,7 @@ use generation_proto::Map;
 use generation_proto::backup::Backup;
 use serde::{Deserialize, Serialize};
 
-use self::capacity::{Demand, max_value_len};
+use self::capacity::{Demand, Fit, max_value_len};
 use self::checkpoint::Checkpoint;
 pub use self::databases::occupied_databases;
 use self::databases::{Rounds, covered, occupied};
@@ -150,15 +151,8 @@ pub async fn restore(
     let (map, target) = describe_target(client, options.patience).await?;
     let resumed = options.resume.then(|| Checkpoint::load(source, options, &target));
     let resumed = resumed.transpose()?;
-    if resumed.is_none() && options.existing == Existing::Refuse && count_keys(client, &[], 1, options).await? > 0 {
-        let what = options
-            .database
-            .map_or("the cluster".to_owned(), |one| format!("database {}", one.into));
-        return Err(Error::Usage(format!(
-            "{what} is not empty: pass --merge to keep its entries and overwrite those that the backup has, \
-             --replace to delete them first, or --resume to continue an interrupted restore"
-        ))
-        .into());
+    if resumed.is_none() && options.existing == Existing::Refuse {
+        require_empty(client, options).await?;
     }
     // The policy is about every database.
     let keeps_policy = options.database.is_some() && options.policy == PolicyChoice::Auto;
@@ -178,7 +172,11 @@ pub async fn restore(
     let is_whole = options.prefix.is_empty() && options.database.is_none();
     let catalog = Some(libraries::of_source(source)?).filter(|catalog| is_whole && !catalog.is_empty());
     let demand = capacity::measure(map, source, &shards, options, (&target, &settings), observer).await?;
-    let evicts = resumed.is_none() && demand.check(client, source, options, &target, observer).await?;
+    let fit = match resumed {
+        Some(_) => Fit::Ample,
+        None => demand.check(client, source, options, &target, observer).await?,
+    };
+    let evicts = fit == Fit::Evicting;
     let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
     if only_deletes && !options.allow_emptying && count_keys(client, &options.prefix, 1, options).await? > 0 {
         return Err(Error::Usage(format!(
@@ -213,16 +211,19 @@ pub async fn restore(
     })?;
     let checkpoint = match resumed {
         Some(checkpoint) => checkpoint,
-        None => begin(client, source, options).await.map_err(|error| RestoreError {
-            may_have_policy,
-            ..error.into()
-        })?,
+        None => begin(client, source, options, fit)
+            .await
+            .map_err(|error| RestoreError {
+                may_have_policy,
+                ..error.into()
+            })?,
     };
     let writer = Writer::new(
         client,
         options,
         target[0].clock,
         (demand.entries(), max_value_len(&target)),
+        checkpoint.is_tight,
         observer,
     );
     let prepare = async {
@@ -246,6 +247,20 @@ pub async fn restore(
         set_databases: settings.changed(),
         ..writer.counts()
     })
+}
+
+/// Fails if a database that is restored has keys.
+async fn require_empty(client: &Client, options: &RestoreOptions) -> Result<(), Error> {
+    if count_keys(client, &[], 1, options).await? > 0 {
+        let what = options
+            .database
+            .map_or("the cluster".to_owned(), |one| format!("database {}", one.into));
+        return Err(Error::Usage(format!(
+            "{what} is not empty: pass --merge to keep its entries and overwrite those that the backup has, \
+             --replace to delete them first, or --resume to continue an interrupted restore"
+        )));
+    }
+    Ok(())
 }
 
 /// A map and all of its shards, once every node supports restores.
@@ -299,7 +314,7 @@ async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &Resto
 }
 
 /// Raises the versions of all shards, and writes the first checkpoint.
-async fn begin(client: &Client, source: &Source, options: &RestoreOptions) -> Result<Checkpoint, Error> {
+async fn begin(client: &Client, source: &Source, options: &RestoreOptions, fit: Fit) -> Result<Checkpoint, Error> {
     let known_index = source.indexes().into_values().max().unwrap_or(0);
     let (mut raised, mut rounds) = (Vec::new(), Rounds::default());
     while let Some(shards) = rounds.next(client)? {
@@ -312,7 +327,8 @@ async fn begin(client: &Client, source: &Source, options: &RestoreOptions) -> Re
         });
         raised.extend(round.buffered(16).try_collect::<Vec<Shard>>().await?);
     }
-    let checkpoint = Checkpoint::new(source, options, &raised);
+    let mut checkpoint = Checkpoint::new(source, options, &raised);
+    checkpoint.is_tight = fit == Fit::Tight;
     checkpoint.save()?;
     Ok(checkpoint)
 }
@@ -329,16 +345,23 @@ async fn write(
         checkpoint.has_to_delete = false;
         checkpoint.save()?;
     }
+    if checkpoint.is_tight && checkpoint.existing == Existing::Merge {
+        writer.delete_overwritten(source, shards).await?;
+    }
     prepare.await?;
     let written = stream::iter(shards).map(async |&shard| {
         writer.write(source.read(shard).await?).await?;
         Ok::<u16, Error>(shard)
     });
     let mut written = written.buffer_unordered(CONCURRENT_SHARDS);
-    while let Some(shard) = written.try_next().await? {
-        checkpoint.done.insert(shard);
-        checkpoint.save()?;
-    }
+    let all = async {
+        while let Some(shard) = written.try_next().await? {
+            checkpoint.done.insert(shard);
+            checkpoint.save()?;
+        }
+        Ok(())
+    };
+    writer.with_room(Box::pin(all)).await?;
     checkpoint.remove();
     Ok(())
 }

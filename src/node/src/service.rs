@@ -610,6 +610,7 @@ impl Service {
             replies: &mut self.replies,
             forwarder: self.forwarder.as_mut(),
             procedures: &mut self.procedures,
+            budgets: &mut self.budgets,
             blocking: &self.blocking,
             map: &mut self.map,
             watches: &mut self.watches,

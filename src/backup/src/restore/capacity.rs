@@ -1,5 +1,7 @@
 //! Whether the entries of a restore fit the cluster, node by node and by the engine's own accounting.
 
+mod tight;
+
 use std::collections::BTreeMap;
 
 use generation_client::{Client, Error as ClientError, Rejected};
@@ -12,14 +14,29 @@ use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
 use generation_proto::{Map, SlotTable};
 
+use self::tight::Projection;
 use super::collections::{self, Costs, cost_of_existing};
 use super::databases::{covered, slot_table};
 use super::settings::Plan;
-use super::{Existing, RestoreOptions};
+use super::{Existing, RestoreOptions, fill};
 use crate::cluster::{Shard, persist, quota_parts, shard_count};
 use crate::entry::count_keys;
 use crate::progress::Observer;
 use crate::{Entry, Error, Source};
+
+/// The share of a node's budget, as a divisor, that its shards do not lend each other for ordinary writes.
+const UNLENT_SHARE: u64 = 32;
+
+/// How the entries fit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fit {
+    /// Ordinary writes find room.
+    Ample,
+    /// They need the last of a budget or a quota, or its reserve, and the room of all that they overwrite.
+    Tight,
+    /// The cluster evicts to make room.
+    Evicting,
+}
 
 /// What entries count against a shard's limits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -184,7 +201,7 @@ impl Demand {
         (0..).zip(kept).map(of_shard).collect()
     }
 
-    /// Refuses a restore that would not fit, unless eviction is allowed. Returns whether the cluster will evict.
+    /// Refuses a restore that would not fit, unless eviction is allowed.
     pub(super) async fn check(
         &self,
         client: &Client,
@@ -192,7 +209,7 @@ impl Demand {
         options: &RestoreOptions,
         target: &[Shard],
         observer: Observer<'_>,
-    ) -> Result<bool, Error> {
+    ) -> Result<Fit, Error> {
         let (limit, (database, key)) = (max_value_len(target), &self.longest_key);
         let ask = async || crate::takes_long_values(&client.in_database(*database), key).await;
         if self.longest_value > limit && !persist(options.patience, ask).await? {
@@ -203,30 +220,49 @@ impl Demand {
         }
         let parts = quota_parts(&self.map, client.placement().founding());
         self.check_pins(source, target)?;
-        let is_over_quota = self.check_quotas(source, options, target, &parts)?;
         let mut freed = Loads::new(&self.map, client.placement())?;
+        let mut shrinkage = Loads::new(&self.map, client.placement())?;
         let counters = Counters::take(client, &self.map).await;
         let nodes = Node::all(&counters, &self.map);
-        if self.incoming.excess(target, &nodes, &freed.rest_of(target)).is_none() {
-            return Ok(is_over_quota);
+        let project = |freed: &Loads| Projection::new(self, target, &counters, &parts, freed);
+        if project(&freed).is_ample(&nodes, &shrinkage)
+            && self.incoming.excess(target, &nodes, &freed.rest_of(target)).is_none()
+        {
+            return Ok(if self.check_quotas(source, options, target, &parts)? {
+                Fit::Evicting
+            } else {
+                Fit::Ample
+            });
         }
         // It takes another pass to count what the restore deletes or overwrites, so that is done only if it matters.
         match options.existing {
-            Existing::Merge => freed.add_overwritten(client, source, options, target, observer).await?,
+            Existing::Merge => {
+                freed
+                    .add_overwritten(&mut shrinkage, client, source, options, target, observer)
+                    .await?
+            }
             Existing::Refuse if options.database.is_some() => {}
             Existing::Replace if !options.prefix.is_empty() || options.database.is_some() => {
                 freed.add_existing(client, options).await?;
             }
             Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
         }
+        let projection = project(&freed);
+        if !projection.is_ample(&nodes, &shrinkage)
+            && projection.fits(&nodes, source, options)?
+            && fill::is_supported(client, options.patience).await?
+        {
+            return Ok(Fit::Tight);
+        }
+        let is_over_quota = self.check_quotas(source, options, target, &parts)?;
         let kept = freed.rest_of(target);
         let Some(excess) = self.incoming.excess(target, &nodes, &kept) else {
-            return Ok(is_over_quota);
+            return Ok(if is_over_quota { Fit::Evicting } else { Fit::Ample });
         };
         let unevictable = self.unevictable(target, &counters, &kept, &freed);
         let evicts = self.protected.excess(target, &nodes, &unevictable).is_none();
         if options.allow_eviction && evicts {
-            return Ok(true);
+            return Ok(Fit::Evicting);
         }
         let or_evict = if evicts { ", or pass --allow-eviction" } else { "" };
         Err(Error::Refused(format!(
@@ -309,7 +345,7 @@ impl Loads {
             let of_shard = |&number: &usize| least.max(kept[number].bytes + self.shards[number].bytes);
             let held: u64 = node.shards.iter().map(of_shard).sum();
             // Shards do not lend each other the very last of a node's budget.
-            let needed = held + if node.shards.len() > 1 { held / 32 } else { 0 };
+            let needed = held + if node.shards.len() > 1 { held / UNLENT_SHARE } else { 0 };
             let is_written = node.shards.iter().any(|&number| self.shards[number].records > 0);
             (is_written && needed > node.budget_bytes)
                 .then(|| (needed - node.budget_bytes, held, node.id, node.budget_bytes))
@@ -459,9 +495,10 @@ impl Loads {
         Ok(())
     }
 
-    /// Adds the cluster's entries whose keys the source has.
+    /// Adds the cluster's entries whose keys the source has. `shrinkage` gets the bytes by which they are larger than the source's.
     async fn add_overwritten(
         &mut self,
+        shrinkage: &mut Self,
         client: &Client,
         source: &Source,
         options: &RestoreOptions,
@@ -470,17 +507,24 @@ impl Loads {
     ) -> Result<(), Error> {
         /// Keys that are read at once. Their values may be long.
         const KEYS: usize = 256;
+        let mut costs = Costs::default();
         let visit = async |mut batch: Vec<Entry>| {
             select(&mut batch, options, target[0].clock.now_ms());
-            batch.retain(Entry::begins_key);
-            batch.sort_by_key(Entry::database_number);
+            let mut batch: Vec<(&Entry, u64)> = batch
+                .iter()
+                .filter_map(|entry| Some((entry, costs.add(entry)?)))
+                .collect();
+            batch.sort_by_key(|(entry, _)| entry.database_number());
             for entries in batch
-                .chunk_by(|a, b| a.database_number() == b.database_number())
+                .chunk_by(|(a, _), (b, _)| a.database_number() == b.database_number())
                 .flat_map(|run| run.chunks(KEYS))
             {
-                let (keys, database) = (entries.iter().map(|entry| &entry.key), entries[0].database_number());
+                let (keys, database) = (
+                    entries.iter().map(|(entry, _)| &entry.key),
+                    entries[0].0.database_number(),
+                );
                 let replies = client.multi_get(keys).database(database).await;
-                for (Entry { key, .. }, reply) in entries.iter().zip(replies) {
+                for ((Entry { key, .. }, new_bytes), reply) in entries.iter().zip(replies) {
                     let bytes = match reply {
                         Err(ClientError::Rejected(Rejected::WrongType)) => {
                             cost_of_existing(client, database, key, options.patience).await?
@@ -489,6 +533,7 @@ impl Loads {
                     };
                     if bytes > 0 {
                         self.add(database, key, bytes);
+                        shrinkage.add(database, key, bytes.saturating_sub(*new_bytes));
                     }
                 }
             }

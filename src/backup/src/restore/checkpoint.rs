@@ -23,11 +23,14 @@ pub(super) struct Checkpoint {
     /// Absent in the checkpoints of earlier releases.
     #[serde(default)]
     database: Option<OneDatabase>,
-    existing: Existing,
+    pub(super) existing: Existing,
     /// The epoch and index offset of each shard of the cluster.
     target: Vec<(u32, u64)>,
     /// Whether entries that are to be replaced may be left.
     pub(super) has_to_delete: bool,
+    /// Whether the entries [barely fit](super::capacity::Fit::Tight).
+    #[serde(default)]
+    pub(super) is_tight: bool,
     /// The shards of the source that were written.
     pub(super) done: BTreeSet<u16>,
 }
@@ -43,6 +46,7 @@ impl Checkpoint {
             existing: options.existing,
             target: target.iter().map(|shard| (shard.epoch, shard.index_offset)).collect(),
             has_to_delete: options.existing == Existing::Replace,
+            is_tight: false,
             done: BTreeSet::new(),
         }
     }

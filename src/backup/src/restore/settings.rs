@@ -50,7 +50,7 @@ pub(crate) fn section(databases: &Databases) -> Option<Section> {
 }
 
 impl Source {
-    fn databases(&self) -> Result<Databases, Error> {
+    pub(super) fn databases(&self) -> Result<Databases, Error> {
         let mut all = Databases::default();
         match self {
             Self::Snapshots(directory) => {

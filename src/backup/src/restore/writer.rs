@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::core::collection::parts;
 use generation_client::{Client, Error as ClientError, Item, Rejected};
@@ -15,12 +15,12 @@ use super::capacity::{drop_expired, select};
 use super::collections;
 use super::collections::Unpacker;
 use super::databases::{Rounds, covered, slot_table};
-use super::{RestoreOptions, Restored};
+use super::{RestoreOptions, Restored, fill};
 use crate::cluster::{Clock, RETRY_PAUSE, persist};
 use crate::destination::Batches;
 use crate::entry::Part;
 use crate::progress::{Limiter, Observer, Progress, Stage, wait_for};
-use crate::{Entry, Error, Staging};
+use crate::{Entry, Error, Source, Staging};
 
 /// The most bytes of keys and values in one write, unless it has one entry.
 const WRITE_BYTES: u64 = 256 << 10;
@@ -46,6 +46,8 @@ pub(super) struct Writer<'a> {
     total: u64,
     /// The longest string of one request.
     max_value_len: usize,
+    /// Whether the entries [barely fit](super::capacity::Fit::Tight).
+    is_tight: bool,
     observer: Observer<'a>,
     limiter: RefCell<Limiter>,
     written: Cell<u64>,
@@ -59,6 +61,7 @@ impl<'a> Writer<'a> {
         options: &'a RestoreOptions,
         clock: Clock,
         (total, max_value_len): (u64, usize),
+        is_tight: bool,
         observer: Observer<'a>,
     ) -> Self {
         Self {
@@ -68,6 +71,7 @@ impl<'a> Writer<'a> {
             clock,
             total,
             max_value_len,
+            is_tight,
             observer,
             limiter: RefCell::new(Limiter::new(options.rate)),
             written: Cell::new(0),
@@ -100,11 +104,7 @@ impl<'a> Writer<'a> {
                 let page = persist(self.options.patience, || scan.page(at)).await?;
                 let keys: Vec<_> = page.entries.into_iter().map(|entry| entry.key).collect();
                 let count = keys.len() as u64;
-                self.repeat(keys, async |keys| {
-                    let results = self.client.multi_delete(keys.iter()).database(database).await;
-                    results.into_iter().map(|result| result.map(drop)).collect()
-                })
-                .await?;
+                self.delete(database, keys).await?;
                 self.report(Stage::Deleting, &self.deleted, count, 0);
                 cursor = page.next;
             }
@@ -116,6 +116,50 @@ impl<'a> Writer<'a> {
             parts.try_for_each_concurrent(DELETING_SHARDS, &delete).await?;
         }
         Ok(())
+    }
+
+    /// Deletes the cluster's keys that these shards of the source have, so that no old value takes the room of a new one.
+    pub(super) async fn delete_overwritten(&self, source: &Source, shards: &[u16]) -> Result<(), Error> {
+        let visit = async |mut batch: Vec<Entry>| {
+            select(&mut batch, self.options, self.clock.now_ms());
+            batch.retain(Entry::begins_key);
+            for entries in split(batch, WRITE_BYTES) {
+                let keys = entries.iter().map(|entry| entry.key.clone()).collect();
+                self.delete(entries[0].database_number(), keys).await?;
+            }
+            Ok(())
+        };
+        source.scan(shards, self.observer, visit).await.map(drop)
+    }
+
+    async fn delete(&self, database: u8, keys: Vec<Bytes>) -> Result<(), Error> {
+        self.repeat(keys, async |keys| {
+            let results = self.client.multi_delete(keys.iter()).database(database).await;
+            results.into_iter().map(|result| result.map(drop)).collect()
+        })
+        .await
+    }
+
+    /// Runs `writes`, under the lease that they need if they barely fit.
+    pub(super) async fn with_room(&self, writes: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+        if self.is_tight {
+            fill::during(self.client, self.options.patience, writes).await
+        } else {
+            writes.await
+        }
+    }
+
+    /// Turns a lack of room into a reason to try again, if the entries barely fit: a loan may be late, or a new leader without the lease.
+    fn failure(&self, error: ClientError) -> Error {
+        match error {
+            ClientError::Rejected(Rejected::OutOfMemory) if self.is_tight => Error::Unavailable(error.to_string()),
+            error => error.into(),
+        }
+    }
+
+    /// Repeats one write as [`Writer::repeat`] does.
+    async fn repeat_one(&self, write: impl AsyncFn() -> Outcome) -> Result<(), Error> {
+        self.repeat(vec![()], async |_| vec![write().await]).await
     }
 
     /// Writes the entries of one shard of the source.
@@ -143,7 +187,8 @@ impl<'a> Writer<'a> {
                 .reserve(entries.iter().map(Entry::len_bytes).sum());
             wait_for(start).await;
             let count = entries.len() as u64;
-            self.repeat(entries, async |entries| self.put(entries).await).await?;
+            self.repeat(entries, async |entries| self.put_or_load(entries).await)
+                .await?;
             self.report(Stage::Restoring, &self.written, count, self.total);
             Ok(())
         };
@@ -177,7 +222,7 @@ impl<'a> Writer<'a> {
                 }
                 result => result.map_err(|error| collections::named(error, entry, part.kind)),
             };
-            persist(patience, add).await?;
+            self.repeat_one(add).await?;
         }
         if !part.is_last {
             unfinished.set(Some((staging, unpacker)));
@@ -206,6 +251,23 @@ impl<'a> Writer<'a> {
     async fn put_long(&self, entry: &Entry) -> Result<(), Error> {
         let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
         wait_for(start).await;
+        let put = async || {
+            let put = || self.load_string(entry);
+            match put().await {
+                // The check of capacity has counted on the room of what is overwritten.
+                Err(ClientError::Rejected(Rejected::OutOfMemory)) => {
+                    self.client.in_database(entry.database).delete(&entry.key).await?;
+                    put().await
+                }
+                result => result,
+            }
+        };
+        self.repeat_one(put).await?;
+        self.report(Stage::Restoring, &self.written, 1, self.total);
+        Ok(())
+    }
+
+    async fn load_string(&self, entry: &Entry) -> Outcome {
         let (client, patience) = (self.client.in_database(entry.database), self.options.patience);
         let options = crate::LongOptions {
             expires_at_ms: entry.expires_at_ms,
@@ -213,20 +275,20 @@ impl<'a> Writer<'a> {
             if_absent: false,
             timeout: patience,
         };
-        let put = async || {
-            let put = || crate::put_long(&client, &entry.key, &entry.value, options);
-            match put().await {
-                // The check of capacity has counted on the room of what is overwritten.
-                Err(ClientError::Rejected(Rejected::OutOfMemory)) => {
-                    client.delete(&entry.key).await?;
-                    put().await
-                }
-                result => result,
-            }
-        };
-        persist(patience, put).await?;
-        self.report(Stage::Restoring, &self.written, 1, self.total);
-        Ok(())
+        crate::put_long(&client, &entry.key, &entry.value, options).await
+    }
+
+    /// As [`Writer::put`]. If the entries barely fit, a string that is refused is sent as a load, which may use the reserve.
+    async fn put_or_load(&self, entries: &mut Vec<Entry>) -> Vec<Outcome> {
+        let outcomes = self.put(entries).await;
+        if !self.is_tight {
+            return outcomes;
+        }
+        let outcomes = stream::iter(entries.iter().zip(outcomes)).map(async |(entry, outcome)| match outcome {
+            Err(ClientError::Rejected(_)) if entry.part().is_none() => self.load_string(entry).await,
+            outcome => outcome,
+        });
+        outcomes.buffered(SINGLES_IN_FLIGHT).collect().await
     }
 
     /// Writes a small collection.
@@ -295,6 +357,7 @@ impl<'a> Writer<'a> {
         let (_, body) = self.client.ask_shard(shard, txn.operation(), options).await?;
         let problem = match TxnReply::decode(&body).map(|reply| reply.abort) {
             Ok(None) => return Ok(()),
+            Ok(Some(_)) if self.is_tight => return Err(Rejected::OutOfMemory.into()),
             Ok(Some(_)) => "the shard has no room for it beside its other pinned entries".to_owned(),
             Err(error) => error.to_string(),
         };
@@ -309,7 +372,7 @@ impl<'a> Writer<'a> {
             let results = send(&mut items).await;
             let mut last_error = None;
             for (item, result) in std::mem::take(&mut items).into_iter().zip(results) {
-                match result.map_err(Error::from) {
+                match result.map_err(|error| self.failure(error)) {
                     Ok(()) => progressed = Instant::now(),
                     Err(error @ Error::Unavailable(_)) => {
                         last_error = Some(error);

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use generation_engine::Claim;
 use generation_engine::atomic::Effects;
 use generation_engine::session::SessionWrite;
 use generation_placement::budget::Report;
@@ -43,6 +44,10 @@ use crate::shard::local::Member;
 
 /// Bytes of writes that wait on a core, above which more are `Busy`.
 const WAITING_BYTES: u64 = 16 << 20;
+
+/// The share of its node's budget, as a divisor, by which a restore may exceed a shard's. The shard that is written last finds the budget
+/// lent, and takes the excess that all shards had, and the minimum shares of the empty ones.
+const FILL_EXCESS_SHARE: u64 = 8;
 
 /// The least interval between looks at the shards: a little less than the reactor's tick, which provides the turn.
 const LOOK: Duration = Duration::from_millis(90);
@@ -172,6 +177,17 @@ impl Budgets {
         self.busy.insert(shard);
     }
 
+    /// Sets the end of a shard's lease of [`Fill`](generation_proto::backup::Backup::Fill).
+    pub(super) fn fill_until(&mut self, shard: u16, until: Instant, node_budget_bytes: u64) {
+        let excess_kib = u32::try_from((node_budget_bytes / FILL_EXCESS_SHARE) >> 10).unwrap_or(u32::MAX);
+        self.accounts.entry(shard).or_default().fill = Some((until, Claim::Restoring { excess_kib }));
+    }
+
+    /// The claim of a shard's loads to its reserve, while it has that lease.
+    pub(super) fn load_claim(&self, shard: u16, now: Instant) -> Option<Claim> {
+        self.accounts.get(&shard)?.load_claim(now)
+    }
+
     /// Whether anything waits for a shard's loan.
     pub(super) fn is_borrowing(&self, shard: u16) -> bool {
         let account = self.accounts.get(&shard);
@@ -267,7 +283,7 @@ impl Budgets {
         now: Instant,
     ) {
         if let Some(account) = self.accounts.get(&shard) {
-            account.refuse_oversized(shard, member, batch, replies, false);
+            account.refuse_oversized(shard, member, batch, replies, (now, false));
         }
         self.put_off_excess(shard, member, batch, replies, now);
     }

@@ -99,6 +99,7 @@ pub(super) struct Dispatcher<'s, 't> {
     pub(super) replies: &'s mut Replies,
     pub(super) forwarder: Option<&'s mut Forwarder>,
     pub(super) procedures: &'s mut Procedures,
+    pub(super) budgets: &'s mut super::budgets::Budgets,
     pub(super) blocking: &'s Blocking,
     pub(super) map: &'s mut ShardMap,
     pub(super) watches: &'s mut Watches,
@@ -816,6 +817,7 @@ impl<'t> Dispatcher<'_, 't> {
 
     fn backup(&mut self, shard: u16, origin: Origin, request: Backup) {
         let cx = &mut BackupContext {
+            budgets: self.budgets,
             shards: self.shards,
             replies: self.replies,
             moment: self.moment,

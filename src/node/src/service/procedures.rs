@@ -286,6 +286,7 @@ impl Procedures {
                 term_id: 0,
                 has_long_units: false,
                 is_read_only: false,
+                load_claim: None,
                 loan_bytes: 0,
                 max_bytes: 0,
             },
@@ -416,6 +417,7 @@ impl Procedures {
             term_id: member.group().map_or(0, Group::term_id),
             has_long_units: member.has_long_units(),
             is_read_only: queue.is_read_only,
+            load_claim: cx.budgets.load_claim(shard, now),
             loan_bytes: cx.budgets.loan_bytes(shard, member, now),
             max_bytes: 0,
         };

@@ -48,6 +48,11 @@ pub enum Claim {
     Worker,
     /// Its commands take jobs out of a queue, whether or not they have found any.
     Taking,
+    /// It belongs to a restore, which has checked that its entries fit the nodes as a whole.
+    Restoring {
+        /// The most by which it may exceed its shard's budget.
+        excess_kib: u32,
+    },
 }
 
 /// Why a unit's writes cannot stay.

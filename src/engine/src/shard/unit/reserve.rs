@@ -9,7 +9,7 @@
 //! | puts back a job with the credit of its identity | 3/4 |
 //! | schedules a job or stores a result with the credit of its database | 1/2 |
 //!
-//! No other write may use it.
+//! No other write may use it, but for the loads of a restore that puts back what a full cluster held.
 
 use super::credits::{Addition, Claimant, Payer};
 use super::{Admission, Claim, Unit};
@@ -49,6 +49,16 @@ fn limits(shard: &Shard, database: u8) -> [(u64, u64); 2] {
 }
 
 impl Shard {
+    /// The reserve above a quota, in bytes.
+    pub const fn quota_reserve(quota_bytes: u64) -> u64 {
+        quota_bytes.saturating_mul(QUOTAS)
+    }
+
+    /// The most bytes by which a full shard exceeds its budget.
+    pub fn most_excess(budget_bytes: u64) -> u64 {
+        margin_of(budget_bytes).max(budget_bytes / crate::config::SLACK)
+    }
+
     /// Whether a database has been about full, so that it matters to whom a unit's jobs are credited.
     #[inline]
     pub const fn has_credits(&self) -> bool {
@@ -76,10 +86,11 @@ impl Unit {
             may_use && (limit == 0 || used.saturating_sub(limit) <= reserve / PARTS * parts)
         };
         let [quota, budget] = limits(shard, number);
-        [
-            fits(quota, quota.0.saturating_mul(QUOTAS)),
-            fits(budget, margin_of(budget.0)),
-        ]
+        let budget_reserve = match admission.claim {
+            Claim::Restoring { excess_kib } => u64::from(excess_kib) << 10,
+            _ => margin_of(budget.0),
+        };
+        [fits(quota, Shard::quota_reserve(quota.0)), fits(budget, budget_reserve)]
     }
 
     /// Counts what a unit that stays has taken from, or put back into, a database that is about full.
@@ -131,7 +142,7 @@ impl Unit {
                 .payer(number, self.claimant, addition, delta.bytes.unsigned_abs())
         };
         match self.addition(admission).and_then(payer) {
-            _ if self.takes(admission) => PARTS,
+            _ if self.takes(admission) || matches!(admission.claim, Claim::Restoring { .. }) => PARTS,
             _ if admission.claim == Claim::Worker && active(Mutant::TakersLockedOut) => PARTS,
             _ if admission.claim == Claim::Worker => WORKER_PARTS,
             Some(Payer::Connection) => WORKER_PARTS,
@@ -148,7 +159,7 @@ impl Unit {
     /// What it adds, if it is of a kind that credit pays for.
     fn addition(&self, admission: Admission) -> Option<Addition> {
         match admission.claim {
-            Claim::Taking | Claim::Worker => None,
+            Claim::Taking | Claim::Worker | Claim::Restoring { .. } => None,
             _ if self.met.has_taken => None,
             Claim::Result => Some(Addition::Result),
             Claim::None if self.met.has_pushed => Some(Addition::Push),

@@ -1,6 +1,6 @@
 //! The requests of backup and restore ([`generation_proto::backup`]).
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use generation_engine::Version;
@@ -11,9 +11,10 @@ use generation_engine::settings::{Key, Settings};
 use generation_env::types::config::ScheduleReport;
 use generation_env::types::origin::Origin;
 use generation_proto::Status;
-use generation_proto::backup::{Backup, Description, MAX_PIECE_LEN, Piece};
+use generation_proto::backup::{Backup, Description, MAX_FILL_MS, MAX_PIECE_LEN, Piece};
 
 use super::images::{Images, Read};
+use crate::service::budgets::Budgets;
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
 use crate::shard::group::{Group, Refused};
@@ -23,6 +24,7 @@ use crate::shard::local::{LocalShards, Member};
 pub(in crate::service) struct BackupContext<'a> {
     pub(in crate::service) shards: &'a mut LocalShards,
     pub(in crate::service) replies: &'a mut Replies,
+    pub(in crate::service) budgets: &'a mut Budgets,
     pub(in crate::service) moment: Moment,
     pub(in crate::service) origin: Origin,
     /// The cluster settings that no shard stores.
@@ -50,6 +52,7 @@ impl Backups {
             Backup::Describe { shard }
             | Backup::Read { shard, .. }
             | Backup::Close { shard, .. }
+            | Backup::Fill { shard, .. }
             | Backup::RaiseVersions { shard, .. } => Some(shard),
             _ => None,
         }
@@ -82,6 +85,12 @@ impl Backups {
                 cx.replies.ok(cx.origin, &[]);
             }
             Backup::RaiseVersions { known_index, .. } => return raise_versions(cx, known_index),
+            Backup::Fill { shard, lease_ms } => {
+                let lease = Duration::from_millis(lease_ms.min(MAX_FILL_MS).into());
+                cx.budgets
+                    .fill_until(shard, cx.moment.now + lease, cx.shards.node_budget());
+                describe(cx, shard);
+            }
             Backup::Schedule => {
                 let state = self.schedule.as_ref().map(|report| report());
                 cx.replies.ok(cx.origin, &state.unwrap_or_default());

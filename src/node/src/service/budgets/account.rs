@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use generation_engine::Claim;
 use generation_placement::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
 use generation_proto::Status;
 
@@ -43,6 +44,8 @@ pub(super) struct Account {
     is_loan_late: bool,
     pub(super) waiting: Waiting,
     backoff_until: Option<Instant>,
+    /// The end of the lease of a restore that needs all of the budget, and the claim of its loads.
+    pub(super) fill: Option<(Instant, Claim)>,
     reporting: Option<Reporting>,
     /// Whether to confirm the leadership without waiting for the next look.
     is_new: bool,
@@ -56,6 +59,10 @@ impl Account {
             .as_ref()
             .is_some_and(|reporting| reporting.confirmed.get().is_none());
         is_confirming || self.waiting.front().is_some()
+    }
+
+    pub(super) fn load_claim(&self, now: Instant) -> Option<Claim> {
+        self.fill.filter(|(until, _)| now < *until).map(|(_, claim)| claim)
     }
 
     pub(super) fn set_terms(&mut self, terms: Terms) {
@@ -87,13 +94,13 @@ impl Account {
         (now, has_space): (Instant, bool),
     ) -> bool {
         batch.merge_writes();
-        self.refuse_oversized(shard, member, batch, replies, true);
+        self.refuse_oversized(shard, member, batch, replies, (now, true));
         let demand = waiting::demand(batch);
         if !member
             .room()
             .is_some_and(|room| self.must_wait(member, room, demand, now))
         {
-            self.refuse_oversized(shard, member, batch, replies, false);
+            self.refuse_oversized(shard, member, batch, replies, (now, false));
             return false;
         }
         if has_space {
@@ -113,9 +120,9 @@ impl Account {
         member: &mut Member,
         batch: &mut Batch<'_>,
         replies: &mut Replies,
-        may_wait: bool,
+        (now, may_wait): (Instant, bool),
     ) {
-        let Some(Room { budget_bytes, .. }) = member.room() else {
+        let Some(Room { budget_bytes, .. }) = member.room().filter(|_| self.load_claim(now).is_none()) else {
             return;
         };
         let limit_bytes = self.terms(member).limit_bytes.max(budget_bytes);
@@ -277,7 +284,8 @@ impl Account {
         if demand.largest_bytes > terms.limit_bytes.max(room.budget_bytes) {
             return false;
         }
-        if terms.can_borrow {
+        // The coordinator does not offer the last of a budget, but lends it to writes that wait.
+        if terms.can_borrow || self.load_claim(now).is_some() {
             return true;
         }
         // Under pressure only what the shard cannot make room for by itself waits for the others to evict.

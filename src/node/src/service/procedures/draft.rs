@@ -102,6 +102,8 @@ pub(super) struct Terms {
     pub(super) has_long_units: bool,
     /// Its disk is full.
     pub(super) is_read_only: bool,
+    /// The claim of its loads while a restore fills it.
+    pub(super) load_claim: Option<Claim>,
     /// The bytes above which it has to ask for a larger budget.
     pub(super) loan_bytes: u64,
     /// The longest that the entry may become.
@@ -127,7 +129,7 @@ impl Terms {
             } else {
                 self.loan_bytes
             },
-            claim: work.claim,
+            claim: self.load_claim.filter(|_| procedure.is_load).unwrap_or(work.claim),
             is_checked: !self.has_long_units,
             max_bytes,
         }

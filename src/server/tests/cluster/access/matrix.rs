@@ -336,7 +336,8 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             ];
             let reading = reading.map(|request| native(Operation::Backup(request), BACKUPS));
             let raise = native(Operation::Backup(Backup::RaiseVersions { shard, known_index }), ADMIN);
-            reading.into_iter().chain([raise]).collect()
+            let fill = native(Operation::Backup(Backup::Fill { shard, lease_ms: 0 }), ADMIN);
+            reading.into_iter().chain([raise, fill]).collect()
         }
         Opcode::Access => {
             let of_verb = |&verb: &access::Verb| {

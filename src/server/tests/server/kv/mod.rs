@@ -9,6 +9,7 @@ mod files;
 mod follow;
 mod follow_equality;
 mod follow_lifecycle;
+mod full_restores;
 mod holdings;
 mod mistakes;
 mod node;
