@@ -8,6 +8,7 @@ pub mod databases;
 pub mod diagnostics;
 mod evicted_queues;
 pub mod following;
+pub mod formats;
 mod memory;
 pub mod monitor;
 mod quotas;

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::capacity;
 use crate::evicted_queues::{self, EvictedQueues};
 use crate::following::Following;
+use crate::formats::Formats;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
@@ -92,6 +93,10 @@ impl Status {
     fn policy(&self, node: u64) -> Option<(u64, u64)> {
         let get = |counter| self.survey.get(node, counter);
         get("node.access_policy_version").zip(get("node.access_policy_age_ms"))
+    }
+
+    fn formats(&self) -> Option<Formats> {
+        Formats::of(&self.survey, self.map.nodes.iter().map(|node| node.id))
     }
 
     fn warnings(&self, node: u64) -> Vec<String> {
@@ -181,6 +186,7 @@ impl Status {
             "epoch": self.map.epoch,
             "nodes": nodes,
             "shards": shards,
+            "format": self.formats(),
             "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
             "broken_links": self.broken_links(),
             "quotas": self.quotas.iter().map(FullQuota::json).collect::<Value>(),
@@ -313,6 +319,7 @@ impl Status {
         for (id, view) in views.iter().enumerate() {
             let _ = writeln!(text, "{id:>5}  {}", view.line());
         }
+        text.extend(self.formats().as_ref().map(Formats::text));
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
         text.extend(redundancy::warning(&self.shards).map(|warning| format!("note: {warning}\n")));
         for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {

@@ -721,6 +721,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         trace_ratio: config.monitoring.tracing(),
         balance_cores: config.balance_cores,
         leaders_follow_clients: config.cluster.leaders_follow_clients,
+        max_format: config.cluster.max_format,
         memory_bound: memory_bound(config, cores),
         memory_probe: Some(MemoryProbe {
             resident_bytes: generation_host::process::resident_bytes,

@@ -526,7 +526,7 @@ async fn adopt((client, member): (&Client, u64), (newcomer, node): (&Client, u64
     adopted.map(drop)
 }
 
-/// Refuses a node whose release does not support the format that the cluster of `records` uses.
+/// Refuses a node whose release or `cluster.max_format` rules out the format that the cluster of `records` uses.
 async fn check_format(
     records: &generation_placement::cluster::Cluster,
     newcomer: &Client,
@@ -534,8 +534,22 @@ async fn check_format(
 ) -> Result<(), Failure> {
     let in_use = records.config().map_or(format::FIRST, |config| config.format);
     let counters = newcomer.stats_of(node).await?.stats;
-    let newest = counters.iter().find(|(name, _)| name == "node.newest_format");
-    let supported = newest.map_or(format::FIRST.into(), |(_, format)| *format);
+    let get = |wanted| {
+        counters
+            .iter()
+            .find(|(name, _)| name == wanted)
+            .map(|(_, format)| *format)
+    };
+    if let Some(cap) = get("node.max_format")
+        && get("node.format").unwrap_or(0).max(cap) < in_use.into()
+    {
+        let message = format!(
+            "node {node} has `cluster.max_format = {cap}`, but the cluster uses format {in_use}; raise or remove the setting, and \
+             restart the node"
+        );
+        return Err(Failure::new(Exit::Rejected, message));
+    }
+    let supported = get("node.newest_format").unwrap_or(format::FIRST.into());
     if supported >= in_use.into() {
         return Ok(());
     }

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use bytesize::ByteSize;
 use generation_client::Client;
 use generation_health::capacity;
+use generation_health::formats::Formats;
 use generation_health::survey::{self as health, Group, Health, Member, Survey};
 use generation_health::{Schedules, redundancy, warnings};
 use generation_placement::cluster::growth::AUTO_SETTING;
@@ -172,6 +173,10 @@ impl View {
         self.survey.problems(&self.groups)
     }
 
+    fn formats(&self) -> Option<Formats> {
+        Formats::of(&self.survey, self.map.nodes.iter().map(|node| node.id))
+    }
+
     fn warnings(&self, node: u64) -> Vec<String> {
         warnings::of_node(&self.survey, node, self.map.shards.len())
     }
@@ -331,6 +336,7 @@ impl View {
             "controller": { "leader": self.progress.leader, "nodes": self.records.controller().map(|group| group.targets.clone()) },
             "nodes": nodes.collect::<Vec<_>>(),
             "shards": shards.collect::<Vec<_>>(),
+            "format": self.formats(),
             "capacity": self.capacity().as_ref().map(capacity::json),
             "last_split_failure": self.split_failure(),
             "steps": self.progress.steps,
@@ -397,6 +403,7 @@ impl View {
             "\n{} shards: {moving} rebalancing, {leaderless} without a leader",
             self.map.shards.len()
         );
+        out.extend(self.formats().as_ref().map(Formats::text));
         out.extend(self.capacity().as_ref().map(capacity::text));
         out.extend(redundancy::warning(&self.groups).map(|warning| format!("note: {warning}\n")));
         out.extend(

@@ -69,6 +69,8 @@ pub struct NodeLimits {
     pub balance_cores: bool,
     /// Whether a shard is led by the node through which nearly all of its requests arrive.
     pub leaders_follow_clients: bool,
+    /// The newest format to which this node lets its cluster switch; `None`: the newest of its release.
+    pub max_format: Option<u8>,
     /// Requests of this core in flight to one other core.
     pub forwarded: usize,
     /// Reply bytes produced for one other core in one turn, above which its reads are answered `Busy`.
@@ -148,6 +150,7 @@ impl Default for NodeLimits {
             process_times: None,
             balance_cores: false,
             leaders_follow_clients: false,
+            max_format: None,
             forwarded: 16_384,
             forwarded_reply_bytes: 16 << 20,
             page_bytes: 256 << 10,

@@ -46,6 +46,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "heartbeat",
             "lease_reads",
             "leaders_follow_clients",
+            "max_format",
             "epoch",
             "nodes",
         ],

@@ -52,6 +52,8 @@ pub struct Cluster {
     pub lease_reads: bool,
     /// Whether a shard is led by the node through which nearly all of its requests arrive.
     pub leaders_follow_clients: bool,
+    /// The newest format to which this node lets its cluster switch; `None` = the newest of its release.
+    pub max_format: Option<u8>,
 }
 
 /// A node of the cluster.
@@ -99,6 +101,7 @@ impl Default for Cluster {
             heartbeat: Timing::default().heartbeat,
             lease_reads: false,
             leaders_follow_clients: true,
+            max_format: None,
         }
     }
 }
@@ -168,7 +171,15 @@ impl Cluster {
             heartbeat,
             lease_reads: _,
             leaders_follow_clients: _,
+            max_format,
         } = self;
+        // A format of a later release is valid, so that a file still serves after a rollback.
+        if *max_format == Some(0) {
+            return wrong(
+                "cluster.max_format",
+                "must be at least 1; `generation status` shows the format in use",
+            );
+        }
         if !(Duration::from_millis(50)..=Duration::from_secs(5)).contains(heartbeat) {
             return wrong("cluster.heartbeat", "must be \"50ms\" to \"5s\"");
         }
@@ -533,7 +544,7 @@ mod tests {
             ),
             (
                 "[cluster]\nadr = 1\n",
-                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `leaders_follow_clients`, `epoch`, `nodes`",
+                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `leaders_follow_clients`, `max_format`, `epoch`, `nodes`",
             ),
             (
                 "addr = \"10.0.0.1:1\"\n",

@@ -8,7 +8,7 @@
 //! A request of [`Kind::Agreement`] to core 0, under the controller's shard number; the reply has the same form.
 //! Later releases may append fields.
 //! ```text
-//!  0  u8   newest format that the node supports
+//!  0  u8   newest format that the node supports and `cluster.max_format` allows
 //!  1  u8   format that it knows to be in use
 //!  2  u64  longest value that its journal can hold
 //! 10  the settings of its configuration file (`generation_engine::settings`)
@@ -107,8 +107,10 @@ impl Announcement {
 pub(crate) struct Agreement {
     node: u64,
     shards: u64,
-    /// The newest format that this node announces.
-    pub(crate) supported: u8,
+    /// The newest format of this node's release.
+    supported: u8,
+    /// The value of `cluster.max_format`.
+    pub(crate) max_format: Option<u8>,
     pub(crate) budgets: Rc<SharedBudgets>,
     pub(crate) databases: Rc<KnownDatabases>,
     file: Settings,
@@ -142,6 +144,7 @@ impl Agreement {
             node: config.node,
             shards: config.shards.into(),
             supported,
+            max_format: config.node_limits.max_format,
             budgets: Rc::default(),
             databases: Rc::new(KnownDatabases::new(
                 &config.databases,
@@ -168,6 +171,12 @@ impl Agreement {
     #[inline]
     pub(crate) fn get(&self) -> Agreed {
         self.agreed.get()
+    }
+
+    /// The newest format that this node agrees to. A cap prevents a switch, but does not undo one.
+    pub(crate) fn announced_format(&self) -> u8 {
+        let allowed = self.max_format.unwrap_or(u8::MAX).max(self.get().format);
+        self.supported.min(allowed)
     }
 
     /// Takes in what core 0 has worked out.
@@ -289,7 +298,7 @@ impl Agreement {
             Some(announcement) if current.contains(&node) && peers.is_alive(node) => announcement.supported,
             _ => format::FIRST,
         };
-        self.others(view).map(supported).fold(self.supported, u8::min)
+        self.others(view).map(supported).fold(self.announced_format(), u8::min)
     }
 
     /// Of the nodes that have announced it, the one whose journal holds the shortest value, and the largest `limits.max_value` that it
@@ -412,7 +421,7 @@ impl Agreement {
 
     fn own(&self) -> Announcement {
         Announcement {
-            supported: self.supported,
+            supported: self.announced_format(),
             in_use: self.get().format,
             value_capacity: self.value_capacity,
             file: self.file,
@@ -424,7 +433,7 @@ impl Agreement {
         if announcement.supported < self.get().format {
             tracing::error!(
                 node,
-                "a node runs a release that is too old for this cluster's format; upgrade it"
+                "a node runs a release that is too old for this cluster's format; upgrade it, or remove its `cluster.max_format`"
             );
         }
         self.heard.borrow_mut().insert(node, *announcement);

@@ -167,6 +167,9 @@ impl Counters {
             if let Some(context) = &context {
                 stats::encode_of_node("format", context.agreement.get().format.into(), out);
                 stats::encode_of_node("newest_format", format::NEWEST.into(), out);
+                if let Some(cap) = context.agreement.max_format {
+                    stats::encode_of_node("max_format", cap.into(), out);
+                }
                 stats::encode_of_node("differing_settings", context.agreement.differing(), out);
             }
         }

@@ -175,11 +175,47 @@ fn a_cluster_of_format_6_opens_whole_with_its_collections() {
 }
 
 #[test]
-fn a_cluster_of_format_7_opens_whole_with_its_long_values() {
-    answers_as_its_release_did(7);
+fn a_cluster_of_format_7_opens_whole_with_its_long_values_and_keeps_its_format_while_it_is_capped() {
+    let mut site = answers_as_its_release_did(7);
+    let path = &site.path("");
+    let mark = |id: usize| fs::read(path.join(format!("node-{id}/core-0/journal/identity"))).unwrap()[8];
+    let start_capped = |site: &Site| {
+        let mut serve = site.command("serve --config node-3.toml");
+        site.launch(serve.env("GENERATION_CLUSTER_MAX_FORMAT", "7"), "capped.log")
+    };
+
+    let mut capped = start_capped(&site);
+    for line in [
+        "cluster rebalance --wait 2m",
+        "kv put held yes",
+        "snapshot now",
+        "backup create backups",
+    ] {
+        output(&site, line);
+    }
+    let status = output(&site, "status");
+    assert!(
+        status.contains("format 7, held by `cluster.max_format` on node 3"),
+        "{status}"
+    );
+    assert_eq!([1, 2, 3].map(mark), [7; 3]);
+
+    capped.kill();
+    site.start(3);
+    wait_until("the newest format on every disk", || {
+        [1, 2, 3].map(mark) == [generation_node::format::NEWEST; 3]
+    });
+
+    site.kill(3);
+    let _capped = start_capped(&site);
+    wait_until("the warning of a late cap", || {
+        output(&site, "status").contains("cannot return")
+    });
+    assert_eq!(output(&site, "kv get held").trim(), "yes");
 }
 
-fn answers_as_its_release_did(format: u8) {
+/// Returns the site, on which nodes 1 and 2 run.
+fn answers_as_its_release_did(format: u8) -> Site {
     let (mut site, expected) = unpack(format);
     let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-{format}/{name}")).unwrap();
     site.start(1);
@@ -195,4 +231,5 @@ fn answers_as_its_release_did(format: u8) {
         replies.replace('\r', ""),
         format!("+OK\n{}+OK\n", fixture("replies.txt"))
     );
+    site
 }

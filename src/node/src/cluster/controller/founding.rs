@@ -94,7 +94,7 @@ impl Founder {
         let info = self.group.describe();
         let config = Config {
             replace_after_ms: founding.replace_after_ms,
-            format: self.group.agreement.supported,
+            format: self.group.agreement.announced_format(),
             settings,
             ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
         };
