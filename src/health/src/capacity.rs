@@ -57,6 +57,6 @@ pub fn advice(capacity: &Capacity) -> Option<String> {
     })
 }
 
-fn iec(bytes: u64) -> String {
+pub(crate) fn iec(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()
 }

@@ -12,12 +12,14 @@ pub mod formats;
 mod memory;
 pub mod monitor;
 mod quotas;
+mod records;
 pub mod redundancy;
 pub mod schedule_report;
 mod schedules;
 mod status;
 pub mod survey;
 pub mod warnings;
+pub mod zones;
 
 pub use self::backup_id::{BackupId, InvalidBackupId};
 pub use self::schedules::Schedules;

@@ -15,6 +15,7 @@ use crate::formats::Formats;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
+use crate::zones::Zones;
 use crate::{Schedules, redundancy, warnings};
 
 /// The nodes, shards and backups of a cluster at one moment.
@@ -28,6 +29,7 @@ pub struct Status {
     quotas: Vec<FullQuota>,
     evicted_queues: Vec<EvictedQueues>,
     followed: Vec<Following>,
+    zones: Zones,
 }
 
 impl Status {
@@ -39,6 +41,7 @@ impl Status {
         let map = client.map().await?;
         let survey = Survey::take(client, &map).await?;
         let backups = Schedules::of(client, survey.nodes()).await;
+        let zones = Zones::fetch(client, &survey).await;
         let databases = quotas::report(&survey);
         Ok(Self {
             shards: survey.shards(&map),
@@ -51,6 +54,7 @@ impl Status {
             map,
             survey,
             backups,
+            zones,
         })
     }
 
@@ -187,6 +191,7 @@ impl Status {
             "nodes": nodes,
             "shards": shards,
             "format": self.formats(),
+            "zones": self.zones.json(),
             "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
             "broken_links": self.broken_links(),
             "quotas": self.quotas.iter().map(FullQuota::json).collect::<Value>(),
@@ -321,6 +326,7 @@ impl Status {
         }
         text.extend(self.formats().as_ref().map(Formats::text));
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
+        text.push_str(&self.zones.text());
         text.extend(redundancy::warning(&self.shards).map(|warning| format!("note: {warning}\n")));
         for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {
             let _ = writeln!(text, "WARNING: {}", quota.text());
@@ -431,6 +437,7 @@ mod tests {
             quotas: Vec::new(),
             evicted_queues: Vec::new(),
             followed: Vec::new(),
+            zones: Zones::default(),
         };
         let view = status.shard_view(0, &shard);
         assert!(view.line().ends_with("  node 1: -, node 2: - (learner), node 3: -"));

@@ -33,6 +33,7 @@ pub mod splits;
 mod step;
 pub mod survivor;
 mod view;
+pub mod zones;
 
 pub use leaders::leaders;
 pub use load::rate_of;

@@ -7,6 +7,7 @@ use generation_client::Client;
 use generation_health::capacity;
 use generation_health::formats::Formats;
 use generation_health::survey::{self as health, Group, Health, Member, Survey};
+use generation_health::zones::Zones;
 use generation_health::{Schedules, redundancy, warnings};
 use generation_placement::cluster::growth::AUTO_SETTING;
 use generation_placement::cluster::growth::advice::Capacity;
@@ -337,6 +338,7 @@ impl View {
             "nodes": nodes.collect::<Vec<_>>(),
             "shards": shards.collect::<Vec<_>>(),
             "format": self.formats(),
+            "zones": Zones::of(&self.records).json(),
             "capacity": self.capacity().as_ref().map(capacity::json),
             "last_split_failure": self.split_failure(),
             "steps": self.progress.steps,
@@ -405,6 +407,7 @@ impl View {
         );
         out.extend(self.formats().as_ref().map(Formats::text));
         out.extend(self.capacity().as_ref().map(capacity::text));
+        out.push_str(&Zones::of(&self.records).text());
         out.extend(redundancy::warning(&self.groups).map(|warning| format!("note: {warning}\n")));
         out.extend(
             self.split_failure()

@@ -5,6 +5,7 @@
 //! - `node.memory_budget_bytes`: the budget that the node's replicas share.
 //! - `node.directory_id`: a number that is drawn with the data directory.
 //! - `node.max_format`, if `cluster.max_format` is set: its value.
+//! - `node.zones`, if the cluster has several zones: their number.
 //! - `node.io_uring`: 1 if the cores use io_uring, and 0 if they use epoll.
 //! - `core.N.*`: the same for core `N`.
 //! - `node.access_policy_version` (0: the default), `node.access_policy_age_ms` (for how long a newer policy may have been missed) and

@@ -13,6 +13,7 @@ use super::series::Interval;
 use super::topology::{NodeState, Shard, ShardState, Topology};
 use crate::quotas::FullQuota;
 use crate::survey::{self, Health, Member};
+use crate::zones::Zones;
 use crate::{capacity, redundancy};
 
 /// How long refused writes are reported after the last one.
@@ -100,6 +101,12 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, qu
         let (summary, remedy) = advice.split_once(": ").unwrap_or((&advice, ""));
         findings.push(Finding::new(Level::Notice, summary, remedy));
     }
+    let zones = now.records.as_ref().map(Zones::of).unwrap_or_default();
+    findings.extend(
+        zones
+            .notes()
+            .map(|(summary, remedy)| Finding::new(Level::Notice, summary, &remedy)),
+    );
     if let Some(warning) = redundancy::warning(topology.shards.iter().map(|shard| &shard.health)) {
         let (summary, remedy) = warning.split_once("; ").unwrap_or((warning, ""));
         findings.push(Finding::new(Level::Notice, summary, remedy));

@@ -15,6 +15,7 @@ use generation_env::types::memory::MemoryBound;
 use generation_env::types::stats::{self, NodeStats};
 use generation_peers::Peers;
 use generation_placement::cluster::growth::advice::Capacity;
+use generation_placement::cluster::zones;
 
 use crate::cluster::databases::KnownDatabases;
 use crate::shard::local::{LocalShards, Member};
@@ -149,6 +150,9 @@ impl Counters {
             let cluster = context
                 .as_ref()
                 .and_then(|context| context.views.with(|view| view.cluster.clone()));
+            if let Some(count @ 2..) = cluster.as_ref().map(|cluster| zones::nodes(cluster).len()) {
+                stats::encode_of_node("zones", count as u64, out);
+            }
             if let Some(capacity) = cluster.and_then(|cluster| Capacity::of(&cluster)) {
                 let (shards, bytes) = capacity.advised.unwrap_or_default();
                 for (name, value) in [

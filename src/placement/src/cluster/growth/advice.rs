@@ -2,10 +2,12 @@
 //!
 //! Keys spread evenly over slots, so a shard holds its share of the slots, and the cluster is full when its first node is. Replicas are
 //! placed by number and not by size, so the counts that are advised have equal shards: the founding count times a power of two.
+//! A zone holds a limited number of each shard's replicas, so a small zone can bound the cluster.
 
 use generation_engine::slots::{SLOTS, Slots};
 
 use crate::cluster::splits::{MAX_SHARDS, Splits};
+use crate::cluster::zones::ZoneBudgets;
 use crate::cluster::{Cluster, Observed, memory};
 
 /// The share of the ideal capacity, in per cent, that is good enough. More shards cost CPU time.
@@ -36,20 +38,9 @@ impl Capacity {
     pub fn of(cluster: &Cluster) -> Option<Self> {
         let config = cluster.config()?;
         let nodes = || cluster.nodes().filter(|node| node.state.keeps_replicas());
-        let budgets: Vec<u64> = nodes()
-            .map(|node| memory::budget_of(cluster, node.id))
-            .collect::<Option<_>>()?;
-        let copies = budgets.len().min(config.replication.into()) as u64;
-        let budget_bytes = budgets.iter().fold(0_u64, |sum, bytes| sum.saturating_add(*bytes));
-        let ideal_bytes = largest(budget_bytes, |bytes| {
-            let held = budgets.iter().map(|budget| u128::from(bytes.min(*budget)));
-            held.sum::<u128>() >= u128::from(bytes) * u128::from(copies)
-        });
-        let with_equal = |shards: u64| {
-            let fits =
-                |each: u64| budgets.iter().map(|budget| shards.min(budget / each)).sum::<u64>() >= shards * copies;
-            largest(ideal_bytes / shards, fits) * shards
-        };
+        let budgets = ZoneBudgets::of(cluster)?;
+        let (budget_bytes, ideal_bytes) = (budgets.total_bytes(), budgets.ideal_bytes());
+        let with_equal = |shards: u64| budgets.bytes_with_shards(shards);
         let ranges = Splits::of(cluster).ranges(cluster);
         // A cut between unsharded databases misses the middle by a little, or leaves a sliver, which says nothing about the others.
         let is_sliver = |slots: u16| usize::from(slots) * ranges.len() * SLIVER_SHARE < usize::from(SLOTS);
@@ -70,11 +61,13 @@ impl Capacity {
         // A core without a shard to lead is worth a split only if there are many of them.
         let cores: u32 = nodes().map(|node| u32::from(node.cores)).sum();
         let least = if 2 * cores >= 3 * count && cores > 3 { cores } else { 0 };
+        // A split divides no unsharded database.
+        let has_sharded = cluster.databases().iter().any(|database| !database.is_unsharded);
         let advised = level
             .take_while(|shards| *shards <= MAX_SHARDS.into())
             .map(|shards| (shards, with_equal(shards.into())))
             .find(|(shards, bytes)| *shards >= least && is_enough(*bytes))
-            .filter(|(shards, _)| *shards > count && (least > 0 || !is_enough(usable_bytes)));
+            .filter(|(shards, _)| has_sharded && *shards > count && (least > 0 || !is_enough(usable_bytes)));
         Some(Self {
             budget_bytes,
             usable_bytes,
@@ -109,14 +102,4 @@ fn as_placed(cluster: &Cluster, ranges: &[Slots]) -> u64 {
         .iter()
         .filter_map(|(node, slots)| Some((memory::budget_of(cluster, *node)? / slots).saturating_mul(SLOTS.into())));
     fitting.min().unwrap_or(0)
-}
-
-/// The largest number up to `most` that `fits`, or 0.
-fn largest(most: u64, fits: impl Fn(u64) -> bool) -> u64 {
-    let (mut low, mut high) = (0, most);
-    while low < high {
-        let middle = high - (high - low) / 2;
-        if fits(middle) { low = middle } else { high = middle - 1 }
-    }
-    low
 }

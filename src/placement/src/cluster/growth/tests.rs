@@ -13,7 +13,11 @@ use crate::cluster::splits::*;
 const GIB: u64 = 1 << 30;
 
 fn world(nodes: u64, shards: u16, policy: &str) -> World {
-    let mut world = World::of(nodes, &[""], shards, 3);
+    world_in_zones(nodes, &[""], shards, policy)
+}
+
+fn world_in_zones(nodes: u64, zones: &[&str], shards: u16, policy: &str) -> World {
+    let mut world = World::of(nodes, zones, shards, 3);
     world.set_config(|config| config.format = format::JOBS);
     world.files = (1..=nodes).map(|node| (node, GIB)).collect();
     for step in set_config(&world.cluster, "policy", policy).unwrap() {
@@ -315,4 +319,35 @@ fn new_unsharded_databases_are_separated_by_even_splits_and_use_new_shards() {
     shards_of_databases(&mut world, 16);
     (12..16).for_each(|number| add(&mut world, number));
     assert_eq!(shards_of_databases(&mut world, 16), 16);
+}
+
+#[test]
+fn the_capacity_is_what_fits_on_the_fullest_node_under_the_rule_of_zones() {
+    for (zones, gib) in [
+        ("a b c a b", 1),
+        ("a b c a b c", 2),
+        ("a a a a a b", 1),
+        ("a a a b b b", 2),
+    ] {
+        let zones: Vec<&str> = zones.split(' ').collect();
+        let cluster = world_in_zones(zones.len() as u64, &zones, 8, "lru").cluster;
+        let held = |node| cluster.shards().filter(|shard| shard.targets.contains(&node)).count() as u64;
+        assert_eq!(cluster.nodes().map(|node| held(node.id)).max(), Some(8 / gib));
+        let capacity = Capacity::of(&cluster).unwrap();
+        assert_eq!(
+            (capacity.usable_bytes, capacity.ideal_bytes, capacity.advised),
+            (gib * GIB, gib * GIB, None),
+            "{zones:?}"
+        );
+    }
+}
+
+#[test]
+fn no_split_is_advised_if_every_database_is_unsharded() {
+    let mut world = world(6, 1, "no-evict");
+    for number in 0..generation_engine::DATABASES {
+        assert!(Capacity::of(&world.cluster).unwrap().advised.is_some());
+        unshard(&mut world, number, u16::from(number) * 100);
+    }
+    assert_eq!(Capacity::of(&world.cluster).unwrap().advised, None);
 }
