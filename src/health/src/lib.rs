@@ -17,6 +17,7 @@ pub mod redundancy;
 pub mod schedule_report;
 mod schedules;
 mod status;
+pub mod stops;
 pub mod survey;
 pub mod warnings;
 pub mod zones;

@@ -16,7 +16,7 @@ use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
 use crate::zones::Zones;
-use crate::{Schedules, redundancy, warnings};
+use crate::{Schedules, redundancy, stops, warnings};
 
 /// The nodes, shards and backups of a cluster at one moment.
 #[derive(Debug)]
@@ -168,6 +168,7 @@ impl Status {
                     "state": self.state(node),
                     "warnings": self.warnings(node.id),
                     "access_policy": self.policy(node.id).map(|(version, age_ms)| json!({ "version": version, "age_ms": age_ms })),
+                    "stop_reserved_ms": self.survey.get(node.id, "node.stop_reserved_ms"),
                     "cores": node.cores,
                     "io_backend": self.io_backend(node.id),
                     "leads_for_clients": self.led_for_clients(node.id),
@@ -309,6 +310,7 @@ impl Status {
             if let Some((version @ 1.., age_ms)) = self.policy(id) {
                 let _ = writeln!(text, "  access policy {version}, age {} s", age_ms / 1000);
             }
+            text.extend(stops::reservation(&self.survey, id).map(|line| format!("  {line}\n")));
             for warning in self.warnings(id) {
                 let _ = writeln!(text, "  WARNING: {warning}");
             }

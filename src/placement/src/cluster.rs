@@ -31,6 +31,7 @@ mod rendezvous;
 mod shares;
 pub mod splits;
 mod step;
+pub mod stops;
 pub mod survivor;
 mod view;
 pub mod zones;

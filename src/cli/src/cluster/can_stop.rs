@@ -1,22 +1,40 @@
 //! `generation cluster can-stop`: whether every group would keep its majority without some nodes.
+//!
+//! A reservation marks the nodes first and checks afterwards, and every check counts marked nodes as stopped. So of two concurrent commands
+//! at least one sees the other. If both do, both withdraw and try again after a random pause.
 
 use std::time::Duration;
 
+use bytes::BytesMut;
 use generation_client::Client;
-use generation_health::survey::{self as health, Group, Survey};
+use generation_health::stops::StopCheck;
+use generation_health::survey as health;
+use generation_placement::cluster::stops::{self, Request};
+use generation_proto::cluster::{Verb, encode_setting};
+use generation_proto::map::Map;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
-use super::show::records_of;
 use super::{Connection, Exit, Failure, Globals, PAUSE, block_on, done};
 use crate::State;
+
+/// How long nodes are marked for the check. The marks of a command that is killed end after this time.
+const CHECK_TIME: Duration = Duration::from_mins(1);
+
+/// Attempts at a reservation that collides with others.
+const ATTEMPTS: usize = 8;
+
+/// The longest pause after a collision.
+const MAX_BACKOFF_MS: u64 = 500;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation cluster can-stop 2 && systemctl stop generation\n  \
-    generation cluster can-stop 2 --wait 10m\n\n\
+    generation cluster can-stop 2 --wait 10m --reserve 5m\n\n\
     The exit code is 0 if every shard and the controller would keep a majority, and 4 if not. Only replicas that \
-    respond, vote and have caught up are counted. The command needs no permission, and also works with a static node list. It reserves \
-    nothing, so check and stop one node at a time, or name all nodes that you stop together.")]
+    respond, vote and have caught up are counted. The check needs no permission, and also works with a static node list. \
+    Two checks at the same time can both agree, unless they use --reserve. That and --release need an admin certificate, or the \
+    certificate of the node itself.")]
 pub(super) struct CanStop {
     #[command(flatten)]
     connection: Connection,
@@ -26,6 +44,28 @@ pub(super) struct CanStop {
     /// Maximum time to wait until they can be stopped; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
+    /// If they can be stopped, have other checks count them as stopped until they restart, for at most this time (1s to 24h).
+    #[arg(long, value_name = "DURATION", value_parser = reservation_time)]
+    reserve: Option<Duration>,
+    /// End the reservations of these nodes, and check nothing.
+    #[arg(long, conflicts_with_all = ["reserve", "wait"])]
+    release: bool,
+}
+
+fn reservation_time(text: &str) -> Result<Duration, &'static str> {
+    let is_valid = |time: &Duration| (Duration::from_secs(1)..=stops::MAX_DURATION).contains(time);
+    humantime::parse_duration(text)
+        .ok()
+        .filter(is_valid)
+        .ok_or("expected a duration from 1s to 24h, such as 5m")
+}
+
+/// The answer to whether nodes can be stopped.
+enum Verdict {
+    /// They can. The stop of these is reserved.
+    Agreed(Vec<u64>),
+    /// They cannot, for these reasons.
+    Refused(Vec<String>),
 }
 
 impl CanStop {
@@ -33,64 +73,120 @@ impl CanStop {
         let mut nodes = self.nodes.clone();
         nodes.sort_unstable();
         nodes.dedup();
-        let reasons = block_on(async {
+        let named = health::nodes(nodes.iter().copied());
+        if self.release {
+            block_on(async {
+                let client = self.connection.connect_for_data().await?;
+                map_with(&client, &nodes).await?;
+                send(&client, &nodes, Request::Release).await?;
+                client.close().await;
+                Ok(())
+            })?;
+            return done(
+                globals,
+                &json!({ "released": nodes }),
+                &format!("the stop of {named} is not reserved"),
+            );
+        }
+        let verdict = block_on(async {
             let client = self.connection.connect_for_data().await?;
-            let until = tokio::time::Instant::now() + self.wait;
-            let mut reasons = reasons_against(&client, &nodes).await?;
-            while !reasons.is_empty() && tokio::time::Instant::now() < until {
-                tokio::time::sleep(PAUSE).await;
-                reasons = reasons_against(&client, &nodes).await?;
+            let until = Instant::now() + self.wait;
+            let mut verdict = self.decide(&client, &nodes).await?;
+            while matches!(verdict, Verdict::Refused(_)) && Instant::now() < until {
+                sleep(PAUSE).await;
+                verdict = self.decide(&client, &nodes).await?;
             }
             client.close().await;
-            Ok(reasons)
+            Ok(verdict)
         })?;
-        let named = health::nodes(nodes.iter().copied());
-        if !reasons.is_empty() {
-            let message = format!("do not stop {named} now:\n  {}", reasons.join("\n  "));
-            return Err(Failure::new(Exit::ConditionFailed, message).with_state(State::Rejected));
+        match verdict {
+            Verdict::Refused(reasons) => {
+                let message = format!("do not stop {named} now:\n  {}", reasons.join("\n  "));
+                Err(Failure::new(Exit::ConditionFailed, message).with_state(State::Rejected))
+            }
+            Verdict::Agreed(reserved) => {
+                let mut text = format!("{named} can be stopped: every shard keeps its majority");
+                if let Some(time) = self.reserve.map(humantime::format_duration) {
+                    text.extend(nodes.iter().map(|node| {
+                        if reserved.contains(node) {
+                            format!("\nthe stop of node {node} is reserved for {time}")
+                        } else {
+                            format!("\nnode {node} is down, so its stop is not reserved")
+                        }
+                    }));
+                }
+                done(globals, &json!({ "can_stop": nodes, "reserved": reserved }), &text)
+            }
         }
-        let text = format!("{named} can be stopped: every shard keeps its majority");
-        done(globals, &json!({ "can_stop": nodes }), &text)
+    }
+
+    async fn decide(&self, client: &Client, nodes: &[u64]) -> Result<Verdict, Failure> {
+        for _ in 0..ATTEMPTS {
+            // A command that has to wait marks nothing, and so holds up no other.
+            let check = StopCheck::take(client, &map_with(client, nodes).await?).await?;
+            let reasons = check.reasons_against(nodes);
+            if !reasons.is_empty() {
+                return Ok(Verdict::Refused(reasons));
+            }
+            let Some(duration) = self.reserve else {
+                return Ok(Verdict::Agreed(Vec::new()));
+            };
+            let running: Vec<u64> = nodes
+                .iter()
+                .copied()
+                .filter(|node| check.survey().is_up(*node))
+                .collect();
+            let holder = getrandom::u64()
+                .map_err(|error| Failure::new(Exit::Rejected, format!("cannot generate random bytes: {error}")))?;
+            let mark = async |duration| send(client, &running, Request::Reserve { holder, duration }).await;
+            let attempt = async {
+                let start = Instant::now();
+                mark(CHECK_TIME).await?;
+                let check = StopCheck::take(client, &client.map().await?).await?;
+                if !check.reasons_against(nodes).is_empty() {
+                    return Ok(false);
+                }
+                mark(duration).await?;
+                Ok::<_, Failure>(start.elapsed() < CHECK_TIME)
+            };
+            let outcome = attempt.await;
+            if matches!(outcome, Ok(true)) {
+                return Ok(Verdict::Agreed(running));
+            }
+            // A mark that cannot be withdrawn expires.
+            let _ = mark(Duration::ZERO).await;
+            outcome?;
+            sleep(Duration::from_millis(holder % MAX_BACKOFF_MS)).await;
+        }
+        Ok(Verdict::Refused(vec![
+            "other stops are being reserved at the same time".to_owned(),
+        ]))
     }
 }
 
-/// Why the nodes must not be stopped, one line each.
-async fn reasons_against(client: &Client, stopped: &[u64]) -> Result<Vec<String>, Failure> {
+/// The cluster's map, if it has all of `nodes`.
+async fn map_with(client: &Client, nodes: &[u64]) -> Result<Map, Failure> {
     let map = client.map().await?;
-    if let Some(node) = stopped.iter().find(|node| map.node(**node).is_none()) {
+    if let Some(node) = nodes.iter().find(|node| map.node(**node).is_none()) {
         let known = health::nodes(map.nodes.iter().map(|node| node.id));
         let message = format!("there is no node {node}: the cluster has {known}");
         return Err(Failure::new(Exit::NotFound, message));
     }
-    let mut survey = Survey::take(client, &map).await?;
-    survey.let_catch_up(client).await;
-    let mut groups = survey.shards(&map);
-    // Without a leader, nothing shows whether a replica has caught up.
-    let leaderless = groups.iter().filter(|health| health.leader.is_none());
-    let mut unsafe_groups: Vec<(Group, String)> = leaderless.map(|health| (health.group, "no leader".into())).collect();
-    match records_of(client, survey.nodes()).await {
-        Ok((_, records)) => {
-            let planned = records.controller().map(|group| group.targets.iter().copied());
-            groups.extend(planned.map(|planned| survey.health(Group::Controller, planned, 0)));
+    Ok(map)
+}
+
+async fn send(client: &Client, nodes: &[u64], request: Request) -> Result<(), Failure> {
+    for node in nodes {
+        let mut body = BytesMut::new();
+        encode_setting(&stops::setting_name(*node), &request.value(), &mut body);
+        if let Err(error) = client.ask_cluster(Some(*node), Verb::Configure, &body).await {
+            let mut failure = Failure::from(error);
+            failure.message = format!("cannot change the reservation of node {node}: {}", failure.message);
+            if failure.code == "invalid_argument" {
+                failure.message += "; if the node runs a release without reservations, leave out --reserve";
+            }
+            return Err(failure);
         }
-        // A static cluster has no controller, and refuses the question.
-        Err(failure) if failure.code == "invalid_argument" => {}
-        // Only administrators read the records. The replicas' own counters name the number of voters too.
-        Err(failure) if failure.code == "permission_denied" => {
-            let controller = survey.health(Group::Controller, [], 0);
-            groups.extend((!controller.members.is_empty()).then_some(controller));
-        }
-        Err(failure) => return Err(failure),
     }
-    groups.retain(|health| 2 * health.left_without(stopped) <= health.voters);
-    unsafe_groups.extend(groups.iter().map(|health| {
-        let (left, voters) = (health.left_without(stopped), health.voters);
-        let text = format!("{left} of {voters} voting replicas would be left, which is no majority");
-        (health.group, text)
-    }));
-    let mut reasons = health::summarise(unsafe_groups.into_iter());
-    groups.retain(|health| health.leader.is_some());
-    reasons.extend(health::pending(&groups));
-    reasons.extend(generation_health::warnings::needed_relays(&survey, stopped));
-    Ok(reasons)
+    Ok(())
 }

@@ -6,6 +6,7 @@
 //! - `node.directory_id`: a number that is drawn with the data directory.
 //! - `node.max_format`, if `cluster.max_format` is set: its value.
 //! - `node.zones`, if the cluster has several zones: their number.
+//! - `node.stop_reserved_ms`, while the node's stop is reserved: the time that is left.
 //! - `node.io_uring`: 1 if the cores use io_uring, and 0 if they use epoll.
 //! - `core.N.*`: the same for core `N`.
 //! - `node.access_policy_version` (0: the default), `node.access_policy_age_ms` (for how long a newer policy may have been missed) and

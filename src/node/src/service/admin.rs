@@ -2,6 +2,7 @@
 
 mod backup;
 mod images;
+mod stops;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,6 +17,7 @@ use generation_proto::Status;
 use generation_proto::cluster::{Verb, decode_setting};
 
 pub(super) use self::backup::{BackupContext, Backups};
+use self::stops::StopReservations;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::ids::CoreId;
 use generation_env::types::origin::Origin;
@@ -34,6 +36,7 @@ pub(super) struct Admin {
     completed: Rc<RefCell<Vec<(Origin, Answer)>>>,
     pending: usize,
     backups: Backups,
+    stops: StopReservations,
     databases: Rc<KnownDatabases>,
 }
 
@@ -43,6 +46,7 @@ impl Admin {
             completed: Rc::default(),
             pending: 0,
             backups: Backups::new(config.backup_schedule.clone()),
+            stops: StopReservations::new(config.node),
             databases,
         }
     }
@@ -54,6 +58,10 @@ impl Admin {
 
     pub(super) fn backups(&mut self) -> &mut Backups {
         &mut self.backups
+    }
+
+    pub(super) fn stops(&mut self) -> &mut StopReservations {
+        &mut self.stops
     }
 
     /// Passes a request to the controller. Only core 0 has it. `fallback` is the reply if the controller's is empty.

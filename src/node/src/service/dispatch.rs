@@ -9,6 +9,7 @@ mod keys;
 mod placement;
 mod procedures;
 mod sticky;
+mod stops;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -280,6 +281,7 @@ impl<'t> Dispatcher<'_, 't> {
                 self.send_to_core(admitted, Hop::to(0));
             }
             Operation::Diagnostics(topic) => self.diagnostics(admitted, topic),
+            Operation::Cluster { verb, body } if self.reserves_stop(origin, verb, body) => {}
             Operation::Cluster { verb, body } => {
                 let body = admitted.incoming.request.payload().slice_ref(body);
                 self.admin.ask(
@@ -771,6 +773,7 @@ impl<'t> Dispatcher<'_, 't> {
         self.clients.encode_stats(self.router.core(), &mut own);
         if self.router.core() == 0 {
             self.access.encode_stats(&mut own);
+            self.admin.stops().encode_stats(self.moment.now, &mut own);
         }
         self.observer
             .encode_stats(self.replies.channels(), self.shards, &mut own);

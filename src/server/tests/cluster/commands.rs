@@ -12,7 +12,7 @@ use crate::processes::{Cluster, wait_until};
 use crate::site::{Site, free_ports};
 
 /// A directory in which `generation setup` has written the cluster `prod`.
-fn set_up(hosts: &[String]) -> Site {
+pub(crate) fn set_up(hosts: &[String]) -> Site {
     let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
     site.run(&format!(
         "setup --cluster prod --no-redis --memory 64MiB --set data_dir=data --set cores=1 --set pin=false --set shards=3 \
@@ -22,17 +22,17 @@ fn set_up(hosts: &[String]) -> Site {
     site
 }
 
-fn hosts<const N: usize>() -> [String; N] {
+pub(crate) fn hosts<const N: usize>() -> [String; N] {
     free_ports().map(|port| format!("127.0.0.1:{port}"))
 }
 
-fn serve(site: &Site, id: u64) -> Process {
+pub(crate) fn serve(site: &Site, id: u64) -> Process {
     let mut command = site.command(&format!("serve --config prod/node-{id}/node.toml"));
     site.launch(&mut command, &format!("{id}.log"))
 }
 
 /// Runs a command until it succeeds, as after a change of files that the nodes notice by themselves.
-fn eventually(site: &Site, line: &str) {
+pub(crate) fn eventually(site: &Site, line: &str) {
     wait_until(line, || site.output(line).status.success());
 }
 

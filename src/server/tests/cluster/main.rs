@@ -31,4 +31,5 @@ mod settings;
 mod shares;
 mod snapshots;
 mod splits;
+mod stops;
 mod upgrades;

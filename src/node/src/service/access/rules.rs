@@ -2,6 +2,7 @@
 
 use generation_access::{Grants, Permission};
 use generation_placement::cluster::databases::followed_in;
+use generation_placement::cluster::stops;
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::cluster::{Verb, decode_setting};
 use generation_proto::diagnostics::Topic;
@@ -86,6 +87,7 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
             body,
         } => match decode_setting(body).and_then(followed_in) {
             Some((database, _)) => may_follow(principal, database).or_else(|lack| any(Admin).map_err(|_| lack)),
+            None if reserves_own_stop(principal, body) => Ok(()),
             None => any(Admin),
         },
         // A node reports on the cluster for its console.
@@ -110,6 +112,13 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         | Operation::MoveShard { .. }
         | Operation::Cluster { .. } => any(Admin),
     }
+}
+
+/// A node's stop hook has only that node's certificate.
+#[cold]
+fn reserves_own_stop(principal: &Principal, setting: &[u8]) -> bool {
+    let request = decode_setting(setting).and_then(stops::requested_in);
+    principal.is_node() && request.is_some_and(|(node, _)| principal.name == format!("node/{node}"))
 }
 
 /// Whoever may read and replace all keys of a database may also decide when they expire, and so follow a server with it.

@@ -1,0 +1,85 @@
+//! Whether every group keeps its majority without some nodes. Nodes whose stop is reserved, and nodes to which no other is connected,
+//! count as stopped too.
+
+use std::collections::BTreeMap;
+
+use generation_client::{Client, Error};
+use generation_proto::map::Map;
+
+use crate::survey::{self, Group, Health, Survey};
+use crate::{records, warnings};
+
+/// The groups of a cluster at one moment.
+#[derive(Debug)]
+pub struct StopCheck {
+    survey: Survey,
+    groups: Vec<Health>,
+}
+
+impl StopCheck {
+    /// Asks every node of the map. It needs no permission.
+    ///
+    /// # Errors
+    /// If no node answers.
+    pub async fn take(client: &Client, map: &Map) -> Result<Self, Error> {
+        let mut survey = Survey::take(client, map).await?;
+        survey.let_catch_up(client).await;
+        let mut groups = survey.shards(map);
+        // Without the records, the replicas' own counters name the number of voters.
+        let records = records::fetch(client, &survey).await?;
+        let planned = records.iter().filter_map(|records| records.controller());
+        let controller = survey.health(Group::Controller, planned.flat_map(|group| &group.targets).copied(), 0);
+        groups.extend((!controller.members.is_empty()).then_some(controller));
+        Ok(Self { survey, groups })
+    }
+
+    /// The nodes' answers.
+    #[must_use]
+    pub const fn survey(&self) -> &Survey {
+        &self.survey
+    }
+
+    /// Why the nodes must not be stopped, one line each.
+    #[must_use]
+    pub fn reasons_against(&self, nodes: &[u64]) -> Vec<String> {
+        let others = self.survey.nodes().filter(|node| !nodes.contains(node));
+        let excluded: BTreeMap<u64, String> = others.filter_map(|node| Some((node, self.exclusion(node)?))).collect();
+        let stopped: Vec<u64> = nodes.iter().chain(excluded.keys()).copied().collect();
+        // Without a leader, nothing shows whether a replica has caught up.
+        let is_leaderless = |health: &&Health| health.group != Group::Controller && health.leader.is_none();
+        let leaderless = self
+            .groups
+            .iter()
+            .filter(is_leaderless)
+            .map(|health| (health.group, "no leader".to_owned()));
+        let mut lost = self.groups.clone();
+        lost.retain(|health| 2 * health.left_without(&stopped) <= health.voters);
+        let mut reasons = survey::summarise(leaderless.chain(lost.iter().map(|health| {
+            let (left, voters) = (health.left_without(&stopped), health.voters);
+            let text = format!("{left} of {voters} voting replicas would be left, which is no majority");
+            (health.group, text)
+        })));
+        lost.retain(|health| health.leader.is_some());
+        reasons.extend(survey::pending(&lost));
+        reasons.extend(warnings::needed_relays(&self.survey, &stopped));
+        if !reasons.is_empty() {
+            reasons.extend(excluded.iter().map(|(node, reason)| format!("node {node}: {reason}")));
+        }
+        reasons
+    }
+
+    /// Why a node that responds cannot be relied on. The replicas of an idle shard look current even if their node is cut off.
+    fn exclusion(&self, node: u64) -> Option<String> {
+        let is_connected = self.survey.nodes().any(|other| self.survey.is_connected(other, node));
+        reservation(&self.survey, node)
+            .or_else(|| (!is_connected).then(|| "no other node is connected to it".to_owned()))
+    }
+}
+
+/// Describes the reservation of a node's stop, if there is one.
+pub(crate) fn reservation(survey: &Survey, node: u64) -> Option<String> {
+    let left_s = survey.get(node, "node.stop_reserved_ms")?.div_ceil(1000);
+    Some(format!(
+        "its stop is reserved for {left_s} s more; `generation cluster can-stop {node} --release` ends that"
+    ))
+}
