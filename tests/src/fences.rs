@@ -144,6 +144,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-health",
         &[
+            "generation-access",
             "generation-client",
             "generation-engine",
             "generation-placement",

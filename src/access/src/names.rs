@@ -155,6 +155,12 @@ impl Serial {
         Self::trimmed(&hex(bytes))
     }
 
+    /// A hash of 48 bits (FNV-1a), by which a counter identifies a certificate. It is the same in every release.
+    pub fn fingerprint(&self) -> u64 {
+        let mix = |hash: u64, digit: u8| (hash ^ u64::from(digit)).wrapping_mul(0x0100_0000_01b3);
+        self.0.bytes().fold(0xcbf2_9ce4_8422_2325, mix) & ((1 << 48) - 1)
+    }
+
     fn trimmed(digits: &str) -> Self {
         let digits = digits.trim_start_matches('0');
         Self(if digits.is_empty() { "0" } else { digits }.to_owned())

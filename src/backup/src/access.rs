@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use generation_access::Policy;
 use generation_access::messages::{self, Current, Source as Origin, Versioned, Whoami, Written};
 use generation_client::{Client, Rejected};
+use generation_health::revocations::Impact;
 use generation_proto::access::Verb;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
@@ -126,6 +127,13 @@ impl Plan {
             return Err(refused(&format!(
                 "it would lock out {identity}: restore as one of its administrators"
             )));
+        }
+        let impact = Impact::of(client, &current.policy, &policy, None).await;
+        if let Some(objection) = impact
+            .map_err(|error| Error::Unavailable(error.to_string()))?
+            .objection()
+        {
+            return Err(refused(&format!("{objection}renew those certificates first")));
         }
         let version = current.version;
         let new_tokens = policy

@@ -14,6 +14,7 @@ pub mod monitor;
 mod quotas;
 mod records;
 pub mod redundancy;
+pub mod revocations;
 pub mod schedule_report;
 mod schedules;
 mod status;

@@ -2,6 +2,7 @@
 
 pub(crate) mod application;
 mod edit;
+mod guard;
 mod show;
 mod store;
 
@@ -14,12 +15,13 @@ use generation_access::{
 };
 use generation_host::policy_file;
 use generation_host::tls::check::facts;
-use generation_host::tls::identity::Identity;
+use generation_host::tls::identity::{Identity, Role};
 use generation_proto::text_file::without_byte_order_marks;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
 
+use self::guard::Guard;
 use self::store::{Outcome, Store};
 use super::connection::{Connection, block_on, positive_duration};
 use super::serve::print;
@@ -89,7 +91,13 @@ enum Command {
     #[command(subcommand)]
     Token(TokenCommand),
     /// Refuse an identity or one certificate, and close its connections.
-    Revoke(Credential),
+    Revoke {
+        #[command(flatten)]
+        credential: Credential,
+        /// Revoke a certificate that a node uses even if a shard or the controller loses its majority.
+        #[arg(long)]
+        force: bool,
+    },
     /// Undo a revocation.
     Reinstate(Credential),
     /// Print the policy as a policy file.
@@ -102,6 +110,9 @@ enum Command {
         /// Show the changes without making them.
         #[arg(long)]
         dry_run: bool,
+        /// Revoke a certificate that a node uses even if a shard or the controller loses its majority.
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -182,7 +193,8 @@ struct Credential {
 }
 
 impl Credential {
-    fn target(&self) -> Result<edit::Target, Failure> {
+    /// The credential, and the node that its certificate names.
+    fn target(&self) -> Result<(edit::Target, Option<u64>), Failure> {
         let of_file = |path: &PathBuf| {
             let failed = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
             let pem = std::fs::read(path).map_err(|error| failed(&error))?;
@@ -193,12 +205,17 @@ impl Credential {
                 failed(&"it names no client, administrator or node; to end an authority, remove it from `tls.ca`")
             })?;
             note(&format!("{} is the certificate of {identity}", path.display()));
-            Ok::<_, Failure>(facts.serial)
+            let node = match identity.role {
+                Role::Node(id) => Some(id),
+                Role::Client(_) | Role::Admin(_) => None,
+            };
+            Ok::<_, Failure>((facts.serial, node))
         };
-        let serial = self.certificate.as_ref().map(of_file).transpose()?;
+        let (serial, node) = self.certificate.as_ref().map(of_file).transpose()?.unzip();
         let serial = serial.or_else(|| self.serial.clone()).map(edit::Target::Serial);
         let target = serial.or_else(|| self.identity.clone().map(edit::Target::Name));
-        target.ok_or_else(|| Failure::usage("name an identity, --serial or --certificate"))
+        let target = target.ok_or_else(|| Failure::usage("name an identity, --serial or --certificate"))?;
+        Ok((target, node.flatten()))
     }
 }
 
@@ -209,7 +226,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             Some(path) => Store::File(path.clone()),
             None => Store::Cluster(args.connection.connect().await?),
         };
-        let exit = execute(&store, &args.command, globals.json).await;
+        let exit = execute(&store, args, globals.json).await;
         store.close().await;
         exit
     })
@@ -223,8 +240,13 @@ pub(crate) fn new_token() -> Result<String, Failure> {
     Ok(generation_access::token_text(random))
 }
 
-async fn execute(store: &Store, command: &Command, json: bool) -> Result<Exit, Failure> {
-    let outcome = match command {
+async fn execute(store: &Store, args: &Args, json: bool) -> Result<Exit, Failure> {
+    let guard = |is_forced, named| Guard {
+        is_forced,
+        named,
+        connection: Some(&args.connection),
+    };
+    let outcome = match &args.command {
         Command::Show => return print(&show::policy(&store.read().await?, now_ms(), json)),
         Command::Whoami => return print(&show::whoami(&store.whoami().await?, json)),
         Command::Token(TokenCommand::List) => return print(&show::tokens(&store.read().await?.policy, now_ms(), json)),
@@ -287,24 +309,26 @@ async fn execute(store: &Store, command: &Command, json: bool) -> Result<Exit, F
             note_patterns(&outcome.policy, identity);
             outcome
         }
-        Command::Revoke(credential) => {
-            let target = credential.target()?;
-            store.change(|policy| edit::revoke(policy, &target)).await?
+        Command::Revoke { credential, force } => {
+            let (target, node) = credential.target()?;
+            store
+                .change_guarded(guard(*force, node), |policy| edit::revoke(policy, &target))
+                .await?
         }
         Command::Reinstate(credential) => {
-            let target = credential.target()?;
+            let (target, _) = credential.target()?;
             store.change(|policy| edit::reinstate(policy, &target)).await?
         }
-        Command::Apply { policy, dry_run } => {
+        Command::Apply { policy, dry_run, force } => {
             let new = policy_file::load(policy).map_err(|error| Failure::usage(error.to_string()))?;
             if *dry_run {
-                return print(&show::changes(&store.read().await?.policy.changes(&new), json));
+                return print(&show::changes(&store.dry_run(guard(*force, None), &new).await?, json));
             }
             let replace = |policy: &mut Policy| {
                 policy.clone_from(&new);
                 Ok(())
             };
-            store.change(replace).await?
+            store.change_guarded(guard(*force, None), replace).await?
         }
     };
     note_pending(&outcome);

@@ -3,9 +3,10 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select, select_ok};
 use generation_access::messages::{self, Current, Source, Versioned, Whoami, Written};
 use generation_access::{Explanation, Kind, Policy, Question, Subject};
 use generation_client::{Client, Error, Rejected};
@@ -14,6 +15,7 @@ use generation_proto::access::Verb;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
+use super::guard::{self, Guard};
 use crate::certs::write_file;
 use crate::connection::administrative;
 use crate::{Exit, Failure};
@@ -24,6 +26,9 @@ const ATTEMPTS: u32 = 50;
 /// How long the nodes may take to confirm a change, and how often they are asked.
 const CONFIRMATION: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(25);
+
+/// How long one node may take to read the policy before all are asked.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) enum Store {
     Cluster(Client),
@@ -105,10 +110,32 @@ impl Store {
 
     /// Applies `edit` to the newest policy. It may be called more than once.
     pub(super) async fn change(&self, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
+        self.change_guarded(Guard::default(), edit).await
+    }
+
+    /// As [`Store::change`], with options for the check of revoked certificates.
+    pub(super) async fn change_guarded(
+        &self,
+        guard: Guard<'_>,
+        edit: impl Fn(&mut Policy) -> Result<(), String>,
+    ) -> Result<Outcome, Failure> {
         match self {
-            Self::Cluster(client) => change_cluster(client, edit).await,
-            Self::File(path) => change_file(path, edit),
+            Self::Cluster(client) => match Box::pin(change_cluster(client, guard, edit)).await {
+                Err(failure) => Err(guard::explain(client, failure).await),
+                changed => changed,
+            },
+            Self::File(path) => Box::pin(change_file(path, guard, edit)).await,
         }
+    }
+
+    /// Checks a replacement of the policy without making it, and returns its changes.
+    pub(super) async fn dry_run(&self, guard: Guard<'_>, new: &Policy) -> Result<Vec<String>, Failure> {
+        let old = self.read().await?.policy;
+        match self {
+            Self::Cluster(client) => drop(guard.check(client, &old, new).await?),
+            Self::File(_) => guard.check_file(&old, new).await?,
+        }
+        Ok(old.changes(new))
     }
 
     pub(super) async fn close(self) {
@@ -147,7 +174,11 @@ fn edited(old: &Policy, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Res
     })
 }
 
-fn change_file(path: &Path, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
+async fn change_file(
+    path: &Path,
+    guard: Guard<'_>,
+    edit: impl Fn(&mut Policy) -> Result<(), String>,
+) -> Result<Outcome, Failure> {
     // The file itself is replaced, so its directory is what commands can lock.
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
@@ -155,7 +186,9 @@ fn change_file(path: &Path, edit: impl Fn(&mut Policy) -> Result<(), String>) ->
     let _lock = lock.map_err(|error| Failure::usage(format!("{}: {error}", directory.display())))?;
     let old = path.exists().then(|| policy_file::load(path)).transpose();
     let old = old.map_err(|error| Failure::usage(error.to_string()))?;
-    let outcome = edited(&old.clone().unwrap_or_default(), edit)?;
+    let base = old.clone().unwrap_or_default();
+    let outcome = edited(&base, edit)?;
+    guard.check_file(&base, &outcome.policy).await?;
     if old.as_ref() != Some(&outcome.policy) {
         write_policy_file(path, &outcome.policy)?;
     }
@@ -168,10 +201,20 @@ fn change_file(path: &Path, edit: impl Fn(&mut Policy) -> Result<(), String>) ->
     Ok(outcome)
 }
 
-async fn change_cluster(client: &Client, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
+async fn change_cluster(
+    client: &Client,
+    guard: Guard<'_>,
+    edit: impl Fn(&mut Policy) -> Result<(), String>,
+) -> Result<Outcome, Failure> {
     for attempt in 0..ATTEMPTS {
-        let (node, current) = newest(client).await?;
+        let (mut node, current) = newest(client).await?;
         let outcome = edited(&current.policy, &edit)?;
+        // The write names the version that was checked, so concurrent revocations cannot pass one another.
+        let cut_off = guard.check(client, &current.policy, &outcome.policy).await?;
+        if !cut_off.is_empty() {
+            // A node that the change cuts off would not get the controller's reply.
+            node = first_reader(client, &cut_off).await.map_or(node, |(other, _)| other);
+        }
         let body = messages::encode(&Versioned {
             version: current.version,
             policy: outcome.policy.clone(),
@@ -192,18 +235,34 @@ async fn change_cluster(client: &Client, edit: impl Fn(&mut Policy) -> Result<()
     ))
 }
 
-/// The newest policy, and the node to ask if not every node will do: one that has lost its disk knows no controller.
+/// The newest policy, and the node to ask if not every node will do: one that has lost its disk or is cut off reaches no controller.
 async fn newest(client: &Client) -> Result<(Option<u64>, Current), Failure> {
-    let failure = match ask(client, None, Verb::Read, &[]).await {
-        Err(failure) if failure.code == "invalid_argument" => failure,
-        result => return result.map(|current| (None, current)),
-    };
-    for node in client.known_map().nodes {
-        if let Ok(current) = ask(client, Some(node.id), Verb::Read, &[]).await {
-            return Ok((Some(node.id), current));
-        }
+    let of_any = pin!(ask(client, None, Verb::Read, &[]));
+    let of_all = pin!(async {
+        sleep(HEDGE_DELAY).await;
+        first_reader(client, &[]).await
+    });
+    match select(of_any, of_all).await {
+        Either::Left((Err(failure), of_all)) if failure.code == "invalid_argument" => of_all.await.ok_or(failure),
+        Either::Left((result, _)) => Ok((None, result?)),
+        Either::Right((Some(found), _)) => Ok(found),
+        Either::Right((None, of_any)) => Ok((None, of_any.await?)),
     }
-    Err(failure)
+}
+
+/// The first node outside `excluded` that reads the newest policy, and that policy.
+async fn first_reader(client: &Client, excluded: &[u64]) -> Option<(Option<u64>, Current)> {
+    let read = async |node| ask(client, node, Verb::Read, &[]).await.map(|current| (node, current));
+    let nodes = client
+        .known_map()
+        .nodes
+        .into_iter()
+        .filter(|node| !excluded.contains(&node.id));
+    let reads: Vec<_> = nodes.map(|node| Box::pin(read(Some(node.id)))).collect();
+    if reads.is_empty() {
+        return None;
+    }
+    select_ok(reads).await.ok().map(|(found, _)| found)
 }
 
 /// A change whose reply is missing may have been stored. So may one that a node of an earlier release reports as lacking a quorum.

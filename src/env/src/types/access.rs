@@ -51,6 +51,9 @@ pub trait CertificateCheck: Send + Sync {
     /// How often the node's own certificate has changed since the start.
     fn renewals(&self) -> u64;
 
+    /// The serial number of the node's own certificate.
+    fn serial(&self) -> Option<Serial>;
+
     /// The kinds of certificate that the node uses, and when each expires, in seconds since the Unix epoch.
     fn expiries(&self) -> Vec<(&'static str, u64)>;
 

@@ -12,6 +12,7 @@
 //! - `node.access_policy_version` (0: the default), `node.access_policy_age_ms` (for how long a newer policy may have been missed) and
 //!   `node.access_policy_error` (0 or 1: the policy's file or record is unusable).
 //! - `node.node_certificate_expires_s`, and the same for `ca`, `http` and `redis`: when that certificate ends, in Unix time.
+//! - `node.certificate_serial_hash`: the fingerprint of the serial number of the node's certificate.
 //! - `node.gossip_*`, if the node gossips: the counters of its [`Gossip`].
 //! - `core.N.peer.M.*`: `generation_peers::PeerStats` of core `N` and the cores of node `M`.
 //! - `shard.N.*`: `records`, `max_records` (0: as many as the bytes allow), `used_bytes`, `budget_bytes`, `resident_bytes`,

@@ -56,6 +56,10 @@ impl CertificateCheck for Certificates {
         self.renewed()
     }
 
+    fn serial(&self) -> Option<Serial> {
+        Some(facts(&self.leaf()?)?.serial)
+    }
+
     fn expiries(&self) -> Vec<(&'static str, u64)> {
         self.all_expiries()
     }

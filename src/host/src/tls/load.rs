@@ -336,6 +336,11 @@ pub struct Certificates {
 }
 
 impl Certificates {
+    /// The node's own certificate.
+    pub(super) fn leaf(&self) -> Option<CertificateDer<'static>> {
+        self.material().certified.cert.first().cloned()
+    }
+
     /// Loads them for the first time.
     pub fn load(files: TlsFiles) -> Result<Arc<Self>, LoadError> {
         let material = Arc::new(load(&files)?);

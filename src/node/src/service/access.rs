@@ -218,6 +218,9 @@ impl Access {
         stats::encode_of_node("access_policy_age_ms", age.as_millis() as u64, out);
         let has_error = unusable_for.is_some() || self.is_policy_unknown();
         stats::encode_of_node("access_policy_error", has_error.into(), out);
+        if let Some(serial) = self.config.certificates.as_ref().and_then(|check| check.serial()) {
+            stats::encode_of_node("certificate_serial_hash", serial.fingerprint(), out);
+        }
         for (kind, expires_s) in self.config.certificates.iter().flat_map(|check| check.expiries()) {
             stats::encode_of_node(&format!("{kind}_certificate_expires_s"), expires_s, out);
         }

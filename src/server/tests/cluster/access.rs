@@ -199,6 +199,7 @@ fn concurrent_changes_all_count(cluster: &Cluster) {
 }
 
 fn a_node_with_a_revoked_certificate_is_cut_off(cluster: &Cluster) {
+    json(cluster, "cluster can-stop 3 --wait 2m");
     json(cluster, "access revoke --certificate data/certs/node-3.pem");
     wait_until("node 3 to lose its peers", || {
         warnings(cluster, 3).contains("access policy may be out of date")

@@ -68,3 +68,36 @@ fn one_of_concurrent_stops_is_reserved_until_its_restart_release_or_expiry() {
             .contains("1s to 24h")
     );
 }
+
+#[test]
+fn revocations_keep_a_majority_unless_they_are_forced_and_new_certificates_restore_it() {
+    let (site, _nodes) = three_nodes();
+    let access = |verb: &str, id: u64| format!("access {verb} --certificate prod/node-{id}/node.pem");
+    let assert_refused = |line: &str, code| {
+        let refusal = site.refusal(&format!("{line} --timeout 1m"), code);
+        assert!(refusal.contains("revokes a certificate in use"), "{refusal}");
+    };
+    // Node 1 is the first seed, so commands reach the node that is cut off.
+    eventually(&site, &access("revoke", 1));
+    assert_refused(&access("revoke", 2), 4);
+    site.refusal("cluster can-stop 2 --timeout 1m", 4);
+    eventually(&site, "kv put greeting hello");
+
+    assert_refused(&access("revoke --file policy.toml", 2), 4);
+    site.run(&access("revoke --file policy.toml --force", 2));
+    assert_refused("access apply policy.toml --dry-run", 4);
+    assert_refused("access apply policy.toml", 4);
+    site.run(&access("reinstate --timeout 1m", 1));
+
+    eventually(&site, &access("revoke", 3));
+    // The reply may be lost with the majority.
+    wait_until("the forced revocation to stop the controller", || {
+        let output = site.output(&access("revoke --force --timeout 2s", 2));
+        String::from_utf8_lossy(&output.stderr).contains("a revocation has cut off nodes 2, 3")
+    });
+    for id in [2, 3] {
+        site.run(&format!("certs renew prod/node-{id}/node.pem --new-key"));
+    }
+    eventually(&site, "cluster can-stop 1");
+    assert_eq!(site.run("kv get greeting --timeout 1m").trim(), "hello");
+}
