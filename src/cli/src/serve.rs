@@ -19,7 +19,7 @@ use crate::{Exit, Failure, Globals};
     Every key has an environment variable: GENERATION_, then its section and name in capitals. Flags override \
     variables, and variables override the file.\n\n\
     SIGTERM and SIGINT stop the node gracefully. Changed certificates are reloaded within two seconds, or at once on \
-    SIGHUP.")]
+    SIGHUP. That signal also applies `log.filter` and [backup] from the file, and logs the changed settings that need a restart.")]
 pub struct Args {
     /// Configuration file (TOML). Without one, only variables and flags apply.
     #[arg(long, value_name = "FILE")]

@@ -2,7 +2,9 @@
 
 use std::io::IsTerminal as _;
 
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::config::{Log, LogFormat};
 
@@ -62,17 +64,29 @@ pub fn check(log: &Log) -> Result<EnvFilter, String> {
     })
 }
 
-/// Starts logging as the configuration says, or fails as [`check`] does.
-pub fn start(log: &Log) -> Result<(), String> {
-    let filter = check(log)?;
-    let lines = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
-    match log.format {
-        LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).init(),
-        LogFormat::Json => lines.json().init(),
+/// Replaces the filter of the running process.
+#[derive(Debug)]
+pub struct FilterHandle(reload::Handle<EnvFilter, Registry>);
+
+impl FilterHandle {
+    /// Applies a filter from [`check`].
+    pub fn set(&self, filter: EnvFilter) {
+        self.0
+            .reload(filter)
+            .expect("invariant: the global subscriber is never dropped");
     }
-    Ok(())
+}
+
+/// Starts logging as the configuration says, or fails as [`check`] does.
+pub fn start(log: &Log) -> Result<FilterHandle, String> {
+    let (filter, handle) = reload::Layer::new(check(log)?);
+    let filtered = tracing_subscriber::registry().with(filter);
+    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    match log.format {
+        LogFormat::Text => filtered.with(lines.with_ansi(std::io::stderr().is_terminal())).init(),
+        LogFormat::Json => filtered.with(lines.json()).init(),
+    }
+    Ok(FilterHandle(handle))
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub use generation_node::StartProgress;
 
 use crate::addresses::{self, Addresses};
 use crate::backend::{Backend, Choice};
-use crate::backups::{self, Backups};
+use crate::backups::Backups;
 use crate::env::Shared;
 use crate::executors::{ExecutorError, Executors, IdleCore, StartFailure, core_directory};
 use crate::gossip::keys::{KeyFileError, KeyRing};
@@ -293,7 +293,7 @@ pub struct Node {
     /// Whether it has stopped itself in order to be started again, which is the caller's to do.
     pub restart: Arc<Restart>,
     gossip: Option<Arc<UdpGossip>>,
-    backups: Option<Backups>,
+    backups: Backups,
     http: Option<Http>,
     redis: Option<(Arc<Listener>, Arc<Https>)>,
     executors: Executors<()>,
@@ -377,9 +377,8 @@ impl Node {
             let addresses = Addresses::start(written, (core.node, core.addr), gossip.as_ref(), Arc::clone(&restart));
             core.peers.addresses = Some(addresses.map_err(NodeError::Resolver)?);
         }
-        let schedule = destination.map(|destination| backups::schedule(config, &core, address, destination));
-        let (schedule, report) = schedule.unzip();
-        core.backup_schedule = report;
+        let mut backups = Backups::new(config, &core, address);
+        core.backup_schedule = Some(backups.report());
         (core.bridge, core.progress) = (bridge, progress);
         let http = Unstarted::bind(config, &mut core, address, cores, https)?;
         let listener = Listener::bind(config, (&written.advertised(core.node), core.addr), cores, &redis_tls)?;
@@ -419,6 +418,9 @@ impl Node {
             let shared = executors.shared();
             gossip.wake_with(move || shared.notify(GOSSIP_CORE));
         }
+        backups
+            .schedule(&config.backup, destination)
+            .map_err(NodeError::Backups)?;
         Ok(Self {
             identity: certificates.identity(),
             address,
@@ -427,7 +429,7 @@ impl Node {
             gossip,
             http,
             redis,
-            backups: schedule.map(Backups::start).transpose().map_err(NodeError::Backups)?,
+            backups,
             executors,
             directory,
         })
@@ -478,6 +480,13 @@ impl Node {
         self.certificates.reload()?;
         self.redis.iter().try_for_each(|(_, tls)| tls.reload())?;
         self.http.as_ref().map_or(Ok(()), Http::reload_certificates)
+    }
+
+    /// Replaces its backup schedule, and abandons a backup that is running. On an error the present schedule goes on.
+    pub fn reschedule_backups(&mut self, backup: &config::Backup) -> Result<(), NodeError> {
+        let destination = backup.open()?;
+        backup.check_writable()?;
+        self.backups.schedule(backup, destination).map_err(NodeError::Backups)
     }
 
     /// A handle to stop it from any thread.

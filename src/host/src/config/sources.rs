@@ -155,6 +155,26 @@ impl Sources {
         get(&self.table, key).is_some()
     }
 
+    /// Whether the file, if there is one, can be read again. A pipe cannot.
+    pub fn is_rereadable(&self) -> bool {
+        self.path.as_deref().is_none_or(Path::is_file)
+    }
+
+    /// The keys to which `other` gives another value. Another spelling of the same value is no change.
+    pub fn changed_keys(&self, other: &Self) -> Vec<String> {
+        let with_only = |sources: &Self, key: &str| {
+            let mut alone = Self::default();
+            if let Some(value) = get(&sources.table, key) {
+                insert(&mut alone.table, key, value.clone());
+            }
+            alone.config()
+        };
+        check::dotted_keys()
+            .chain(["databases".to_owned()])
+            .filter(|key| with_only(self, key) != with_only(other, key))
+            .collect()
+    }
+
     /// A file with only the keys that were set, secrets included.
     pub fn to_file(&self) -> String {
         let set = check::dotted_keys().filter_map(|key| {
@@ -321,6 +341,23 @@ mod tests {
         assert_eq!(config.gossip.seeds, ["a:1", "[::1]:2"]);
         assert_eq!((config.cpus, config.pin, config.cores), (Some(vec![3]), false, None));
         assert!(matches!(&warnings[..], [only] if only.ends_with("GENERATION_MEMORY_BUDGET?")));
+    }
+
+    #[test]
+    fn only_another_value_is_a_change() {
+        let (old, _) = of_environment(&[("GENERATION_MEMORY_BUDGET", "1GiB"), ("GENERATION_CORES", "2")]).unwrap();
+        let (new, _) = of_environment(&[
+            ("GENERATION_MEMORY_BUDGET", "1024MiB"),
+            ("GENERATION_PIN", "true"),
+            ("GENERATION_BACKUP_KEEP", "3"),
+        ])
+        .unwrap();
+        assert_eq!(old.changed_keys(&new), ["cores", "backup.keep"]);
+        let listed = Sources {
+            table: "[[databases]]\nnumber = 1".parse().unwrap(),
+            ..Sources::default()
+        };
+        assert_eq!(Sources::default().changed_keys(&listed), ["databases"]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The command line: everything in `generation_cli`, and the one command that needs the runtime.
 
+mod reload;
 mod restart;
 mod running;
 pub mod serve;

@@ -81,11 +81,12 @@ impl Handlers {
 
 /// Starts a node, calls `ready` when it serves, and returns when it has stopped. SIGTERM and SIGINT stop it gracefully; a second
 /// one at once. `directory` is the data directory where the caller holds it already. Certificates are read again when their files
-/// change, and on SIGHUP. `explain` words the failure of a start.
+/// change, and on SIGHUP, which also calls `reload_config`. `explain` words the failure of a start.
 pub(super) fn run(
     handlers: Handlers,
     config: &Config,
     directory: Option<DataDirectory>,
+    mut reload_config: impl FnMut(&mut Node),
     explain: impl FnOnce(NodeError) -> Failure,
     ready: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Exit, Failure> {
@@ -103,7 +104,7 @@ pub(super) fn run(
         })
     });
     let started = started.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
-    let node = started.map_err(explain)?;
+    let mut node = started.map_err(explain)?;
     is_serving.store(true, Ordering::Release);
     tracing::info!(identity = %node.identity, address = %node.address, "serving");
     ready(&node)?;
@@ -112,7 +113,10 @@ pub(super) fn run(
     loop {
         files.remind(&node.certificates);
         match happened.recv_timeout(reload::INTERVAL) {
-            Ok(Happened::Signal(SIGHUP)) => files.reload(|| node.reload_certificates()),
+            Ok(Happened::Signal(SIGHUP)) => {
+                files.reload(|| node.reload_certificates());
+                reload_config(&mut node);
+            }
             Err(mpsc::RecvTimeoutError::Timeout) => files.poll(|| node.reload_certificates()),
             Ok(Happened::Signal(signal)) => {
                 tracing::info!(signal, "stopping");

@@ -11,6 +11,7 @@ use generation_host::directory::{DataDirectory, DirectoryError};
 use generation_host::{logging, preflight};
 use generation_runtime::node::{NodeError, Prepared};
 
+use super::reload::Reloader;
 use super::{restart, running};
 
 /// Runs `generation serve`.
@@ -38,7 +39,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         directory_of_a_dead_node(&config)
     });
     let directory = directory.transpose()?;
-    logging::start(&config.log).map_err(Failure::usage)?;
+    let filter = logging::start(&config.log).map_err(Failure::usage)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -46,7 +47,9 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let json = globals.json && args.restarted_at.is_none();
     let mut started = None;
     let explain = |error| explain(&error, &sources, &config);
-    let exit = running::run(handlers, &config, directory, explain, |node| {
+    let mut reloader = Reloader::new(args, &sources, filter);
+    let reload = |node: &mut _| reloader.reload(node);
+    let exit = running::run(handlers, &config, directory, reload, explain, |node| {
         started = Some((node.address, std::sync::Arc::clone(&node.restart)));
         if json {
             let (id, address) = (node.id(), node.address.to_string());

@@ -26,6 +26,7 @@ mod monitoring;
 mod placement;
 mod recency;
 mod redis_clients;
+mod reloads;
 mod services;
 mod settings;
 mod shares;
