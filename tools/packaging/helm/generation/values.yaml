@@ -1,6 +1,6 @@
 # The name given to `generation setup --cluster`. Empty: the release's name.
 cluster: ""
-# Each needs a certificate in the secret RELEASE-nodes. Decommission a node before you lower this.
+# Each needs a certificate in the secret RELEASE-nodes. Decommission a node before you lower this, and delete its claim afterwards.
 nodes: 3
 # Stand in for a Redis server: a new cluster's databases are unsharded and do not evict, and `redis.enabled` is on. For the application's
 # password, give `generation setup` the flag --as-redis too.
@@ -13,6 +13,9 @@ image:
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
+# The newest data format to which the cluster may switch. Set it to the format in use when you upgrade, so that `helm rollback` works.
+# 0: the cluster switches as soon as every pod supports a newer one.
+maxFormat: 0
 
 # Threads that serve. Each node requests as many CPUs.
 cores: 2
@@ -20,7 +23,9 @@ cores: 2
 memory: 4Gi
 storage:
   # Four times `memory` sustains writes at full speed on a full node. With less, it takes snapshots more often.
-  size: 10Gi
+  # Empty: that size for a new release, and the present one for an existing release, where it cannot change. `helm template` and
+  # Argo CD cannot tell the two apart and use 10Gi, so set it for a new release there.
+  size: ""
   # Empty: the default class.
   className: ""
 

@@ -68,13 +68,35 @@ key = "/etc/generation/certs/admin.key"
 {{- end }}
 
 {{/*
+The size of a node's volume. Kubernetes refuses to change it in a StatefulSet. Without a connection, `lookup` returns an empty map and
+not an empty list, and the size is the one that releases of earlier charts have.
+*/}}
+{{- define "generation.storageSize" -}}
+{{- $size := .Values.storage.size }}
+{{- if not $size }}
+{{- $size = "10Gi" }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
+{{- $number := regexFind "^[0-9.]+" $.Values.memory }}
+{{- $size = printf "%.0f%s" (mulf $number 4 | ceil) (trimPrefix $number $.Values.memory) }}
+{{- range .items }}
+{{- if eq .metadata.name $.Release.Name }}{{ $size = (first .spec.volumeClaimTemplates).spec.resources.requests.storage }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $size }}
+{{- end }}
+
+{{/*
 A node's preStop hook. A rolling update ignores the disruption budget, and waits only for pods with higher ordinals.
 The hook asks with the node's own certificate. It gives up if there is no cluster to ask, as after an uninstall, which deletes the service.
+The reservation outlasts the node's shutdown. Earlier images cannot reserve, and earlier secrets have no ids.
 */}}
 {{- define "generation.preStop" -}}
 until=$(($(date +%s) + {{ include "generation.stopWait" . }})) failures=0
+id=$(cat "/etc/generation/certs/node-$NODE_ID.id" 2>/dev/null || echo "$NODE_ID")
+reserve=$(generation cluster can-stop --help | grep -q -e --reserve && echo --reserve=2m)
 while [ "$(date +%s)" -lt $until ] && [ $failures -lt 5 ]; do
-  generation cluster can-stop "$NODE_ID" --config /dev/stdin <<END
+  generation cluster can-stop "$id" $reserve --config /dev/stdin <<END
 cluster = {{ .Values.cluster | default .Release.Name | quote }}
 seeds = ["{{ include "generation.domain" . }}:7400"]
 ca = "/etc/generation/certs/ca.pem"

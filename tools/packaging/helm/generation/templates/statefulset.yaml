@@ -44,6 +44,7 @@ spec:
           {{- include "generation.container" . | nindent 10 }}
           args: [serve, --config, /etc/generation/config/node.toml]
           env:
+            # The pod's ordinal. Its certificate has a higher id if the cluster has shrunk and grown again.
             - name: NODE_ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - name: GENERATION_CLUSTER_ZONE
@@ -60,6 +61,11 @@ spec:
             {{- if not (or (hasKey $config "memory.limit") (hasKey $config "memory.budget")) }}
             - name: GENERATION_MEMORY_LIMIT
               value: {{ .Values.memory | quote }}
+            {{- end }}
+            {{- with .Values.maxFormat }}
+            # An image without this setting ignores the variable, but would refuse the key in its file.
+            - name: GENERATION_CLUSTER_MAX_FORMAT
+              value: {{ int . | quote }}
             {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
@@ -136,4 +142,4 @@ spec:
         storageClassName: {{ . | quote }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.storage.size | quote }}}
+          requests: {storage: {{ include "generation.storageSize" . | quote }}}
