@@ -339,8 +339,8 @@ fn a_random_workload_with_short_lives_ends_as_on_a_replica_through_kills_of_ever
     let node = Node::start(&["--nodes", "3", "--shards", "2"]);
     wait_until("the database", || node.run("database set 1 --unsharded").code == 0);
     let (url, rounds, is_ending) = (Mutex::new(first.url()), AtomicU64::new(0), AtomicBool::new(false));
-    let mut state = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    println!("seed {state}");
+    let mut state: u64 = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().expect("TEST_SEED is a number"));
+    println!("TEST_SEED={state}");
     let mut random = |bound: u64| {
         state = state
             .wrapping_mul(6_364_136_223_846_793_005)
