@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use bytesize::ByteSize;
 use generation_client::{Client, Error};
-use generation_proto::map::{Map, Node};
+use generation_proto::map::{Map, Node, NodeState};
 use serde_json::{Value, json};
 
 use crate::capacity;
@@ -14,7 +14,7 @@ use crate::following::Following;
 use crate::formats::Formats;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
-use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
+use crate::survey::{Group, Health, Liveness, NOT_INITIALISED, Survey};
 use crate::zones::Zones;
 use crate::{Schedules, redundancy, stops, warnings};
 
@@ -78,12 +78,13 @@ impl Status {
         (0..self.shards.len()).filter(is_for_clients).collect()
     }
 
-    /// What a node is doing: as the map says, unless it did not answer.
+    /// What a node is doing. The map may be from a node that is cut off, so it only says whether a node is draining.
     fn state(&self, node: &Node) -> &'static str {
-        if self.survey.responds(node.id) {
-            node.state.name()
-        } else {
-            "unreachable"
+        match self.survey.liveness(node.id) {
+            Liveness::Up if node.state == NodeState::Draining => "draining",
+            Liveness::Up => "up",
+            _ if self.survey.responds(node.id) => "down",
+            _ => "unreachable",
         }
     }
 
@@ -166,6 +167,7 @@ impl Status {
                     "id": node.id,
                     "addr": node.addr.to_string(),
                     "state": self.state(node),
+                    "responds": self.survey.responds(node.id),
                     "warnings": self.warnings(node.id),
                     "access_policy": self.policy(node.id).map(|(version, age_ms)| json!({ "version": version, "age_ms": age_ms })),
                     "stop_reserved_ms": self.survey.get(node.id, "node.stop_reserved_ms"),

@@ -3,13 +3,20 @@
 //! The map and the controller's progress describe what one node believes, and are outdated exactly when it matters: a follower keeps
 //! naming a dead leader, and a lost replica keeps its vote. So `status`, `cluster status`, `cluster can-stop` and `--wait` ask each
 //! node for its counters and count only replicas that answer. This needs no majority, and works with nodes of every release.
+//!
+//! Liveness is judged from the connections that all of them report, because a node that is cut off lists every other node as down.
+
+mod partitions;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
 use generation_proto::map::{Map, NodeState};
+
+use self::partitions::Partitions;
 
 /// How long a node that the map shows as down is given to answer.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,9 +28,16 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 const CATCH_UP_POLL: Duration = Duration::from_millis(50);
 
 /// What to do about groups without a majority.
-pub(crate) const RESTORE_MAJORITY: &str = "to restore the majority, start the missing nodes with their data directories; if \
+const RESTORE_MAJORITY: &str = "to restore the majority, start the missing nodes with their data directories; if \
     their data is permanently lost, see `generation cluster recover --help` to continue from one node's data, or \
     `generation cluster recover-shard --help` to recreate shards empty";
+
+/// What to do about groups whose majority runs, but is not connected.
+const RECONNECT: &str = "enough replicas run for a majority; repair the network between their nodes";
+
+/// What to do first about nodes whose [`Liveness`] is unknown.
+pub(crate) const ASK_THE_OTHERS: &str = "the nodes that answer are a minority, and may be cut off from a majority that still serves; \
+    run `generation status` on the other nodes' machines before you recover anything";
 
 /// What to say of a node that belongs to no cluster.
 pub const NOT_INITIALISED: &str = "the cluster is not initialised, or this node has not joined it; start a new cluster with \
@@ -36,6 +50,28 @@ pub enum Group {
     Controller,
     /// A shard, by number.
     Shard(usize),
+}
+
+/// Whether a node takes part in the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Liveness {
+    /// It is connected to the majority of the nodes. Without a majority, it runs.
+    Up,
+    /// It has stopped, or is cut off from the majority.
+    Down,
+    /// Nobody who answers reaches it, but there are enough such nodes to form a majority of their own.
+    Unknown,
+}
+
+impl Liveness {
+    /// The name in reports.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+        }
+    }
 }
 
 /// What a node contributes to a group.
@@ -53,8 +89,16 @@ pub enum Member {
     Failed,
     /// It does not answer this command, but other nodes are connected to it.
     Hidden,
+    /// It runs, but is not connected to most of the group's running voters.
+    CutOff,
     /// Nobody reaches it.
     Down,
+}
+
+impl Member {
+    const fn can_vote(self) -> bool {
+        matches!(self, Self::Voter | Self::Behind | Self::Hidden)
+    }
 }
 
 /// One group's leader and members.
@@ -71,13 +115,12 @@ pub struct Health {
 }
 
 impl Health {
-    /// Voters that are running.
+    /// Voters that are running and connected.
     fn available(&self) -> usize {
-        let votes = |member: &&Member| matches!(member, Member::Voter | Member::Behind | Member::Hidden);
-        self.members.values().filter(votes).count()
+        self.members.values().filter(|member| member.can_vote()).count()
     }
 
-    /// Whether more than half of the voters are running.
+    /// Whether more than half of the voters are running and connected.
     pub fn has_majority(&self) -> bool {
         2 * self.available() > self.voters
     }
@@ -97,6 +140,8 @@ pub struct Survey {
     silent: BTreeSet<u64>,
     /// By group: the index that its leader had applied when it was first asked.
     applied: BTreeMap<Group, u64>,
+    /// Derived from `counters` and `silent` at its first use after they change.
+    partitions: OnceLock<Partitions>,
 }
 
 impl Survey {
@@ -139,7 +184,7 @@ impl Survey {
         Self {
             silent: nodes.filter(|node| !counters.contains_key(node)).collect(),
             counters,
-            applied: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
@@ -189,6 +234,7 @@ impl Survey {
 
     async fn refresh(&mut self, client: &Client, nodes: Vec<u64>) {
         let answers = join_all(nodes.iter().map(|node| client.stats_of(*node))).await;
+        self.partitions.take();
         for (node, answer) in nodes.into_iter().zip(answers) {
             if let Ok(answer) = answer {
                 self.counters.insert(node, answer.stats.into_iter().collect());
@@ -248,7 +294,41 @@ impl Survey {
         self.responds(node) || self.nodes().any(|other| self.is_connected(other, node))
     }
 
-    /// What a node contributes to a group.
+    fn partitions(&self) -> &Partitions {
+        self.partitions
+            .get_or_init(|| Partitions::of(&self.counters, &self.silent))
+    }
+
+    /// A node's liveness as the majority of the nodes sees it, whether or not the caller reaches the node.
+    pub fn liveness(&self, node: u64) -> Liveness {
+        let node_count = self.counters.len() + self.silent.len();
+        let unseen = || {
+            self.silent
+                .iter()
+                .filter(|node| !self.partitions().contains(**node))
+                .count()
+        };
+        match self.partitions().majority(node_count) {
+            Some(majority) if majority.contains(&node) => Liveness::Up,
+            None if self.is_up(node) => Liveness::Up,
+            None if 2 * unseen() > node_count => Liveness::Unknown,
+            _ => Liveness::Down,
+        }
+    }
+
+    /// The running nodes from which a running node is cut off, unless it is connected to more nodes than they are.
+    pub fn cut_off_from(&self, node: u64) -> Option<&BTreeSet<u64>> {
+        self.partitions().beyond(node)
+    }
+
+    /// The nodes that answer, with those of the majority first, because the others may have old records.
+    pub fn sources(&self) -> Vec<u64> {
+        let mut nodes: Vec<u64> = self.nodes().collect();
+        nodes.sort_by_key(|node| self.liveness(*node) != Liveness::Up);
+        nodes
+    }
+
+    /// What a node contributes to a group, if it is connected to the other members.
     pub fn member(&self, node: u64, group: Group) -> Member {
         if !self.responds(node) {
             return if self.is_up(node) { Member::Hidden } else { Member::Down };
@@ -282,9 +362,12 @@ impl Survey {
             .nodes()
             .filter(|node| self.of_group(*node, group, "replica") > Some(0));
         let members = planned.into_iter().chain(holders);
-        let members: BTreeMap<u64, Member> = members.map(|node| (node, self.member(node, group))).collect();
+        let mut members: BTreeMap<u64, Member> = members.map(|node| (node, self.member(node, group))).collect();
+        let running = members.keys().copied().filter(|node| members[node].can_vote());
+        let cut_off = self.partitions().separated(&running.collect());
+        members.extend(cut_off.iter().map(|node| (*node, Member::CutOff)));
         let voters_on = |node: u64| self.of_group(node, group, "voters").filter(|voters| *voters > 0);
-        let claimant = self.claimant(group);
+        let claimant = self.claimant(group).filter(|node| !cut_off.contains(node));
         let voters = claimant
             .and_then(voters_on)
             .or_else(|| members.keys().copied().filter_map(voters_on).max());
@@ -317,13 +400,24 @@ impl Survey {
     /// What is missing and what to do about it, one line each.
     pub fn problems(&self, groups: &[Health]) -> Vec<String> {
         let mut problems = Vec::new();
-        if !self.silent.is_empty() {
-            problems.push(format!("no response from {}", nodes(self.silent.iter().copied())));
+        let (hidden, missing): (Vec<u64>, Vec<u64>) = self.silent.iter().partition(|node| self.is_up(**node));
+        if !missing.is_empty() {
+            problems.push(format!("no response from {}", nodes(missing.iter().copied())));
+        }
+        if !hidden.is_empty() {
+            problems.push(format!(
+                "no response from {}, to which other nodes are connected; for a full report, use a machine that reaches every \
+                 node's address",
+                nodes(hidden)
+            ));
         }
         let lost = without_majority(groups);
         if !lost.is_empty() {
             problems.extend(lost);
-            problems.push(RESTORE_MAJORITY.to_owned());
+            if missing.iter().any(|node| self.liveness(*node) == Liveness::Unknown) {
+                problems.push(ASK_THE_OTHERS.to_owned());
+            }
+            problems.push(majority_remedy(groups).to_owned());
         }
         problems
     }
@@ -339,6 +433,19 @@ impl Survey {
             (false, true) => "sync",
             (true, _) => "memory",
         }
+    }
+}
+
+/// What to do about the groups without a majority. Recovery loses data, so it is named only if too few replicas run.
+pub(crate) fn majority_remedy<'a>(groups: impl IntoIterator<Item = &'a Health>) -> &'static str {
+    let enough_run = |health: &Health| {
+        let cut_off = health.members.values().filter(|member| **member == Member::CutOff);
+        2 * (health.available() + cut_off.count()) > health.voters
+    };
+    if groups.into_iter().all(enough_run) {
+        RECONNECT
+    } else {
+        RESTORE_MAJORITY
     }
 }
 
@@ -361,6 +468,7 @@ pub fn pending(groups: &[Health]) -> Vec<String> {
                 Member::Learner => "does not vote yet",
                 Member::Absent => "has no replica yet",
                 Member::Failed => "has a failed replica and needs a restart",
+                Member::CutOff => "is cut off from the other replicas",
                 Member::Hidden | Member::Down => "does not respond",
             };
             Some(format!("node {node} {what}"))
@@ -447,11 +555,69 @@ mod tests {
     fn set(survey: &mut Survey, node: u64, counter: &str, value: u64) {
         let counters = survey.counters.get_mut(&node).unwrap();
         counters.insert(counter.to_owned(), value);
+        survey.partitions.take();
     }
 
     fn silence(survey: &mut Survey, node: u64) {
         survey.counters.remove(&node);
         survey.silent.insert(node);
+        survey.partitions.take();
+    }
+
+    /// The three nodes with only these links between them, of which the `silent` ones do not answer.
+    fn linked(links: &[[u64; 2]], silent: &[u64]) -> Survey {
+        let mut survey = healthy();
+        for link @ [a, b] in [[1, 2], [1, 3], [2, 3]] {
+            for (node, peer) in [(a, b), (b, a)] {
+                set(
+                    &mut survey,
+                    node,
+                    &format!("core.0.peer.{peer}.connections"),
+                    links.contains(&link).into(),
+                );
+            }
+        }
+        for node in silent {
+            silence(&mut survey, *node);
+        }
+        survey
+    }
+
+    #[test]
+    fn liveness_is_that_which_the_majority_sees() {
+        let liveness = |links, silent| [1, 2, 3].map(|node| linked(links, silent).liveness(node).name());
+        assert_eq!(liveness(&[[2, 3]], &[]), ["down", "up", "up"]);
+        assert_eq!(liveness(&[[2, 3]], &[1, 3]), ["down", "up", "up"]);
+        assert_eq!(liveness(&[[2, 3]], &[2, 3]), ["up", "unknown", "unknown"]);
+        assert_eq!(liveness(&[[1, 2], [1, 3], [2, 3]], &[2, 3]), ["up"; 3]);
+        assert_eq!(liveness(&[[1, 3], [2, 3]], &[]), ["up"; 3]);
+        assert_eq!(liveness(&[], &[3]), ["up", "up", "down"]);
+    }
+
+    #[test]
+    fn a_node_that_is_cut_off_neither_leads_nor_counts_for_a_majority() {
+        let survey = linked(&[[2, 3]], &[]);
+        let health = survey.health(SHARD, 1..=3, 1);
+        assert_eq!(
+            (health.leader, health.has_majority(), health.left_without(&[2])),
+            (None, true, 1)
+        );
+        assert_eq!(survey.sources(), [2, 3, 1]);
+        assert_eq!(
+            [1, 2].map(|node| survey.cut_off_from(node).cloned()),
+            [Some([2, 3].into()), None]
+        );
+    }
+
+    #[test]
+    fn recovery_is_not_advised_while_a_majority_runs() {
+        let problems = |survey: Survey| survey.problems(&[survey.health(SHARD, 1..=3, 1)]);
+        assert_eq!(problems(linked(&[], &[]))[1..], [RECONNECT]);
+        let hidden = problems(linked(&[[1, 2], [1, 3]], &[2, 3]));
+        assert!(
+            matches!(&hidden[..], [line] if line.contains("other nodes are connected")),
+            "{hidden:?}"
+        );
     }
 
     #[test]
@@ -509,7 +675,7 @@ mod tests {
                 "shard 0: no majority, with 1 of 3 voting replicas available"
             ]
         );
-        assert!(problems[2].contains("cluster recover"), "{problems:?}");
+        assert_eq!(problems[2..], [ASK_THE_OTHERS, RESTORE_MAJORITY]);
     }
 
     #[test]

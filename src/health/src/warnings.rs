@@ -81,6 +81,10 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     warnings.extend(of_access(survey, node));
     warnings.extend(of_replicas(survey, node, shards));
     warnings.extend(of_distance(survey, node));
+    warnings.extend(survey.cut_off_from(node).map(|others| {
+        let others = survey::nodes(others.iter().copied());
+        format!("runs, but is cut off from {others}; check the network and firewalls between them")
+    }));
     warnings.extend(relays(survey, node).into_iter().map(|(peer, relay)| {
         format!("its link to node {peer} is broken, so node {relay} relays their traffic; check the network and firewalls between them")
     }));

@@ -3,7 +3,7 @@
 type Bytes = Uint8Array<ArrayBuffer>;
 type Level = "ok" | "notice" | "warning" | "critical";
 type ShardState = "healthy" | "moving" | "electing" | "under_replicated" | "unavailable";
-type Role = "leader" | "follower" | "behind" | "learner" | "planned" | "failed" | "down";
+type Role = "leader" | "follower" | "behind" | "learner" | "planned" | "failed" | "unreachable" | "down";
 
 interface Finding {
   level: Level;

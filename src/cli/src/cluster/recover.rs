@@ -136,6 +136,15 @@ impl Plan {
         let records = Cluster::decode(&records).map_err(unreadable)?;
         let removed: Vec<u64> = survivor::others(&records, node).collect();
         let is_done = records.config().is_some() && removed.is_empty();
+        let survey = health::Survey::take(client, &client.known_map()).await?;
+        if let (health::Liveness::Down, Some(majority)) = (survey.liveness(node), survey.cut_off_from(node)) {
+            let message = format!(
+                "node {node} is cut off from {}, which run and are a majority; nothing was changed. Repair the network \
+                 between them",
+                health::nodes(majority.iter().copied())
+            );
+            return Err(Failure::new(Exit::Rejected, message));
+        }
         let stats = client.stats_of(node).await?;
         let lacks = |shard: &u64| !is_done && stats.get(&format!("shard.{shard}.votes")) != Some(1);
         let missing: Vec<u64> = (0..info.shards.into()).filter(lacks).collect();

@@ -68,7 +68,8 @@ impl View {
         survey.let_catch_up(client).await;
         // A node that is leaving loses its peers without notice, and would answer from old records.
         let mut sources: Vec<u64> = survey.nodes().collect();
-        sources.sort_by_key(|node| map.node(*node).is_none_or(|node| node.state != Liveness::Up));
+        let is_leaving = |node| map.node(node).is_none_or(|node| node.state != Liveness::Up);
+        sources.sort_by_key(|node| (survey.liveness(*node) != health::Liveness::Up, is_leaving(*node)));
         let (source, mut records) = records_of(client, sources.into_iter()).await?;
         let mut progress = Progress::default();
         // A node that is in no cluster is asked too: its refusal says what to do.
@@ -302,9 +303,9 @@ impl View {
     }
 
     fn liveness(&self, node: u64) -> &'static str {
-        let known = self.map.node(node).map(|node| node.state);
-        let is_up = |state| state != Liveness::Down && self.survey.is_up(node);
-        known.map_or("unknown", |state| if is_up(state) { "up" } else { "down" })
+        self.map
+            .node(node)
+            .map_or("unknown", |_| self.survey.liveness(node).name())
     }
 
     fn json(&self) -> Value {

@@ -12,7 +12,7 @@ use super::observation::Observation;
 use super::series::Interval;
 use super::topology::{NodeState, Shard, ShardState, Topology};
 use crate::quotas::FullQuota;
-use crate::survey::{self, Health, Member};
+use crate::survey::{self, Health, Liveness, Member, Survey};
 use crate::zones::Zones;
 use crate::{capacity, redundancy};
 
@@ -78,7 +78,7 @@ impl Finding {
 }
 
 pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, quotas: Vec<FullQuota>) -> Vec<Finding> {
-    let mut findings = of_nodes(topology);
+    let mut findings = of_nodes(topology, &now.survey);
     findings.extend(of_shards(topology));
     if let Some(controller) = topology
         .controller
@@ -144,7 +144,7 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, qu
     findings
 }
 
-fn of_nodes(topology: &Topology) -> Vec<Finding> {
+fn of_nodes(topology: &Topology, survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     let restart = if topology.controller.is_some() {
         "check the machine and the node's log, then start it with its data directory; if the data is lost, see \
@@ -152,7 +152,15 @@ fn of_nodes(topology: &Topology) -> Vec<Finding> {
     } else {
         "check the machine and the node's log, then start it with its data directory"
     };
-    let reach = "other nodes are still connected to it; if this lasts, check its load, and the network between it and this node";
+    let is_minority = topology
+        .nodes
+        .iter()
+        .any(|node| survey.liveness(node.id.0) == Liveness::Unknown);
+    let reach = if is_minority {
+        survey::ASK_THE_OTHERS
+    } else {
+        "other nodes are still connected to it; if this lasts, check its load, and the network between it and this node"
+    };
     let resume = "it leads no shards until `generation cluster resume`";
     for (state, level, what, remedy) in [
         (NodeState::Down, Level::Warning, "down", restart),
@@ -166,6 +174,8 @@ fn of_nodes(topology: &Topology) -> Vec<Finding> {
         ),
     ] {
         let nodes = topology.nodes.iter().filter(|node| node.state == state);
+        // A node that is cut off has a warning of its own, and needs no restart.
+        let nodes = nodes.filter(|node| state != NodeState::Down || survey.cut_off_from(node.id.0).is_none());
         let ids: Vec<u64> = nodes.map(|node| node.id.0).collect();
         if !ids.is_empty() {
             findings.push(Finding::new(level, format!("{} {what}", nodes_are(&ids)), remedy));
@@ -209,7 +219,7 @@ fn of_shards(topology: &Topology) -> Vec<Finding> {
         finding(
             Level::Critical,
             "unavailable",
-            survey::RESTORE_MAJORITY,
+            survey::majority_remedy(topology.shards.iter().map(|shard| &shard.health)),
             survey::without_majority,
             |shard| !shard.health.has_majority(),
         ),

@@ -83,7 +83,7 @@ impl Observation {
 async fn ask_controller(client: &Client, survey: &Survey) -> (Option<Cluster>, Vec<String>) {
     let leader = survey.health(Group::Controller, [], 0).leader;
     let ask = async |node: Option<u64>, verb| within(TIMEOUT, client.ask_cluster(Some(node?), verb, &[])).await.ok();
-    let source = leader.or_else(|| survey.nodes().next());
+    let source = leader.or_else(|| survey.sources().first().copied());
     let (records, progress) = join(ask(source, Verb::Records), ask(leader, Verb::Progress)).await;
     let records = records.and_then(|body| Cluster::decode(&body).ok());
     let progress = progress.and_then(|body| Progress::decode(&body));

@@ -106,6 +106,24 @@ fn column<'a>(rows: &'a Value, field: &str) -> Vec<&'a str> {
 }
 
 #[test]
+fn a_node_that_is_cut_off_is_down_whatever_its_map_says() {
+    let mut scene = Scene::new();
+    for (node, peer, connections) in [(1, 2, 1), (2, 1, 1), (3, 1, 0), (3, 2, 0)] {
+        scene.set(node, &format!("core.0.peer.{peer}.connections"), connections);
+        scene.map.nodes[peer - 1_usize].state = map::NodeState::Down;
+    }
+    let document = scene.next();
+    assert_eq!(column(&document["nodes"], "state"), ["up", "up", "down"]);
+    assert_eq!(
+        column(&document["findings"], "summary"),
+        [
+            "node 3: runs, but is cut off from nodes 1, 2",
+            "shard 0 is under-replicated"
+        ]
+    );
+}
+
+#[test]
 fn a_leader_transfer_is_an_event_and_no_outage() {
     let mut scene = Scene::new();
     scene.set(1, "shard.0.leads", 0);
@@ -153,7 +171,7 @@ fn failures_are_reported_at_once_with_remedies_and_so_is_the_recovery() {
     assert_eq!(lost["health"], "unavailable");
     assert_eq!(
         column(&lost["findings"], "summary"),
-        ["shard 0 is unavailable", "nodes 2, 3 are down"]
+        ["shard 0 is unavailable", "nodes 2, 3 are not responding"]
     );
     assert!(column(&lost["findings"], "remedy")[0].contains("cluster recover"));
     scene.counters = all;

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 
 use super::observation::Observation;
 use super::series::Interval;
-use crate::survey::{Group, Health, Member, Survey};
+use crate::survey::{Group, Health, Liveness, Member, Survey};
 use crate::warnings;
 
 /// How long a shard may be without a leader, or short of caught-up voters, in normal operation.
@@ -69,7 +69,7 @@ pub(super) enum NodeState {
     Up,
     Draining,
     Leaving,
-    /// It does not answer, but other nodes are connected to it.
+    /// It does not answer, but other nodes are connected to it, or only a minority of the nodes misses it.
     Unreachable,
     Down,
 }
@@ -211,8 +211,8 @@ impl Node {
             zone: node.zone.clone(),
             cores: node.cores,
             state: match (survey.responds(node.id), membership) {
-                (false, _) if survey.is_up(node.id) => NodeState::Unreachable,
-                (false, _) => NodeState::Down,
+                _ if survey.liveness(node.id) == Liveness::Down => NodeState::Down,
+                (false, _) => NodeState::Unreachable,
                 (true, Some(Membership::Leaving)) => NodeState::Leaving,
                 (true, Some(Membership::Draining)) => NodeState::Draining,
                 (true, _) => NodeState::Up,
@@ -266,7 +266,7 @@ impl Shard {
             let is_new = !listed.contains(&node) || matches!(member, Member::Learner | Member::Absent);
             Replica {
                 node: NodeId(node),
-                role: role(member, health.leader == Some(node)),
+                role: role(member, survey.liveness(node), health.leader == Some(node)),
                 lag: lag(survey, group, node, figure("log_index").max(figure("index"))),
                 direction: match (is_moving, planned.contains(&node)) {
                     (true, false) => Some(Direction::Out),
@@ -290,9 +290,10 @@ impl Shard {
     }
 }
 
-fn role(member: Member, leads: bool) -> &'static str {
+fn role(member: Member, liveness: Liveness, leads: bool) -> &'static str {
     match member {
-        Member::Hidden | Member::Down => "down",
+        Member::Hidden | Member::CutOff | Member::Down if liveness == Liveness::Down => "down",
+        Member::Hidden | Member::CutOff | Member::Down => "unreachable",
         Member::Failed => "failed",
         _ if leads => "leader",
         Member::Voter => "follower",
@@ -317,7 +318,7 @@ fn state(id: usize, health: &Health, wanted: usize, is_moving: bool, at: Instant
     let is_short = health.left_without(&[]) < wanted;
     let stays_short = lasts(&mut onsets.short, is_short);
     let stays_leaderless = lasts(&mut onsets.leaderless, health.leader.is_none());
-    let is_lost = |member: &Member| matches!(member, Member::Failed | Member::Hidden | Member::Down);
+    let is_lost = |member: &Member| matches!(member, Member::Failed | Member::Hidden | Member::CutOff | Member::Down);
     if stays_leaderless || !health.has_majority() {
         ShardState::Unavailable
     } else if stays_short || (is_short && health.members.values().any(is_lost)) {

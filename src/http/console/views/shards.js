@@ -24,6 +24,7 @@ const ROLES = {
   learner: "Learner",
   planned: "Planned",
   failed: "Failed",
+  unreachable: "Unreachable",
   down: "Down",
 };
 
@@ -186,7 +187,7 @@ function nodeTiles({ nodes, shards }, selection) {
     ["behind", "Lagging"],
     ["arriving", "Arriving"],
     ["departing", "Leaving"],
-    ["down", "Down"],
+    ["down", "Down or unreachable"],
   ];
   const items = legend.map(([style, label]) => h("span", {}, h("i", { class: `cell ${style}` }), label));
   return card("By node", h("div", { class: "legend" }, items), h("div", { class: `tiles ${size}` }, tiles));
@@ -237,7 +238,7 @@ function rank({ state }) {
 
 /** @param {Replica} replica */
 function replicaStyle({ role, move }) {
-  if (role === "down" || role === "failed") return "down";
+  if (role === "down" || role === "failed" || role === "unreachable") return "down";
   if (role === "learner" || role === "planned") return "arriving";
   return move === "out" && role === "follower" ? "departing" : role;
 }
