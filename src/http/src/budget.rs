@@ -19,10 +19,38 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// How often a waiting request looks for room.
 const POLL: Duration = Duration::from_millis(10);
 
+/// The use that bytes are counted for.
+#[derive(Debug, Clone, Copy)]
+enum Purpose {
+    Bodies,
+    Watches,
+}
+
+/// The shares of both purposes. Watches get at most half of the limit, so that unread ones leave room for requests.
+#[derive(Debug)]
+struct Accounts {
+    limit: usize,
+    bodies: Shares,
+    watches: Shares,
+}
+
+impl Accounts {
+    /// The shares of one purpose, limited to what the other leaves.
+    fn of(&mut self, purpose: Purpose) -> &mut Shares {
+        let half = self.limit / 2;
+        let (taken, shares) = match purpose {
+            Purpose::Bodies => (self.watches.used().min(half), &mut self.bodies),
+            Purpose::Watches => (self.bodies.used().max(half), &mut self.watches),
+        };
+        shares.set_limit(self.limit.saturating_sub(taken));
+        shares
+    }
+}
+
 /// The memory of all clients.
 #[derive(Debug)]
 pub(crate) struct Pool {
-    shares: Mutex<Shares>,
+    accounts: Mutex<Accounts>,
     /// One upload at a time may end beyond the limit. Otherwise uploads that each hold a part could all wait for each other.
     overdraft: Arc<Semaphore>,
 }
@@ -32,6 +60,7 @@ pub(crate) struct Pool {
 pub(crate) struct Budget {
     pool: Arc<Pool>,
     holder: Holder,
+    purpose: Purpose,
 }
 
 /// Bytes that count until this is dropped.
@@ -48,30 +77,44 @@ pub(crate) struct Upload {
 impl Pool {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self {
-            shares: Mutex::new(Shares::new(limit)),
+            accounts: Mutex::new(Accounts {
+                limit,
+                bodies: Shares::new(limit),
+                watches: Shares::new(limit),
+            }),
             overdraft: Arc::new(Semaphore::new(1)),
         })
     }
 
     pub(crate) fn used(&self) -> usize {
-        lock(&self.shares).used()
+        let accounts = lock(&self.accounts);
+        accounts.bodies.used() + accounts.watches.used()
     }
 
     pub(crate) fn of(self: &Arc<Self>, holder: Holder) -> Budget {
         Budget {
             pool: Arc::clone(self),
             holder,
+            purpose: Purpose::Bodies,
         }
     }
 }
 
 impl Budget {
+    /// The same client's budget for what its watches hold.
+    pub(crate) fn for_watches(self) -> Self {
+        Self {
+            purpose: Purpose::Watches,
+            ..self
+        }
+    }
+
     /// Counts bytes that exist already.
     pub(crate) fn charge(&self, len: usize) -> Charge {
         if len < CHUNK_BYTES {
             return self.try_charge(len).unwrap_or_default();
         }
-        lock(&self.pool.shares).take(&self.holder, len);
+        lock(&self.pool.accounts).of(self.purpose).take(&self.holder, len);
         Charge(Some((self.clone(), len)))
     }
 
@@ -80,7 +123,7 @@ impl Budget {
         if len < SMALL_BYTES {
             return Ok(Charge::default());
         }
-        if lock(&self.pool.shares).try_take(&self.holder, len) {
+        if lock(&self.pool.accounts).of(self.purpose).try_take(&self.holder, len) {
             return Ok(Charge(Some((self.clone(), len))));
         }
         let message =
@@ -117,7 +160,9 @@ impl Upload {
 impl Drop for Charge {
     fn drop(&mut self) {
         if let Some((budget, len)) = &self.0 {
-            lock(&budget.pool.shares).give_back(&budget.holder, *len);
+            lock(&budget.pool.accounts)
+                .of(budget.purpose)
+                .give_back(&budget.holder, *len);
         }
     }
 }

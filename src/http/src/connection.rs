@@ -2,6 +2,7 @@
 
 mod body;
 mod socket;
+mod streams;
 mod upload;
 
 use std::convert::Infallible;
@@ -14,7 +15,7 @@ use axum::Router;
 use axum::response::IntoResponse as _;
 use http::{HeaderValue, Request, Response, Version, header};
 use hyper::body::{Body as _, Incoming};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto::Builder;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -22,8 +23,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tower_service::Service as _;
 
-use self::body::{Active, Metered};
+use self::body::{Active, Kind, Metered};
 use self::socket::Socket;
+use self::streams::{Admission, MAX_STREAMS, StreamExecutor};
 use self::upload::Upload;
 use crate::cors::Permitted;
 use crate::guard;
@@ -33,12 +35,12 @@ use crate::pipes::Pipes;
 use crate::proxies::Forwarded;
 use crate::seats::{Seat, Tenant};
 use crate::state::AppState;
+use crate::watchers::WatchResponse;
 
 /// The longest request line and headers, in bytes.
 const MAX_HEAD_BYTES: usize = 128 << 10;
 
-/// Concurrent requests of an HTTP/2 connection, and the bytes that it may send ahead.
-const MAX_STREAMS: u32 = 128;
+/// The bytes that an HTTP/2 connection may send ahead.
 const RECEIVE_WINDOW_BYTES: u32 = 2 << 20;
 
 /// The time from connecting to the end of the first request's headers, unless `io_timeout` is shorter.
@@ -58,6 +60,7 @@ pub(crate) struct Connection {
     state: AppState,
     peer: Peer,
     pipes: Arc<Pipes>,
+    admission: Admission,
     /// Requests that have begun, and those whose response has not ended.
     requests: AtomicU64,
     active: AtomicUsize,
@@ -81,6 +84,7 @@ impl Connection {
             state,
             pipes: Pipes::new(exchange, peer.address, peer.certificates.take()),
             peer,
+            admission: Admission::new(),
             requests: AtomicU64::new(0),
             active: AtomicUsize::new(0),
             unread: AtomicUsize::new(0),
@@ -94,7 +98,7 @@ impl Connection {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let mut builder = Builder::new(TokioExecutor::new());
+        let mut builder = Builder::new(StreamExecutor);
         builder.http1().max_buf_size(MAX_HEAD_BYTES).header_read_timeout(None);
         builder
             .http2()
@@ -135,9 +139,17 @@ impl Connection {
         let is_public = !request.uri().path().starts_with("/v1/");
         let permitted = Permitted::of(&request, &self.state.config().cors_origins);
         let (tenant, version) = (Tenant::new(&self.peer.seat), request.version());
+        let anonymous_budget = || self.state.budget_of(true, self.peer.seat.address());
+        let admitted = self.admission.admit(&request, anonymous_budget).await;
         let (mut request, rest) = Upload::wrap(request);
         request.extensions_mut().insert(Arc::clone(&tenant));
-        let mut response = self.route(router, request, permitted.is_some()).await?;
+        let (mut response, permit) = match admitted {
+            Ok(permit) => (self.route(router, request, permitted.is_some()).await?, Some(permit)),
+            Err(error) => {
+                drop(request);
+                (error.into_response(), None)
+            }
+        };
         if let Some(rest) = rest
             && !rest.discard().await
         {
@@ -165,7 +177,14 @@ impl Connection {
         }
         let cache_control = headers.entry(header::CACHE_CONTROL);
         cache_control.or_insert(HeaderValue::from_static("no-store"));
-        Ok(response.map(|body| Metered::new(body, active, budget)))
+        let kind = match response.extensions().get() {
+            Some(WatchResponse) => Kind::Watch,
+            None => Kind::Reply {
+                budget,
+                _permit: permit,
+            },
+        };
+        Ok(response.map(|body| Metered::new(body, active, kind)))
     }
 
     /// Passes a request to its route, unless a browser sent it for another site. `is_permitted` says that CORS admits that site.

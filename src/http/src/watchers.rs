@@ -14,7 +14,7 @@ use crate::pipe::lock;
 use crate::values::Values;
 
 /// Watches of a node.
-const MAX_WATCHES: usize = 1_024;
+pub(crate) const MAX_WATCHES: usize = 1_024;
 
 /// Watches of one client. Each may hold a second stream while a leader moves.
 const WATCHES_PER_CLIENT: usize = 24;
@@ -26,6 +26,10 @@ pub(crate) struct Watchers {
     /// A client ends with its last watch.
     clients: Mutex<Vec<Weak<Client>>>,
 }
+
+/// Marks the response of an established watch, as an extension.
+#[derive(Clone, Copy)]
+pub(crate) struct WatchResponse;
 
 /// The right to run one watch on a client.
 pub(crate) struct Lease {

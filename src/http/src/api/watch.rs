@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use generation_client::{Watch, WatchEvent, WatchStream, WatchToken};
+use generation_client::{ChangeKind, Watch, WatchEvent, WatchStream, WatchToken};
 use generation_proto::access::Verb;
 use generation_proto::{Operation, RequestOptions, Scan, Status};
 use http::{HeaderMap, Uri, header};
@@ -28,7 +29,7 @@ use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::state::AppState;
 use crate::values::LONG_BYTES;
-use crate::watchers::Lease;
+use crate::watchers::{Lease, WatchResponse};
 
 /// The silence after which a comment is sent, so that proxies keep the stream and a lost client is noticed.
 const HEARTBEAT: Duration = Duration::from_secs(15);
@@ -110,7 +111,7 @@ pub(super) async fn watch(
     };
     let late = |_| ApiError::unavailable("timeout", "not every shard could be watched in time");
     let (changes, watch, lease) = timeout_at(caller.deadline(), start).await.map_err(late)??;
-    let budget = state.budget(&caller);
+    let budget = state.budget(&caller).for_watches();
     let source = Source {
         caller,
         target,
@@ -128,7 +129,7 @@ pub(super) async fn watch(
         (header::CONTENT_TYPE.as_str(), "text/event-stream"),
         ("x-accel-buffering", "no"),
     ];
-    Ok((headers, body).into_response())
+    Ok((headers, Extension(WatchResponse), body).into_response())
 }
 
 /// What is watched.
@@ -294,7 +295,7 @@ impl Events {
                         Content::new(&change.value)
                     },
                     version: change.version.to_string(),
-                    expires_at_ms: change.expires_at_ms,
+                    expires_at_ms: change.expires_at_ms.filter(|_| change.kind == ChangeKind::Put),
                     shard: change.shard,
                     at: format!("{}.{epoch}.{version}", change.shard),
                 };

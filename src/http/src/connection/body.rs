@@ -7,8 +7,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
+use tokio::time::Instant;
 
 use super::Connection;
+use super::streams::{self, Permit};
 use crate::budget::{Budget, Charge, SMALL_BYTES};
 
 /// A request whose response has not ended.
@@ -58,23 +60,40 @@ impl AsRef<[u8]> for Chunk {
     }
 }
 
+/// How a response is accounted for.
+pub(super) enum Kind {
+    /// It counts as a running request, and its bytes count against the client's budget.
+    Reply { budget: Budget, _permit: Option<Permit> },
+    /// The limit on watches bounds its chunks, and it pays for its long values itself.
+    Watch,
+}
+
+impl Kind {
+    fn charge(&self, len: usize) -> Charge {
+        match self {
+            Self::Reply { budget, .. } => budget.charge(len),
+            Self::Watch => Charge::default(),
+        }
+    }
+}
+
 /// See the module.
 pub(super) struct Metered {
     body: axum::body::Body,
     active: Active,
-    budget: Budget,
+    kind: Kind,
     /// Set while hyper does not ask for the next chunk, with the bytes that are ready.
     waiting: Option<(Charge, Unread)>,
 }
 
 impl Metered {
-    pub(super) fn new(body: axum::body::Body, active: Active, budget: Budget) -> Self {
-        let charge = budget.charge(body.size_hint().lower() as usize);
+    pub(super) fn new(body: axum::body::Body, active: Active, kind: Kind) -> Self {
+        let charge = kind.charge(body.size_hint().lower() as usize);
         Self {
             waiting: Some((charge, Unread::new(&active.0))),
             body,
             active,
-            budget,
+            kind,
         }
     }
 }
@@ -85,14 +104,19 @@ impl Body for Metered {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         self.waiting = None;
+        let stalls_alone = matches!(self.kind, Kind::Watch) && streams::set_deadline(None);
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if stalls_alone {
+            streams::set_deadline(Instant::now().checked_add(self.active.0.state.config().io_timeout));
+            return Poll::Ready(frame);
+        }
         self.waiting = Some((Charge::default(), Unread::new(&self.active.0)));
-        let (connection, budget) = (&self.active.0, &self.budget);
+        let (connection, kind) = (&self.active.0, &self.kind);
         let hold = |bytes: Bytes| {
             if bytes.len() < SMALL_BYTES {
                 return bytes;
             }
-            let held = (budget.charge(bytes.len()), Unread::new(connection));
+            let held = (kind.charge(bytes.len()), Unread::new(connection));
             Bytes::from_owner(Chunk { bytes, _held: held })
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(hold))))

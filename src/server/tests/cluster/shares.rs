@@ -4,6 +4,7 @@
 mod http;
 mod rates;
 mod scripts;
+mod watches;
 
 use std::fs;
 use std::time::Duration;
