@@ -9,7 +9,7 @@ use crate::survey::Survey;
 /// The records of the first node that has any. `None`: there is no controller, or this client may not read them.
 pub(crate) async fn fetch(client: &Client, survey: &Survey) -> Result<Option<Cluster>, Error> {
     let mut last = Ok(None);
-    for node in survey.nodes() {
+    for node in survey.sources() {
         match client
             .ask_cluster(Some(node), Verb::Records, &[])
             .await

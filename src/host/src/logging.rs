@@ -70,6 +70,7 @@ pub struct FilterHandle(reload::Handle<EnvFilter, Registry>);
 
 impl FilterHandle {
     /// Applies a filter from [`check`].
+    #[expect(clippy::missing_panics_doc, reason = "the subscriber outlives its handle")]
     pub fn set(&self, filter: EnvFilter) {
         self.0
             .reload(filter)

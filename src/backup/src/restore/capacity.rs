@@ -239,7 +239,7 @@ impl Demand {
             Existing::Merge => {
                 freed
                     .add_overwritten(&mut shrinkage, client, source, options, target, observer)
-                    .await?
+                    .await?;
             }
             Existing::Refuse if options.database.is_some() => {}
             Existing::Replace if !options.prefix.is_empty() || options.database.is_some() => {

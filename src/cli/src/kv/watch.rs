@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
-use generation_client::{Change, ChangeKind, WatchEvent, WatchStream, WatchToken};
+use generation_client::{Change, WatchEvent, WatchStream, WatchToken};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
@@ -80,7 +80,7 @@ impl Serialize for Line<'_> {
                 put_bytes(&mut map, "key", "key_b64", &change.key)?;
                 put_bytes(&mut map, "value", "value_b64", &change.value)?;
                 map.serialize_entry("version", &change.version.to_string())?;
-                let expiry_ms = change.expires_at_ms.filter(|_| change.kind == ChangeKind::Put);
+                let expiry_ms = change.expiry_ms();
                 map.serialize_entry("expires_at_ms", &expiry_ms)?;
                 map.serialize_entry("shard", &change.shard)?;
                 map.serialize_entry("at", &format!("{}.{epoch}.{version}", change.shard))?;

@@ -122,13 +122,13 @@ impl Now {
     /// Returns the index of a snapshot that reaches `least_index`.
     async fn take(&self, client: &Client, replica: Replica, least_index: u64) -> Result<u64, Failure> {
         let start = Instant::now();
-        let (mut last_index, mut progressed_at) = (None, start);
+        let (mut previous, mut progressed_at) = (None, start);
         loop {
             let index = client.take_snapshot(replica.node, replica.shard, self.wait).await?;
             if index >= least_index {
                 return Ok(index);
             }
-            if last_index.replace(index) != Some(index) {
+            if previous.replace(index) != Some(index) {
                 progressed_at = Instant::now();
             }
             if progressed_at.elapsed() >= STALL_TIMEOUT || start.elapsed() >= self.wait {

@@ -14,7 +14,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use generation_client::{ChangeKind, Watch, WatchEvent, WatchStream, WatchToken};
+use generation_client::{Watch, WatchEvent, WatchStream, WatchToken};
 use generation_proto::access::Verb;
 use generation_proto::{Operation, RequestOptions, Scan, Status};
 use http::{HeaderMap, Uri, header};
@@ -295,7 +295,7 @@ impl Events {
                         Content::new(&change.value)
                     },
                     version: change.version.to_string(),
-                    expires_at_ms: change.expires_at_ms.filter(|_| change.kind == ChangeKind::Put),
+                    expires_at_ms: change.expiry_ms(),
                     shard: change.shard,
                     at: format!("{}.{epoch}.{version}", change.shard),
                 };

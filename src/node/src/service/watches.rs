@@ -470,13 +470,13 @@ impl Watches {
         match watcher.sink {
             // It becomes ready again when it gets credit.
             Sink::Channel { .. } if watcher.credit_bytes.is_some_and(|left| left <= 0) => return false,
+            Sink::Channel { channel, .. }
+                if watcher.credit_bytes.is_some() && shared::has_room(replies.channels(), channel) => {}
             Sink::Channel { channel, .. } if watcher.credit_bytes.is_some() => {
-                if !shared::has_room(replies.channels(), channel) {
-                    if !std::mem::replace(&mut watcher.is_ready, true) {
-                        self.shared.wait(replies.channels(), channel, number);
-                    }
-                    return false;
+                if !std::mem::replace(&mut watcher.is_ready, true) {
+                    self.shared.wait(replies.channels(), channel, number);
                 }
+                return false;
             }
             // It becomes ready again when the channel has drained or closed.
             Sink::Channel { channel, .. } if !replies.channels().is_drained(channel) => return false,

@@ -55,7 +55,7 @@ impl Tasks {
             for call in calls {
                 let finished = Arc::clone(&self.finished);
                 tokio::spawn(futures_util::FutureExt::map(call, move |completion| {
-                    finished.push(completion)
+                    finished.push(completion);
                 }));
             }
             if !wait.is_zero() {

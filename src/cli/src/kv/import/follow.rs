@@ -337,14 +337,14 @@ async fn synchronise(
             Err(failure) if failure.exit == Exit::Unavailable => failure,
             result => return result,
         };
-        let Some(pause_s) = pauses.next() else {
+        let Some(delay_s) = pauses.next() else {
             failure.message += "\nNo snapshot has arrived whole. See the source's log: a busy one needs a higher \
                 `client-output-buffer-limit replica`, and a slow link a higher `repl-timeout`";
             return Err(failure);
         };
-        let message = format!("{}; asking for a new snapshot in {pause_s} s", failure.message);
+        let message = format!("{}; asking for a new snapshot in {delay_s} s", failure.message);
         warn("reconnecting", &message, json);
-        tokio::time::sleep(Duration::from_secs(pause_s)).await;
+        tokio::time::sleep(Duration::from_secs(delay_s)).await;
     }
 }
 

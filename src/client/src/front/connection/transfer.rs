@@ -79,7 +79,7 @@ impl Connection {
             Ok(()) => {
                 let mut decoder = Decoder::new(Side::Client, self.peer.longest_reply());
                 read_frame(&mut recv, &mut decoder, || {
-                    lock(progress).arrived_at = Some(Instant::now())
+                    lock(progress).arrived_at = Some(Instant::now());
                 })
                 .await
             }
