@@ -204,7 +204,8 @@ mod tests {
     #[test]
     fn a_queue_that_keeps_draining_neither_fills_the_destination_nor_displaces_a_flush() {
         let keys = |hour| [if hour % 4 == 0 { 9_000 + hour } else { 0 }, u64::from(hour < 3)];
-        assert_eq!(left_after(two_and_flushes(), 43, keys), [2, 3, 36, 37, 40, 41, 42, 43]);
+        // The first loss is known only as a sum, so it does not compete with the later ones of the queue.
+        assert_eq!(left_after(two_and_flushes(), 43, keys), [0, 1, 2, 3, 40, 41, 42, 43]);
     }
 
     #[test]

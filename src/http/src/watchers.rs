@@ -1,4 +1,4 @@
-//! The native clients that serve HTTP watches. A watch takes a stream on each of its client's connections, and a connection has 64, so a
+//! The native clients that serve HTTP watches. At a node of 0.5.0 or earlier a watch takes one of a connection's 64 streams, so a
 //! client serves only a few watches.
 
 use std::sync::{Arc, Weak};

@@ -100,7 +100,7 @@ fn a_replica_that_moves_during_the_command_is_snapshotted_on_its_new_node() {
     // Its output is full, so the command stops at its first line, before it asks for shard 1.
     let (mut full, reader) = UnixStream::pair().unwrap();
     full.set_nonblocking(true).unwrap();
-    while full.write(b"\n").is_ok() {}
+    while full.write_all(b"\n").is_ok() {}
     full.set_nonblocking(false).unwrap();
     let mut running = cluster
         .command()
