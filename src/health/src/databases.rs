@@ -13,6 +13,9 @@ use serde_json::{Value, json};
 /// How long a node that the map shows as down is given to answer.
 const DOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The wait for a node that a client behind a published port has never reached.
+const UNREACHED_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// One database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Listed {
@@ -74,7 +77,16 @@ impl Report {
     /// Only if no node answers.
     pub async fn take_within(client: &Client, patience: Option<Duration>) -> Result<Self, Error> {
         let map = client.known_map();
+        let is_behind_seed = !client.detours().through_seeds.is_empty();
+        let contacts = client.metrics().nodes;
         let answers = map.nodes.iter().map(async |node| {
+            let is_reached = contacts
+                .iter()
+                .any(|contact| contact.node == node.id && contact.requests > 0)
+                || client.detours().through_seeds.contains_key(&node.id);
+            let patience = (is_behind_seed && !is_reached)
+                .then_some(UNREACHED_TIMEOUT)
+                .or(patience);
             let stats = client.stats_of(node.id);
             let Some(after) = (node.state == NodeState::Down).then_some(DOWN_TIMEOUT).or(patience) else {
                 return stats.await;

@@ -33,7 +33,7 @@ const RESTORE_MAJORITY: &str = "to restore the majority, start the missing nodes
     `generation cluster recover-shard --help` to recreate shards empty";
 
 /// What to do about groups whose majority runs, but is not connected.
-const RECONNECT: &str = "enough replicas run for a majority; repair the network between their nodes";
+const RECONNECT: &str = "enough replicas run for a majority; repair the network between their nodes, or renew their certificates if those are revoked";
 
 /// What to do first about nodes whose [`Liveness`] is unknown.
 pub(crate) const ASK_THE_OTHERS: &str = "the nodes that answer are a minority, and may be cut off from a majority that still serves; \

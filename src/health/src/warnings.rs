@@ -83,7 +83,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     warnings.extend(of_distance(survey, node));
     warnings.extend(survey.cut_off_from(node).map(|others| {
         let others = survey::nodes(others.iter().copied());
-        format!("runs, but is cut off from {others}; check the network and firewalls between them")
+        format!("runs, but is cut off from {others}; check the network between them, and that no node's certificate is revoked")
     }));
     warnings.extend(relays(survey, node).into_iter().map(|(peer, relay)| {
         format!("its link to node {peer} is broken, so node {relay} relays their traffic; check the network and firewalls between them")

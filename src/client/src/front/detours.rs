@@ -14,6 +14,7 @@ use futures_util::future::{Either, select};
 use generation_proto::{Opcode, OpcodeKind};
 use tokio::time::sleep;
 
+use super::pool::Key;
 use super::state::Inner;
 use crate::core::metrics::DetourMetrics;
 use crate::core::routing::{Routes, Target};
@@ -23,6 +24,9 @@ pub(super) const BYPASS_AFTER: Duration = Duration::from_millis(750);
 
 /// Round trips that are added to that for a handshake and its `Hello`.
 const CONNECT_ROUND_TRIPS: u32 = 4;
+
+/// The shortest time that a request waits before it bypasses a node.
+const LEAST_WAIT: Duration = Duration::from_millis(10);
 
 /// Whether a node can forward an operation.
 pub(super) const fn is_forwardable(opcode: Opcode) -> bool {
@@ -88,8 +92,12 @@ impl Inner {
         }
         let rtt = self.pool.open_connections().iter().map(|open| open.rtt()).max();
         let timeout = BYPASS_AFTER + rtt.unwrap_or_default() * CONNECT_ROUND_TRIPS;
+        // The handshake may have outlasted earlier requests with shorter timeouts. After a pause of this process it gets a moment to end.
+        let left = timeout
+            .saturating_sub(self.pool.connecting_for(Key::of(target)))
+            .max(LEAST_WAIT);
         let mut waiting = pin!(waiting);
-        match select(waiting.as_mut(), pin!(sleep(timeout))).await {
+        match select(waiting.as_mut(), pin!(sleep(left))).await {
             Either::Left((done, _)) => return Some(done),
             // Its other cores answer, so the way to it works.
             Either::Right(_) if health.has_answered_within(BYPASS_AFTER) => {}

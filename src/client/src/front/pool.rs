@@ -124,8 +124,8 @@ impl OfRuntime {
 type Outcome = Option<Result<Arc<Connection>, ConnectError>>;
 
 enum Link {
-    /// Somebody connects; whoever else needs it waits for the same outcome.
-    Connecting(watch::Receiver<Outcome>),
+    /// Somebody has been connecting since then; whoever else needs it waits for the same outcome.
+    Connecting(watch::Receiver<Outcome>, Instant),
     Open(Arc<Connection>),
     /// The last attempt failed; until then nobody tries again.
     Failed {
@@ -223,6 +223,14 @@ impl Pool {
         self.lock().link(key)?.open().cloned()
     }
 
+    /// How long a handshake with `key` has been under way; zero if none is.
+    pub(super) fn connecting_for(&self, key: Key) -> Duration {
+        match self.lock().link(key) {
+            Some(Link::Connecting(_, since)) => since.elapsed(),
+            _ => Duration::ZERO,
+        }
+    }
+
     /// Whether the connection to `key` is open; if not, it is opened in the background.
     pub(crate) fn is_ready(self: &Arc<Self>, key: Key, node: u64) -> bool {
         // Whoever needs it learns why it cannot be opened.
@@ -275,7 +283,7 @@ impl Pool {
         if let Some(OfRuntime { links, .. }) = self.lock().current()
             && !links
                 .get(&own)
-                .is_some_and(|link| link.open().is_some() || matches!(link, Link::Connecting(_)))
+                .is_some_and(|link| link.open().is_some() || matches!(link, Link::Connecting(..)))
             && links
                 .get(&seed)
                 .and_then(Link::open)
@@ -308,7 +316,7 @@ impl Pool {
         let mut closed = Vec::new();
         for runtime in &mut self.lock().runtimes {
             runtime.links.retain(|key, link| {
-                let keep = keep(key.addr) || matches!(link, Link::Connecting(_));
+                let keep = keep(key.addr) || matches!(link, Link::Connecting(..));
                 if let (false, Link::Open(connection)) = (keep, &*link) {
                     closed.push(connection.clone());
                 }
@@ -371,7 +379,7 @@ impl Pool {
         let links = &mut state.current().ok_or(NotSent::Closed)?.links;
         let failures = match links.get(&key) {
             Some(Link::Open(connection)) if connection.is_open() => return Ok(Found::Open(connection.clone())),
-            Some(Link::Connecting(outcome)) => return Ok(Found::Connecting(outcome.clone())),
+            Some(Link::Connecting(outcome, _)) => return Ok(Found::Connecting(outcome.clone())),
             // Nodes may have swapped addresses. Requests for the former one must not keep a seed at that address from being asked.
             Some(Link::Failed {
                 node: expected,
@@ -384,7 +392,9 @@ impl Pool {
             Some(Link::Open(_)) | None => 0,
         };
         let (report, outcome) = watch::channel(None);
-        let is_repeated = links.insert(key, Link::Connecting(outcome.clone())).is_some();
+        let is_repeated = links
+            .insert(key, Link::Connecting(outcome.clone(), Instant::now()))
+            .is_some();
         drop(state);
         let pool = self.clone();
         // A task of its own: the caller may go away, and others may be waiting for the same connection.

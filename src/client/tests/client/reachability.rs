@@ -50,6 +50,20 @@ async fn one_published_port_is_enough_and_shows_as_a_detour() {
 }
 
 #[tokio::test]
+async fn requests_with_short_timeouts_come_to_bypass_a_leader_too() {
+    let authority = Authority::new();
+    let nodes = three(&authority);
+    let _silent = hide(&nodes);
+    let builder = authority.builder(&[&nodes[0]]).connect_timeout(Duration::from_mins(1));
+    let client = builder.connect().await.unwrap();
+    for _ in 0..20 {
+        client.map().await.unwrap();
+        let _ = client.put("k", "v").timeout(Duration::from_millis(200)).await;
+    }
+    assert!(client.detours().bypassed.contains(&2));
+}
+
+#[tokio::test]
 async fn with_a_published_port_for_each_node_each_is_reached() {
     let authority = Authority::new();
     let nodes = three(&authority);
