@@ -166,8 +166,8 @@ fn close_releases_dropped_locks_and_ends_everything_else() {
                 closing
             )
         };
-        let (waited, observed, next_event, ..) = timeout(PATIENCE, Box::pin(all)).await.unwrap();
-        for error in [waited.unwrap_err(), observed.unwrap_err(), next_event.unwrap_err()] {
+        let (waited, holder, next_event, ..) = timeout(PATIENCE, Box::pin(all)).await.unwrap();
+        for error in [waited.unwrap_err(), holder.unwrap_err(), next_event.unwrap_err()] {
             assert_eq!(error.code(), "client_closed");
         }
         for (name, is_taken) in [("held", true), ("dropped", false), ("abandoned", false)] {
