@@ -143,6 +143,13 @@ impl Routing {
         epoch: 1,
         index: 0,
     };
+
+    /// The consistency of a read-only transaction that stands for one command. It is linearizable, and may rely on a lease as a `Get` does.
+    pub const SINGLE_COMMAND: Consistency = Consistency::Session {
+        shard: Self::NODE_SESSION,
+        epoch: 2,
+        index: 0,
+    };
 }
 
 #[cfg(test)]

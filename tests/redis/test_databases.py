@@ -112,6 +112,31 @@ class Databases(unittest.TestCase):
         wait_until("a session read", lambda: achieved("") == "session")
         self.assertEqual(achieved("&consistency=linearizable"), "linearizable")
 
+    def test_leases_follow_the_policy_unless_they_are_set(self) -> None:
+        wire = select(self.cluster, 14)
+
+        def reads_on_leases() -> int:
+            before = sum(self.cluster.counter("reads_by_lease", node) for node in self.cluster.nodes)
+            for n in range(100):
+                self.assertEqual(wire("GET", f"k{n}"), NIL)
+            return sum(self.cluster.counter("reads_by_lease", node) for node in self.cluster.nodes) - before
+
+        for settings, lease, is_leased in [
+            (["--lease", "off"], "off", False),
+            (["--lease", "default"], "default", True),
+            (["--policy", "no-evict"], "default", False),
+            (["--lease", "on"], "on", True),
+        ]:
+            self.set(14, *settings)
+            row = listed(self.cluster, 14)
+            self.assertEqual((row["lease"], row["leased"]), (lease, is_leased))
+            if is_leased:
+                wait_until("reads on a lease", reads_on_leases)
+            else:
+                self.assertEqual(reads_on_leases(), 0)
+        series = re.compile(rb'generation_confirmed_reads_total{by="lease"} [1-9]')
+        wait_until("the metric", lambda: series.search(request(self.cluster, "/metrics").read()))
+
     def test_an_import_fills_an_unsharded_database(self) -> None:
         wire, valkey = self.set(9, "--unsharded"), Valkey(has_port=True)
         self.addCleanup(valkey.stop)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use generation_backup::databases::{self, ChangeError, Listed, Report};
 use generation_client::{Client, Error, Rejected};
-use generation_engine::databases::{KeyPatterns, KeyRole, Retention, Setting, WorkerKeys};
+use generation_engine::databases::{KeyPatterns, KeyRole, LeaseUse, Retention, Setting, WorkerKeys};
 use generation_health::following::Following;
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
@@ -69,6 +69,10 @@ struct Set {
     /// through that node.
     #[arg(long, group = "settings", value_name = "linearizable|session", value_parser = setting("reads"))]
     reads: Option<Setting>,
+    /// Whether a leader answers its reads on a lease, which saves a round trip and trusts the rate of clocks. `default` is on if it
+    /// evicts, and off in a cluster that an earlier release created. `cluster.lease_reads` overrides this.
+    #[arg(long, group = "settings", value_name = "on|off|default", value_parser = setting("lease"))]
+    lease: Option<Setting>,
     /// The keys with which the workers of its queues keep their books, and which may therefore exceed a full quota. Commas separate the
     /// patterns, and each may begin and end with `*`.
     #[arg(long, group = "settings", value_name = "PATTERNS|default|none", value_parser = patterns(KeyRole::Bookkeeping))]
@@ -77,7 +81,7 @@ struct Set {
     #[arg(long, group = "settings", value_name = "PATTERNS|default|none", value_parser = patterns(KeyRole::Result))]
     result_keys: Option<KeyPatterns>,
     /// Give up an import that follows a server: keys expire and are evicted again, and the import cannot be resumed.
-    #[arg(long, group = "settings", conflicts_with_all = ["unsharded", "sharded", "policy", "quota", "reads", "worker_keys", "result_keys"])]
+    #[arg(long, group = "settings", conflicts_with_all = ["unsharded", "sharded", "policy", "quota", "reads", "lease", "worker_keys", "result_keys"])]
     unfollow: bool,
     /// How long to wait for the nodes to apply the change.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = positive_duration)]
@@ -154,7 +158,7 @@ impl Set {
             answer => answer.map(|_| true).map_err(administrative)?,
         };
         let placement = (self.unsharded || self.sharded).then_some(Setting::Unsharded(self.unsharded));
-        let settings: Vec<Setting> = [placement, self.policy, self.quota, self.reads]
+        let settings: Vec<Setting> = [placement, self.policy, self.quota, self.reads, self.lease]
             .into_iter()
             .flatten()
             .collect();
@@ -198,7 +202,7 @@ impl Set {
     /// Shell commands that empty the database, make this whole change, and put the keys back. `config` selects the cluster.
     fn commands_to_move_keys(&self, config: &str) -> String {
         let (number, placement) = (self.number, Setting::Unsharded(self.unsharded).text().1);
-        let settings = [self.policy, self.quota, self.reads]
+        let settings = [self.policy, self.quota, self.reads, self.lease]
             .into_iter()
             .flatten()
             .map(Setting::text);
@@ -247,6 +251,7 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         "hits",
         "misses",
         "evicted",
+        "lease",
     ];
     let mut lines = vec![titles.map(str::to_owned)];
     for (number, listed) in rows {
@@ -261,7 +266,7 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         }
         // Writing to a string does not fail.
         let _ = writeln!(text, "{json}");
-        let [placement, policy, quota, reads] = listed.settings.settings().map(|setting| setting.text().1);
+        let [placement, policy, quota, reads, _] = listed.settings.settings().map(|setting| setting.text().1);
         lines.push([
             number.to_string(),
             shard.map_or(placement.clone(), |shard| format!("{placement} (shard {shard})")),
@@ -276,6 +281,7 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
             listed.hits.to_string(),
             listed.misses.to_string(),
             listed.evictions.to_string(),
+            lease_text(listed),
         ]);
     }
     if !globals.json {
@@ -286,6 +292,16 @@ fn print(client: &Client, rows: &[(u8, Listed)], report: &Report, globals: &Glob
         text.extend(followed.map(|following| following.text() + "\n"));
     }
     serve::print(&text)
+}
+
+/// Whether a database is read on leases, and its setting if that does not say so.
+fn lease_text(listed: &Listed) -> String {
+    let in_force = if listed.is_leased { "on" } else { "off" };
+    match listed.settings.lease {
+        LeaseUse::Default => format!("{in_force} (default)"),
+        set if set.name() == in_force => in_force.to_owned(),
+        set => format!("{in_force} (set to {})", set.name()),
+    }
 }
 
 /// The key patterns below the table, each with the databases that have it.

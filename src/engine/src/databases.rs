@@ -1,4 +1,4 @@
-//! The settings of the numbered databases: placement, policy, quota and reads.
+//! The settings of the numbered databases: placement, policy, quota, reads and lease.
 //!
 //! One record decides them: the controller's, or without a controller the log of shard 0. Each shard's leader copies them into its own log.
 //!
@@ -17,14 +17,16 @@
 //!  8  u64  quota in bytes, 0: none
 //! 16  u16  slot, all ones: none
 //! 18  u8   policy: 0 default, 1 evict, 2 no-evict, 3 volatile (from format 7)
-//! 19  u8   1 unsharded + 2 changing + 4 session reads + 8 followed (from format 8)
+//! 19  u8   1 unsharded + 2 changing + 4 session reads + 8 followed (from format 8) + 16 lease on or 32 off (from format 9)
 //! ```
 //! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed.
 
+mod lease;
 mod room;
 mod shortage;
 mod workers;
 
+pub use lease::LeaseUse;
 pub use room::{AT_QUOTA_PERMILLE, NEAR_QUOTA_PERMILLE, SHARD_REMEDY};
 pub use shortage::Shortage;
 pub use workers::{KeyPatterns, KeyRole, WorkerKeys};
@@ -103,6 +105,8 @@ pub struct Database {
     pub has_session_reads: bool,
     /// Whether an import keeps it equal to another server. Its entries are then neither evicted nor removed when they expire.
     pub is_followed: bool,
+    /// Whether its reads may rely on the leader's lease.
+    pub lease: LeaseUse,
 }
 
 /// The settings of all databases, by number.
@@ -121,10 +125,12 @@ pub enum Setting {
     SessionReads(bool),
     /// [`Database::is_followed`].
     Followed(bool),
+    /// [`Database::lease`].
+    Lease(LeaseUse),
 }
 
 impl Setting {
-    /// Reads `placement`, `policy`, `quota`, `reads` or `followed` with its value. The error says what was expected.
+    /// Reads `placement`, `policy`, `quota`, `reads`, `lease` or `followed` with its value. The error says what was expected.
     pub fn parse(name: &str, value: &str) -> Result<Self, &'static str> {
         match (name, value) {
             ("placement", "sharded" | "unsharded") => Ok(Self::Unsharded(value == "unsharded")),
@@ -144,7 +150,11 @@ impl Setting {
             ("reads", _) => Err("linearizable or session"),
             ("followed", "yes" | "no") => Ok(Self::Followed(value == "yes")),
             ("followed", _) => Err("yes or no"),
-            _ => Err("placement, policy, quota or reads"),
+            ("lease", _) => {
+                let found = LeaseUse::ALL.into_iter().find(|lease| lease.name() == value);
+                found.map(Self::Lease).ok_or("on, off or default")
+            }
+            _ => Err("placement, policy, quota, reads or lease"),
         }
     }
 
@@ -160,6 +170,19 @@ impl Setting {
             Self::SessionReads(false) => ("reads", "linearizable".to_owned()),
             Self::Followed(true) => ("followed", "yes".to_owned()),
             Self::Followed(false) => ("followed", "no".to_owned()),
+            Self::Lease(lease) => ("lease", lease.name().to_owned()),
+        }
+    }
+
+    /// The first format that can hold it.
+    pub const fn format(self) -> u8 {
+        match self {
+            Self::Retention(retention) => retention.format(),
+            Self::Followed(_) => Feature::FollowedDatabases.format(),
+            Self::Lease(LeaseUse::On | LeaseUse::Off) => Feature::Leases.format(),
+            Self::Unsharded(_) | Self::Quota(_) | Self::SessionReads(_) | Self::Lease(LeaseUse::Default) => {
+                Feature::DatabaseSettings.format()
+            }
         }
     }
 }
@@ -194,12 +217,13 @@ impl Database {
     }
 
     /// The settings that a configuration file and a backup hold. Whether it is followed is not among them.
-    pub const fn settings(&self) -> [Setting; 4] {
+    pub const fn settings(&self) -> [Setting; 5] {
         [
             Setting::Unsharded(self.is_unsharded),
             Setting::Retention(self.retention),
             Setting::Quota(self.quota_bytes),
             Setting::SessionReads(self.has_session_reads),
+            Setting::Lease(self.lease),
         ]
     }
 
@@ -212,6 +236,7 @@ impl Database {
             Setting::Quota(bytes) => self.quota_bytes = bytes,
             Setting::SessionReads(has_them) => self.has_session_reads = has_them,
             Setting::Followed(is_followed) => self.is_followed = is_followed,
+            Setting::Lease(lease) => self.lease = lease,
         }
         self
     }
@@ -261,7 +286,8 @@ impl Database {
         let flags = u8::from(self.is_unsharded)
             | u8::from(self.is_changing) << 1
             | u8::from(self.has_session_reads) << 2
-            | u8::from(self.is_followed) << 3;
+            | u8::from(self.is_followed) << 3
+            | (self.lease as u8) << 4;
         out.extend([self.retention as u8, flags]);
     }
 
@@ -270,7 +296,7 @@ impl Database {
         let mut reader = Reader::new(bytes);
         let (revision, quota_bytes, slot) = (reader.u64()?, reader.u64()?, reader.u16()?);
         let (retention, flags) = (*Retention::ALL.get(usize::from(reader.u8()?))?, reader.u8()?);
-        let is_valid = flags < 16 && (slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2));
+        let is_valid = slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2);
         (is_valid && reader.remaining() == 0).then_some(Self {
             revision,
             slot: (slot != NO_SLOT).then_some(slot),
@@ -280,6 +306,7 @@ impl Database {
             quota_bytes,
             has_session_reads: flags & 4 != 0,
             is_followed: flags & 8 != 0,
+            lease: *LeaseUse::ALL.get(usize::from(flags >> 4))?,
         })
     }
 }
@@ -431,6 +458,7 @@ mod tests {
         let database = changing()
             .with(Setting::Quota(8 << 20))
             .with(Setting::SessionReads(true))
+            .with(Setting::Lease(LeaseUse::Off))
             .with(Setting::Followed(true));
         for setting in database.settings().into_iter().chain([Setting::Followed(true)]) {
             let (name, value) = setting.text();

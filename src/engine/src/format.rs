@@ -27,8 +27,11 @@ pub const QUEUES: u8 = 7;
 /// Format 8, which adds long values among other [features](Feature::format).
 pub const PAGES: u8 = 8;
 
+/// Format 9, which adds leases.
+pub const LEASES: u8 = 9;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = PAGES;
+pub const NEWEST: u8 = LEASES;
 
 /// Something that a node may write or send only once all nodes understand it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,6 +130,8 @@ pub enum Feature {
     ExpiringFields,
     /// Databases that follow another server.
     FollowedDatabases,
+    /// The peer message that earns leases, the setting `lease` of a database, and the cluster's [`Provenance`].
+    Leases,
 }
 
 impl Feature {
@@ -176,6 +181,7 @@ impl Feature {
             | Self::BlockGuards
             | Self::WorkerCredit
             | Self::FollowedDatabases => PAGES,
+            Self::Leases => LEASES,
         }
     }
 }
@@ -184,4 +190,27 @@ impl Feature {
 #[inline]
 pub const fn supports(format: u8, feature: Feature) -> bool {
     format >= feature.format()
+}
+
+/// Whether a cluster was created with [`Feature::Leases`], which decides their default. Of two opinions the greater one holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Provenance {
+    /// The node has started empty, and has yet to hear from the others.
+    #[default]
+    Unknown,
+    /// The cluster has had the feature from its start.
+    Created,
+    /// The cluster has used an older format.
+    Upgraded,
+}
+
+impl Provenance {
+    /// Reads a discriminant. One of a later release trusts no clock.
+    pub const fn from_code(code: u8) -> Self {
+        match code {
+            0 => Self::Unknown,
+            1 => Self::Created,
+            _ => Self::Upgraded,
+        }
+    }
 }

@@ -98,6 +98,20 @@ mutants! {
     LeaseRead = "lease-read",
     /// A leader that may trust its lease trusts it to the end, by a clock that stands still with its machine.
     LeaseWithoutMargin = "lease-without-margin",
+    /// A lease is counted from the arrival of the promises, not from the request for them.
+    LeaseFromReply = "lease-from-reply",
+    /// A follower votes and campaigns during its promise.
+    PromiseBroken = "promise-broken",
+    /// A replica that has restarted votes at once, whatever it had promised.
+    PromiseForgotten = "promise-forgotten",
+    /// A leader keeps its lease through a leadership transfer.
+    LeaseKeptInTransfer = "lease-kept-in-transfer",
+    /// A leader keeps its lease through a change of voters.
+    LeaseKeptInChange = "lease-kept-in-change",
+    /// A lease still covers the keys that a split has given away.
+    LeaseKeptInSplit = "lease-kept-in-split",
+    /// A lease is judged by a reading of the clock from before the request arrived.
+    LeaseClockEarly = "lease-clock-early",
     /// A read's session token is not looked at.
     TokenIgnored = "token-ignored",
     /// A state that was the newest once is called fresh for ever.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
 use generation_engine::DATABASES;
-use generation_engine::databases::{Database, Databases, KeyPatterns, KeyRole, Retention, WorkerKeys};
+use generation_engine::databases::{Database, Databases, KeyPatterns, KeyRole, LeaseUse, Retention, WorkerKeys};
 use generation_proto::map::NodeState;
 use serde_json::{Value, json};
 
@@ -21,6 +21,8 @@ const UNREACHED_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Listed {
     /// Its newest settings that any node knows.
     pub settings: Database,
+    /// Whether any node answers its reads on leases.
+    pub is_leased: bool,
     /// Its keys.
     pub keys: u64,
     /// What one copy of its entries counts against budgets and its quota.
@@ -45,6 +47,8 @@ pub struct Listed {
 #[derive(Debug, Default)]
 pub struct Report {
     settings: Databases,
+    /// The databases that any node reads on leases, a bit for each.
+    leased: u64,
     /// By node: the key patterns of each database's workers.
     worker_keys: BTreeMap<u64, [WorkerKeys; DATABASES as usize]>,
     /// By node and core: the revision of each database.
@@ -137,6 +141,7 @@ impl Report {
             ["core", core, "database", number, "revision"] => {
                 self.cores.entry((node, core.parse().ok()?)).or_default()[database(number)?] = value;
             }
+            ["node", "leased_databases", "", "", ""] => self.leased |= value,
             ["node", "database", number, name, ""] => {
                 let settings = &mut settings[database(number)?];
                 match name {
@@ -147,6 +152,7 @@ impl Report {
                     "policy" => settings.retention = *Retention::ALL.get(usize::try_from(value).ok()?)?,
                     "quota_bytes" => settings.quota_bytes = value,
                     "session_reads" => settings.has_session_reads = value == 1,
+                    "lease" => settings.lease = *LeaseUse::ALL.get(usize::try_from(value).ok()?)?,
                     "followed" => settings.is_followed = value == 1,
                     _ => {}
                 }
@@ -215,6 +221,7 @@ impl Report {
         let number = usize::from(number);
         let mut sum = Listed {
             settings: self.settings[number],
+            is_leased: self.leased >> number & 1 == 1,
             ..Listed::default()
         };
         for (shard, replicas) in &self.replicas {
@@ -250,7 +257,11 @@ impl Report {
     pub fn in_use(&self) -> impl Iterator<Item = (u8, Listed)> {
         let all = (0..DATABASES).map(|number| (number, self.database(number)));
         all.filter(|(number, listed)| {
-            *number == 0 || *listed != Listed::default() || self.worker_keys(*number) != WorkerKeys::default()
+            let unused = Listed {
+                is_leased: listed.is_leased,
+                ..Listed::default()
+            };
+            *number == 0 || *listed != unused || self.worker_keys(*number) != WorkerKeys::default()
         })
     }
 
@@ -286,7 +297,7 @@ impl Report {
 impl Listed {
     /// For programs.
     pub fn json(&self, number: u8, map: &generation_proto::Map) -> Value {
-        let [placement, policy, _, reads] = self.settings.settings().map(|setting| setting.text().1);
+        let [placement, policy, _, reads, lease] = self.settings.settings().map(|setting| setting.text().1);
         json!({
             "database": number,
             "placement": placement,
@@ -295,6 +306,8 @@ impl Listed {
             "policy": policy,
             "quota_bytes": Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0),
             "reads": reads,
+            "lease": lease,
+            "leased": self.is_leased,
             "followed": self.settings.is_followed,
             "keys": self.keys,
             "used_bytes": self.used_bytes,

@@ -16,6 +16,7 @@ const ADDITIONS: [&str; (NEWEST - FIRST) as usize] = [
     "collections, publishing, splits",
     "long scripts, keyspace events, denials",
     "functions, long values, fields that expire, followed databases",
+    "leases",
 ];
 
 /// The field `format` of a status.

@@ -89,6 +89,8 @@ interface Database {
   policy: "default" | "evict" | "volatile" | "no-evict";
   quota_bytes: number | null;
   reads: "linearizable" | "session";
+  lease: "default" | "on" | "off";
+  leased: boolean;
   keys: number;
   used_bytes: number;
   hits: number;

@@ -8,6 +8,7 @@ pub(crate) mod controller;
 pub(crate) mod databases;
 pub(crate) mod fitness;
 pub(crate) mod leadership;
+pub(crate) mod leases;
 pub(crate) mod notices;
 pub(crate) mod quiescer;
 pub(crate) mod splitter;

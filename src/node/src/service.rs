@@ -997,6 +997,11 @@ impl Service {
                 context.shards.dormancy().disturb();
             }
         }
+        if let Some(agreement) = self.shards.context().map(|context| &context.agreement) {
+            agreement
+                .leases
+                .follow(&agreement.get(), &self.databases.get(), &self.databases.file);
+        }
         if self
             .router
             .set_routing(self.databases.routing(), self.databases.placed())

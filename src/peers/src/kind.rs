@@ -98,6 +98,8 @@ kinds! {
     Split = 114,
     /// The followers on a core ask for the read indexes of many shards.
     ReadIndexBatch = 122,
+    /// The leaders on a core confirm the reads of many shards, and ask for the promises that make a lease.
+    LeaseBatch = 123,
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! What a leader knows of its followers beyond openraft's metrics: when each last acknowledged it, whether a long append to it is making
+//! What a leader knows of its followers beyond openraft's metrics: whether a long append to one is making
 //! progress, and which of them a commit can [do without](crate::pauses). The network layer writes it; the replica reads it.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::Waker;
 
@@ -11,7 +11,7 @@ use openraft_rt::Instant as _;
 use super::journal::LogObserver;
 use super::pauses::{Pauses, Rank};
 use super::runtime::CoreInstant;
-use super::types::{LogId, Place, ReplicaId, Vote};
+use super::types::{LogId, Place, ReplicaId};
 
 /// Appends that may fail in a row before their progress stops counting: sending the same entry again and again commits nothing.
 const MAX_FAILURES: u32 = 2;
@@ -20,8 +20,6 @@ const MAX_FAILURES: u32 = 2;
 pub(crate) struct Follower {
     pub(crate) place: Place,
     rank: Rc<Rank>,
-    /// The newest message that it has acknowledged: the leader's vote, and when the message was sent.
-    acknowledged: Cell<Option<(Vote, CoreInstant)>>,
     progressed: Cell<Option<CoreInstant>>,
     failures: Cell<u32>,
     /// The snapshot for whose purge its stream was last ended.
@@ -53,15 +51,6 @@ pub(crate) enum Awaited {
 }
 
 impl Follower {
-    /// It has accepted a message of the leader of `vote` that was sent at `sent`.
-    pub(crate) fn acknowledge(&self, vote: Vote, sent: CoreInstant) {
-        self.note_answered();
-        let known = self.acknowledged.get();
-        if known.is_none_or(|known| known < (vote, sent)) {
-            self.acknowledged.set(Some((vote, sent)));
-        }
-    }
-
     pub(crate) fn note_answered(&self) {
         self.has_answered.set(true);
     }
@@ -185,7 +174,6 @@ impl Followers {
         let new = || Follower {
             place,
             rank: self.pauses.rank(place.node),
-            acknowledged: Cell::new(None),
             progressed: Cell::new(None),
             failures: Cell::new(0),
             released: Cell::new(None),
@@ -210,30 +198,6 @@ impl Followers {
     /// When a long append to a follower last made progress.
     pub(crate) fn progressed(&self, id: ReplicaId) -> Option<CoreInstant> {
         self.all.borrow().get(&id)?.progressed.get()
-    }
-
-    /// The latest time such that a majority of every voter set has acknowledged a message sent then or later under `vote`. The leader
-    /// itself counts with `now`.
-    pub(crate) fn quorum_acknowledged(
-        &self,
-        vote: Vote,
-        voter_sets: &[BTreeSet<ReplicaId>],
-        now: CoreInstant,
-    ) -> Option<CoreInstant> {
-        let all = self.all.borrow();
-        let acknowledged = |id: &ReplicaId| {
-            if *id == vote.leader_id.node_id {
-                return Some(now);
-            }
-            let (of, sent) = all.get(id)?.acknowledged.get()?;
-            (of == vote).then_some(sent)
-        };
-        let of_majority = |voters: &BTreeSet<ReplicaId>| {
-            let times = || voters.iter().filter_map(acknowledged);
-            let is_reached = |time: &CoreInstant| times().filter(|other| other >= time).count() * 2 > voters.len();
-            times().filter(is_reached).max()
-        };
-        voter_sets.iter().map(of_majority).min().flatten()
     }
 
     /// Sets how majorities are counted. Only the first call counts.
@@ -322,32 +286,7 @@ impl Followers {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-    use crate::testing::Bench;
-
-    #[test]
-    fn a_quorum_is_as_recent_as_the_slowest_majority_under_this_vote() {
-        let origin = CoreInstant::from(Bench::new().ambient().now());
-        let at = |ms| origin + Duration::from_millis(ms);
-        let (old, vote) = (Vote::new_committed(1, 1), Vote::new_committed(2, 1));
-        let followers = Followers::default();
-        let [two, three, four] = [2, 3, 4].map(|id| followers.get(id, Place { node: id }));
-        let quorum = |sets: &[&[ReplicaId]]| {
-            let sets: Vec<_> = sets.iter().map(|set| set.iter().copied().collect()).collect();
-            followers.quorum_acknowledged(vote, &sets, at(100))
-        };
-        two.acknowledge(old, at(90));
-        assert_eq!(quorum(&[&[1, 2, 3]]), None);
-        three.acknowledge(vote, at(30));
-        three.acknowledge(vote, at(20));
-        four.acknowledge(vote, at(50));
-        assert_eq!(quorum(&[&[1, 2, 3]]), Some(at(30)));
-        assert_eq!(quorum(&[&[1, 3, 4]]), Some(at(50)));
-        assert_eq!(quorum(&[&[1, 3, 4], &[2, 3, 4]]), Some(at(30)));
-        assert_eq!(quorum(&[&[1, 3, 4], &[1, 2]]), None);
-    }
 
     #[test]
     fn a_stream_is_ended_once_for_each_snapshot_that_it_holds_up() {

@@ -24,13 +24,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
-use openraft_rt::AsyncRuntime as _;
 
 use super::journal::{LogPiece, PieceEnd};
 use super::machine::{Carried, MachineConfig};
 use super::placement::{Placed, Placement};
 use super::replica::Replica;
-use super::runtime::Runtime;
 use super::shards::{Shards, ShardsError};
 pub use super::snapshot::Incoming;
 use generation_env::disk::Open;
@@ -281,10 +279,7 @@ impl Shards {
         machine: MachineConfig,
         state: Option<Carried>,
     ) -> Result<(), ShardsError> {
-        if placement.timing.lease_reads {
-            // A leader may still count on what the replica promised before it was stopped, which only memory knew.
-            Runtime::sleep(placement.timing.election_max).await;
-        }
+        self.legacy_leases().expired().await;
         if let Some(state) = state {
             self.0.carried.borrow_mut().insert(machine.shard as u16, state);
         }

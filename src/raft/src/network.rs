@@ -11,6 +11,7 @@ mod appending;
 mod election;
 mod heartbeats;
 mod input;
+mod promise;
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -36,6 +37,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Select2};
 use self::appending::{Appending, Span};
 pub(crate) use self::election::Election;
 use self::heartbeats::Heartbeats;
+pub(crate) use self::promise::Promise;
 use super::followers::{Follower, Followers};
 use super::integrity::{Integrity, Known};
 use super::machine::Hurry;
@@ -141,7 +143,6 @@ enum Delivery {
 /// What the reply to an append is judged by.
 #[derive(Debug, Clone, Copy)]
 struct Asked {
-    sent: CoreInstant,
     known: Known,
     timeout: Duration,
 }
@@ -259,19 +260,19 @@ impl Route {
             Delivery::Reliable => transport.call_in_pieces(node, self.shard, Kind::Append.code(), request, deadline),
             Delivery::Datagram => transport.call_unreliably(node, self.shard, Kind::Append.code(), request, deadline),
         };
-        (answer, Asked { sent, known, timeout })
+        (answer, Asked { known, timeout })
     }
 
     fn end_append(
         &self,
         rpc: &AppendEntriesRequest<Types>,
-        Asked { sent, known, timeout }: Asked,
+        Asked { known, timeout }: Asked,
         answer: Result<Bytes, CallError>,
     ) -> Result<AppendReply, RPCError<Types>> {
         let response = self.read_answer(RPCTypes::AppendEntries, answer, timeout)?;
         self.integrity.check(self.shard, self.to, rpc, known, &response)?;
         if !matches!(response, AppendReply::HigherVote(_)) {
-            self.follower.acknowledge(rpc.vote, sent);
+            self.follower.note_answered();
         }
         Ok(response)
     }
@@ -480,6 +481,9 @@ impl RaftNetworkV2<Types> for Target {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let (term, node) = (rpc.vote.leader_id.term, self.route.follower.place.node);
         self.election.sent(term, node);
+        if rpc.leadership_transfer_from.is_none() {
+            self.election.promise.expired().await;
+        }
         let answer = self
             .route
             .ask_in_election(RPCTypes::Vote, Kind::Vote.code(), &Campaign::from(rpc), &option)

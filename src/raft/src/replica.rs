@@ -50,6 +50,7 @@ use self::audit_progress::AuditProgress;
 pub use self::config::{Beginning, ReplicaConfig};
 use self::contact::LeaderContact;
 use self::lease::Lease;
+pub use self::lease::{HeldLease, LeaseClaim, lease_clock};
 pub(crate) use self::lifecycle::Prepared;
 pub use self::lifecycle::{Ended, ReplicaError};
 pub use self::proposals::Outcome;

@@ -14,6 +14,7 @@
 
 mod compaction;
 mod dormancy;
+mod legacy;
 mod memory;
 mod recency;
 mod replay;
@@ -198,6 +199,7 @@ pub(crate) struct Inner {
     /// Snapshots are taken only where the journal is short of room.
     deferring: Cell<bool>,
     dormancy: Dormancy,
+    legacy_leases: legacy::LegacyLeases,
 }
 
 /// A core's replicas. Clones are the same.
@@ -275,6 +277,7 @@ impl Shards {
             admissions: RefCell::default(),
             changes: RefCell::default(),
             carried: RefCell::default(),
+            legacy_leases: legacy::LegacyLeases::default(),
             replayed: RefCell::default(),
             progress: config.progress,
             splitting: RefCell::default(),

@@ -1,6 +1,7 @@
 //! One replica alone: snapshots, restarts, failures.
 
 mod guards;
+mod promises;
 mod records;
 mod replay;
 

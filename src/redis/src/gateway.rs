@@ -256,6 +256,12 @@ impl Gateway {
         self.shared.has_mixed_chains = has_mixed_chains;
     }
 
+    /// Sets the databases that are read on leases, a bit for each.
+    #[inline]
+    pub const fn set_leased(&mut self, databases: u16) {
+        self.shared.frames.leased = databases;
+    }
+
     /// Says whether all leaders know the guards of blocks, as from format 8 on.
     #[inline]
     pub const fn allow_guards(&mut self, has_guards: bool) {

@@ -79,7 +79,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         | Mutant::PruningTold
         | Mutant::LeftoversKept => &["splits-ambushes"],
         Mutant::WatchRepeats => WATCHING,
-        Mutant::LeaseRead | Mutant::LeaseWithoutMargin => SUSPENDING,
+        Mutant::LeaseRead | Mutant::LeaseWithoutMargin | Mutant::LeaseClockEarly => SUSPENDING,
+        Mutant::LeaseKeptInSplit => &["leases-splits"],
         Mutant::SnapshotNotMonotonic | Mutant::ReceivedUnsynced => LAGGING,
         _ => SCENARIOS,
     }

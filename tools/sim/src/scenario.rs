@@ -9,6 +9,7 @@ mod fitness;
 mod forwarded;
 mod group;
 mod incidents;
+mod leases;
 mod links;
 mod long;
 mod managed;
@@ -125,6 +126,9 @@ pub const SCENARIOS: &[Scenario] = &[
     shifting::FAULTS,
     discovery::REDIS,
     cluster::REORDERED,
+    leases::EVERYTHING,
+    leases::SPLITS,
+    leases::UPGRADE,
 ];
 
 impl Scenario {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use generation_client::Client;
-use generation_engine::databases::{self, Database, Databases, Setting};
+use generation_engine::databases::{self, Database, Databases, LeaseUse, Setting};
 use generation_engine::slots::Slots;
 use generation_placement::cluster::databases::setting_name;
 use generation_proto::cluster::Verb;
@@ -40,8 +40,15 @@ pub(crate) fn section(databases: &Databases) -> Option<Section> {
         .zip(databases)
         .filter(|(_, database)| database.settings() != Database::default().settings());
     let text = |setting: Setting| (setting.text().0.to_owned(), setting.text().1);
+    // Earlier releases refuse a setting that they do not know.
+    let is_needed = |setting: &Setting| *setting != Setting::Lease(LeaseUse::Default);
     let named: Named = set
-        .map(|(number, database)| (number, database.settings().map(text).into()))
+        .map(|(number, database)| {
+            (
+                number,
+                database.settings().into_iter().filter(is_needed).map(text).collect(),
+            )
+        })
         .collect();
     (!named.is_empty()).then(|| Section {
         required: false,

@@ -179,11 +179,11 @@ impl Lock {
         }
     }
 
-    /// The current holder of the lock, by a linearizable read.
+    /// The current holder of the lock, by a linearizable read that does not rely on a leader's lease.
     pub async fn holder(&self) -> Result<Option<Holder>, Error> {
         super::dispatch::check_key(&self.key)?;
-        let read = self.client.inner.get_latest((self.client.database, &self.key), None);
-        Ok(read.await?.value().map(Holder::parse))
+        let (result, _) = super::transaction::execute_alone(&self.client, &Op::get(&self.key), None).await?;
+        Ok(result.value.as_ref().map(Holder::parse))
     }
 
     /// Watches for changes of the lock's holder.

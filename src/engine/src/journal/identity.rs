@@ -1,11 +1,12 @@
-//! Whose journal lies in a directory: a file of one block, replaced only to raise its format or to change the number of cores.
+//! Whose journal lies in a directory: a file of one block, replaced only to change its mark or the number of cores.
 //!
 //! # Format
 //! All numbers are little-endian.
 //! ```text
 //!    0  u8×8  magic "GNJOURNL"
 //!    8  u8    format that the cluster uses (`crate::format`)
-//!    9  u8×3  reserved, 0
+//!    9  u8    from format 9 on, its provenance: 0 unknown, 1 created, 2 upgraded
+//!   10  u8×2  reserved, 0
 //!   12  u32   checksum (CRC-32C) of the block with this field as 0
 //!   16  u128  cluster
 //!   32  u128  journal id, drawn at random when the journal was made
@@ -17,7 +18,7 @@
 //! ```
 
 use super::BLOCK_BYTES;
-use crate::format;
+use crate::format::{self, Feature, Provenance};
 
 const MAGIC: &[u8; 8] = b"GNJOURNL";
 const FIELDS_END: usize = 62;
@@ -80,17 +81,58 @@ pub fn format_of(bytes: &[u8]) -> u8 {
     bytes.get(8).copied().unwrap_or(format::FIRST)
 }
 
+/// The facts about its cluster that a journal is marked with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Mark {
+    format: u8,
+    provenance: Provenance,
+}
+
+impl Mark {
+    /// The mark of a new journal.
+    pub const FIRST: Self = Self::new(format::FIRST, Provenance::Unknown);
+
+    /// A mark that has `provenance` if its format can hold that.
+    pub const fn new(format: u8, provenance: Provenance) -> Self {
+        let is_stored = format::supports(format, Feature::Leases);
+        let provenance = if is_stored { provenance } else { Provenance::Unknown };
+        Self { format, provenance }
+    }
+
+    /// The mark of a file that [`Identity::check`] has accepted.
+    pub fn of(bytes: &[u8]) -> Self {
+        Self::new(
+            format_of(bytes),
+            Provenance::from_code(bytes.get(9).copied().unwrap_or(0)),
+        )
+    }
+
+    /// The format that the cluster uses.
+    pub const fn format(self) -> u8 {
+        self.format
+    }
+
+    /// The cluster's provenance. Only its replicas tell a node of the first release from a new one.
+    pub const fn provenance(self, has_replicas: bool) -> Provenance {
+        if !format::supports(self.format, Feature::Leases) && (has_replicas || self.format > format::FIRST) {
+            Provenance::Upgraded
+        } else {
+            self.provenance
+        }
+    }
+}
+
 impl Identity {
     /// The bytes of a new journal's file.
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_as(format::FIRST)
+        self.encode_as(Mark::FIRST)
     }
 
-    /// The file's bytes, marked with `format`.
-    pub fn encode_as(&self, format: u8) -> Vec<u8> {
+    /// The file's bytes with a mark.
+    pub fn encode_as(&self, mark: Mark) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         block.extend(MAGIC);
-        block.extend([format, 0, 0, 0, 0, 0, 0, 0]);
+        block.extend([mark.format, mark.provenance as u8, 0, 0, 0, 0, 0, 0]);
         block.extend(self.cluster.to_le_bytes());
         block.extend(self.journal.to_le_bytes());
         block.extend(self.node.to_le_bytes());

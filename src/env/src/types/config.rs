@@ -196,9 +196,8 @@ pub struct Timing {
     pub election_min: Duration,
     /// Maximum election timeout.
     pub election_max: Duration,
-    /// Whether a leader serves reads without a `ReadIndex` round while it holds a lease from a majority. This relies on clocks: a machine
-    /// that was paused without noticing serves stale data. It must be the same on all nodes.
-    pub lease_reads: bool,
+    /// Whether this node's leaders serve all reads on their leases, or none. `None`: each database's setting decides.
+    pub lease_reads: Option<bool>,
 }
 
 impl Timing {
@@ -208,7 +207,7 @@ impl Timing {
             heartbeat,
             election_min: heartbeat.saturating_mul(3),
             election_max: heartbeat.saturating_mul(6),
-            lease_reads: false,
+            lease_reads: None,
         }
     }
 

@@ -222,6 +222,7 @@ pub fn encode_of_core(core: u16, databases: &Databases, out: &mut BytesMut) {
             ("policy", database.retention as u64),
             ("quota_bytes", database.quota_bytes),
             ("session_reads", database.has_session_reads.into()),
+            ("lease", database.lease as u64),
             ("followed", database.is_followed.into()),
         ];
         for (name, value) in settings.into_iter().filter(|_| core == 0) {

@@ -238,6 +238,8 @@ pub struct ForwardedReply {
 pub struct Agreed {
     /// The newest format that may be used.
     pub format: u8,
+    /// Whether the cluster was created with leases.
+    pub provenance: format::Provenance,
     /// The values that the cluster has decided. For the other keys each shard keeps what it has.
     pub decided: Settings,
     /// A value for every key: for this node's limits, and for shards that have had no write yet.

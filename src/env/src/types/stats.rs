@@ -5,6 +5,7 @@
 //! - `node.memory_budget_bytes`: the budget that the node's replicas share.
 //! - `node.directory_id`: a number that is drawn with the data directory.
 //! - `node.max_format`, if `cluster.max_format` is set: its value.
+//! - `node.leased_databases`, if it is replicated: the databases that are read on leases, a bit for each.
 //! - `node.zones`, if the cluster has several zones: their number.
 //! - `node.stop_reserved_ms`, while the node's stop is reserved: the time that is left.
 //! - `node.io_uring`: 1 if the cores use io_uring, and 0 if they use epoll.
@@ -27,7 +28,7 @@
 //! - Only during a split, and then 1: `shard.N.split_copy` (a child that does not serve yet, whose entries are its
 //!   parent's) and `shard.N.pruning` (it still holds entries of the other half).
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
-//!   all nodes'), `core.N.lease_reads` (0 or 1: leaders answer reads on their leases), and the same of the node, if it is replicated.
+//!   all nodes'), `core.N.lease_reads` (1 if `cluster.lease_reads` is true), and the same of the node, if it is replicated.
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.
 //! - `core.N.journal_limit_bytes` (what the journal may grow to at present), `core.N.journal_throttled_ms` (for how long writers have
 //!   been held back because snapshots were behind) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
@@ -128,6 +129,10 @@ NodeStats {
     requests,
     /// Requests answered by reading an entry or noting its absence.
     reads,
+    /// Reads that the lease of a leader has confirmed.
+    reads_by_lease,
+    /// Reads that a round trip to other replicas has confirmed.
+    reads_by_round,
     /// Commands applied for requests.
     writes,
     /// Log entries applied on this core's shards.

@@ -48,8 +48,8 @@ pub struct Cluster {
     /// How often leaders say that they lead.
     #[serde(deserialize_with = "super::duration")]
     pub heartbeat: Duration,
-    /// Whether leaders answer reads on their leases.
-    pub lease_reads: bool,
+    /// Whether leaders answer all reads on their leases, or none; `None` = each database's setting decides.
+    pub lease_reads: Option<bool>,
     /// Whether a shard is led by the node through which nearly all of its requests arrive.
     pub leaders_follow_clients: bool,
     /// The newest format to which this node lets its cluster switch; `None` = the newest of its release.
@@ -99,7 +99,7 @@ impl Default for Cluster {
             nodes: Vec::new(),
             zone: String::new(),
             heartbeat: Timing::default().heartbeat,
-            lease_reads: false,
+            lease_reads: None,
             leaders_follow_clients: true,
             max_format: None,
         }

@@ -22,6 +22,8 @@ pub struct Database {
     pub quota: Option<ByteSize>,
     /// `linearizable` or `session`.
     pub reads: Option<String>,
+    /// `on`, `off` or `default`.
+    pub lease: Option<String>,
     /// The patterns of the keys with which its workers keep their books.
     pub worker_keys: Option<String>,
     /// The patterns of the keys that hold the results of its jobs.
@@ -33,7 +35,7 @@ impl Database {
         let mut database = databases::Database::default()
             .with(Setting::Unsharded(self.unsharded))
             .with(Setting::Quota(self.quota.map_or(0, |quota| quota.as_u64().max(1))));
-        for (name, value) in [("policy", &self.policy), ("reads", &self.reads)] {
+        for (name, value) in [("policy", &self.policy), ("reads", &self.reads), ("lease", &self.lease)] {
             if let Some(value) = value {
                 let setting = Setting::parse(name, value);
                 database =
@@ -140,6 +142,10 @@ mod tests {
             (
                 format!("{entry}policy = 'lru'"),
                 "database 2: `policy` must be evict, volatile, no-evict or default",
+            ),
+            (
+                format!("{entry}lease = 'yes'"),
+                "database 2: `lease` must be on, off or default",
             ),
             (format!("{entry}quota = '0B'"), "database 2: the quota must be at least"),
             (format!("{entry}qouta = '1GiB'"), "unknown field `qouta`"),

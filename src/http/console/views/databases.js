@@ -20,7 +20,15 @@ const COLUMNS = [
   { title: "Hits", class: "number", cell: ({ hits }) => format.count(hits) },
   { title: "Misses", class: "number", cell: ({ misses }) => format.count(misses) },
   { title: "Evicted", class: "number", cell: ({ evictions }) => format.count(evictions) },
+  { title: "Lease", cell: leaseText },
 ];
+
+/** @param {Database} database */
+function leaseText({ lease, leased }) {
+  const inForce = leased ? "on" : "off";
+  if (lease === inForce) return inForce;
+  return lease === "default" ? `${inForce} (default)` : `${inForce} (set to ${lease})`;
+}
 
 /** @param {Database} database */
 export function placement({ shard }) {

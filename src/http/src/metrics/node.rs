@@ -170,6 +170,12 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
                 out.histogram("journal_sync_duration_seconds", help)
                     .set_part(&[], part, value);
             }
+            ["node", name @ ("reads_by_lease" | "reads_by_round")] => {
+                let help =
+                    "Reads of replicated shards, by whether a lease or a round trip to other replicas confirmed them.";
+                out.counter("confirmed_reads", help)
+                    .set(&[("by", name.trim_start_matches("reads_by_"))], value);
+            }
             ["node", "memory_budget_bytes"] => budget_bytes = value,
             ["node", "memory", "idempotency_keys", "used_bytes"] => {
                 let help = "Bytes of idempotency keys in this node's replicas.";

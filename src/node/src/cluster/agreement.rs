@@ -1,7 +1,7 @@
 //! What the nodes of a cluster have in common: the format that all of them understand, and the settings that all of them apply.
 //!
 //! In a managed cluster both are in the controller's records. With a fixed node list the configuration files decide: core 0 of each node
-//! exchanges an announcement with the others once per process start, and a setting changes only when all files have the same value.
+//! exchanges an announcement with the others once per process start and format, and a setting changes only when all files have the same value.
 //! The controller's members collect announcements too, to learn when the records' format can be raised.
 //!
 //! # Announcement
@@ -12,7 +12,8 @@
 //!  1  u8   format that it knows to be in use
 //!  2  u64  longest value that its journal can hold
 //! 10  the settings of its configuration file (`generation_engine::settings`)
-//! 58  those of its databases (`generation_engine::databases`), unless none is set
+//! 58  those of its databases (`generation_engine::databases`), unless none is set and nothing follows
+//! 378 u8   from format 9 on, the cluster's provenance as far as the node knows
 //! ```
 //! A node of the first release refuses the request, or answers it with one zero byte.
 //!
@@ -25,8 +26,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::batch::Configuration;
-use generation_engine::databases::{self, Databases};
-use generation_engine::format::{self, Feature};
+use generation_engine::databases::{self, Database, Databases, LeaseUse};
+use generation_engine::format::{self, Feature, Provenance};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, Settings};
 use generation_env::types::config::CoreConfig;
@@ -40,12 +41,16 @@ use openraft_rt::AsyncRuntime as _;
 
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::databases::KnownDatabases;
+use crate::cluster::leases::LeasePolicy;
 
 /// How long an exchange of announcements may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a log entry with one write takes beside its value, at most: the longest key, and headers.
 const ENTRY_OVERHEAD_BYTES: u64 = (64 << 10) + 128;
+
+/// The offset of the provenance from the settings.
+const PROVENANCE_AT: usize = Settings::BYTES + generation_engine::DATABASES as usize * Database::BYTES;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Announcement {
@@ -54,6 +59,8 @@ struct Announcement {
     value_capacity: u64,
     file: Settings,
     databases: Databases,
+    /// `None` below [`Feature::Leases`].
+    provenance: Option<Provenance>,
 }
 
 impl Announcement {
@@ -65,6 +72,7 @@ impl Announcement {
             value_capacity: u64::MAX,
             file: Settings::default(),
             databases: Databases::default(),
+            provenance: None,
         }
     }
 
@@ -72,18 +80,20 @@ impl Announcement {
         let mut out = vec![self.supported, self.in_use];
         out.extend(self.value_capacity.to_le_bytes());
         self.file.encode(&mut out);
-        if self.databases != Databases::default() {
+        if self.databases != Databases::default() || self.provenance.is_some() {
             // A file names no slot, which the encoding of an unsharded database has.
-            let slotted = self.databases.map(|database| databases::Database {
+            let slotted = self.databases.map(|database| Database {
                 slot: Some(0),
                 // A node that cannot read a policy would take all settings for their defaults.
                 retention: Some(database.retention)
                     .filter(|retention| retention.format() <= self.in_use.max(Feature::DatabaseSettings.format()))
                     .unwrap_or(databases::Retention::NoEvict),
+                lease: self.provenance.map_or(LeaseUse::Default, |_| database.lease),
                 ..database
             });
             databases::encode_all(&slotted, &mut out);
         }
+        out.extend(self.provenance.map(|provenance| provenance as u8));
         out.into()
     }
 
@@ -97,8 +107,15 @@ impl Announcement {
             file: Settings::decode(rest.first_chunk()?),
             databases: databases::decode_all(rest.get(Settings::BYTES..)?)
                 .unwrap_or_default()
-                .map(|database| databases::Database { slot: None, ..database }),
+                .map(|database| Database { slot: None, ..database }),
+            provenance: rest.get(PROVENANCE_AT).copied().map(Provenance::from_code),
         })
+    }
+
+    /// The provenance that it states or implies. A node that has just started on an empty disk says neither.
+    fn evidence(&self) -> Option<Provenance> {
+        let is_older = self.in_use > format::FIRST || !format::supports(self.supported, Feature::Leases);
+        self.provenance.or(is_older.then_some(Provenance::Upgraded))
     }
 }
 
@@ -113,6 +130,7 @@ pub(crate) struct Agreement {
     pub(crate) max_format: Option<u8>,
     pub(crate) budgets: Rc<SharedBudgets>,
     pub(crate) databases: Rc<KnownDatabases>,
+    pub(crate) leases: LeasePolicy,
     file: Settings,
     value_capacity: u64,
     agreed: Cell<Agreed>,
@@ -128,8 +146,13 @@ pub(crate) struct Agreement {
 }
 
 impl Agreement {
-    /// `entry_bytes` is the longest log entry that the journal takes, and `format` the one that the disk is marked with.
-    pub(crate) fn new(config: &CoreConfig, entry_bytes: usize, format: u8, supported: u8) -> Rc<Self> {
+    /// `entry_bytes` is the longest log entry that the journal takes. The format and the provenance are those of the disk.
+    pub(crate) fn new(
+        config: &CoreConfig,
+        entry_bytes: usize,
+        (format, provenance): (u8, Provenance),
+        supported: u8,
+    ) -> Rc<Self> {
         let shard = Configuration {
             policy: config.shard.policy,
             budget_bytes: config.shard.budget_bytes,
@@ -151,10 +174,17 @@ impl Agreement {
                 (config.node, config.shards),
                 false,
             )),
+            leases: LeasePolicy::new(
+                config
+                    .replication
+                    .as_ref()
+                    .and_then(|replication| replication.timing.lease_reads),
+            ),
             file,
             value_capacity: (entry_bytes as u64).saturating_sub(ENTRY_OVERHEAD_BYTES).max(max_value),
             agreed: Cell::new(Agreed {
                 format,
+                provenance,
                 decided: Settings::default(),
                 effective: file,
                 is_informed: false,
@@ -177,6 +207,11 @@ impl Agreement {
     pub(crate) fn announced_format(&self) -> u8 {
         let allowed = self.max_format.unwrap_or(u8::MAX).max(self.get().format);
         self.supported.min(allowed)
+    }
+
+    /// Whether a cluster that this node bootstraps has leases by default.
+    pub(crate) fn would_create_with_leases(&self) -> bool {
+        self.get().provenance != Provenance::Upgraded && format::supports(self.announced_format(), Feature::Leases)
     }
 
     /// Takes in what core 0 has worked out.
@@ -351,16 +386,48 @@ impl Agreement {
         let max_value = effective.get(Key::MaxValue).unwrap_or(0).min(self.value_capacity);
         let agreed = Agreed {
             format: format.min(format::NEWEST).max(self.get().format),
+            provenance: self.provenance(view),
             decided,
             effective: effective.with(Key::MaxValue, max_value),
             is_informed,
             databases: self.common_databases(view),
         };
-        self.agreed.replace(agreed) != agreed
+        let before = self.agreed.replace(agreed);
+        if !view.managed && (before.format, before.provenance) != (agreed.format, agreed.provenance) {
+            // The announcement has changed with them.
+            self.current.borrow_mut().clear();
+        }
+        before != agreed
+    }
+
+    /// With a fixed node list, a cluster is new once all its nodes say that they have started empty.
+    fn provenance(&self, view: &View) -> Provenance {
+        let known = self.get().provenance;
+        if view.managed {
+            return match view.cluster.as_ref().and_then(|cluster| cluster.config()) {
+                Some(config) if config.has_default_leases => Provenance::Created,
+                Some(_) => Provenance::Upgraded,
+                None => known,
+            };
+        }
+        let heard = self.heard.borrow();
+        let others = self
+            .others(view)
+            .map(|node| heard.get(&node).and_then(Announcement::evidence));
+        let (mut greatest, mut is_complete) = (known, true);
+        for evidence in others.chain([self.own().evidence()]) {
+            greatest = greatest.max(evidence.unwrap_or_default());
+            is_complete &= evidence.is_some();
+        }
+        if is_complete {
+            greatest.max(Provenance::Created)
+        } else {
+            greatest
+        }
     }
 
     /// With a fixed node list: the settings of each database that a majority of the files has.
-    fn common_databases(&self, view: &View) -> [Option<databases::Database>; generation_engine::DATABASES as usize] {
+    fn common_databases(&self, view: &View) -> [Option<Database>; generation_engine::DATABASES as usize] {
         let heard = self.heard.borrow();
         let others = self
             .others(view)
@@ -426,6 +493,7 @@ impl Agreement {
             value_capacity: self.value_capacity,
             file: self.file,
             databases: self.databases.file,
+            provenance: self.get().supports(Feature::Leases).then(|| self.get().provenance),
         }
     }
 

@@ -201,8 +201,7 @@ impl KnownDatabases {
                     let votes = standings.iter().map(|standing| &standing.votes[..]);
                     let is_possible = |setting: &Setting| match setting {
                         Setting::Unsharded(_) => occupied >> number & 1 == 0,
-                        Setting::Retention(retention) => retention.format() <= agreed.format,
-                        Setting::Quota(_) | Setting::SessionReads(_) | Setting::Followed(_) => true,
+                        _ => setting.format() <= agreed.format,
                     };
                     let set = |setting| databases::set(&current, number, setting, &ranges, 0);
                     let next = if database.is_changing {
@@ -360,6 +359,7 @@ mod tests {
         for _ in 0..12 {
             let agreed = Agreed {
                 format: format::JOBS,
+                provenance: format::Provenance::Upgraded,
                 decided: Settings::default(),
                 effective: Settings::default(),
                 is_informed: true,

@@ -45,8 +45,9 @@ pub(crate) struct Assessor {
     peers: Peers,
     disks: BTreeMap<CoreId, DiskState>,
     slowness: Slowness,
-    /// `None` where leaders read on leases, which are always waited for.
-    silences: Option<Silences>,
+    silences: Silences,
+    /// Leaders of an earlier release may read on leases, which are always waited for.
+    awaits_leases: bool,
     flaps: Flaps,
     /// The other nodes' reports, and when each arrived.
     reports: BTreeMap<u64, (Report, Instant)>,
@@ -68,12 +69,17 @@ impl Assessor {
             peers,
             disks: BTreeMap::new(),
             slowness: Slowness::default(),
-            silences: (!timing.lease_reads && !active(Mutant::SilenceAwaited)).then_some(silences),
+            silences,
+            awaits_leases: true,
             flaps: Flaps::default(),
             reports: BTreeMap::new(),
             pacer: Pacer::new(now),
             is_stale: false,
         }
+    }
+
+    pub(crate) const fn await_leases(&mut self, awaits_leases: bool) {
+        self.awaits_leases = awaits_leases;
     }
 
     /// Records the state of a core's disk.
@@ -105,7 +111,7 @@ impl Assessor {
 
     /// When an assessment is due before the next periodic one.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let silence = self.silences.as_ref().and_then(Silences::next_deadline);
+        let silence = self.silences.next_deadline();
         silence.into_iter().chain(self.pacer.next_deadline()).min()
     }
 
@@ -131,8 +137,10 @@ impl Assessor {
         let fault = self.disks.values().filter_map(|disk| disk.fault).max();
         let disk = fault.or(is_slow.then_some(DiskFault::Slow));
 
-        let silences = self.silences.as_mut();
-        let silent = silences.map_or_else(Vec::new, |silences| silences.find(now, &contacts));
+        let mut silent = self.silences.find(now, &contacts);
+        if self.awaits_leases || active(Mutant::SilenceAwaited) {
+            silent.clear();
+        }
         for &node in &silent {
             let is_witness = |(report, _): &(Report, Instant)| report.silent.contains(&node);
             if self.peers.is_alive(node) && self.reports.values().any(is_witness) {

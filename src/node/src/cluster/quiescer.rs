@@ -155,8 +155,10 @@ impl Quiescer {
                 }
             });
             if leader == Some(node) && change == Liveness::Down && self.peers.has_exited(node) {
-                let ending = replica.clone();
-                self.shards.spawn(async move { ending.end_lease().await });
+                if !self.shards.legacy_leases().may_exist() {
+                    let ending = replica.clone();
+                    self.shards.spawn(async move { ending.end_lease().await });
+                }
                 if first_in_line(shard, node, &order) != Some(self.node) {
                     self.campaign(&replica, false);
                 }

@@ -193,6 +193,7 @@ impl RedisFrontend {
         gateway.allow_mixed_chains(supports(Feature::MixedChains));
         gateway.allow_partial_reads(supports(Feature::LongValues));
         gateway.allow_guards(supports(Feature::BlockGuards));
+        gateway.set_leased(service.groups().map_or(0, |groups| groups.agreement.leases.databases()));
         gateway.begin(generation_redis::Moment {
             now,
             unix_ms,

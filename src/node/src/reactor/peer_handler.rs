@@ -166,6 +166,7 @@ impl PeerHandler {
                 | Kind::Affinity
                 | Kind::Forward
                 | Kind::ConfirmBatch
+                | Kind::LeaseBatch
                 | Kind::Scripts
                 | Kind::Endpoints
                 | Kind::Blocking
@@ -247,6 +248,7 @@ impl PeerHandler {
                 | Kind::Fitness
                 | Kind::Forward
                 | Kind::ConfirmBatch
+                | Kind::LeaseBatch
                 | Kind::Scripts
                 | Kind::Endpoints
                 | Kind::Blocking
@@ -266,8 +268,8 @@ impl Handler for PeerHandler {
         let (from, shard, code) = (request.from, request.shard, request.kind);
         match (Kind::from_code(code), shard) {
             (Some(Kind::Forward), _) => self.mailbox.deliver(request),
-            (Some(Kind::ConfirmBatch), _) => {
-                let bitmap = confirmer::answer(&self.shards, &request.payload);
+            (Some(kind @ (Kind::ConfirmBatch | Kind::LeaseBatch)), _) => {
+                let bitmap = confirmer::answer(&self.shards, kind, &request.payload);
                 request.reply(bitmap);
             }
             (Some(Kind::ReadIndexBatch), _) => {

@@ -17,10 +17,9 @@ use generation_raft::history::Histories;
 use generation_raft::joining::Placement;
 use generation_raft::journal::{Identity, JournalConfig};
 use generation_raft::machine::MachineConfig;
-use generation_raft::runtime::{Runtime, Tasks};
+use generation_raft::runtime::Tasks;
 use generation_raft::shards::{Shards, ShardsConfig, ShardsError};
 use generation_raft::transport::Transport;
-use openraft_rt::AsyncRuntime as _;
 
 use super::control::neighbours;
 use super::peer_handler::PeerHandler;
@@ -141,9 +140,6 @@ pub(super) async fn open_groups(
     }
     let shards = Shards::open(Rc::clone(ambient), env.disk(), transport.clone(), shards_config).await?;
     shards.limit_memory(config.node_limits.log_bytes, config.node_limits.snapshot_copy_bytes);
-    let marked = shards.journal().format().await?;
-    let agreement = Agreement::new(config, shards.journal().entry_bytes(), marked, env.newest_format());
-    agreement.update(&views.get(), peers);
     let placement = Rc::new(Placement {
         node: config.node,
         views: views.clone(),
@@ -152,6 +148,13 @@ pub(super) async fn open_groups(
     });
     let count = config.shards.max(views.with(|view| view.targets.len() as u16));
     let (assignment, has_replicas) = assign(env, &shards, count, early).await?;
+    let marked = shards.journal().mark().await?;
+    let on_disk = (marked.format(), marked.provenance(has_replicas));
+    let agreement = Agreement::new(config, shards.journal().entry_bytes(), on_disk, env.newest_format());
+    agreement.update(&views.get(), peers);
+    shards
+        .legacy_leases()
+        .configure(&replication.timing, agreement.get().format);
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
     let mesh = env.clone();
     let made_with = (config.clone(), replication.clone());
@@ -257,7 +260,6 @@ pub(super) async fn open_groups(
         ready,
         beat: Beat::default(),
         timeout: replication.timing.election_max * 2,
-        lease_reads: replication.timing.lease_reads,
         views,
         hints: Rc::default(),
         controller,
@@ -309,9 +311,8 @@ async fn read_back(
     replication: &Replication,
     (env, assignment): (&Env, &Assignment),
 ) -> Result<(), StartError> {
-    if replication.timing.lease_reads && !shards.resident().is_empty() {
-        // A leader may still count on what replicas here have promised before the restart, of which the disk knows nothing.
-        Runtime::sleep(replication.timing.election_max).await;
+    if !shards.resident().is_empty() {
+        shards.legacy_leases().expired().await;
     }
     let own = (0..assignment.count()).filter(|&shard| assignment.core(shard) == env.core());
     let machines: Vec<_> = own.map(|shard| machine_config(config, replication, shard)).collect();

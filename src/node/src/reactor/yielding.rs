@@ -84,6 +84,9 @@ impl Yielding {
     pub(super) fn assess(&self, service: &mut Service, now: Instant, is_stopping: bool) {
         let Some(assessor) = &self.assessor else { return };
         let may_report = self.context.agreement.get().supports(Feature::FitnessReports);
+        assessor
+            .borrow_mut()
+            .await_leases(self.context.shards.legacy_leases().may_exist());
         let fitness = assessor.borrow_mut().assess(now, is_stopping, may_report);
         let leadership = &self.context.leadership;
         if fitness == *leadership.fitness() {

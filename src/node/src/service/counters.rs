@@ -170,6 +170,7 @@ impl Counters {
             stats::encode_of_node("clock_step_ms", self.clock_step_ms, out);
             if let Some(context) = &context {
                 stats::encode_of_node("format", context.agreement.get().format.into(), out);
+                stats::encode_of_node("leased_databases", context.agreement.leases.databases().into(), out);
                 stats::encode_of_node("newest_format", format::NEWEST.into(), out);
                 if let Some(cap) = context.agreement.max_format {
                     stats::encode_of_node("max_format", cap.into(), out);

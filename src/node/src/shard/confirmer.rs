@@ -2,7 +2,10 @@
 //!
 //! This is the fast path of `ReadIndex`. A leader asks only as many followers as a majority needs. A follower that is a majority with its
 //! leader asks that for the read index. If the answer is no or is late, the round falls back to [`Replica::linearize`], which asks all. That
-//! path also serves other followers, new leaders, leases and joint configurations.
+//! path also serves other followers, new leaders and joint configurations.
+//!
+//! A leader's round may also ask for the promises that make a lease. When one lease is half over, all that have been used are renewed
+//! together, by rounds for which no read waits.
 //!
 //! # Invariants
 //! - A round's request is sent after its reads have arrived, and names the shard, the follower and the leader's vote. The receiver confirms only
@@ -10,15 +13,17 @@
 //! - Majorities are counted per shard.
 //!
 //! # Peer messages
-//! [`Kind::ConfirmBatch`] from format 4 on, and [`Kind::ReadIndexBatch`] from format 6 on. Numbers are little-endian.
+//! [`Kind::ConfirmBatch`] from format 4 on, [`Kind::ReadIndexBatch`] from format 6 on, and [`Kind::LeaseBatch`] from format 9 on.
+//! Numbers are little-endian.
 //! ```text
 //! request:              for each round: u16 shard, u64 follower's replica, u64 term, u64 leader's replica
-//! reply to a leader:    one bit for each round, from the lowest bit of the first byte: 1 if the replica follows that leader
+//! reply to a leader:    one bit for each round, from the lowest bit of the first byte: 1 if the replica follows that leader,
+//!                       and for `LeaseBatch` has made its promise
 //! reply to a follower:  for each round: u64 read index, or 0 if there is none
 //! ```
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -29,7 +34,7 @@ use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_peers::{Call, Kind, PeerId, Peers};
 use generation_raft::replica::Replica;
-use generation_raft::replica::{ReadError, ReadQuorum};
+use generation_raft::replica::{HeldLease, LeaseClaim, ReadError, ReadQuorum};
 use generation_raft::runtime::current;
 use generation_raft::shards::Shards;
 use generation_raft::transport::Transport;
@@ -65,6 +70,8 @@ pub(super) struct Reads {
     pub(super) since: Instant,
     pub(super) started: Instant,
     pub(super) replica: Replica,
+    /// One of them could have relied on a lease.
+    pub(super) wants_lease: bool,
     pub(super) confirmed: Confirmed,
     /// Called when a task has left the result.
     pub(super) wake: Rc<dyn Fn()>,
@@ -84,8 +91,9 @@ impl Reads {
 }
 
 struct Round {
-    /// `None` once the round has ended.
+    /// `None` once the round has ended, and in a renewal.
     reads: Cell<Option<Reads>>,
+    lease: Option<(Replica, LeaseClaim)>,
     leader: LeaderId,
     /// The leader's read index. A follower's round learns it from the reply.
     read_index: u64,
@@ -104,13 +112,12 @@ struct Batch {
 impl Batch {
     /// The read index of a round, if the reply confirms it.
     fn read_index(&self, position: usize, reply: &[u8]) -> Option<u64> {
-        if self.kind == Kind::ConfirmBatch {
-            let follows = reply.get(position / 8)? >> (position % 8) & 1 == 1;
-            follows.then_some(self.rounds[position].read_index)
-        } else {
+        if self.kind == Kind::ReadIndexBatch {
             let index = reply.get(8 * position..)?.try_get_u64_le().ok();
-            index.filter(|index| *index > 0)
+            return index.filter(|index| *index > 0);
         }
+        let follows = reply.get(position / 8)? >> (position % 8) & 1 == 1;
+        follows.then_some(self.rounds[position].read_index)
     }
 }
 
@@ -126,6 +133,9 @@ pub(crate) struct Confirmer {
     avoided_until: BTreeMap<u64, Instant>,
     /// The node that was last chosen where one follower is enough, and until when it is chosen without a comparison.
     nearest: Option<(u64, Instant)>,
+    /// The shards whose leases have been used since their last renewal, and whether one of those is due.
+    leased: BTreeSet<u16>,
+    is_renewal_due: bool,
 }
 
 impl Confirmer {
@@ -139,6 +149,8 @@ impl Confirmer {
             sent: Vec::new(),
             avoided_until: BTreeMap::new(),
             nearest: None,
+            leased: BTreeSet::new(),
+            is_renewal_due: false,
         }
     }
 
@@ -150,7 +162,8 @@ impl Confirmer {
             .read_quorum()
             .filter(|_| supports(Feature::ConfirmBatches))
         {
-            self.ask_followers(reads, &quorum);
+            let lessee = reads.wants_lease.then(|| reads.replica.clone());
+            self.ask_followers((reads.shard, reads.started), Some(reads), lessee, &quorum);
         } else if let Some((leader, node)) = reads
             .replica
             .leader_to_pair_with()
@@ -160,6 +173,7 @@ impl Confirmer {
             let (shard, follower, hedge_at) = (reads.shard, reads.replica.config().id, hedge_at(reads.started, rtt));
             let round = Rc::new(Round {
                 reads: Cell::new(Some(reads)),
+                lease: None,
                 leader,
                 read_index: 0,
                 missing: Cell::new(1),
@@ -170,8 +184,30 @@ impl Confirmer {
         }
     }
 
-    fn ask_followers(&mut self, reads: Reads, quorum: &ReadQuorum) {
-        let (shard, now) = (reads.shard, reads.started);
+    /// Notes that reads have relied on a shard's lease.
+    pub(super) fn note_lease(&mut self, shard: u16, lease: HeldLease) {
+        self.leased.insert(shard);
+        self.is_renewal_due |= lease.is_renewal_due;
+    }
+
+    #[cold]
+    fn renew_leases(&mut self, now: Instant) {
+        for shard in std::mem::take(&mut self.leased) {
+            let replica = self.shards.replica(shard);
+            if let Some(quorum) = replica.as_ref().and_then(Replica::read_quorum) {
+                self.ask_followers((shard, now), None, replica, &quorum);
+            }
+        }
+    }
+
+    /// Starts a leader's round, for `reads` or for the lease of `lessee` or for both.
+    fn ask_followers(
+        &mut self,
+        (shard, now): (u16, Instant),
+        reads: Option<Reads>,
+        lessee: Option<Replica>,
+        quorum: &ReadQuorum,
+    ) {
         let nearest = self.nearest.filter(|(_, until)| quorum.needed == 1 && now < *until);
         let chosen = nearest.and_then(|(node, _)| quorum.followers.iter().find(|follower| follower.1 == node));
         let chosen = chosen.filter(|(_, node)| self.peers.is_alive(*node));
@@ -185,25 +221,26 @@ impl Confirmer {
         let mut reachable: SmallVec<[_; 4]> = reachable.collect();
         if reachable.len() < quorum.needed {
             self.nearest = None;
-            return self.linearize(reads, None);
+            if let Some(reads) = reads {
+                self.linearize(reads, None);
+            }
+            return;
         }
         if chosen.is_none() {
             reachable.sort_unstable();
             self.nearest = Some((reachable[0].0.2.node, now + CHOSEN));
         }
+        let claim = lessee.as_ref().map(Replica::claim_lease);
+        let kind = claim.map_or(Kind::ConfirmBatch, |_| Kind::LeaseBatch);
         let round = Rc::new(Round {
-            reads: Cell::new(Some(reads)),
+            reads: Cell::new(reads),
+            lease: lessee.zip(claim),
             leader: quorum.read_index.leader_id,
             read_index: quorum.read_index.index,
             missing: Cell::new(quorum.needed),
         });
         for &((.., to), follower, rtt) in &reachable[..quorum.needed] {
-            self.add(
-                (to, Kind::ConfirmBatch),
-                hedge_at(now, rtt),
-                (shard, follower),
-                Rc::clone(&round),
-            );
+            self.add((to, kind), hedge_at(now, rtt), (shard, follower), Rc::clone(&round));
         }
     }
 
@@ -246,7 +283,10 @@ impl Confirmer {
 
     /// Sends the rounds of this turn. A request that is lost is late.
     #[inline]
-    pub(crate) fn flush(&mut self) {
+    pub(crate) fn flush(&mut self, now: Instant) {
+        if std::mem::take(&mut self.is_renewal_due) {
+            self.renew_leases(now);
+        }
         while let Some((batch, request)) = self.unsent.pop() {
             self.buffer.extend_from_slice(request.as_flattened());
             let request = self.buffer.split().freeze().into();
@@ -293,6 +333,9 @@ impl Confirmer {
     fn count(&self, round: &Round, read_index: Option<u64>, now: Instant) -> Option<u16> {
         if read_index.is_some() && round.missing.replace(round.missing.get() - 1) > 1 {
             return None;
+        }
+        if let Some((replica, claim)) = round.lease.as_ref().filter(|_| read_index.is_some()) {
+            replica.earn_lease(*claim);
         }
         let reads = round.reads.take()?;
         let confirmed = read_index.filter(|_| !reads.replica.has_ended());
@@ -343,12 +386,17 @@ fn rounds(request: &[u8]) -> impl ExactSizeIterator<Item = (u16, ReplicaId, Vote
 }
 
 /// Answers a leader's request.
-pub(crate) fn answer(shards: &Shards, request: &[u8]) -> Bytes {
+pub(crate) fn answer(shards: &Shards, kind: Kind, request: &[u8]) -> Bytes {
+    let confirms = if kind == Kind::LeaseBatch {
+        Replica::promise
+    } else {
+        Replica::follows
+    };
     let rounds = rounds(request);
     let mut bitmap = SmallVec::<[u8; 16]>::from_elem(0, rounds.len().div_ceil(8));
     for (bit, (shard, id, vote)) in rounds.enumerate() {
         let replica = shards.replica(shard).filter(|replica| replica.config().id == id);
-        let follows = replica.is_some_and(|replica| replica.follows(vote)) || active(Mutant::PingConfirms);
+        let follows = replica.is_some_and(|replica| confirms(&replica, vote)) || active(Mutant::PingConfirms);
         bitmap[bit / 8] |= u8::from(follows) << (bit % 8);
     }
     match bitmap[..] {

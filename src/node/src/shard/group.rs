@@ -13,8 +13,8 @@
 //! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` mean that nothing was proposed.
 //! - A replica that has ended redirects requests to the others, if there are any. One that leaves answers all waiting requests: proposals are
 //!   in doubt, and the rest is redirected.
-//! - A linearizable read waits for a `ReadIndex` round that begins after it arrived. A weaker read is served as soon as the local state is
-//!   fresh enough.
+//! - A linearizable read waits for a `ReadIndex` round that begins after it arrived, unless the leader's lease covers it. A weaker read
+//!   is served as soon as the local state is fresh enough.
 //!
 //! | module | mechanism |
 //! |---|---|

@@ -387,7 +387,7 @@ impl LocalShards {
                 group.propose_gathered(now, reading);
             }
         }
-        context.confirmer.borrow_mut().flush();
+        context.confirmer.borrow_mut().flush(now);
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {

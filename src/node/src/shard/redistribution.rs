@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::rc::Rc;
 
+use generation_engine::journal::identity::Mark;
 use generation_env::CoreId;
 use generation_env::disk::{BLOCK_BYTES, Disk, Open};
 use generation_env::types::ids::home;
@@ -128,10 +129,10 @@ async fn open(
 }
 
 async fn move_home(root: &Disk, opened: &[Shards], identity: Identity) -> Result<(), ShardsError> {
-    let (mut held, mut format) = (Vec::new(), 0);
+    let (mut held, mut mark) = (Vec::new(), Mark::FIRST);
     for shards in opened {
         held.push(shards.held().await?);
-        format = format.max(shards.journal().format().await?);
+        mark = mark.max(shards.journal().mark().await?);
     }
     let assignment = Assignment::of(identity.shards, &held)?;
     for (core, shards) in (0..).zip(opened) {
@@ -157,7 +158,7 @@ async fn move_home(root: &Disk, opened: &[Shards], identity: Identity) -> Result
     }
     move_quarantine(root, opened.len() as CoreId, identity.cores).await?;
     for shards in &opened[..usize::from(identity.cores)] {
-        shards.journal().mark_cores(identity.cores, format).await?;
+        shards.journal().mark_cores(identity.cores, mark).await?;
     }
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format::Feature;
+use generation_engine::journal::identity::Mark;
 use generation_env::types::mesh::Agreed;
 use generation_peers::Peers;
 use generation_raft::audit::Auditor;
@@ -18,14 +19,14 @@ const MARK_RETRY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Upkeep {
     auditor: Auditor,
-    /// The format that the journal is marked with; `None` while a mark is being written.
-    marked: Rc<Cell<Option<u8>>>,
+    /// The journal's mark; `None` while one is being written.
+    marked: Rc<Cell<Option<Mark>>>,
     next_mark: Instant,
 }
 
 impl Upkeep {
-    /// `marked` is the format that the core's journal is marked with.
-    pub(crate) fn new(now: Instant, marked: u8) -> Self {
+    /// `marked` is the mark of the core's journal.
+    pub(crate) fn new(now: Instant, marked: Mark) -> Self {
         Self {
             auditor: Auditor::new(now),
             marked: Rc::new(Cell::new(Some(marked))),
@@ -42,7 +43,8 @@ impl Upkeep {
             has_changed = agreement.update(&view, peers);
         }
         let agreed = agreement.get();
-        self.mark(context, agreed.format, now);
+        self.mark(context, Mark::new(agreed.format, agreed.provenance), now);
+        context.shards.legacy_leases().follow(agreed.format);
         if agreed.supports(Feature::EvictionOrders) {
             context.shards.fetch_eviction_orders();
         }
@@ -66,11 +68,11 @@ impl Upkeep {
         has_changed.then_some(agreed)
     }
 
-    fn mark(&mut self, context: &GroupContext, format: u8, now: Instant) {
+    fn mark(&mut self, context: &GroupContext, mark: Mark, now: Instant) {
         let Some(before) = self
             .marked
             .get()
-            .filter(|marked| *marked < format && self.next_mark <= now)
+            .filter(|marked| *marked < mark && self.next_mark <= now)
         else {
             return;
         };
@@ -78,11 +80,11 @@ impl Upkeep {
         self.next_mark = now + MARK_RETRY;
         let (journal, marked) = (context.shards.journal().clone(), Rc::clone(&self.marked));
         context.shards.spawn(async move {
-            let result = journal.mark_format(format).await;
+            let result = journal.set_mark(mark).await;
             if let Err(error) = &result {
-                tracing::warn!(%error, format, "cannot mark the journal with the cluster's format; retrying");
+                tracing::warn!(%error, format = mark.format(), "cannot mark the journal with the cluster's format; retrying");
             }
-            marked.set(Some(if result.is_ok() { format } else { before }));
+            marked.set(Some(if result.is_ok() { mark } else { before }));
         });
     }
 }

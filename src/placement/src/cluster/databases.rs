@@ -118,13 +118,13 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
     let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
     let setting =
         Setting::parse(name, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
-    if matches!(setting, Setting::Retention(retention) if retention.format() > config.format) {
-        return Err(format!(
-            "the policy {value} needs every node to run this release: finish the upgrade first"
-        ));
-    }
     if matches!(setting, Setting::Followed(_)) && !config.supports(Feature::FollowedDatabases) {
         return Err(NO_FOLLOWING.to_owned());
+    }
+    if setting.format() > config.format {
+        return Err(format!(
+            "`{name} {value}` needs every node to run this release: finish the upgrade first"
+        ));
     }
     let splits = Splits::of(cluster);
     let parts = quotas::most_parts(cluster, Wanted::recorded(&splits, cluster.shard_count()));

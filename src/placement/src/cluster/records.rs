@@ -13,7 +13,8 @@
 //! config       u8 version, text name, u128 id, u16 shards, u8 replication, u64 replace_after_ms, u16 moves_per_node,
 //!              u16 moves_total,
 //!              u8 format, settings (`generation_engine::settings`): left out at the end of a record of format 1 without settings,
-//!              from format 7 on, u8 1 and text keyspace_events, or u8 0: left out at the end of a record that has none
+//!              from format 7 on, u8 1 and text keyspace_events, or u8 0: left out at the end of a record that has none,
+//!              from format 9 on, u8 1 if leases are on by default, or u8 0: left out at the end of a record
 //! controller   u8 version, u8 cause, ids targets
 //! node/ID      u8 version, u8 state, u8 4 | 6, IPv4 (4 bytes) | IPv6 (16 bytes), u16 port, text zone, u16 cores,
 //!              u128 directory, u64 generation
@@ -117,6 +118,8 @@ pub struct Config {
     pub settings: Settings,
     /// Redis's flags for keyspace notifications, with [`Feature::KeyspaceEvents`]. `None`: each node's file decides.
     pub keyspace_events: Option<String>,
+    /// Whether databases that evict use leases by default: the cluster was created with [`Feature::Leases`].
+    pub has_default_leases: bool,
     /// Additions of later releases.
     pub later: Later,
 }
@@ -140,6 +143,7 @@ impl Config {
             format: format::FIRST,
             settings: Settings::default(),
             keyspace_events: None,
+            has_default_leases: false,
             later: Later::default(),
         }
     }
@@ -159,11 +163,15 @@ impl Config {
             out.push(self.format);
             self.settings.encode(&mut out);
         }
+        let has_more = self.has_default_leases || !self.later.0.is_empty();
         if let Some(flags) = &self.keyspace_events {
             out.push(1);
             put_text(&mut out, "keyspace_events", flags)?;
-        } else if self.supports(Feature::KeyspaceEvents) && !self.later.0.is_empty() {
+        } else if self.supports(Feature::KeyspaceEvents) && has_more {
             out.push(0);
+        }
+        if self.supports(Feature::Leases) && has_more {
+            out.push(self.has_default_leases.into());
         }
         put_later(&mut out, &self.later)?;
         Ok(out)
@@ -193,6 +201,13 @@ impl Config {
                     _ => return wrong("keyspace_events", "are neither set nor followed by anything"),
                 };
             }
+            if config.supports(Feature::Leases) && fields.rest.remaining() > 0 {
+                config.has_default_leases = match fields.need("default_leases", Reader::u8)? {
+                    0 if fields.rest.remaining() > 0 => false,
+                    1 => true,
+                    _ => return wrong("default_leases", "are neither on nor followed by anything"),
+                };
+            }
             config.later = fields.later()?;
             if !config.is_extended() {
                 return wrong("settings", "are present but empty");
@@ -219,6 +234,9 @@ impl Config {
         }
         if self.keyspace_events.is_some() && !self.supports(Feature::KeyspaceEvents) {
             return wrong("keyspace_events", "need format 7");
+        }
+        if self.has_default_leases && !self.supports(Feature::Leases) {
+            return wrong("default_leases", "need format 9");
         }
         if self.moves_per_node == 0 {
             return wrong("moves_per_node", "must be at least 1, or no replica could move");

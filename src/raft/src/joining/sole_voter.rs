@@ -82,12 +82,6 @@ impl Replica {
         }
     }
 
-    fn membership_index(&self) -> u64 {
-        let metrics = self.changes();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.log_id().map_or(0, |log_id| log_id.index)
-    }
-
     fn standing_for(&self, asker: u64) -> Standing {
         let metrics = self.changes();
         let metrics = metrics.borrow_watched();

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::Promise;
 use crate::runtime::CoreInstant;
 
 /// Round trips that a voter leaves to its candidate: enough to learn of a split vote, and to repeat the pre-vote and the vote.
@@ -16,6 +17,7 @@ pub(crate) struct Election {
     term: Cell<Option<u64>>,
     pending: RefCell<BTreeSet<u64>>,
     yields_until: Cell<Option<CoreInstant>>,
+    pub(crate) promise: Promise,
 }
 
 impl Election {

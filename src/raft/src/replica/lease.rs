@@ -1,34 +1,68 @@
-//! The leader lease: for an election timeout after acknowledging a leader, a follower votes for nobody else.
+//! A leader's lease: the time for which a majority has [promised](crate::network::Promise) to elect nobody else.
 //!
 //! # Invariants
-//! - Only two thirds of that time are relied on, which allows for clock drift.
-//! - The monotonic clock stops while the machine is suspended, so acknowledgements from before a suspension do not count.
-//! - A leadership transfer ends the lease for the rest of the term, because followers vote for its target at once.
+//! - A lease is counted from before the promises were requested, and lasts four fifths of their time, which allows for clock drift.
+//! - It is measured in time since boot, because the monotonic clock stops while the machine is suspended.
+//! - It holds for one term and one membership. A leadership transfer ends it for the rest of the term.
+//! - It says only that this replica leads. Whether the shard still has a key after a split is for its state to say.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use generation_engine::mutants::{Mutant, active};
 
-use crate::runtime::CoreInstant;
+use super::Replica;
+use crate::network::Promise;
+use crate::runtime::current;
+use crate::types::Vote;
 
-/// A shorter gap between the monotonic clock and the time since boot is no suspension: the two are read one after the other.
-const MIN_SUSPENSION: Duration = Duration::from_millis(5);
+const DURATION: Duration = Duration::from_millis(80);
 
-/// The events that invalidate a leader's lease.
+const _: () = assert!(
+    DURATION.as_millis() * 5 <= Promise::DURATION.as_millis() * 4,
+    "the leader's clock may be a fifth slower"
+);
+
+/// The time after a request for promises from which a read asks for the next.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(40);
+
+/// Reads the clock of leases.
+pub fn lease_clock() -> Duration {
+    let ambient = current();
+    if active(Mutant::LeaseWithoutMargin) {
+        return ambient.now() - ambient.origin();
+    }
+    ambient.since_boot()
+}
+
+/// The lease that a leader has once a majority has answered its request with promises.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseClaim {
+    term: u64,
+    /// The log index of the membership whose majority is asked.
+    membership: u64,
+    since: Duration,
+}
+
+/// A lease that holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeldLease {
+    /// No read has relied on it since promises were last requested.
+    pub is_first_use: bool,
+    /// Promises should be requested again.
+    pub is_renewal_due: bool,
+}
+
+/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
-    /// For how long the machine has been suspended in all, and when that was last seen to grow.
-    last_resume: Cell<Option<(Duration, CoreInstant)>>,
+    earned: Cell<Option<LeaseClaim>>,
+    requested_at: Cell<Duration>,
+    used_at: Cell<Option<Duration>>,
     transferred_term: Cell<Option<u64>>,
 }
 
 impl Lease {
-    /// For how long after a majority's acknowledgement the lease is relied on.
-    pub(super) fn duration(election_max: Duration) -> Duration {
-        election_max * 2 / 3
-    }
-
     /// Records a leadership transfer. Returns whether it is the first in `term`.
     pub(super) fn note_transfer(&self, term: u64) -> bool {
         self.transferred_term.replace(Some(term)) != Some(term)
@@ -37,65 +71,55 @@ impl Lease {
     pub(super) fn is_transferred(&self, term: u64) -> bool {
         self.transferred_term.get() == Some(term)
     }
-
-    /// Whether a majority's acknowledgement at `acked` still holds. `suspended` is the machine's total time in suspension.
-    pub(super) fn is_valid(
-        &self,
-        now: CoreInstant,
-        suspended: Duration,
-        acked: Option<CoreInstant>,
-        election_max: Duration,
-    ) -> bool {
-        let resume = match self.last_resume.get() {
-            Some((known, at)) if suspended < known + MIN_SUSPENSION => (known, at),
-            _ => (suspended, now),
-        };
-        self.last_resume.set(Some(resume));
-        if active(Mutant::LeaseWithoutMargin) {
-            return acked.is_some_and(|acked| now < acked + election_max);
-        }
-        acked.is_some_and(|acked| acked > resume.1 && now < acked + Self::duration(election_max))
-    }
 }
 
-#[cfg(test)]
-mod tests {
-    use generation_env::types::time::test_origin;
-
-    use super::*;
-
-    /// Asks one lease about times in milliseconds: now, total suspension, acknowledgement. The election timeout is 300 ms.
-    fn lease() -> impl Fn(u64, u64, u64) -> bool {
-        let (lease, origin, ms) = (
-            Lease::default(),
-            CoreInstant::from(test_origin()),
-            Duration::from_millis,
-        );
-        assert!(!lease.is_valid(origin, ms(0), None, ms(300)));
-        move |now, suspended, acked| lease.is_valid(origin + ms(now), ms(suspended), Some(origin + ms(acked)), ms(300))
+impl Replica {
+    /// Promises the leader of `vote` to elect nobody else for a while, if this replica [follows](Self::follows) it. Returns whether it does.
+    pub fn promise(&self, vote: Vote) -> bool {
+        let follows = self.follows(vote);
+        if follows {
+            self.0.election.promise.make();
+        }
+        follows
     }
 
-    #[test]
-    fn a_lease_lasts_two_thirds_of_the_election_timeout() {
-        let is_valid = lease();
-        assert!(is_valid(209, 0, 10));
-        assert!(!is_valid(210, 0, 10));
+    /// Records that this leader is about to ask its [quorum](Self::read_quorum) for promises.
+    pub fn claim_lease(&self) -> LeaseClaim {
+        let since = lease_clock();
+        self.0.lease.requested_at.set(since);
+        self.0.lease.used_at.set(None);
+        LeaseClaim {
+            term: self.term(),
+            membership: self.membership_index(),
+            since,
+        }
     }
 
-    #[test]
-    fn a_suspension_voids_earlier_acknowledgements() {
-        let is_valid = lease();
-        assert!(is_valid(20, 4, 10), "jitter between the clocks");
-        assert!(!is_valid(30, 60_000, 10));
-        assert!(!is_valid(40, 60_000, 30));
-        assert!(is_valid(40, 60_000, 31));
+    /// Records that a majority has promised.
+    pub fn earn_lease(&self, mut claim: LeaseClaim) {
+        if active(Mutant::LeaseFromReply) {
+            claim.since = lease_clock();
+        }
+        self.0.lease.earned.update(|earned| earned.max(Some(claim)));
     }
 
-    #[test]
-    fn a_transfer_counts_for_its_term_only() {
-        let lease = Lease::default();
-        assert_eq!([3, 3].map(|term| lease.note_transfer(term)), [true, false]);
-        assert!(lease.is_transferred(3) && !lease.is_transferred(4));
-        assert!(lease.note_transfer(4));
+    /// The lease, if the applied state has every write that was acknowledged before `clock` was read. That is the [`lease_clock`], and must
+    /// be read after the requests have arrived.
+    #[inline]
+    pub fn use_lease(&self, clock: impl FnOnce() -> Duration) -> Option<HeldLease> {
+        let lease = &self.0.lease;
+        let earned = lease.earned.get()?;
+        let (vote, read_index) = self.leader_state()?;
+        let early = lease.used_at.get().filter(|_| active(Mutant::LeaseClockEarly));
+        let (now, term) = (clock(), vote.leader_id.term);
+        let holds = early.unwrap_or(now) < earned.since + DURATION
+            && earned.term == term
+            && (earned.membership == self.membership_index() || active(Mutant::LeaseKeptInChange))
+            && (!lease.is_transferred(term) || active(Mutant::LeaseKeptInTransfer))
+            && self.0.machine.applied()?.index >= read_index;
+        holds.then(|| HeldLease {
+            is_first_use: lease.used_at.replace(Some(now)).is_none(),
+            is_renewal_due: now >= lease.requested_at.get() + RENEWAL_INTERVAL,
+        })
     }
 }

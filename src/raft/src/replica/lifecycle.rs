@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
+use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
 use generation_env::types::failpoints;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -169,6 +170,9 @@ impl Replica {
         let followers = network.followers();
         let election = network.election();
         let log = journal.shard(shard, id).observed_by(Rc::clone(&followers) as _);
+        if log.vote().is_some() && !active(Mutant::PromiseForgotten) {
+            election.promise.make();
+        }
         machine.read_from(journal.shard(shard, id));
         if let Some(snapshot) = machine.snapshot_id() {
             journal.begin_behind(shard, &snapshot);
@@ -186,13 +190,7 @@ impl Replica {
         followers.purge_urgently_when(urgent_purge(&raft, journal.clone()));
         let metrics = raft.server_metrics();
         ignore_leader_contact(&metrics);
-        followers.count_quorum_by(move |counts| {
-            let metrics = metrics.borrow_watched();
-            let [voters] = &metrics.membership_config.get_joint_config()[..] else {
-                return false;
-            };
-            voters.iter().filter(|voter| **voter == id || counts(**voter)).count() * 2 > voters.len()
-        });
+        followers.count_quorum_by(move |counts| is_quorum(&metrics.borrow_watched(), counts));
         let replica = Self(Rc::new(Inner {
             metrics: raft.server_metrics(),
             members: KnownMembers::default(),
@@ -316,6 +314,19 @@ impl Replica {
             Err(Fatal::Panicked) | Ok(()) => Ended::Lost,
         })
     }
+}
+
+/// Whether a replica and the followers that count are a majority. Never in a joint configuration.
+fn is_quorum(metrics: &RaftServerMetrics<Types>, counts: &dyn Fn(ReplicaId) -> bool) -> bool {
+    let [voters] = &metrics.membership_config.get_joint_config()[..] else {
+        return false;
+    };
+    voters
+        .iter()
+        .filter(|voter| **voter == metrics.id || counts(**voter))
+        .count()
+        * 2
+        > voters.len()
 }
 
 /// Keeps the time of the last append, which these metrics include, from waking all who wait for a change.

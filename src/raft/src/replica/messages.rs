@@ -178,6 +178,9 @@ impl Replica {
             self.0.election.voted(CoreInstant::now(), self.longest_round_trip());
         }
         response.vote_granted &= self.0.log.promised_first(vote) || active(Mutant::VotesTwice);
+        if response.vote_granted && !campaign.is_transfer {
+            self.0.election.promise.expired().await;
+        }
         Some(response)
     }
 }

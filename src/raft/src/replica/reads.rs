@@ -1,11 +1,10 @@
-//! Linearizable reads, by `ReadIndex` (Ongaro's dissertation, section 6.4) or on a lease.
+//! Linearizable reads, by `ReadIndex` (Ongaro's dissertation, section 6.4).
 //!
 //! # Invariants
 //! - A read is confirmed by a round that begins after it arrived.
 //! - A leader is confirmed when a majority still has its vote. A replica's vote changes in the journal's memory before any other node
 //!   learns of it, so a follower answers at once, without openraft, even while it is quiesced.
 //! - The read index is the highest that any client may have seen: the leader's applied index, or a commit index sent to a follower.
-//! - A leader skips the round only if the operator has enabled [`Timing::lease_reads`](super::Timing::lease_reads).
 //! - A follower gets the read index from the leader, and waits until it has applied it.
 //! - Where that follower and the leader are a majority, its request is the round: it carries the vote that the follower had after the read
 //!   arrived, and the leader still has that vote when it answers. No later leader was elected before the read without one of the two.
@@ -23,9 +22,8 @@ use openraft::{ReadPolicy, ServerState};
 use openraft_rt::{AsyncRuntime as _, Instant as _, OneshotSender as _};
 
 use super::Replica;
-use super::lease::Lease;
 use super::status::Leader;
-use crate::runtime::{CoreInstant, OneshotReceiver, Runtime, current, yield_now};
+use crate::runtime::{CoreInstant, OneshotReceiver, Runtime, yield_now};
 use crate::types::{LeaderId, LogId, ReplicaId, StoredMembership, Vote};
 use crate::wire::{self, ReadIndexReply};
 
@@ -107,11 +105,9 @@ impl Replica {
     }
 
     /// The quorum for a batched confirmation. `None` where only [`Replica::linearize`] works: on a follower, a new leader, a sole voter,
-    /// with lease reads, and in a joint configuration.
+    /// and in a joint configuration.
     pub fn read_quorum(&self) -> Option<ReadQuorum> {
-        let (vote, index) = self
-            .leader_state()
-            .filter(|_| !self.0.config.timing.lease_reads && !has_planted_bug())?;
+        let (vote, index) = self.leader_state().filter(|_| !has_planted_bug())?;
         let metrics = self.0.metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let [voters] = &membership.get_joint_config()[..] else {
@@ -177,7 +173,7 @@ impl Replica {
             return true;
         }
         // openraft's lease is the maximum election timeout. The margin lets the proposal reach it.
-        let lease = Lease::duration(self.0.config.timing.election_max);
+        let lease = self.0.config.timing.election_max * 2 / 3;
         let acked = metrics.last_quorum_acked.as_ref();
         acked.is_some_and(|acked| CoreInstant::now() < **acked + lease)
     }
@@ -279,9 +275,6 @@ impl Replica {
             }
             (vote, read.index)
         };
-        if self.has_lease(vote) {
-            return Ok(LogId::new(vote.leader_id, index));
-        }
         let (sides, others) = {
             let metrics = self.0.metrics.borrow_watched();
             let membership = &metrics.membership_config;
@@ -318,21 +311,6 @@ impl Replica {
                 None => return Err(ReadError::NoQuorum),
             }
         }
-    }
-
-    /// Whether this leader may read without a round.
-    fn has_lease(&self, vote: Vote) -> bool {
-        let timing = &self.0.config.timing;
-        if !timing.lease_reads || self.0.lease.is_transferred(vote.leader_id.term) {
-            return false;
-        }
-        let now = CoreInstant::precise();
-        let ambient = current();
-        let suspended = ambient.since_boot().saturating_sub(now.get() - ambient.origin());
-        let metrics = self.0.metrics.borrow_watched();
-        let voter_sets = metrics.membership_config.get_joint_config();
-        let acked = self.0.followers.quorum_acknowledged(vote, voter_sets, now);
-        self.0.lease.is_valid(now, suspended, acked, timing.election_max)
     }
 
     async fn confirm_by_openraft(&self, policy: ReadPolicy) -> Confirmed {

@@ -178,6 +178,12 @@ impl Replica {
             .get(&metrics.membership_config, &metrics.committed_membership_config)
     }
 
+    /// The log index of the effective membership.
+    pub(crate) fn membership_index(&self) -> u64 {
+        let metrics = self.0.metrics.borrow_watched();
+        metrics.membership_config.log_id().map_or(0, |log_id| log_id.index)
+    }
+
     /// Whether the group is in a joint configuration.
     pub fn is_between(&self) -> bool {
         let metrics = self.0.metrics.borrow_watched();

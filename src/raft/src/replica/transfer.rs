@@ -68,11 +68,11 @@ impl Replica {
     }
 
     /// Lets this follower vote at once, although it has heard from its leader within an election timeout, until it hears from it again.
-    /// Where leaders read on their leases it does nothing, because safety then depends on that wait.
+    /// This is openraft's lease, on which no read of this release relies. A promise still holds.
     pub async fn end_lease(&self) {
         let vote = self.0.metrics.borrow_watched().vote;
         let leader = vote.leader_id.node_id;
-        if self.0.config.timing.lease_reads || leader == self.0.config.id {
+        if leader == self.0.config.id {
             return;
         }
         // openraft ends the lease when it hears of a leader transfer, and one to the leader itself makes nobody campaign. A replica that

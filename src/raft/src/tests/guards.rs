@@ -8,9 +8,13 @@ use super::*;
 
 /// Replica 1, which follows replica 2 in term 1, of voters 1 to 4. Its log ends at index 0.
 async fn follower(bench: &Bench) -> (Journal, Replica) {
+    follower_on(bench, &MemoryDisk::on(bench)).await
+}
+
+pub(super) async fn follower_on(bench: &Bench, disk: &MemoryDisk) -> (Journal, Replica) {
     let mut config = replica_config(&[1]);
     config.beginning = Beginning::Join;
-    let (journal, replica) = start_with(bench, &MemoryDisk::on(bench), config).await;
+    let (journal, replica) = start_with(bench, disk, config).await;
     replica.allow_elections(false);
     let places: BTreeMap<u64, Place> = [1, 2, 3, 4].map(|node| (node, Place { node })).into();
     let membership = openraft::Membership::new(vec![[1, 2, 3, 4].into()], places).unwrap();
@@ -32,7 +36,7 @@ async fn append(replica: &Replica, vote: Vote, prev_log_id: Option<LogId>, entri
 }
 
 /// The answer to replica 4 as a candidate in term 2.
-async fn ask(replica: &Replica, kind: u8, is_transfer: bool) -> VoteResponse<Types> {
+pub(super) async fn ask(replica: &Replica, kind: u8, is_transfer: bool) -> VoteResponse<Types> {
     let request = Campaign {
         vote: Vote::new(2, 4),
         last_log_id: Some(entry(0, Payload::Blank).log_id),

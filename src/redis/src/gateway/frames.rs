@@ -16,6 +16,8 @@ pub(super) const LONG_BYTES: usize = 16 << 10;
 pub(super) struct Frames {
     chunks: Chunks,
     pub(super) routing: Routing,
+    /// The databases that are read on leases, a bit for each.
+    pub(super) leased: u16,
     /// The input whose commands are being started, if a plain request may keep it.
     pub(super) input: Option<Bytes>,
 }
@@ -56,7 +58,13 @@ impl Frames {
         {
             return Ok(Submission::Plain(plain));
         }
-        self.transaction(place.1, &[], steps, limits).map(Submission::Frame)
+        let is_leased = self.leased >> place.1 & 1 == 1 && !steps.iter().any(Step::writes);
+        let frame = self.transaction_with(place.1, &[], steps, limits, |options| {
+            if is_leased && options.consistency == Consistency::Linearizable {
+                options.consistency = Routing::SINGLE_COMMAND;
+            }
+        });
+        frame.map(Submission::Frame)
     }
 
     /// The plain request that does what a step does.

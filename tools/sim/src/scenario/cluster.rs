@@ -149,7 +149,7 @@ pub(super) const LEASES: Scenario = Scenario {
     plan: |dice| {
         let mut plan = of_size(dice);
         if let Some(replication) = &mut plan.setup.replication {
-            replication.timing.lease_reads = true;
+            replication.timing.lease_reads = Some(true);
         }
         // A new leader and one that does not know of it are asked for the same few keys.
         (plan.setup.shards, plan.workload.keys) = (1, 2);
@@ -470,7 +470,7 @@ pub(super) const SUSPENDED: Scenario = Scenario {
     plan: |dice| {
         let mut plan = of_size(dice);
         if let Some(replication) = &mut plan.setup.replication {
-            replication.timing.lease_reads = true;
+            replication.timing.lease_reads = Some(true);
         }
         plan.setup.shards = 2 << dice.below(2);
         (plan.workload.endpoints, plan.workload.agents) = (2, 3);

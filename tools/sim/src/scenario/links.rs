@@ -49,7 +49,7 @@ pub(super) const DISTANT: Scenario = Scenario {
     plan: |dice| {
         let mut plan = cluster::calm(dice);
         if let Some(replication) = &mut plan.setup.replication {
-            replication.timing.lease_reads = dice.chance(300);
+            replication.timing.lease_reads = Some(dice.chance(300));
         }
         plan.weather.distance = Duration::from_millis(40 + dice.below(111));
         (plan.calm, plan.workload.spread) = (Duration::from_secs(25), Duration::from_secs(25));

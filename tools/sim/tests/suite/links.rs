@@ -137,7 +137,7 @@ fn the_default_heartbeat_serves_and_fails_over_at_round_trips_up_to_its_limit() 
 #[test]
 fn late_heartbeat_replies_prolong_no_lease() {
     let mut setup = setup(1, 1 << 18);
-    setup.replication.as_mut().unwrap().timing.lease_reads = true;
+    setup.replication.as_mut().unwrap().timing.lease_reads = Some(true);
     let mut cluster = distant(setup, 300 * MS);
     let (leader, key) = (cluster.leader(), cluster.key(0, 0));
     let lane = cluster.lane(leader);

@@ -23,6 +23,7 @@ mod idempotency;
 mod in_place;
 mod large;
 mod leaders;
+mod leases;
 mod links;
 mod long_units;
 mod maintenance;

@@ -21,7 +21,7 @@ fn cluster() -> (Sim, usize) {
     (cluster.sim, leader)
 }
 
-fn connect(sim: &mut Sim, node: usize) -> RespConnection {
+pub(crate) fn connect(sim: &mut Sim, node: usize) -> RespConnection {
     let connection = RespConnection::open(sim, 0, node, 0);
     assert_eq!(sim.until(|sim| connection.reply(sim)), status("OK"));
     connection
@@ -31,7 +31,7 @@ fn send(sim: &mut Sim, connection: RespConnection, command: &str) {
     connection.send(sim, &command.split(' ').collect::<Vec<_>>());
 }
 
-fn call(sim: &mut Sim, connection: RespConnection, command: &str) -> Resp {
+pub(crate) fn call(sim: &mut Sim, connection: RespConnection, command: &str) -> Resp {
     send(sim, connection, command);
     sim.until(|sim| connection.reply(sim))
 }
@@ -45,7 +45,7 @@ fn popped(key: &str, element: &str) -> Resp {
 }
 
 /// Cuts a node off from the other nodes, and not from its clients.
-fn isolate(sim: &mut Sim, node: usize) {
+pub(crate) fn isolate(sim: &mut Sim, node: usize) {
     let others = [1, 2].map(|step| Host::Node((node + step) % 3));
     sim.partition(&[Host::Node(node)], &others);
 }

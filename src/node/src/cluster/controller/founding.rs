@@ -96,6 +96,7 @@ impl Founder {
             replace_after_ms: founding.replace_after_ms,
             format: self.group.agreement.announced_format(),
             settings,
+            has_default_leases: self.group.agreement.would_create_with_leases(),
             ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
         };
         let node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);

@@ -80,7 +80,7 @@ use generation_env::types::paths::CONTROLLER_DIRECTORY;
 use generation_env::types::view::Views;
 use generation_peers::Peers;
 use generation_raft::joining::Placement;
-use generation_raft::replica::{Replica, Timing};
+use generation_raft::replica::Replica;
 use generation_raft::runtime::{Ambient, CoreInstant, LocalMutex, Runtime};
 use generation_raft::shards::{Durability, Shards, ShardsError};
 use generation_raft::transport::Transport;
@@ -214,10 +214,7 @@ impl Controller {
             node: config.node,
             views,
             durability: Durability::Sync,
-            timing: Timing {
-                lease_reads: false,
-                ..replication.timing
-            },
+            timing: replication.timing,
         });
         controller
             .group

@@ -47,31 +47,7 @@ impl Executor<'_> {
             .filter(|replica| replica.alone().is_some() && is_settled(replica))
         {
             if !batch.keys.is_empty() {
-                replica.machine().with(|machine| {
-                    let state = machine.shard_mut();
-                    self.read(shard, state, (&batch.keys, None), &batch.readers, Freshness::Newest);
-                });
-                if !self.scratch.expired.is_empty() {
-                    let hash = |&(place, version): &(usize, Version)| {
-                        replica.machine().with(|machine| {
-                            (
-                                machine
-                                    .shard()
-                                    .hash_in(batch.readers[place].database, batch.keys[place]),
-                                version,
-                            )
-                        })
-                    };
-                    let expired: Vec<_> = self.scratch.expired.iter().map(hash).collect();
-                    let late = self.scratch.expired.drain(..);
-                    let tokens = late.map(|(place, _)| {
-                        let read = lasting(self.requests, &batch.readers[place], batch.keys[place]);
-                        Token::Expired(Box::new(read))
-                    });
-                    let wake = group.wake();
-                    let (proposer, now_ms) = (&mut group.proposer, self.time.now_ms);
-                    proposer.propose_expiry(replica, now, now_ms, tokens.zip(expired), &wake);
-                }
+                self.look_up_at_once(shard, (group, replica), batch);
             }
             for (reader, kind, scan) in batch.pages.drain(..) {
                 let late = replica.machine().with(|machine| {
@@ -81,12 +57,10 @@ impl Executor<'_> {
                     self.expire_what_is_due(group);
                 }
             }
-            batch.keys.clear();
-        } else if replica
-            .is_some_and(|replica| replica.alone().is_none() && group.takes_reads(&replica, batch.keys.len()))
-        {
-            let lookups = batch.keys.drain(..).zip(&batch.readers);
-            group.queue_all(lookups.map(|(key, reader)| lasting(self.requests, reader, key)));
+        } else if let Some(replica) = replica.filter(|replica| {
+            !batch.keys.is_empty() && replica.alone().is_none() && group.takes_reads(replica, batch.keys.len())
+        }) {
+            self.start_lookups(shard, (group, &replica), batch);
         }
         if !batch.has_reads() {
             return;
@@ -100,6 +74,10 @@ impl Executor<'_> {
                     ready.push(read);
                     oldest_ms = age_ms.max(oldest_ms);
                 }
+                Readiness::Leased(read) => {
+                    self.stats.reads_by_lease += 1;
+                    ready.push(read);
+                }
                 Readiness::Never(origin, refused) => self.replies.not_executed(shard, origin, refused),
                 Readiness::Later => {}
             }
@@ -107,6 +85,68 @@ impl Executor<'_> {
         if !ready.is_empty() {
             self.serve(shard, group, ready, Freshness::AsAsked(oldest_ms));
         }
+    }
+
+    /// Queues all lookups of a batch for a round, or serves all on the lease. Where neither is right, they stay in the batch.
+    fn start_lookups(&mut self, shard: u16, (group, replica): (&mut Group, &group::Replica), batch: &mut Batch<'_>) {
+        let databases = batch.readers.iter().fold(0, |all, reader| all | 1 << reader.database);
+        if group.leased_of(databases) == 0 || !replica.leads() {
+            let lookups = batch.keys.drain(..).zip(&batch.readers);
+            return group.queue_all(
+                databases,
+                lookups.map(|(key, reader)| lasting(self.requests, reader, key)),
+            );
+        }
+        if !group.serves_on_lease(self.moment.now, replica, databases) {
+            return;
+        }
+        self.stats.reads_by_lease += batch.keys.len() as u64;
+        let lookups = || batch.keys.iter().zip(&batch.readers);
+        let are_final = !replica.machine().is_emptied()
+            && replica.machine().with(|machine| {
+                let state = machine.shard();
+                let is_settled = state.is_settled();
+                let are_final = lookups().all(|(key, reader)| {
+                    (self.databases.admits((shard, state), reader.database, key) || active(Mutant::LeaseKeptInSplit))
+                        && (is_settled || state.obstacle(reader.database, key).is_none())
+                });
+                for (key, reader) in lookups().take_while(|_| are_final) {
+                    group.samples.note(|| state.hash_in(reader.database, key));
+                }
+                are_final
+            });
+        if are_final {
+            return self.look_up_at_once(shard, (group, replica), batch);
+        }
+        let reads = lookups()
+            .map(|(key, reader)| lasting(self.requests, reader, key))
+            .collect();
+        batch.keys.clear();
+        self.serve(shard, group, reads, Freshness::AsAsked(0));
+    }
+
+    /// Answers the lookups of a batch at a confirmed leader, which has their keys and no uncommitted change of them.
+    fn look_up_at_once(&mut self, shard: u16, (group, replica): (&mut Group, &group::Replica), batch: &mut Batch<'_>) {
+        let machine = replica.machine();
+        machine.with(|machine| {
+            self.read(
+                shard,
+                machine.shard_mut(),
+                (&batch.keys, None),
+                &batch.readers,
+                Freshness::Newest,
+            );
+        });
+        if !self.scratch.expired.is_empty() {
+            let expired = self.scratch.expired.drain(..).map(|(place, version)| {
+                let (reader, key) = (&batch.readers[place], batch.keys[place]);
+                let hash = machine.with(|machine| machine.shard().hash_in(reader.database, key));
+                (lasting(self.requests, reader, key), (hash, version))
+            });
+            let expired = expired.collect();
+            self.expire_for(shard, group, replica, expired);
+        }
+        batch.keys.clear();
     }
 
     /// Makes all reads of a batch such as outlive their turn.
@@ -142,6 +182,10 @@ impl Executor<'_> {
         };
         match group.read_now(self.moment.now, &LazyCell::new(|| current().since_boot()), read) {
             Readiness::Now(read, _) => self.serve(shard, group, vec![read], Freshness::AsAsked(0)),
+            Readiness::Leased(read) => {
+                self.stats.reads_by_lease += 1;
+                self.serve(shard, group, vec![read], Freshness::AsAsked(0));
+            }
             Readiness::Never(origin, refused) => self.replies.not_executed(shard, origin, refused),
             Readiness::Later => {}
         }
@@ -166,6 +210,7 @@ impl Executor<'_> {
             match outcome {
                 // The duration of the round does not matter, because they arrived before it began.
                 group::Outcome::Fresh(reads) => {
+                    self.stats.reads_by_round += reads.len() as u64;
                     self.observe_reads(shard, timeline, &reads, None);
                     self.serve(shard, group, reads, Freshness::AsAsked(0));
                 }

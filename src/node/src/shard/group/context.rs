@@ -40,7 +40,6 @@ pub(crate) struct GroupContext {
     pub(crate) confirmer: Rc<RefCell<Confirmer>>,
     /// How long a request waits for a leader or a log index: twice the maximum election timeout.
     pub(crate) timeout: Duration,
-    pub(crate) lease_reads: bool,
     pub(crate) views: Views,
     pub(crate) hints: Hints,
     pub(crate) agreement: Rc<Agreement>,

@@ -6,8 +6,10 @@
 //! ```
 //!
 //! # Invariants
-//! - A read joins no round that has begun. Several may be in flight.
+//! - A read without a lease joins no round that has begun. Several may be in flight.
 //! - Rounds end in the order in which they began, so of two pipelined reads the later one sees no older state.
+//! - For the same reason a read on a lease overtakes no read of its database. It ends with the newest round that has one, so that
+//!   it causes no further round.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -90,6 +92,24 @@ pub(crate) struct Read {
     pub(crate) deadline: Option<Instant>,
 }
 
+impl Read {
+    /// The databases whose newest state it is to see, a bit for each.
+    #[inline]
+    pub(super) fn databases(&self) -> u16 {
+        match (&self.what, self.consistency) {
+            (What::Executed(_), _) | (_, Consistency::Stale { .. }) => 0,
+            (
+                What::Page {
+                    kind: PageKind::Count(databases),
+                    ..
+                },
+                _,
+            ) => *databases,
+            _ => 1 << self.database,
+        }
+    }
+}
+
 /// The outcome of a `ReadIndex` batch.
 pub(crate) enum Outcome {
     /// The reads may be served: the local state includes everything committed before they arrived.
@@ -112,6 +132,7 @@ struct Round {
     /// The same as time since boot, because the monotonic clock stops while a machine is suspended.
     since_boot: Duration,
     reads: Vec<Read>,
+    databases: u16,
     result: Confirmed,
 }
 
@@ -122,6 +143,9 @@ pub(super) struct ReadQueue {
     /// The reads of the next round, and since when they have waited.
     waiting: Vec<Read>,
     waiting_since: Option<Instant>,
+    waiting_databases: u16,
+    /// The next round is to earn a lease.
+    pub(super) wants_lease: bool,
     /// The oldest first.
     rounds: VecDeque<Round>,
     /// Those of rounds that have ended, to be used again.
@@ -137,6 +161,8 @@ impl ReadQueue {
             timeout,
             waiting: Vec::new(),
             waiting_since: None,
+            waiting_databases: 0,
+            wants_lease: false,
             rounds: VecDeque::new(),
             spare_results: Vec::new(),
             last_confirmed: None,
@@ -153,14 +179,29 @@ impl ReadQueue {
         self.waiting.len() + behind + self.lagging.len() + count <= READS_WAITING
     }
 
-    /// Queues reads for the next round.
-    pub(super) fn extend(&mut self, reads: impl Iterator<Item = Read>) {
+    /// Queues reads of these databases for the next round.
+    pub(super) fn extend(&mut self, databases: u16, reads: impl Iterator<Item = Read>) {
+        self.waiting_databases |= databases;
         self.waiting.extend(reads);
     }
 
     /// Queues a read for the next round.
     pub(super) fn push(&mut self, read: Read) {
+        self.waiting_databases |= read.databases();
         self.waiting.push(read);
+    }
+
+    /// The list that reads on a lease must join, if earlier reads of their databases still wait.
+    #[inline]
+    pub(super) fn ahead_of(&mut self, databases: u16) -> Option<&mut Vec<Read>> {
+        let rounds = self
+            .rounds
+            .iter_mut()
+            .map(|round| (&mut round.databases, &mut round.reads));
+        let mut lists = rounds.chain([(&mut self.waiting_databases, &mut self.waiting)]);
+        let (own, reads) = lists.rfind(|(own, _)| **own & databases != 0)?;
+        *own |= databases;
+        Some(reads)
     }
 
     /// Queues a read until `index` is applied.
@@ -203,6 +244,7 @@ impl ReadQueue {
             started,
             since_boot,
             reads: std::mem::take(&mut self.waiting),
+            databases: std::mem::take(&mut self.waiting_databases),
             result: Rc::clone(&result),
         });
         result
@@ -258,7 +300,7 @@ impl ReadQueue {
 
     /// Takes all reads but those of the rounds in flight, which end by themselves.
     pub(super) fn take_waiting(&mut self) -> Vec<Read> {
-        self.waiting_since = None;
+        (self.waiting_since, self.waiting_databases) = (None, 0);
         let lagging = self.lagging.drain(..).map(|lagging| lagging.read);
         self.waiting.drain(..).chain(lagging).collect()
     }

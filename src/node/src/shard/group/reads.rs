@@ -7,6 +7,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
 use generation_proto::Consistency;
 use generation_proto::placement::Routing;
+use generation_raft::replica::lease_clock;
 use generation_raft::runtime::current;
 
 use super::read_queue::{Outcome, Read, What};
@@ -23,6 +24,8 @@ const NODE_SESSION_AGE: Duration = Duration::from_secs(1);
 pub(crate) enum Readiness {
     /// It may be served now, from a state that is at most this many milliseconds old.
     Now(Read, u32),
+    /// It may be served now, on the leader's lease.
+    Leased(Read),
     /// It was queued.
     Later,
     /// It is refused.
@@ -45,6 +48,7 @@ impl Group {
         let applied = replica.machine().applied().map_or(0, |applied| applied.index);
         match read.consistency {
             Routing::UNCONFIRMED => return self.read_unconfirmed(now, &replica, read),
+            Routing::SINGLE_COMMAND | Consistency::Linearizable => return self.read_linearizably(now, &replica, read),
             Consistency::Session {
                 shard: Routing::NODE_SESSION,
                 index: node,
@@ -103,10 +107,56 @@ impl Group {
                 }
                 return self.queue(now, &replica, read);
             }
-            Consistency::Linearizable if replica.alone().is_some() => return Readiness::Now(read, 0),
-            Consistency::Linearizable => return self.queue(now, &replica, read),
         }
         Readiness::Later
+    }
+
+    fn read_linearizably(&mut self, now: Instant, replica: &Replica, mut read: Read) -> Readiness {
+        let is_transaction =
+            matches!(read.what, What::Txn(_) | What::Executed(_)) && read.consistency != Routing::SINGLE_COMMAND;
+        read.consistency = Consistency::Linearizable;
+        if replica.alone().is_some() {
+            return Readiness::Now(read, 0);
+        }
+        let may_lease = !is_transaction || self.context.agreement.leases.covers_transactions();
+        if !(may_lease && self.has_lease(now, replica, read.databases())) {
+            return self.queue(now, replica, read);
+        }
+        let Some(ahead) = self.reads.ahead_of(read.databases()) else {
+            return Readiness::Leased(read);
+        };
+        ahead.push(read);
+        Readiness::Later
+    }
+
+    /// Those of some databases whose reads may rely on a lease, a bit for each.
+    #[inline]
+    pub(crate) fn leased_of(&self, databases: u16) -> u16 {
+        self.context.agreement.leases.databases() & databases
+    }
+
+    /// Whether the lookups that have arrived for these databases may be served now, on the lease.
+    #[inline]
+    pub(crate) fn serves_on_lease(&mut self, now: Instant, replica: &Replica, databases: u16) -> bool {
+        self.has_lease(now, replica, databases) && self.reads.ahead_of(databases).is_none()
+    }
+
+    /// Whether a lease covers the reads that have arrived for these databases. If one could, the next round earns it.
+    #[inline]
+    fn has_lease(&mut self, now: Instant, replica: &Replica, databases: u16) -> bool {
+        let leased = self.context.agreement.leases.databases();
+        if leased == 0 || databases & !leased != 0 {
+            return false;
+        }
+        let Some(lease) = replica.use_lease(lease_clock) else {
+            self.reads.wants_lease = true;
+            return false;
+        };
+        if lease.is_first_use || lease.is_renewal_due {
+            self.context.quiescer.asked(self.shard, now);
+            self.context.confirmer.borrow_mut().note_lease(self.shard, lease);
+        }
+        true
     }
 
     /// Names the term in which this replica leads, among all terms of all shards. It is 0 if it does not lead.
@@ -140,8 +190,8 @@ impl Group {
     }
 
     /// Queues linearizable reads that the group [takes](Self::takes_reads).
-    pub(crate) fn queue_all(&mut self, reads: impl Iterator<Item = Read>) {
-        self.reads.extend(reads);
+    pub(crate) fn queue_all(&mut self, databases: u16, reads: impl Iterator<Item = Read>) {
+        self.reads.extend(databases, reads);
     }
 
     /// Queues a read for the next `ReadIndex` round, unless the leader should serve it.
@@ -199,6 +249,7 @@ impl Group {
             since,
             started: now,
             replica,
+            wants_lease: std::mem::take(&mut self.reads.wants_lease),
             confirmed: self.reads.start_round(now, current().since_boot()),
             wake: self.wake(),
         };

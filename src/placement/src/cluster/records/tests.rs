@@ -50,6 +50,7 @@ pub(in crate::cluster) fn record() -> impl Strategy<Value = Record> {
             format,
             settings: Settings::decode(&settings),
             keyspace_events: None,
+            has_default_leases: false,
             later,
         },
     );
@@ -248,16 +249,24 @@ fn what_could_not_be_read_is_not_written() {
 }
 
 #[test]
-fn keyspace_events_come_back_before_later_additions() {
+fn keyspace_events_and_default_leases_come_back_before_later_additions() {
     for flags in [None, Some(""), Some("Egx")] {
         for later in [&b""[..], b"more"] {
             let config = Config {
-                format: format::QUEUES,
                 keyspace_events: flags.map(str::to_owned),
                 later: Later(later.to_vec()),
                 ..Config::new("name", 1, 1, 1)
             };
-            assert_eq!(Config::decode(&config.encode().unwrap()), Ok(config));
+            for (format, has_default_leases) in
+                [(format::QUEUES, false), (format::LEASES, false), (format::LEASES, true)]
+            {
+                let config = Config {
+                    format,
+                    has_default_leases,
+                    ..config.clone()
+                };
+                assert_eq!(Config::decode(&config.encode().unwrap()), Ok(config));
+            }
         }
     }
 }

@@ -29,7 +29,10 @@ fn response(mut stream: TcpStream) -> String {
 #[test]
 fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
     let site = Site::new(1, "");
-    let node = site.launch(&mut site.command(SERVE), "first.log");
+    let node = site.launch(
+        site.command(SERVE).env("GENERATION_CLUSTER_MAX_FORMAT", "8"),
+        "first.log",
+    );
     site.ok("cluster init --join-seeds --wait 1m");
     site.ok("kv put key value --timeout 1m");
     drop(node);
@@ -45,7 +48,7 @@ fn a_long_start_reports_its_progress_and_is_alive_but_not_ready() {
         String::from_utf8_lossy(&message[..len]).into_owned()
     };
     let mut serve = site.command(SERVE);
-    // It waits six heartbeat intervals for leases to end.
+    // At format 8 it waits six heartbeat intervals for the leases of earlier releases to end.
     serve
         .env("GENERATION_CLUSTER_LEASE_READS", "true")
         .env("GENERATION_CLUSTER_HEARTBEAT", "2s")
