@@ -76,6 +76,8 @@ impl Now {
             let results = join_all(nodes.map(|replicas| self.of_node(client, replicas, &applied, globals))).await;
             failures.extend(results.into_iter().filter_map(Result::err));
             asked.extend(pending);
+            // A replica that has moved may still have answered from its old node. Without an answer the known map is used again.
+            let _ = client.map().await;
         }
     }
 
