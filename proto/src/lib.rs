@@ -47,6 +47,7 @@ pub mod submission;
 pub mod text_file;
 pub mod trace;
 pub mod txn;
+pub mod usual_options;
 pub mod watch;
 pub mod wire;
 

@@ -370,7 +370,7 @@ fn decode_idempotency(value: &[u8]) -> Option<Idempotency> {
     })
 }
 
-fn decode_session(value: &[u8]) -> Result<Session, RequestError> {
+pub(crate) fn decode_session(value: &[u8]) -> Result<Session, RequestError> {
     let tag = request_tag::SESSION;
     let value: &[u8; 32] = value
         .try_into()

@@ -402,7 +402,7 @@ fn check_numbers(session: &Session, operation: &Operation<'_>) -> Result<(), Req
     last.map(drop).ok_or(RequestError::SequenceOverflow)
 }
 
-#[cold]
+#[inline(never)]
 fn decode_options(opcode: Opcode, bytes: &[u8]) -> Result<RequestOptions, RequestError> {
     let (options, seen) = RequestOptions::decode(bytes)?;
     let foreign = seen & !opcode.options();

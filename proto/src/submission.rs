@@ -179,6 +179,12 @@ impl Plain {
         self.slot
     }
 
+    /// The database, with [`UNSHARDED`] if it was routed so.
+    #[inline]
+    pub const fn database(&self) -> u8 {
+        self.database
+    }
+
     /// Its key.
     #[inline]
     pub fn key(&self) -> &[u8] {

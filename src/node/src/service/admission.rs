@@ -47,16 +47,15 @@ pub(super) struct Pass {
     /// Only for shards that this node leads.
     pub(super) needs_leader: bool,
     pub(super) is_sticky: bool,
-    restriction: Option<Rc<Grants>>,
+    grants: Rc<Grants>,
 }
 
 impl Pass {
     #[inline]
-    pub(super) fn allows(&self, key: &[u8], is_write: bool) -> bool {
+    pub(super) fn allows(&self, database: u8, key: &[u8], is_write: bool) -> bool {
         let permission = if is_write { Permission::Write } else { Permission::Read };
-        self.restriction
-            .as_ref()
-            .is_none_or(|grants| grants.allows(permission, key))
+        let grants = self.grants.in_database(database);
+        grants.is_unrestricted() || grants.allows(permission, key)
     }
 }
 
@@ -105,7 +104,7 @@ impl Admission {
             channel,
             needs_leader: client.forwards,
             is_sticky: client.is_sticky,
-            restriction: client.principal.restriction(),
+            grants: Rc::clone(&client.principal.grants),
         })
     }
 

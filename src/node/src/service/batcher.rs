@@ -35,7 +35,7 @@ pub(super) struct Batch<'t> {
     pub(super) pages: Vec<(Reader, PageKind, Scan<'t>)>,
     /// Read-only transactions and queries.
     pub(super) txns: Vec<(Reader, What)>,
-    /// Reads of a replicated shard that have a deadline or a weaker consistency.
+    /// Reads of a replicated shard that name a consistency.
     pub(super) relaxed: Vec<Read>,
     shard: u16,
 }

@@ -13,7 +13,7 @@ mod stops;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::atomic::{Atomic, Request as AtomicRequest};
@@ -161,14 +161,13 @@ impl<'t> Dispatcher<'_, 't> {
         if is_admitted && request.options.idempotency.is_some() && !self.accepts_key(origin, &request) {
             return;
         }
-        let timeout = request.options.deadline_ms.map(|ms| Duration::from_millis(ms.into()));
         let admitted = Admitted {
             place,
             incoming,
             request,
             shard: self.shard_of(&incoming.request, &request),
             origin,
-            deadline: incoming.deadline.or(timeout.map(|timeout| incoming.arrival + timeout)),
+            deadline: incoming.deadline_after(request.options.deadline_ms),
         };
         self.count_if_sticky(&admitted, verdict);
         if let (Operation::Job(procedure), Verdict::Execute | Verdict::ForwardUnlessLeading) =
@@ -503,6 +502,7 @@ impl<'t> Dispatcher<'_, 't> {
         self.write(shard, origin, command, &part.options);
     }
 
+    #[inline]
     fn write(&mut self, shard: u16, origin: Origin, command: Command<'t>, options: &RequestOptions) {
         let database = options.database;
         if database != 0 && !self.has_atomic_format() {
@@ -640,7 +640,7 @@ impl<'t> Dispatcher<'_, 't> {
     ) -> Option<Reader> {
         let (consistency, deadline) = (admitted.request.options.consistency, admitted.deadline);
         let is_replicated = self.shards.member(shard).group().is_some();
-        if is_replicated && (consistency != Consistency::Linearizable || deadline.is_some()) {
+        if is_replicated && consistency != Consistency::Linearizable {
             let read = Read {
                 origin,
                 what: what(admitted.incoming.request.payload()),
@@ -852,6 +852,7 @@ impl<'t> Dispatcher<'_, 't> {
     }
 
     /// The shard time at which an entry written in this turn expires; 0: never.
+    #[inline]
     fn expires_at(&mut self, shard: u16, ttl_ms: Option<u64>) -> u64 {
         let Some(ttl_ms) = ttl_ms else { return 0 };
         let time = self.shards.member_mut(shard).time(&self.moment.clock);

@@ -7,7 +7,7 @@ use generation_env::types::ids::CoreId;
 use generation_env::types::mesh::ForwardedRequest;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::time::Reading;
-use generation_proto::{Frame, RequestOptions};
+use generation_proto::Frame;
 use generation_redis::Submission;
 
 use super::channels::{Channel, Channels, is_heavy};
@@ -80,15 +80,21 @@ impl Incoming {
         frame.expect("invariant: only an operation on one string is plain")
     }
 
-    /// The deadline of a request that has no other option.
+    /// The deadline that the request was given on this node, or else that of its options.
     #[inline]
-    pub(super) fn lone_deadline(&self) -> Option<Instant> {
-        let Some(frame) = self.request.as_frame() else {
-            return self.deadline;
-        };
-        let options = frame.payload.get(..frame.options_len.into())?;
-        let timeout = RequestOptions::lone_deadline(options).map(|ms| Duration::from_millis(ms.into()));
-        self.deadline.or(timeout.map(|timeout| self.arrival + timeout))
+    pub(super) fn effective_deadline(&self) -> Option<Instant> {
+        self.deadline_after(
+            self.request
+                .as_frame()
+                .and_then(generation_proto::usual_options::deadline_ms),
+        )
+    }
+
+    /// The same where its options are decoded.
+    #[inline]
+    pub(super) fn deadline_after(&self, timeout_ms: Option<u32>) -> Option<Instant> {
+        self.deadline
+            .or(timeout_ms.map(|ms| self.arrival + Duration::from_millis(ms.into())))
     }
 
     #[inline]

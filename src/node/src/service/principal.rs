@@ -102,12 +102,6 @@ impl Principal {
         })
     }
 
-    /// Its grants, unless it may read and write every key.
-    #[inline]
-    pub(super) fn restriction(&self) -> Option<Rc<Grants>> {
-        (!self.grants.is_unrestricted()).then(|| Rc::clone(&self.grants))
-    }
-
     /// Whether it is a member of the cluster, or this node's own process.
     pub(super) fn is_node(&self) -> bool {
         self.ended.is_none() && matches!(self.proof, Proof::Local | Proof::Certificate { node: Some(_), .. })

@@ -18,8 +18,6 @@ pub(super) struct Router {
     table: SlotTable,
     partition: Rc<Partition>,
     routing: Routing,
-    /// Database 0 is sharded, and stays so.
-    is_plain: bool,
     /// The databases that were ever about to become unsharded, a bit for each.
     placed: u16,
     assignment: Assignment,
@@ -36,7 +34,6 @@ impl Router {
             table: partition.table.clone(),
             partition,
             routing: Routing::default(),
-            is_plain: true,
             placed: 0,
             owners: assignment.cores(),
             moves: assignment.changes(),
@@ -57,7 +54,6 @@ impl Router {
     /// Returns whether a placement has changed.
     pub(super) fn set_routing(&mut self, routing: Routing, placed: u16) -> bool {
         self.placed = placed;
-        self.is_plain = routing.placement.home(0).is_none() && routing.changing & 1 == 0;
         std::mem::replace(&mut self.routing, routing).placement != routing.placement
     }
 
@@ -97,18 +93,13 @@ impl Router {
         self.table.shard_of_slot(self.routing.placement.slot_of(database, key))
     }
 
-    /// The shard of a key of database 0, if a request without options may ask for it.
+    /// Whether a database is placed otherwise than a request says, or is about to be.
     #[inline]
-    pub(super) fn plain_shard_of(&self, key: &[u8]) -> Option<u16> {
-        self.is_plain.then(|| self.table.shard_of(key))
+    pub(super) fn is_misplaced(&self, database: u8, is_unsharded: bool) -> bool {
+        self.routing.changing >> database & 1 == 1 || self.routing.placement.home(database).is_some() != is_unsharded
     }
 
-    /// [`Router::plain_shard_of`] for a key whose slot is known.
     #[inline]
-    pub(super) fn plain_shard_of_slot(&self, slot: u16) -> Option<u16> {
-        self.is_plain.then(|| self.table.shard_of_slot(slot))
-    }
-
     pub(super) fn shard_of_slot(&self, slot: u16) -> u16 {
         self.table.shard_of_slot(slot)
     }

@@ -1,11 +1,14 @@
-//! The fast path: a `Get` or `Put` in database 0, on a shard of this core, with no option but a deadline or a session.
+//! The fast path: a `Get` or `Put` on a shard of this core, in any database, with at most a time to live, a deadline and a session.
 //!
 //! It takes plain requests and frames alike, and refuses nothing that the general path would not. Whatever it is not sure of, it leaves
 //! to that path untouched.
 
-use generation_engine::{Command, Condition, batch};
+use generation_engine::{Command, Condition};
+use generation_proto::placement::UNSHARDED;
 use generation_proto::request::put_parts;
-use generation_proto::{Frame, Opcode, RequestOptions, Session};
+use generation_proto::submission::Verb;
+use generation_proto::usual_options::UsualOptions;
+use generation_proto::{Frame, Opcode, RequestOptions};
 use generation_redis::{Plain, Submission};
 
 use super::Dispatcher;
@@ -15,11 +18,12 @@ use crate::service::inbox::{Incoming, Source};
 
 /// A request that may take the fast path.
 struct Simple<'t> {
-    shard: u16,
+    /// The slot of its key, if that is known.
+    slot: Option<u16>,
     key: &'t [u8],
     /// `None` for a `Get`.
     value: Option<&'t [u8]>,
-    session: Option<Session>,
+    options: UsualOptions,
 }
 
 impl<'t> Dispatcher<'_, 't> {
@@ -28,17 +32,27 @@ impl<'t> Dispatcher<'_, 't> {
     #[inline]
     pub(super) fn fast(&mut self, place: u32, incoming: &'t Incoming, pass: &mut Option<Pass>) -> bool {
         let simple = match &incoming.request {
-            Submission::Plain(plain) => self.simple_plain(incoming, plain),
-            Submission::Frame(frame) => self.simple_frame(incoming, frame),
+            Submission::Plain(plain) => simple_plain(plain),
+            Submission::Frame(frame) => self.simple_frame(frame),
         };
         let Some(Simple {
-            shard,
+            slot,
             key,
             value,
-            session,
+            options,
         }) = simple
         else {
             return false;
+        };
+        let (database, is_unsharded) = (options.database & !UNSHARDED, options.database & UNSHARDED != 0);
+        if self.router.is_misplaced(database, is_unsharded)
+            || self.moment.is_past(incoming.deadline_after(options.deadline_ms))
+        {
+            return false;
+        }
+        let shard = match slot {
+            Some(slot) if !is_unsharded => self.router.shard_of_slot(slot),
+            _ => self.router.shard_of(database, key),
         };
         if !self.router.is_local(shard) {
             return false;
@@ -49,7 +63,7 @@ impl<'t> Dispatcher<'_, 't> {
                     *pass = Admission::pass(self.clients, self.replies, channel, self.moment.stopping);
                 }
                 if !pass.as_ref().is_some_and(|pass| {
-                    pass.allows(key, value.is_some())
+                    pass.allows(database, key, value.is_some())
                         && (!(pass.needs_leader || self.router.is_split_off(shard)) || self.map.leads(shard))
                 }) {
                     return false;
@@ -65,7 +79,7 @@ impl<'t> Dispatcher<'_, 't> {
                 origin,
                 place,
                 consistency: 0,
-                database: 0,
+                database,
             };
             self.batcher.add_lookup(shard, self.shards.member(shard), key, reader);
             return true;
@@ -73,60 +87,30 @@ impl<'t> Dispatcher<'_, 't> {
         let command = Command::Put {
             key,
             value,
-            expires_at_ms: 0,
+            expires_at_ms: self.expires_at(shard, Some(options.ttl_ms).filter(|ms| *ms > 0)),
             condition: Condition::None,
         };
-        match session.map(|session| self.numbered(origin, session, None)) {
-            None => self
-                .batcher
-                .add_write(shard, self.shards.member(shard), origin, command),
-            Some(None) => {}
-            Some(session) => {
-                let operation = batch::Operation::Command {
-                    command,
-                    session,
-                    database: 0,
-                };
-                self.batcher.add_operation(shard, origin, operation);
-            }
-        }
+        let options = RequestOptions {
+            session: options.session,
+            database,
+            ..RequestOptions::default()
+        };
+        self.write(shard, origin, command, &options);
         true
     }
 
     #[inline]
-    fn simple_plain(&self, incoming: &Incoming, plain: &'t Plain) -> Option<Simple<'t>> {
-        if plain.has_options() || incoming.deadline.is_some() {
-            return None;
-        }
-        let (value, session) = match plain.opcode() {
-            Opcode::Get => (None, None),
-            Opcode::Put => (Some(plain.value()), plain.session()),
-            _ => return None,
-        };
-        Some(Simple {
-            shard: self.router.plain_shard_of_slot(plain.slot())?,
-            key: plain.key(),
-            value,
-            session,
-        })
-    }
-
-    #[inline]
-    fn simple_frame(&self, incoming: &Incoming, frame: &'t Frame) -> Option<Simple<'t>> {
+    fn simple_frame(&self, frame: &'t Frame) -> Option<Simple<'t>> {
         const GET: u8 = Opcode::Get.code();
         const PUT: u8 = Opcode::Put.code();
-        let mut payload = &frame.payload[..];
-        if frame.options_len != 0 || incoming.deadline.is_some() {
-            let options;
-            (options, payload) = payload.split_at_checked(frame.options_len.into())?;
-            let has_others = !options.is_empty() && RequestOptions::lone_deadline(options).is_none();
-            if has_others || self.moment.is_past(incoming.lone_deadline()) {
-                return None;
-            }
+        if !matches!(frame.opcode, GET | PUT) {
+            return None;
         }
+        let (options, body) = frame.payload.split_at_checked(frame.options_len.into())?;
+        let options = UsualOptions::decode(options)?;
         let (key, value) = match frame.opcode {
-            GET => (payload, None),
-            PUT => put_parts(payload).map(|(key, value)| (key, Some(value)))?,
+            PUT => put_parts(body).map(|(key, value)| (key, Some(value)))?,
+            _ if options.ttl_ms == 0 && options.session.is_none() => (body, None),
             _ => return None,
         };
         if key.is_empty()
@@ -136,10 +120,30 @@ impl<'t> Dispatcher<'_, 't> {
             return None;
         }
         Some(Simple {
-            shard: self.router.plain_shard_of(key)?,
+            slot: None,
             key,
             value,
-            session: None,
+            options,
         })
     }
+}
+
+#[inline]
+fn simple_plain(plain: &Plain) -> Option<Simple<'_>> {
+    let (value, ttl_ms, session) = match plain.verb() {
+        (Verb::Get, 0) => (None, 0, None),
+        (Verb::Put, ttl_ms) => (Some(plain.value()), ttl_ms, plain.session()),
+        _ => return None,
+    };
+    Some(Simple {
+        slot: Some(plain.slot()),
+        key: plain.key(),
+        value,
+        options: UsualOptions {
+            ttl_ms,
+            deadline_ms: None,
+            session,
+            database: plain.database(),
+        },
+    })
 }

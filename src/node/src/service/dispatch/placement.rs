@@ -75,9 +75,10 @@ impl Dispatcher<'_, '_> {
     /// Whether its database is placed otherwise than the request says, or is about to be.
     #[inline]
     pub(super) fn is_misplaced(&self, admitted: &Admitted<'_>) -> bool {
-        let (routing, database) = (self.router.routing(), admitted.request.options.database);
-        routing.changing >> database & 1 == 1
-            || routing.placement.home(database).is_some() != admitted.incoming.request.is_unsharded()
+        self.router.is_misplaced(
+            admitted.request.options.database,
+            admitted.incoming.request.is_unsharded(),
+        )
     }
 
     #[cold]

@@ -157,17 +157,16 @@ impl Executor<'_> {
             .extend(lookups.map(|(key, reader)| lasting(self.requests, reader, key)));
         let pages = batch.pages.drain(..).map(|(reader, kind, scan)| {
             let from = &self.requests[reader.place as usize];
-            (reader, What::page(&scan, kind, from.request.payload()), from.deadline)
+            (reader, What::page(&scan, kind, from.request.payload()))
         });
-        let txns = batch.txns.drain(..).map(|(reader, what)| (reader, what, None));
         batch
             .relaxed
-            .extend(pages.chain(txns).map(|(reader, what, deadline)| Read {
+            .extend(pages.chain(batch.txns.drain(..)).map(|(reader, what)| Read {
                 origin: reader.origin,
                 what,
                 database: reader.database,
                 consistency: Consistency::Linearizable,
-                deadline,
+                deadline: self.requests[reader.place as usize].effective_deadline(),
             }));
     }
 
@@ -554,6 +553,6 @@ fn lasting(incoming: &[Incoming], reader: &Reader, key: &[u8]) -> Read {
         what: What::Entry(from.request.payload().slice_ref(key)),
         database: reader.database,
         consistency: Consistency::Linearizable,
-        deadline: from.lone_deadline(),
+        deadline: from.effective_deadline(),
     }
 }
