@@ -15,9 +15,9 @@ use std::ops::Range;
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::classes::{self, GRANULE_BYTES, MAX_STRIDE, UNIT_BYTES};
+use crate::classes::{self, GRANULE_BYTES, UNIT_BYTES};
 use crate::entry::{self, Cell, Header};
-use crate::memory::{CHUNK_BYTES, Region};
+use crate::memory::{CHUNK_BYTES, PlainChunk, Region};
 
 /// Names a cell: where it begins, in granules of 8 bytes, so a shard addresses 32 GiB.
 pub(crate) type Ref = u32;
@@ -214,8 +214,7 @@ impl Arena {
     /// Copies the bytes of one cell to another of the same class.
     pub(crate) fn copy(&mut self, from: Ref, to: Ref) {
         let stride = classes::stride(self.class(from));
-        let bytes: [u8; MAX_STRIDE] = *self.cells.get(start(from));
-        self.cell_mut(to)[..stride].copy_from_slice(&bytes[..stride]);
+        self.cells.copy(start(from), start(to), stride);
     }
 
     /// The class a cell belongs to.
@@ -331,20 +330,15 @@ impl Arena {
         unreachable!("a page that is being emptied is dropped with its last live cell");
     }
 
-    /// Puts a huge page behind one chunk that is touched all over; `false` if there is none left to do.
-    pub(crate) fn make_huge(&mut self) -> bool {
+    /// Takes a chunk that is in use all over, and for which no huge page has been asked.
+    pub(crate) fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
         self.settle();
         while let Some(number) = self.plain.pop_front() {
-            let full = usize::from(self.extents[number as usize].touched) == UNITS_PER_CHUNK;
-            if full {
-                // Refused: there will be none for the others either, and the kernel has the advice.
-                if !self.cells.make_huge(number as usize) {
-                    self.plain.clear();
-                }
-                return true;
+            if usize::from(self.extents[number as usize].touched) == UNITS_PER_CHUNK {
+                return Some(self.cells.plain_chunk(number as usize));
             }
         }
-        false
+        None
     }
 
     /// Lowers the bound of the expiry times in the page of `cell`.

@@ -18,6 +18,7 @@ use self::table::Table;
 use crate::arena::Ref;
 use crate::config::DATABASES;
 use crate::cpu;
+use crate::memory::PlainChunk;
 use crate::segment::{Bucket, Segment};
 
 #[derive(Debug)]
@@ -162,6 +163,12 @@ impl Index {
         self.populated |= 1 << database;
     }
 
+    /// The entries of the segment that is [drained](Index::drain) next, with their hashes.
+    pub(crate) fn next_drained(&self, Detached { table, next }: &Detached, entries: &impl Entries) -> Vec<(u64, Ref)> {
+        let within = |hash| table.within(&self.pool, hash..=table.last_beside(&self.pool, hash), entries);
+        next.map(within).unwrap_or_default()
+    }
+
     /// Frees one segment of a detached table, and appends its entries to `out`. Returns whether there are more.
     pub(crate) fn drain(&mut self, detached: &mut Detached, out: &mut Vec<Ref>) -> bool {
         if let Some(hash) = detached.next {
@@ -187,9 +194,9 @@ impl Index {
         self.tables[place(database)].relocate(&mut self.pool, last)
     }
 
-    /// Puts a huge page behind one chunk that is in use all over; `false` if there is none left to do.
-    pub(crate) fn make_huge(&mut self) -> bool {
-        self.pool.make_huge()
+    /// Takes a chunk that is in use all over, and for which no huge page has been asked.
+    pub(crate) fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
+        self.pool.take_plain_chunk()
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {

@@ -67,6 +67,7 @@ pub use config::{
     DATABASES, MAX_KEY_BYTES, MAX_STRING_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost,
 };
 pub use databases::Rule;
+pub use memory::PlainChunk;
 pub use progress::Progress;
 pub use repack::{IsSparse, Repack};
 pub use shard::{
@@ -76,6 +77,7 @@ pub use shard::{
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};
+pub use store::SweepBudget;
 pub use version::Version;
 
 #[cfg(test)]

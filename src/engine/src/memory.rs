@@ -145,6 +145,13 @@ impl Region {
         unsafe { self.place::<T>(offset).as_mut() }
     }
 
+    /// Copies at most a chunk's worth of bytes from one offset to another.
+    pub(crate) fn copy(&mut self, from: usize, to: usize, len_bytes: usize) {
+        assert!(len_bytes <= CHUNK_BYTES, "invariant: a copy ends in its region");
+        // SAFETY: a chunk's worth behind any place is usable and initialised, and `&mut self` is the only way to it.
+        unsafe { self.place::<u8>(to).copy_from(self.place(from), len_bytes) };
+    }
+
     #[inline]
     fn place<T>(&self, offset: usize) -> NonNull<T> {
         const { assert!(size_of::<T>() <= CHUNK_BYTES && align_of::<T>() <= CHUNK_BYTES) };
@@ -173,12 +180,22 @@ impl Region {
         unsafe { system::allow_huge(self.chunk(chunk)) };
     }
 
-    /// Puts a huge page behind a chunk, what is in it included: fewer misses of the TLB, but all of it is resident from then on.
-    /// It takes as long as copying the chunk, and several milliseconds where a hypervisor has to find the memory first: a step for
-    /// when nobody waits. `false` if the kernel has none to give, or does not know how.
-    pub(crate) fn make_huge(&mut self, chunk: usize) -> bool {
-        // SAFETY: the chunk is this region's.
-        unsafe { system::make_huge(self.chunk(chunk)) }
+    /// Names a chunk for [`PlainChunk::collapse`].
+    pub(crate) fn plain_chunk(&self, chunk: usize) -> PlainChunk {
+        PlainChunk(self.chunk(chunk).addr().get())
+    }
+}
+
+/// The address of 2 MiB of a shard that are all in use, and are held in small pages.
+#[derive(Debug)]
+pub struct PlainChunk(usize);
+
+impl PlainChunk {
+    /// Asks the kernel to put a huge page behind it, for fewer misses of the TLB. That takes as long as copying it, and several
+    /// milliseconds where a hypervisor has to find the memory first. It changes no byte, so any thread may call it, even after the
+    /// shard has given the chunk up.
+    pub fn collapse(self) {
+        system::collapse(self.0);
     }
 }
 
@@ -222,7 +239,7 @@ mod tests {
         assert_eq!(first.align_offset(CHUNK_BYTES), 0);
         region.get_mut::<[u8; 8]>(8).fill(7);
         assert!(region.add_chunk());
-        region.make_huge(0);
+        region.plain_chunk(0).collapse();
         region.allow_huge(1);
         assert_eq!(first, std::ptr::from_ref(region.get(0)));
         assert_eq!(

@@ -41,13 +41,14 @@ use crate::digest::{self, Digests};
 use crate::entries::View;
 use crate::entry::Form;
 use crate::hash::KeyHasher;
+use crate::memory::PlainChunk;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::repack::Repack;
 use crate::snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 use crate::split::Ownership;
 use crate::stats::{DatabaseStats, ShardStats};
-use crate::store::{BATCH, Lifetime, PROMOTE_AT, Store};
+use crate::store::{BATCH, Lifetime, PROMOTE_AT, Store, SweepBudget};
 use crate::version::Version;
 
 pub(crate) use ahead::Before;
@@ -257,7 +258,7 @@ impl Shard {
             self.store.scrap().free(FREED_PER_ENTRY);
         }
         if self.store.has_flushed() {
-            self.store.keep_pace(self.applied_index());
+            self.store.keep_pace(self.applied_index(), FREED_PER_ENTRY);
         }
     }
 
@@ -533,8 +534,12 @@ impl Shard {
     /// there are counted as gone and not offered again. Appends to `victims`, as many as what is to come needs (a long value may need
     /// more than a log entry holds) or [`Shard::MAX_VICTIMS_PER_CALL`]; nothing when all fits or nothing may be evicted.
     pub fn propose_victims(&mut self, incoming_bytes: u64, incoming_records: u64, victims: &mut Vec<Victim>) {
-        let (bytes, records) = self.store.offered();
-        for count in 0.. {
+        self.propose_victims_within((incoming_bytes, incoming_records), usize::MAX, victims);
+    }
+
+    fn propose_victims_within(&mut self, incoming: (u64, u64), max_victims: usize, victims: &mut Vec<Victim>) {
+        let ((incoming_bytes, incoming_records), (bytes, records)) = (incoming, self.store.offered());
+        for count in 0..max_victims.saturating_sub(victims.len()) {
             if !self.over_budget(incoming_bytes, incoming_records) {
                 return;
             }
@@ -563,6 +568,17 @@ impl Shard {
         under_way: (u64, u64),
         victims: &mut Vec<Victim>,
     ) -> (u64, u64) {
+        self.make_room_within(&commands, under_way, usize::MAX, victims)
+    }
+
+    /// [`Shard::make_room`] that stops when `victims` holds `max_victims`.
+    pub fn make_room_within<'a, 'c: 'a>(
+        &mut self,
+        commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
+        under_way: (u64, u64),
+        max_victims: usize,
+        victims: &mut Vec<Victim>,
+    ) -> (u64, u64) {
         let add = |(bytes, records), (more_bytes, more_records)| (bytes + more_bytes, records + more_records);
         let most = commands
             .clone()
@@ -580,7 +596,7 @@ impl Shard {
         for round in 1.. {
             let before = victims.len();
             let all = add(under_way, needed);
-            self.propose_victims(all.0, all.1, victims);
+            self.propose_victims_within(all, max_victims, victims);
             if victims.len() == before || needed == most {
                 break;
             }
@@ -654,11 +670,13 @@ impl Shard {
     /// came to the end of a round. Entries offered before and still there are not offered again. Appends to `expired`,
     /// also the hashes that have expired fields.
     pub fn propose_expired(&mut self, now_ms: u64, max_work: usize, expired: &mut Vec<Victim>) -> Progress {
-        let done = self
-            .store
-            .sweep((now_ms, self.rules.followed), max_work, |hash, version| {
-                expired.push(Victim { hash, version });
-            });
+        self.sweep(now_ms, &mut SweepBudget::of_entries(max_work), expired)
+    }
+
+    /// [`Shard::propose_expired`] that also bounds the work of removing what it offers. It subtracts what it has used from `budget`.
+    pub fn sweep(&mut self, now_ms: u64, budget: &mut SweepBudget, expired: &mut Vec<Victim>) -> Progress {
+        let found = |hash, version| expired.push(Victim { hash, version });
+        let done = self.store.sweep((now_ms, self.rules.followed), budget, found);
         if done { Progress::Done } else { Progress::More }
     }
 
@@ -735,15 +753,18 @@ impl Shard {
         (count, next)
     }
 
-    /// One bounded step of work that no operation needs and every one gains from: it puts a huge page behind 2 MiB of entries or
-    /// of the index. Call it when the core has nothing else to do, until it says [`Progress::Done`]; after that again once the
-    /// shard has grown. A step costs as much as copying 2 MiB, some 0.3 to 1 ms, and more where a hypervisor must find the memory.
+    /// Takes 2 MiB of entries or of the index that would gain from a huge page. There are more once the shard has grown.
+    pub fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
+        self.store.take_plain_chunk()
+    }
+
+    /// [Collapses](PlainChunk::collapse) one such chunk on the calling thread, for callers that nobody waits for.
     pub fn tidy(&mut self) -> Progress {
-        if self.store.make_huge() {
-            Progress::More
-        } else {
-            Progress::Done
-        }
+        let Some(chunk) = self.take_plain_chunk() else {
+            return Progress::Done;
+        };
+        chunk.collapse();
+        Progress::More
     }
 
     /// Whether it may have freed memory since the last call, so that a round of [`Shard::repack`] is due.
@@ -755,7 +776,7 @@ impl Shard {
     /// [`Progress::Done`]. Flushed entries are freed first. Apart from that, a shard in which a procedure is paused is
     /// passed over.
     pub fn repack(&mut self, step: &mut Repack) -> Progress {
-        while let freed @ 1.. = self.free_flushed(1) {
+        while let freed @ 1.. = self.free_flushed(FREED_PER_ENTRY) {
             (0..freed).for_each(|_| step.note_move(0));
             if step.is_spent() {
                 return Progress::More;

@@ -19,25 +19,29 @@ mod flushed;
 mod own;
 mod packing;
 mod recency;
+mod sweep;
 
 pub(crate) use coldest::Coldest;
 
 pub(crate) use self::collections::FIELDS_PER_STEP;
 use self::flushed::Flushed;
 use self::own::OwnLists;
-use crate::arena::{Cells, NEVER, NIL, Ref};
+use self::sweep::Sweep;
+pub use self::sweep::SweepBudget;
+use crate::arena::{Cells, NIL, Ref};
 use crate::census::Census;
 use crate::collection::Elements;
 use crate::collection::pages::Text;
 use crate::config::{DATABASES, Policy};
 use crate::cpu;
-use crate::entries::{Entries, View, coarse};
+use crate::entries::{Entries, View};
 use crate::entry::{self, EXPIRES, Form, Header, MAIN, OFFERED, PARITY, PINNED};
 use crate::ghost::Ghost;
 use crate::hash::KeyHasher;
 use crate::index::{Entries as _, Index};
 use crate::list::List;
 use crate::memo::HashMemo;
+use crate::memory::PlainChunk;
 use crate::snapshot::{Part, SLICE_BYTES, Shared, Snapshot, SnapshotBusy, SnapshotEntry};
 use crate::version::Version;
 
@@ -143,8 +147,7 @@ pub(crate) struct Store {
     /// [`PARITY`] or 0.
     parity: u8,
     snapshot: Option<Snapshot>,
-    /// The page at which the expiry sweep goes on.
-    sweep: u32,
+    sweep: Sweep,
     /// The sum of costs at the last [`Store::has_freed`].
     seen_bytes: u64,
 }
@@ -174,7 +177,7 @@ impl Store {
             age: Age::default(),
             parity: 0,
             snapshot: None,
-            sweep: 0,
+            sweep: Sweep::default(),
             seen_bytes: 0,
         }
     }
@@ -896,77 +899,16 @@ impl Store {
         self.scouts = [Scout::HOME; 2];
     }
 
-    /// Looks for entries whose time is at or before `now_ms`, page by page, until at least `max_work` entries (and pages passed
-    /// over) have been looked at. `found` says which to offer. `true` when the end of a round was reached.
-    /// It passes over the `spared` databases, a bit for each. `found` also gets hashes with expired fields, which are
-    /// not offered.
-    pub(crate) fn sweep(
-        &mut self,
-        (now_ms, spared): (u64, u16),
-        max_work: usize,
-        mut found: impl FnMut(u64, Version),
-    ) -> bool {
-        let (mut work, mut fields) = (0, 0);
-        let mut due: Vec<Ref> = Vec::new();
-        while work < max_work.max(1) && fields < FIELDS_PER_STEP {
-            let Some(Cells { page, used, earliest }) = self.entries.arena.page_from(self.sweep) else {
-                self.sweep = 0;
-                self.entries.end_sweep();
-                return true;
-            };
-            self.sweep = page + 1;
-            work += 1;
-            self.entries.has_met_expiry |= earliest != NEVER;
-            if u64::from(earliest) << 10 > now_ms || earliest == NEVER {
-                continue;
-            }
-            work += used.len();
-            let mut earliest = NEVER;
-            for entry in used {
-                let bytes = self.entries.arena.cell(entry);
-                if !entry::is_live(bytes) {
-                    continue;
-                }
-                let expires_at_ms = entry::expires_at_ms(bytes);
-                let is_removable = || !self.is_flushed(entry) && spared >> self.entries.database(entry) & 1 == 0;
-                if expires_at_ms != 0 {
-                    earliest = earliest.min(coarse(expires_at_ms));
-                    if expires_at_ms <= now_ms && !entry::header(bytes).has(OFFERED) && is_removable() {
-                        due.push(entry);
-                    }
-                }
-                if self.has_expiring_fields()
-                    && let Some(at_ms) = self.first_field_expiry_ms(entry)
-                {
-                    earliest = earliest.min(coarse(at_ms));
-                    let stays = due.last() != Some(&entry);
-                    if at_ms <= now_ms && fields < FIELDS_PER_STEP && stays && is_removable() {
-                        fields += self.elements(entry).map_or(0, |hash| hash.expired_by(now_ms));
-                        found(self.entries.hash(entry), self.version(entry));
-                    }
-                }
-            }
-            self.entries.arena.set_earliest(page, earliest);
-            for entry in due.drain(..) {
-                found(
-                    self.entries.hash(entry),
-                    Version::from(self.entries.header(entry).version.get()),
-                );
-                self.offer(entry);
-            }
-        }
-        false
-    }
-
     /// The entries of some databases, a bit for each, in hash order from `hash` on, in groups: this one, as (hash,
     /// entry), and the last hash it covers.
     pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
         self.index.group_from(databases, hash, &self.entries)
     }
 
-    /// One step of what makes memory faster to reach; `false` if there is none left to do.
-    pub(crate) fn make_huge(&mut self) -> bool {
-        self.index.make_huge() || self.entries.arena.make_huge()
+    /// Takes a chunk that is in use all over, and for which no huge page has been asked.
+    pub(crate) fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
+        let of_index = self.index.take_plain_chunk();
+        of_index.or_else(|| self.entries.arena.take_plain_chunk())
     }
 
     /// Begins a snapshot.

@@ -19,6 +19,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
+pub use generation_engine::PlainChunk;
 
 use self::disk::Disk;
 pub use crate::types::datagram::Datagram;
@@ -114,6 +115,18 @@ pub trait Environment: 'static {
     /// How to ask the allocator whether a block had better move; `None` where it cannot tell.
     fn is_sparse(&self) -> Option<generation_engine::IsSparse> {
         None
+    }
+
+    /// Has a chunk collapsed into a huge page, off this core. It is advice, and may be ignored.
+    fn collapse(&self, _chunk: PlainChunk) {}
+
+    /// Notes that this core has done work after which the allocator may have free memory to return to the system.
+    fn note_activity(&self) {}
+
+    /// Notes that a turn begins at `now`. Returns how long the last one took, until the core began to wait or until `now`; zero where
+    /// that is not measured. It reads no clock.
+    fn begin_turn(&self, _now: Instant) -> Duration {
+        Duration::ZERO
     }
 
     /// Queues `message` for another core of this node and makes sure that the core will see it. Gives the message back when that

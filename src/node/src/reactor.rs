@@ -297,6 +297,7 @@ impl Core {
         let (now, now_ms) = (self.env.now(), self.env.unix_ms());
         let clock = self.clock.read(now_ms, self.env.since_boot().as_millis() as u64);
         self.tasks.begin(now);
+        self.service.count_turn(self.env.begin_turn(now));
 
         self.socket.driver.set_unix_ms(now_ms);
         self.socket.receive(&self.env, now, self.service.stats());
@@ -501,7 +502,7 @@ impl Core {
         let control = self.control.as_mut();
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
         self.set_agreed(agreed.as_ref());
-        self.service.tick(now, &clock, self.env.is_sparse());
+        self.service.tick(now, &clock, &self.env);
         self.review_peers(now, clock.wall_ms);
         if let Some(control) = &mut self.control {
             control.tick(&mut self.service, now, stopping);

@@ -627,6 +627,7 @@ impl Service {
             let member = self.shards.member_mut(shard);
             self.budgets.admit(shard, member, batch, executor.replies, moment.now);
             executor.execute(shard, member, batch);
+            self.procedures.follow_evictions(shard, member);
             self.shards.occupy(shard);
         });
         self.observer.executed(&moment, self.inbox.requests(), &self.router);
@@ -665,6 +666,7 @@ impl Service {
                 .refuse_oversized(*shard, member, &mut batch, &mut self.replies, moment.now);
             let mut executor = executor!(self, moment);
             executor.execute(*shard, member, &mut batch);
+            self.procedures.follow_evictions(*shard, member);
             // The shard has left this core.
             for (origin, _) in batch.operations.drain(..) {
                 self.replies.moving(origin);
@@ -802,7 +804,7 @@ impl Service {
     }
 
     /// The periodic work of the shards, and the start of a sweep step.
-    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading, is_sparse: Option<generation_engine::IsSparse>) {
+    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading, env: &Env) {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
         self.tick_accounts(now);
@@ -813,8 +815,10 @@ impl Service {
         retained::enforce(&mut self.shards, &attended, self.node_limits.old_version_bytes);
         self.tick_affinity(now);
         self.observer.tick(now, &mut self.shards);
-        self.packer.tick(&mut self.shards, &attended, is_sparse);
-        self.sweeper.begin(&mut self.shards, &attended, self.inbox.submitted());
+        self.packer
+            .tick(&mut self.shards, &attended, self.inbox.submitted(), env);
+        self.sweeper
+            .begin(&mut self.shards, &attended, self.counters.stats.writes);
         self.publish((!self.shards.is_full_pass()).then_some(attended));
         self.follow_databases(Some(now));
         self.blocking.tick(blocking_context!(self, now));
@@ -863,7 +867,8 @@ impl Service {
     /// Advances the expiry sweep, and after it the packing of memory. Returns whether more is left.
     #[inline]
     pub(crate) fn sweep(&mut self, now: Instant, reading: &Reading) -> bool {
-        (self.sweeper.has_work() && self.sweeper.advance(&mut self.shards, now, reading))
+        let writes = self.counters.stats.writes;
+        (self.sweeper.has_work() && self.sweeper.advance(&mut self.shards, now, reading, writes))
             || (self.packer.has_work() && self.packer.advance(&mut self.shards))
     }
 
@@ -935,6 +940,11 @@ impl Service {
             *newest = (*newest).max((hint.epoch, hint.term, leader.node));
             context.views.learn(leader.node, hint.shard, leader.core);
         }
+    }
+
+    #[inline]
+    pub(crate) fn count_turn(&mut self, duration: std::time::Duration) {
+        self.counters.turn_times.record(duration, 1);
     }
 
     pub(crate) fn set_clock_step(&mut self, step_ms: u64) {

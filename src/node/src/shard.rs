@@ -7,6 +7,7 @@ pub mod beat;
 pub(crate) mod bundled;
 pub(crate) mod confirmer;
 pub(crate) mod entry;
+mod evictions;
 pub(crate) mod group;
 pub(crate) mod local;
 mod meter;

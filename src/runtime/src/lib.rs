@@ -12,6 +12,7 @@ pub mod executors;
 pub mod gossip;
 pub mod http;
 pub mod layout;
+mod memory_thread;
 pub mod net;
 pub mod node;
 pub mod redis;

@@ -734,7 +734,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         memory_bound: memory_bound(config, cores),
         memory_probe: Some(MemoryProbe {
             resident_bytes: generation_host::process::resident_bytes,
-            release: crate::allocator::release,
+            release: crate::memory_thread::release,
         }),
         ..config.memory_limits(cores)
     }

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use zerocopy::IntoBytes as _;
 
-use crate::memory::{CHUNK_BYTES, Region};
+use crate::memory::{CHUNK_BYTES, PlainChunk, Region};
 use crate::segment::{self, Segment};
 
 /// See the module.
@@ -143,19 +143,14 @@ impl Pool {
         gap
     }
 
-    /// Puts a huge page behind one chunk that is in use all over; `false` if there is none left to do.
-    pub(super) fn make_huge(&mut self) -> bool {
+    /// Takes a chunk that is in use all over, and for which no huge page has been asked.
+    pub(super) fn take_plain_chunk(&mut self) -> Option<PlainChunk> {
         while let Some(number) = self.plain.pop_front() {
-            let full = self.infos.len() >= (number as usize + 1) * SEGMENTS_PER_CHUNK;
-            if full {
-                // Refused: there will be none for the others either, and the kernel has the advice.
-                if !self.segments.make_huge(number as usize) {
-                    self.plain.clear();
-                }
-                return true;
+            if self.infos.len() >= (number as usize + 1) * SEGMENTS_PER_CHUNK {
+                return Some(self.segments.plain_chunk(number as usize));
             }
         }
-        false
+        None
     }
 
     /// Nothing ever writes to [`VOID`], so it takes no memory.

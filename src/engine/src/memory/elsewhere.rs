@@ -45,10 +45,6 @@ pub(super) unsafe fn clear(chunk: NonNull<u8>) {
 /// None needed here.
 pub(super) unsafe fn allow_huge(_: NonNull<u8>) {}
 
-/// # Safety
-/// None needed here.
-pub(super) unsafe fn make_huge(_: NonNull<u8>) -> bool {
-    false
-}
+pub(super) const fn collapse(_: usize) {}
 
 pub(super) const fn give_back(_: &mut [u8]) {}

@@ -79,15 +79,12 @@ pub(super) unsafe fn allow_huge(chunk: NonNull<u8>) {
     unsafe { libc::madvise(chunk.as_ptr().cast(), CHUNK_BYTES, libc::MADV_HUGEPAGE) };
 }
 
-/// Puts a huge page behind a chunk; `false` if the kernel does not.
-///
-/// # Safety
-/// It is the caller's.
-pub(super) unsafe fn make_huge(chunk: NonNull<u8>) -> bool {
+/// Puts a huge page behind the chunk at an address. If the kernel refuses, nothing but speed is lost.
+pub(super) fn collapse(address: usize) {
     /// Since Linux 6.1.
     const MADV_COLLAPSE: c_int = 25;
-    // SAFETY: promised by the caller; what is there stays.
-    unsafe { libc::madvise(chunk.as_ptr().cast(), CHUNK_BYTES, MADV_COLLAPSE) == 0 }
+    // SAFETY: this advice keeps the contents of whatever is mapped there, and fails if nothing is.
+    unsafe { libc::madvise(std::ptr::without_provenance_mut(address), CHUNK_BYTES, MADV_COLLAPSE) };
 }
 
 /// Gives back the memory of the pages that lie within some bytes, which are zero then.

@@ -11,7 +11,7 @@ use crate::version::Version;
 /// Changed keys that are noted before they are taken.
 const MAX_CHANGED: usize = 1 << 16;
 
-/// Nodes of deleted collections that are freed with each log entry.
+/// Nodes of deleted collections, and flushed entries or their pages, that are freed with each log entry.
 pub(super) const FREED_PER_ENTRY: usize = 512;
 
 /// See the module.

@@ -82,12 +82,12 @@ impl Shard {
         self.store.unflush();
     }
 
-    /// Frees about `most` flushed entries. Returns how many it has.
+    /// Frees about `most` flushed entries and pages of theirs. Returns how many it has.
     pub(super) fn free_flushed(&mut self, most: usize) -> usize {
         let mut freed = 0;
         while freed < most
             && self.store.has_flushed()
-            && let step @ 1.. = self.store.free_flushed(self.applied_index())
+            && let step @ 1.. = self.store.free_flushed(self.applied_index(), most - freed)
         {
             freed += step;
         }

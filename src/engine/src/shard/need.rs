@@ -25,6 +25,8 @@ pub struct Need {
     pub spared: Vec<u64>,
     /// Entries that have expired, and must be removed before it.
     pub expired: Vec<Victim>,
+    /// The bytes that the shard held after the last step of evictions for it.
+    pub reached_bytes: Option<u64>,
 }
 
 impl Shard {
@@ -84,6 +86,12 @@ impl Shard {
     /// Offers what has to go for a write, and a part of what a lowered limit leaves. Returns `false` if it has stopped early, so that
     /// another call is to follow once those are gone. Nothing is offered for what can never fit.
     pub fn offer_room(&mut self, need: &mut Need, victims: &mut Vec<Victim>) -> bool {
+        self.offer_room_within(need, usize::MAX, victims)
+    }
+
+    /// [`Shard::offer_room`] that also stops early after `max_victims`. Victims do not count while they only make up for what others
+    /// have written since the last call with this `need`, so every call gains room.
+    pub fn offer_room_within(&mut self, need: &mut Need, max_victims: usize, victims: &mut Vec<Victim>) -> bool {
         let (most_bytes, most_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
         let exceeds_quota = |number: u8| {
             let (place, held) = (usize::from(number), self.unevictable_bytes(number));
@@ -104,6 +112,9 @@ impl Shard {
             victims,
             spared: Vec::new(),
             freed: (0, 0),
+            lost_bytes: self.used_bytes().saturating_sub(need.reached_bytes.unwrap_or(u64::MAX)),
+            victims_left: max_victims,
+            is_cut_short: false,
         };
         for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
             let (place, before) = (usize::from(number), choice.freed.0);
@@ -133,7 +144,8 @@ impl Shard {
         for &entry in &choice.spared {
             self.store.keep(entry);
         }
-        choice.victims.len() - choice.first < MAX_OFFERED
+        need.reached_bytes = Some(self.used_bytes() - choice.freed.0);
+        !choice.is_cut_short && choice.victims.len() - choice.first < MAX_OFFERED
     }
 }
 
@@ -145,17 +157,22 @@ struct Choice<'a> {
     /// They stay offered until the end, so that they are not chosen again.
     spared: Vec<crate::arena::Ref>,
     freed: (u64, u64),
+    /// The room of earlier calls that other writes have taken.
+    lost_bytes: u64,
+    victims_left: usize,
+    is_cut_short: bool,
 }
 
 impl Choice<'_> {
     /// Whether to look for another victim, which `is_needed` by the write and not only by a lowered limit.
-    fn goes_on(&self, is_needed: bool) -> bool {
+    fn goes_on(&mut self, is_needed: bool) -> bool {
+        self.is_cut_short = self.victims_left == 0;
         let most = if is_needed {
             MAX_OFFERED
         } else {
             Shard::MAX_VICTIMS_PER_CALL
         };
-        self.victims.len() - self.first < most && self.spared.len() < MAX_OFFERED
+        !self.is_cut_short && self.victims.len() - self.first < most && self.spared.len() < MAX_OFFERED
     }
 
     fn take(&mut self, shard: &Shard, victim: Victim) {
@@ -174,6 +191,7 @@ impl Choice<'_> {
         if is_used || is_written || self.named.binary_search(&victim.hash).is_ok() {
             return self.spared.push(entry);
         }
+        self.victims_left -= usize::from(self.freed.0 >= self.lost_bytes);
         self.freed = (self.freed.0 + shard.store.cost(entry), self.freed.1 + 1);
         self.victims.push(victim);
     }

@@ -84,8 +84,8 @@ impl Shard {
                 None => break Pruning::Done,
             }
         };
+        self.store.maintain();
         for (hash, version) in found.into_iter().filter(|_| !active(Mutant::LeftoversKept)) {
-            self.store.maintain();
             let entry = self.store.find_version(hash, version);
             let entry = entry.expect("invariant: it was found just now");
             self.remove_entry(hash, entry);

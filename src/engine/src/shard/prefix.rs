@@ -1,7 +1,8 @@
 //! One step of a deletion by prefix.
 //!
 //! A step ends after a number of entries or of bytes, in hash order. Neither depends on how a replica has laid out its index, so all
-//! delete the same keys.
+//! delete the same keys. A step moves no more entries out of sparse pages than one write does, and leaves the rest to
+//! [`Shard::repack`].
 
 use super::{Change, ChangeKind, Prior, Shard};
 use crate::atomic::{Answer, DeletePrefix};
@@ -27,13 +28,13 @@ impl Shard {
             return Some(Answer::deleted(Version::ABSENT, count, next));
         }
         matches.sort_unstable();
+        self.store.maintain();
         // Only colliding hashes take a step past its limit. Their removals share its last position.
         let (last, mut version) = (self.position + u32::from(step.limit) - 1, Version::ABSENT);
         for (hash, written) in matches {
             let position = self.position.min(last);
             self.position = position + 1;
             version = Version::new(self.index, position as u16);
-            self.store.maintain();
             let entry = self.store.find_version(hash, written);
             let entry = entry.expect("invariant: it was found just now");
             tell(Change {

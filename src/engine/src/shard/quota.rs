@@ -41,6 +41,16 @@ impl Shard {
         commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
         victims: &mut Vec<Victim>,
     ) -> bool {
+        self.make_quota_room_within(commands, usize::MAX, victims)
+    }
+
+    /// [`Shard::make_quota_room`] that stops when `victims` holds `max_victims`.
+    pub fn make_quota_room_within<'a, 'c: 'a>(
+        &mut self,
+        commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
+        max_victims: usize,
+        victims: &mut Vec<Victim>,
+    ) -> bool {
         let mut fits = true;
         for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
             let (quota, ceiling) = (self.quota(number), self.quota_ceiling(number));
@@ -66,6 +76,7 @@ impl Shard {
             let kept = usage.bytes - self.store.offered_in(number);
             let (mut freed, mut count) = (0, 0);
             while kept - freed + incoming > quota
+                && victims.len() < max_victims
                 && (count < Self::MAX_VICTIMS_PER_CALL || freed < incoming)
                 && let Some((hash, version, cost)) =
                     self.store.give_up_in(number, |hash| named.binary_search(&hash).is_ok())

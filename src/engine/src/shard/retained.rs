@@ -13,11 +13,8 @@ use crate::version::Version;
 const MAX_RETAINED: usize = 256;
 const RETAINED_MS: u64 = 60_000;
 
-/// Flushed entries that one call of [`Shard::reclaim`] frees.
-const FLUSHED_PER_CALL: usize = 4 << 10;
-
-/// Nodes of deleted collections that one call of [`Shard::reclaim`] frees, and about how many nodes it compares.
-const FREED_PER_CALL: usize = 16 << 10;
+/// Blocks that one call of [`Shard::reclaim`] frees, and about how many nodes it compares.
+const FREED_PER_CALL: usize = 64;
 const COMPARED_PER_CALL: usize = 16 << 10;
 
 #[derive(Debug)]
@@ -86,8 +83,7 @@ impl Shard {
     /// what readers hold.
     pub fn reclaim(&mut self, now_ms: u64) {
         self.drop_retained(|known| known.used_ms + RETAINED_MS <= now_ms);
-        self.free_flushed(FLUSHED_PER_CALL);
-        self.store.scrap().free(FREED_PER_CALL);
+        self.free_deleted(FREED_PER_CALL);
         // Those that were compared longest ago come first.
         self.readers.retained.sort_by_key(|known| known.compared);
         let mut work = 0;
@@ -108,6 +104,14 @@ impl Shard {
                 known.compared = version;
             }
         }
+    }
+
+    /// Frees about `most` flushed entries and pages of theirs, and as many nodes of deleted collections and strings. Returns
+    /// whether another call may free more at once.
+    pub fn free_deleted(&mut self, most: usize) -> bool {
+        let freed = self.free_flushed(most);
+        self.store.scrap().free(most);
+        freed > 0 || self.store.has_scrap()
     }
 
     /// Whether [`Shard::reclaim`] has anything left to free.

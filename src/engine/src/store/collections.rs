@@ -8,7 +8,7 @@ use crate::collection::{Collection, Elements, Scrap, Tree};
 use crate::entry::{self, Form};
 use crate::index::Entries as _;
 
-/// The most fields that one expiry removes, and about how many one step of the sweep offers.
+/// The most fields that one expiry removes. Replicas must agree on it.
 pub(crate) const FIELDS_PER_STEP: u64 = 2_048;
 
 impl Store {

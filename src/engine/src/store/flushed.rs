@@ -5,7 +5,7 @@
 //! them from the others.
 //!
 //! ```text
-//! flush ─▶ uncommitted ─▶ final ─▶ freed, a segment of its table at a time
+//! flush ─▶ uncommitted ─▶ final ─▶ freed, in steps of bounded work
 //!               └─▶ restored
 //! ```
 //!
@@ -24,6 +24,9 @@ use crate::version::Version;
 
 /// Segments of the index that one step moves into the gaps which the flushed tables have left.
 const PACKED_PER_STEP: usize = 64;
+
+/// Freeing an entry is one unit of work, and so is each page of this size that goes with it.
+const BYTES_PER_WORK: u64 = 4 << 10;
 
 #[derive(Debug)]
 struct Flush {
@@ -110,21 +113,21 @@ impl Store {
 
     /// Makes the flushes up to a log entry final. Frees as much as has been written since, and at least one step.
     #[cold]
-    pub(crate) fn keep_pace(&mut self, final_index: u64) {
+    pub(crate) fn keep_pace(&mut self, final_index: u64, step_work: usize) {
         self.flushed.final_index = final_index;
         let is_above =
             |store: &Self| store.flushed.records > 0 && store.bytes.iter().sum::<u64>() > store.flushed.level_bytes;
-        while self.free_step(true) > 0 && is_above(self) {}
+        while self.free_step(true, step_work) > 0 && is_above(self) {}
     }
 
-    /// Makes the flushes up to a log entry final, and frees some hundred entries. Returns the work done, in entries: 0
+    /// Makes the flushes up to a log entry final, and frees entries for about `max_work` at most. Returns the work done: 0
     /// if there is none. What the snapshot under way would have to copy stays.
-    pub(crate) fn free_flushed(&mut self, final_index: u64) -> usize {
+    pub(crate) fn free_flushed(&mut self, final_index: u64, max_work: usize) -> usize {
         self.flushed.final_index = final_index;
-        self.free_step(false)
+        self.free_step(false, max_work)
     }
 
-    fn free_step(&mut self, may_copy: bool) -> usize {
+    fn free_step(&mut self, may_copy: bool, max_work: usize) -> usize {
         let is_copied = |flush: &Flush| flush.is_in_snapshot && self.snapshot.as_ref().is_some_and(|it| !it.abandoned);
         // The newest goes first, so that small flushes do not pile up behind a large one.
         let Some(place) = (0..self.flushed.flushes.len())
@@ -134,19 +137,30 @@ impl Store {
             self.flushed.is_packing &= moved == PACKED_PER_STEP;
             return moved;
         };
-        let mut entries = Vec::new();
-        let has_more = self.index.drain(&mut self.flushed.flushes[place].table, &mut entries);
-        for &entry in &entries {
-            self.entries.prefetch(entry);
+        let mut work = 0;
+        for (hash, entry) in self
+            .index
+            .next_drained(&self.flushed.flushes[place].table, &self.entries)
+        {
+            if work >= max_work {
+                return work;
+            }
+            let (table, held_bytes) = (&mut self.flushed.flushes[place].table, self.entries.resident_bytes());
+            self.index.replace_detached(table, hash, entry, None);
+            self.release_flushed(entry);
+            // The last entry of a chunk of the arena returns all of that to the system.
+            work += 1 + (held_bytes.saturating_sub(self.entries.resident_bytes()) / BYTES_PER_WORK) as usize;
         }
-        for &entry in &entries {
+        let mut overflow = Vec::new();
+        let has_more = self.index.drain(&mut self.flushed.flushes[place].table, &mut overflow);
+        for &entry in &overflow {
             self.release_flushed(entry);
         }
         if !has_more {
             self.flushed.flushes.remove(place);
             self.flushed.is_packing = true;
         }
-        entries.len().max(1)
+        (work + overflow.len()).max(1)
     }
 
     /// The place of the flush that has removed an entry, if one has.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Command, Condition, Cursor, Outcome, Policy, Progress, Shard, ShardConfig, Victim};
+use crate::{Command, Condition, Cursor, Outcome, Policy, Progress, Shard, ShardConfig, SweepBudget, Victim};
 
 /// A small generator with a fixed sequence (Steele et al., `SplitMix`, OOPSLA '14).
 struct Random(u64);
@@ -306,6 +306,31 @@ fn a_chunk_that_must_stay_does_not_keep_the_others() {
         stats.resident_bytes <= stats.used_bytes * 5 / 4 + (4 << 20),
         "{stats:?}"
     );
+}
+
+#[test]
+fn a_step_of_the_sweep_offers_fewer_entries_the_longer_they_are() {
+    for (len, most) in [(5, 50), (80_000, 5)] {
+        let mut leader = Leader::new(ShardConfig::default());
+        for key in 0..120_u64 {
+            leader.put(&key.to_le_bytes(), &vec![7; len], 5_000);
+        }
+        let (mut expired, mut progress) = (Vec::new(), Progress::More);
+        while progress == Progress::More {
+            let (before, mut budget) = (
+                expired.len(),
+                SweepBudget {
+                    entries: 4_096,
+                    removals: 50,
+                },
+            );
+            progress = leader.shard.sweep(5_000, &mut budget, &mut expired);
+            assert!(expired.len() - before <= most);
+            // Even so, the next step goes on behind them.
+            leader.shard.forget_proposals();
+        }
+        assert_eq!(expired.len(), 120);
+    }
 }
 
 /// Very many entries come due at once: each call does a bounded part of them, and a full round finds every one.

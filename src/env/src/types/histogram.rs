@@ -16,9 +16,12 @@ pub struct Histogram {
 
 impl Histogram {
     /// Records a sample that stands for `weight` events.
+    #[inline]
     pub fn record(&mut self, duration: Duration, weight: u64) {
         let us = duration.as_micros() as u64;
-        self.counts[BUCKETS_US.partition_point(|bound| *bound < us)] += weight;
+        // Most samples are short, so this is cheaper than a binary search.
+        let bucket = BUCKETS_US.iter().position(|bound| us <= *bound);
+        self.counts[bucket.unwrap_or(BUCKETS_US.len())] += weight;
         self.sum_us = self.sum_us.wrapping_add(us.wrapping_mul(weight));
     }
 

@@ -34,7 +34,7 @@
 //!   been held back because snapshots were behind) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
 //! - `node.disk_full`, `node.disk_hung` and `node.disk_slow` (0 or 1: why the node hands its leaderships over), `node.flapping_peers` (nodes
 //!   that it gives no leaderships because they keep failing), and the same on each core.
-//! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION` and `journal_sync`,
+//! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION`, `turn_time` and `journal_sync`,
 //!   `slow_requests`, `spans_dropped`, `elections`, `transfers_to_clients`, `snapshots`, `snapshot_failures`, `shards_led`,
 //!   `shards_leaderless` and `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not
 //!   cumulative. Outcomes and buckets that count 0 are left out. A request that was not executed has no latency.
@@ -318,6 +318,7 @@ const SUMMED: &[&str] = &[
     "requests",
     "latency",
     "journal_sync",
+    "turn_time",
     "slow_requests",
     "spans_dropped",
     "elections",

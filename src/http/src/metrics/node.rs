@@ -176,6 +176,10 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
                 out.counter("confirmed_reads", help)
                     .set(&[("by", name.trim_start_matches("reads_by_"))], value);
             }
+            ["node", "turn_time", part] => {
+                let help = "Time that a turn of a core took, during which its other requests waited.";
+                out.histogram("turn_duration_seconds", help).set_part(&[], part, value);
+            }
             ["node", "memory_budget_bytes"] => budget_bytes = value,
             ["node", "memory", "idempotency_keys", "used_bytes"] => {
                 let help = "Bytes of idempotency keys in this node's replicas.";

@@ -10,6 +10,7 @@ use generation_engine::session::SessionTable;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::databases;
 use generation_env::types::gossip::Gossip;
+use generation_env::types::histogram::Histogram;
 use generation_env::types::ids::CoreId;
 use generation_env::types::memory::MemoryBound;
 use generation_env::types::stats::{self, NodeStats};
@@ -23,6 +24,7 @@ use crate::shard::local::{LocalShards, Member};
 /// The core's counters, and the sources of the others that it reports.
 pub(super) struct Counters {
     pub(super) stats: NodeStats,
+    pub(super) turn_times: Histogram,
     /// The size of the wall clock step that is being held back, or 0.
     pub(super) clock_step_ms: u64,
     /// Bytes of replies and forwarded requests at the last tick.
@@ -53,6 +55,7 @@ impl Counters {
     pub(super) fn new(config: &CoreConfig, core: CoreId, peers: Peers, databases: Rc<KnownDatabases>) -> Self {
         Self {
             stats: NodeStats::default(),
+            turn_times: Histogram::default(),
             clock_step_ms: 0,
             reply_bytes: 0,
             memory_bound: config.node_limits.memory_bound.clone(),
@@ -135,6 +138,7 @@ impl Counters {
         });
         self.stats.log_entries = entries.sum();
         stats::encode_core(core, &self.stats, out);
+        self.turn_times.encode(core, "turn_time", out);
         if let Some(group) = members.iter().find_map(Member::group) {
             stats::encode_flags(core, group.flags(), out);
             stats::encode_of_core(core, "journal_bytes", group.journal_bytes(), out);

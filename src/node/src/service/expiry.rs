@@ -1,9 +1,8 @@
 //! The expiry sweep: every tick it examines a share of each shard's entries, spread over turns so that none runs long.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
-use generation_engine::{Progress, Shard};
+use generation_engine::SweepBudget;
 use generation_env::types::time::Reading;
 
 use crate::shard::local::{LocalShards, Member};
@@ -11,78 +10,117 @@ use crate::shard::local::{LocalShards, Member};
 /// Entries of a shard that one step examines, at least.
 const LEAST_SWEPT: u64 = 256;
 
-/// Entries of all shards examined in one turn. If all are due, that takes about half a millisecond.
-const SWEPT_PER_TURN: u64 = 4_096;
+/// Entries of all shards examined in one turn.
+const SWEPT_PER_TURN: usize = 4_096;
+
+/// Removals in one turn. Each write since the last ones allows one more, so that the sweep keeps up with any load.
+const REMOVED_PER_TURN: usize = 512;
+
+/// A shard's part of a step.
+#[derive(Debug)]
+struct Share {
+    shard: u16,
+    entries_left: usize,
+    /// The shard's log index while its last removals wait for their entry. Further ones would be executed in the same turn as they.
+    waits_at: Option<u64>,
+}
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Sweeper {
     /// Steps in which the sweep covers a shard.
     steps: u64,
-    /// By shard: entries left to examine in this step.
-    remaining: BTreeMap<u16, u64>,
-    /// The core's request count at the last step.
-    requests: u64,
+    remaining: Vec<Share>,
+    /// The core's write count at the last tick or removal.
+    writes: u64,
 }
 
 impl Sweeper {
     pub(super) fn new(steps: u64) -> Self {
         Self {
             steps: steps.max(1),
-            remaining: BTreeMap::new(),
-            requests: 0,
+            remaining: Vec::new(),
+            writes: 0,
         }
     }
 
-    /// Begins a step, unless the last one is unfinished. If `requests` has not grown since, one shard also does its idle work.
-    pub(super) fn begin(&mut self, shards: &mut LocalShards, active: &[u16], requests: u64) {
-        if self.remaining.is_empty() {
-            for &shard in active {
-                if let Some(records) = shards.member_mut(shard).with(|shard| shard.stats().records) {
-                    self.remaining.insert(shard, (records / self.steps).max(LEAST_SWEPT));
-                }
-            }
+    /// Begins a step, unless the last one can still go on. `writes` counts all that the core has had.
+    pub(super) fn begin(&mut self, shards: &mut LocalShards, active: &[u16], writes: u64) {
+        self.writes = writes;
+        if self.can_go_on() {
+            return;
         }
-        if std::mem::replace(&mut self.requests, requests) == requests {
-            for &shard in active {
-                if shards.member_mut(shard).with(Shard::tidy) == Some(Progress::More) {
-                    break;
-                }
+        self.remaining.clear();
+        for &shard in active {
+            if let Some(records) = shards.member_mut(shard).with(|shard| shard.stats().records) {
+                let entries_left = (records / self.steps).max(LEAST_SWEPT) as usize;
+                self.remaining.push(Share {
+                    shard,
+                    entries_left,
+                    waits_at: None,
+                });
             }
         }
     }
 
     /// Whether a step is unfinished.
     #[inline]
-    pub(super) fn has_work(&self) -> bool {
+    pub(super) const fn has_work(&self) -> bool {
         !self.remaining.is_empty()
     }
 
-    /// Does one turn's part of the step. Returns whether more is left.
-    pub(super) fn advance(&mut self, shards: &mut LocalShards, now: Instant, reading: &Reading) -> bool {
-        let mut budget = SWEPT_PER_TURN;
-        while budget > 0
-            && let Some((shard, left)) = self.remaining.pop_first()
-        {
-            let step = left.min(budget);
-            let member = shards.member_mut(shard);
-            let now_ms = member.time(reading).now_ms;
-            match member {
-                Member::Elsewhere => continue,
-                Member::Standalone(standalone) => standalone.sweep((now, now_ms), step as usize),
-                Member::Group(group) => {
-                    let wake = group.wake();
-                    let Some(replica) = group.replica().filter(|_| !group.proposer.is_full()) else {
-                        continue;
-                    };
-                    group.proposer.sweep(&replica, now, now_ms, step as usize, &wake);
+    /// Does one turn's part of the step. Returns whether more can follow at once.
+    pub(super) fn advance(&mut self, shards: &mut LocalShards, now: Instant, reading: &Reading, writes: u64) -> bool {
+        let removals = (REMOVED_PER_TURN + writes.saturating_sub(self.writes) as usize).min(SWEPT_PER_TURN);
+        let mut budget = SweepBudget {
+            entries: SWEPT_PER_TURN,
+            removals,
+        };
+        self.remaining.retain_mut(|share| {
+            let member = shards.member_mut(share.shard);
+            share.waits_at.take_if(|index| index_of(member) != Some(*index));
+            budget.is_spent() || share.waits_at.is_some() || share.advance(member, now, reading, &mut budget)
+        });
+        if budget.removals < removals {
+            self.writes = writes;
+        }
+        self.can_go_on()
+    }
+
+    fn can_go_on(&self) -> bool {
+        self.remaining.iter().any(|share| share.waits_at.is_none())
+    }
+}
+
+impl Share {
+    /// Sweeps within the budget of the `turn`. Returns whether anything is left.
+    fn advance(&mut self, member: &mut Member, now: Instant, reading: &Reading, turn: &mut SweepBudget) -> bool {
+        let entries = self.entries_left.min(turn.entries);
+        let (mut budget, now_ms) = (SweepBudget { entries, ..*turn }, member.time(reading).now_ms);
+        match member {
+            Member::Elsewhere => return false,
+            Member::Standalone(standalone) => standalone.sweep((now, now_ms), &mut budget),
+            Member::Group(group) => {
+                let wake = group.wake();
+                let Some(replica) = group.replica().filter(|_| !group.proposer.is_full()) else {
+                    return false;
+                };
+                group.proposer.sweep_within(&replica, now, now_ms, &mut budget, &wake);
+                if budget.removals < turn.removals && group.proposer.has_backlog() {
+                    // That makes the core watch the proposer's deadline.
+                    group.mark_ready();
+                    self.waits_at = index_of(member);
                 }
             }
-            budget -= step;
-            if left > step {
-                self.remaining.insert(shard, left - step);
-            }
         }
-        !self.remaining.is_empty()
+        // A sweep that has stopped for any other reason has nothing more to examine.
+        let examined = entries - if budget.removals == 0 { budget.entries } else { 0 };
+        (turn.entries, turn.removals) = (turn.entries - examined, budget.removals);
+        self.entries_left -= examined;
+        self.entries_left > 0
     }
+}
+
+fn index_of(member: &mut Member) -> Option<u64> {
+    member.with(|shard| shard.current_index())
 }

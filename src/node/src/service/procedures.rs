@@ -112,6 +112,18 @@ struct Queue {
 }
 
 impl Queue {
+    fn new(lines: Lines) -> Self {
+        Self {
+            lines,
+            arrived: 0,
+            round: None,
+            long: None,
+            parked_under: (false, true),
+            is_behind: false,
+            is_read_only: false,
+        }
+    }
+
     const fn is_paused(&self) -> bool {
         self.round.is_some() || self.long.is_some()
     }
@@ -164,15 +176,10 @@ impl Procedures {
 
     /// Queues a procedure for a shard of this core, or for none if it has no keys.
     pub(super) fn submit(&mut self, shard: Option<u16>, procedure: Queued, replies: &mut Replies) {
-        let queue = self.queues.entry(shard).or_insert_with(|| Queue {
-            lines: Lines::new(Rc::clone(&self.queued)),
-            arrived: 0,
-            round: None,
-            long: None,
-            parked_under: (false, true),
-            is_behind: false,
-            is_read_only: false,
-        });
+        let queue = self
+            .queues
+            .entry(shard)
+            .or_insert_with(|| Queue::new(Lines::new(Rc::clone(&self.queued))));
         match queue.lines.push(procedure, self.queue_limit_bytes) {
             Some(refused) => replies.busy(refused.origin),
             None => queue.arrived += 1,
@@ -204,6 +211,16 @@ impl Procedures {
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.queues.is_empty()
+    }
+
+    /// Gives a standalone shard a queue while its writes wait for evictions. They then go on like those that wait for a procedure.
+    #[inline]
+    pub(super) fn follow_evictions(&mut self, shard: u16, member: &Member) {
+        if matches!(member, Member::Standalone(standalone) if standalone.is_evicting()) {
+            let new = || Queue::new(Lines::new(Rc::clone(&self.queued)));
+            self.queues.entry(Some(shard)).or_insert_with(new);
+            self.has_work = true;
+        }
     }
 
     /// Whether another turn must follow at once.

@@ -1,7 +1,7 @@
 //! The log entry that a leader is writing. Each operation is executed as it is added, so evictions are chosen on the state that it meets.
 //!
 //! # Invariants
-//! - The victims that make room for a write precede it in the entry, so every replica removes the same entries at the same position.
+//! - The victims that make room for a write precede it in the log, so every replica removes the same entries at the same position.
 //! - No key that a transaction or a paused procedure uses is evicted for it.
 //! - A write to a locked slot is not executed.
 
@@ -10,8 +10,10 @@ use generation_engine::batch::{BatchWriter, MAX_OPERATIONS, Operation, PushError
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
-use generation_engine::{Change, Command, Need, Shard, Tell, Version, Victim};
+use generation_engine::{Change, Command, Need, Shard, SweepBudget, Tell, Version, Victim};
 use generation_raft::history::History;
+
+use super::evictions::{Evictions, may_defer};
 
 /// Parts of a long unit that one entry takes back.
 const ABORTED_PARTS: usize = 4;
@@ -62,8 +64,7 @@ pub(crate) struct Entry<'a> {
     pub(crate) history: Option<&'a mut History>,
     /// Its bytes. `None`: nobody needs them.
     pub(crate) batch: Option<&'a mut BatchWriter>,
-    /// Empty between uses.
-    pub(crate) victims: &'a mut Vec<Victim>,
+    pub(super) evictions: &'a mut Evictions,
     pub(crate) may_evict: bool,
 }
 
@@ -143,11 +144,14 @@ impl Entry<'_> {
         commands: &(impl Iterator<Item = (u8, &'o Command<'c>)> + Clone),
     ) -> bool {
         let shard = self.machine.shard_mut();
-        let is_within_quotas = !shard.has_quotas() || shard.make_quota_room(commands, self.victims);
-        let (bytes, records) = shard.make_room(commands.clone(), (0, 0), self.victims);
+        let limit = self.evictions.limit(shard, commands.size_hint().1.unwrap_or(0));
+        let victims = &mut self.evictions.victims;
+        let is_within_quotas = !shard.has_quotas() || shard.make_quota_room_within(commands, limit, victims);
+        let (bytes, records) = shard.make_room_within(commands, (0, 0), limit, victims);
+        let is_complete = victims.len() < limit;
         // Without eviction, apply refuses what does not fit.
         let fits = is_within_quotas && (shard.has_room(bytes, records) || active(Mutant::BudgetIgnored));
-        self.remove_victims() && fits
+        self.remove_victims() && is_complete && fits
     }
 
     /// Executes one write behind the evictions that it needs.
@@ -171,23 +175,56 @@ impl Entry<'_> {
 
     /// Removes what has to go for a write. Returns `false` if the next entry has to go on with that.
     pub(crate) fn evict(&mut self, need: &mut Need) -> bool {
+        let is_enough = self.evict_within(need, self.evictions.limit(self.machine.shard(), 1));
+        self.evictions.is_unfinished |= !is_enough;
+        is_enough
+    }
+
+    /// Evicts what a procedure has added above the limits, but no key with one of these hashes. Later entries may go on with that.
+    pub(crate) fn evict_excess(&mut self, spared: Vec<u64>) {
+        let (shard, mut need) = (
+            self.machine.shard(),
+            Need {
+                spared,
+                ..Need::default()
+            },
+        );
+        if !may_defer(shard) {
+            self.evict_within(&mut need, usize::MAX);
+        } else if !self.evict_within(&mut need, self.evictions.left(shard, 0)) {
+            self.evictions.excess = Some(need.spared);
+        }
+    }
+
+    /// Goes on with the excess of an earlier procedure.
+    #[inline]
+    pub(super) fn resume_excess(&mut self) {
+        if let Some(spared) = self.evictions.excess.take()
+            && may_defer(self.machine.shard())
+        {
+            self.evict_excess(spared);
+        }
+    }
+
+    fn evict_within(&mut self, need: &mut Need, limit: usize) -> bool {
         for Victim { hash, version } in std::mem::take(&mut need.expired) {
             if self.append(&expiry(hash, version)).is_err() {
                 return false;
             }
         }
-        let is_enough = !self.may_evict || self.machine.shard_mut().offer_room(need, self.victims);
+        let (shard, victims) = (self.machine.shard_mut(), &mut self.evictions.victims);
+        let is_enough = !self.may_evict || shard.offer_room_within(need, limit, victims);
         self.remove_victims() && is_enough
     }
 
     /// Evicts what exceeds the shard's limits, with `cut_bytes` less budget. Returns `false` if the next entry has to go on with that.
     #[inline]
     pub(crate) fn trim(&mut self, cut_bytes: u64) -> bool {
-        !self.needs_room((cut_bytes, 0))
-            || self.evict(&mut Need {
-                bytes: cut_bytes,
-                ..Need::default()
-            })
+        let need = || Need {
+            bytes: cut_bytes,
+            ..Need::default()
+        };
+        !self.needs_room((cut_bytes, 0)) || self.evict_within(&mut need(), usize::MAX)
     }
 
     /// Takes back some parts of a long unit whose procedure is gone.
@@ -206,10 +243,11 @@ impl Entry<'_> {
 
     /// Returns whether the entry had room for all.
     fn remove_victims(&mut self) -> bool {
-        if self.victims.is_empty() {
+        if self.evictions.victims.is_empty() {
             return true;
         }
-        let mut victims = std::mem::take(self.victims);
+        let mut victims = std::mem::take(&mut self.evictions.victims);
+        self.evictions.count += victims.len();
         let has_room = victims.drain(..).all(|Victim { hash, version }| {
             let command = Command::Evict { hash, version };
             if active(Mutant::EvictionUnlogged) {
@@ -218,7 +256,7 @@ impl Entry<'_> {
             }
             self.append(&command.into()).is_ok()
         });
-        *self.victims = victims;
+        self.evictions.victims = victims;
         self.shard().forget_proposals();
         has_room
     }
@@ -252,11 +290,11 @@ pub(crate) fn has_orphan(shard: &Shard) -> bool {
 /// Sessions expired by one step of the sweep.
 const SESSIONS_PER_SWEEP: usize = 256;
 
-/// Examines at most `max_work` entries. Returns the expiries of those, and of the sessions and idempotency keys, that are due.
-pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, max_work: usize) -> Vec<Operation<'static>> {
+/// Examines entries within `budget`. Returns the expiries of those, and of the sessions and idempotency keys, that are due.
+pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, budget: &mut SweepBudget) -> Vec<Operation<'static>> {
     let (mut victims, mut sessions) = (Vec::new(), Vec::new());
     let shard = machine.shard_mut();
-    shard.propose_expired(now_ms, max_work, &mut victims);
+    shard.sweep(now_ms, budget, &mut victims);
     // Until they are executed, they take room. Proposing one twice is harmless.
     if !victims.is_empty() {
         shard.forget_proposals();

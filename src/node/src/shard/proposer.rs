@@ -23,10 +23,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::Version;
 use generation_engine::batch::{Operation, PushError};
 use generation_engine::format::{self, Feature};
 use generation_engine::machine::Reply;
+use generation_engine::{SweepBudget, Version};
 use generation_env::types::memory::Charge;
 use generation_raft::replica::{Leader, Replica};
 use generation_raft::runtime::Runtime;
@@ -50,6 +50,9 @@ const SMALL_WINDOW_BYTES: usize = 64 << 10;
 
 /// When to look again whether the log has caught up with the state, if nothing says so.
 const RETRY: Duration = Duration::from_millis(2);
+
+/// The time between two entries of evictions for one write. It only has to put them into different turns.
+const EVICTION_PAUSE: Duration = Duration::from_micros(1);
 
 /// A write and its token.
 #[derive(Debug, Clone, Copy)]
@@ -136,6 +139,8 @@ pub struct Proposer<K> {
     /// When to try again to open an entry, and the log index whose apply wakes it for that.
     retry_at: Option<Instant>,
     awaited: u64,
+    /// When the evictions that the last entry has left may go on.
+    evicts_at: Option<Instant>,
     /// Proposing is paused.
     held: bool,
     /// Reads wait for a moment without uncommitted entries.
@@ -159,6 +164,7 @@ impl<K> Proposer<K> {
             waiting_since: None,
             retry_at: None,
             awaited: 0,
+            evicts_at: None,
             held: false,
             yields: false,
             follows_control: false,
@@ -223,6 +229,11 @@ impl<K> Proposer<K> {
         self.writer.pending_bytes()
     }
 
+    /// Whether any operation waits for its entry.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.writer.backlog().is_empty()
+    }
+
     /// Whether the backlog is too large to accept more writes.
     pub fn is_full(&self) -> bool {
         self.writer.is_full()
@@ -277,14 +288,23 @@ impl<K> Proposer<K> {
 
     /// One bounded step of the sweep for expired entries and sessions, if this replica leads. It also finds a predecessor's long unit.
     pub fn sweep(&mut self, replica: &Replica, now: Instant, now_ms: u64, max_work: usize, wake: &Rc<dyn Fn()>) {
+        self.sweep_within(replica, now, now_ms, &mut SweepBudget::of_entries(max_work), wake);
+    }
+
+    /// [`Proposer::sweep`] that subtracts its work from `budget`.
+    pub(crate) fn sweep_within(
+        &mut self,
+        replica: &Replica,
+        now: Instant,
+        now_ms: u64,
+        budget: &mut SweepBudget,
+        wake: &Rc<dyn Fn()>,
+    ) {
         if !replica.leads() || replica.ownership().is_frozen() {
             return;
         }
         self.writer.entry_bytes = replica.entry_bytes();
-        for operation in replica
-            .machine()
-            .with(|machine| entry::sweep(machine, now_ms, max_work))
-        {
+        for operation in replica.machine().with(|machine| entry::sweep(machine, now_ms, budget)) {
             self.push(now, None, &operation);
         }
         self.send(&Context {
@@ -426,7 +446,10 @@ impl<K> Proposer<K> {
             self.answers.read(open.landings, index, leader.term);
             (cx.wake)();
         }
-        if self.writer.backlog().len() > 1 || cx.replica.machine().with(|machine| self.is_left(machine)) {
+        self.evicts_at = self.writer.is_evicting().then(|| cx.now + EVICTION_PAUSE);
+        if self.evicts_at.is_some() {
+            self.retry_at = self.evicts_at;
+        } else if self.writer.backlog().len() > 1 || cx.replica.machine().with(|machine| self.is_left(machine)) {
             self.retry_at = Some(cx.now);
         }
     }
@@ -472,8 +495,12 @@ impl<K> Proposer<K> {
         if yields || self.held || self.confirmation.get() != Confirmation::None || !replica.leads() {
             return None;
         }
+        if self.evicts_at.is_some_and(|at| now < at) {
+            self.retry_at = self.evicts_at;
+            return None;
+        }
         // A batch with another behind it is full, and gains nothing by waiting.
-        if self.writer.backlog().len() > 1 || self.procedures == Procedures::Behind {
+        if self.writer.backlog().len() > 1 || self.is_behind() {
             if !self.has_room_in_flight(replica) {
                 return None;
             }
@@ -504,13 +531,14 @@ impl<K> Proposer<K> {
         leader.ok()
     }
 
+    /// Whether the last entry has left procedures or evictions to the next.
+    fn is_behind(&self) -> bool {
+        self.procedures == Procedures::Behind || self.evicts_at.is_some()
+    }
+
     /// Whether an entry that does not wait for the beat may be in flight.
     fn has_room_in_flight(&self, replica: &Replica) -> bool {
-        let least_bytes = if self.procedures == Procedures::Behind {
-            WINDOW_BYTES
-        } else {
-            0
-        };
+        let least_bytes = if self.is_behind() { WINDOW_BYTES } else { 0 };
         self.flights.is_empty() || (self.flights.len() < WINDOW_ENTRIES && self.is_within(replica, least_bytes))
     }
 

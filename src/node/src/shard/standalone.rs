@@ -3,13 +3,14 @@
 //! # Invariants
 //! - An entry has the next index, and is stamped with the node's clock unless shard time is ahead. What exceeds it continues in the next.
 //! - While no procedure is under way, nothing could take an entry back or has to wait, so its writes need neither bytes nor an undo log.
+//!   Only a write that needs more [evictions](super::evictions) than one entry takes goes to the backlog, with those behind it.
 
 use std::time::Instant;
 
 use generation_engine::batch::{MAX_OPERATIONS, Operation};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionLimits;
-use generation_engine::{Command, Outcome, Shard, ShardConfig, Version};
+use generation_engine::{Command, Outcome, Shard, ShardConfig, SweepBudget, Version};
 use generation_env::types::origin::Origin;
 use generation_env::types::time::{Reading, ShardClock, ShardTime};
 use generation_raft::history::History;
@@ -28,6 +29,8 @@ pub(crate) struct Standalone {
     history: Option<History>,
     writer: Writer<Token>,
     entries: u64,
+    /// This turn has had its evictions, so the next [`Standalone::flush`] does nothing.
+    has_evicted: bool,
     /// `None`: the write was not executed.
     replies: Vec<(Origin, Option<Reply>)>,
     clock: ShardClock,
@@ -45,6 +48,7 @@ impl Standalone {
             history: None,
             writer: Writer::new(LOCK_TIMEOUT),
             entries: 0,
+            has_evicted: false,
             replies: Vec::new(),
             clock: ShardClock::default(),
             allotment: Allotment::default(),
@@ -91,10 +95,16 @@ impl Standalone {
         self.entries
     }
 
-    /// Whether no procedure is under way, and no request waits for one.
+    /// Whether no procedure is under way, and no request waits for one or for evictions.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
-        self.writer.len() == 0 && !self.shard().has_lock() && self.withheld.is_empty()
+        self.writer.len() == 0 && !self.shard().has_lock() && self.withheld.is_empty() && !self.writer.has_excess()
+    }
+
+    /// Whether writes wait for evictions, of which each [`Standalone::flush`] makes one step.
+    #[inline]
+    pub(crate) fn is_evicting(&self) -> bool {
+        self.writer.is_evicting() && !self.writer.backlog().is_empty()
     }
 
     /// Whether [`Standalone::flush`] has anything to do.
@@ -112,7 +122,7 @@ impl Standalone {
         let commands = batch.iter().map(|(_, command)| (0, command));
         let fits = !entry.shard().evicts() || entry.make_room(&commands);
         if !fits || entry.history.is_some() || entry.shard().positions() + batch.len() > MAX_OPERATIONS {
-            return self.execute(times.1, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
+            return self.execute(times, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
         }
         let (replies, commands) = (&mut self.replies, batch.iter().map(|(_, command)| *command));
         replies.reserve(batch.len());
@@ -132,24 +142,36 @@ impl Standalone {
     ) {
         if self.is_idle() {
             self.begin(now_ms);
-            return self.execute(now_ms, writes);
+            return self.execute((now, now_ms), writes);
         }
+        self.enqueue(now, writes);
+        self.writer.push_time(now);
+        if !self.is_evicting() {
+            self.flush(now, now_ms);
+        }
+    }
+
+    /// Adds writes to the backlog, and refuses those for which it has no room.
+    fn enqueue<'o>(&mut self, now: Instant, writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>) {
         for (origin, operation) in writes {
             if self.writer.is_full() || self.writer.push(now, origin.map(Token::Write), &operation).is_err() {
                 self.replies.extend(origin.map(|origin| (origin, None)));
             }
         }
-        self.writer.push_time(now);
-        self.flush(now, now_ms);
     }
 
     /// Advances shard time to the clock, and expires these entries, by hash and version.
     pub(crate) fn propose_expiry(&mut self, times: (Instant, u64), expired: impl Iterator<Item = (u64, Version)>) {
         self.write(times, expired.map(|(hash, version)| (None, expiry(hash, version))));
+        // The expiries wait behind the evictions, whose entry advances the time.
+        if self.is_evicting() && self.shard().shard_time_ms() < times.1 {
+            self.has_evicted = false;
+            self.flush(times.0, times.1);
+        }
     }
 
     /// Applies the next step towards the ordered budget, behind the evictions that it needs.
-    pub(crate) fn step_budget(&mut self, now_ms: u64) {
+    pub(crate) fn step_budget(&mut self, now: Instant, now_ms: u64) {
         let mut configuration = self.machine.head().configuration;
         let budget_bytes = self.allotment.next(self.machine.shard());
         let applied = std::mem::replace(&mut configuration.budget_bytes, budget_bytes);
@@ -159,15 +181,15 @@ impl Standalone {
         self.begin(now_ms);
         let mut entry = self.writer.unlogged(&mut self.machine, self.history.as_mut());
         entry.trim(applied.saturating_sub(budget_bytes));
-        self.execute(now_ms, [(None, Operation::Configure(configuration))].into_iter());
+        self.execute((now, now_ms), [(None, Operation::Configure(configuration))].into_iter());
     }
 
     /// One bounded step of the expiry sweep.
-    pub(crate) fn sweep(&mut self, times: (Instant, u64), max_work: usize) {
-        if self.writer.is_open() {
+    pub(crate) fn sweep(&mut self, times: (Instant, u64), budget: &mut SweepBudget) {
+        if self.writer.is_open() || self.is_evicting() {
             return;
         }
-        let due = entry::sweep(&mut self.machine, times.1, max_work);
+        let due = entry::sweep(&mut self.machine, times.1, budget);
         if !due.is_empty() {
             self.write(times, due.into_iter().map(|operation| (None, operation)));
         }
@@ -222,7 +244,7 @@ impl Standalone {
             self.replies
                 .extend(tokens.filter_map(|(token, _)| Some((token.origin()?, None))));
         }
-        if self.has_work() {
+        if !std::mem::take(&mut self.has_evicted) && self.has_work() {
             self.writer.open(&mut self.machine, now, now_ms);
             self.close(now, Vec::new());
         }
@@ -242,12 +264,17 @@ impl Standalone {
     fn begin(&mut self, now_ms: u64) {
         let shard = self.machine.shard_mut();
         shard.begin(shard.current_index() + 1, now_ms);
+        self.writer.begin_unlogged();
         self.entries += 1;
     }
 
     /// Executes writes in the entry that has been begun.
-    fn execute<'o>(&mut self, now_ms: u64, writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>) {
-        for (origin, operation) in writes {
+    fn execute<'o>(
+        &mut self,
+        (now, now_ms): (Instant, u64),
+        mut writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>,
+    ) {
+        while let Some((origin, operation)) = writes.next() {
             let reply = loop {
                 match self
                     .writer
@@ -257,6 +284,12 @@ impl Standalone {
                     Written::Done(_, reply) => break Some(reply),
                     Written::Dropped => break Some(Reply::Outcome(Outcome::NotFound)),
                     Written::Locked => break None,
+                    Written::Full if self.writer.is_evicting() && !operation.is_control() => {
+                        self.enqueue(now, std::iter::once((origin, operation)).chain(writes));
+                        self.writer.reserve_entry();
+                        self.has_evicted = self.is_evicting();
+                        return self.show();
+                    }
                     Written::Full => self.begin(now_ms),
                 }
             };
@@ -279,6 +312,7 @@ mod tests {
     use generation_env::types::time::test_origin;
 
     use super::*;
+    use crate::shard::evictions::VICTIMS_PER_ENTRY;
 
     fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Command<'a> {
         Command::Put {
@@ -410,6 +444,87 @@ mod tests {
         assert_eq!(there, [true, false, true, true]);
     }
 
+    /// A shard whose budget is filled with short values.
+    fn full_cache(budget_bytes: u64) -> Standalone {
+        let config = ShardConfig {
+            budget_bytes,
+            ..ShardConfig::default()
+        };
+        let mut replica = Standalone::new(config, SessionLimits::default());
+        let keys: Vec<_> = (0..budget_bytes / 48).map(u64::to_be_bytes).collect();
+        for keys in keys.chunks(4_000) {
+            let commands: Vec<_> = keys.iter().map(|key| put(key, b"1")).collect();
+            assert_eq!(
+                propose(&mut replica, &commands).len(),
+                keys.len(),
+                "short writes never wait"
+            );
+        }
+        replica
+    }
+
+    /// Flushes until nothing is left. Requires each step since the shard had so many `evictions` to be a short one.
+    fn finish_evictions(replica: &mut Standalone, mut evictions: u64) {
+        loop {
+            let stats = replica.shard().stats();
+            let step = stats.evictions - std::mem::replace(&mut evictions, stats.evictions);
+            assert!(step <= VICTIMS_PER_ENTRY as u64 + 3, "{step} evictions in one step");
+            if replica.is_idle() {
+                assert!(stats.used_bytes <= stats.budget_bytes && stats.budget_bytes < stats.used_bytes + 200);
+                return;
+            }
+            replica.flush(test_origin(), 1_000);
+        }
+    }
+
+    #[test]
+    fn a_large_write_waits_for_its_evictions_and_later_writes_wait_for_it() {
+        let mut replica = full_cache(300_000);
+        let (evictions, value) = (replica.shard().stats().evictions, vec![7; 150_000]);
+        assert_eq!(propose(&mut replica, &[put(b"large", &value), put(b"k", b"1")]), []);
+        assert_eq!(propose(&mut replica, &[put(b"k", b"2")]), []);
+        replica.propose_expiry((test_origin(), 1_000), std::iter::empty());
+        finish_evictions(&mut replica, evictions);
+        assert_eq!(propose(&mut replica, &[]).len(), 3);
+        let stored = |key: &[u8]| replica.shard().peek(key).unwrap().value.to_vec();
+        assert_eq!((stored(b"large"), stored(b"k")), (value, b"2".to_vec()));
+    }
+
+    #[test]
+    fn the_excess_of_a_procedure_is_evicted_in_steps() {
+        let mut replica = full_cache(3_000_000);
+        let (evictions, value) = (replica.shard().stats().evictions, vec![7; 55_000]);
+        assert!(replica.open(test_origin(), 1_000));
+        replica.with_page(|page| {
+            page.entry.append(&put(b"large", &value).into()).unwrap();
+            page.entry.evict_excess(Vec::new());
+        });
+        replica.close(test_origin(), Vec::new());
+        finish_evictions(&mut replica, evictions);
+        assert!(replica.shard().peek(b"large").is_some());
+    }
+
+    #[test]
+    fn a_procedure_gains_its_room_although_other_writes_take_what_is_free() {
+        let mut replica = full_cache(300_000);
+        let mut need = generation_engine::Need {
+            bytes: 70_000,
+            ..Default::default()
+        };
+        let steps = (0..9_u32).position(|step| {
+            let keys: Vec<_> = (0..600).map(|key| (1_000 * step + key).to_be_bytes()).collect();
+            propose(
+                &mut replica,
+                &keys.iter().map(|key| put(key, b"12345")).collect::<Vec<_>>(),
+            );
+            assert!(replica.open(test_origin(), 1_000));
+            let has_room = replica.with_page(|page| page.entry.evict(&mut need));
+            replica.close(test_origin(), Vec::new());
+            has_room == Some(true)
+        });
+        assert_eq!(steps, Some(2));
+    }
+
     #[test]
     fn nothing_is_evicted_for_what_no_shard_holds() {
         let config = ShardConfig {
@@ -450,10 +565,10 @@ mod tests {
             condition: Condition::None,
         };
         propose(&mut replica, &[command]);
-        replica.sweep((test_origin(), 4_999), 100);
+        replica.sweep((test_origin(), 4_999), &mut SweepBudget::of_entries(100));
         assert_eq!((replica.entries(), replica.shard().stats().records), (1, 1));
-        replica.sweep((test_origin(), 5_000), 100);
-        replica.sweep((test_origin(), 5_000), 100);
+        replica.sweep((test_origin(), 5_000), &mut SweepBudget::of_entries(100));
+        replica.sweep((test_origin(), 5_000), &mut SweepBudget::of_entries(100));
         assert_eq!((replica.entries(), replica.shard().stats().records), (2, 0));
         assert_eq!(replica.shard().shard_time_ms(), 5_000);
     }
@@ -476,7 +591,7 @@ mod tests {
             replica.write((test_origin(), now_ms), writes);
             let mut replies = Vec::new();
             replica.drain(|_, _, reply| replies.extend(reply));
-            replica.sweep((test_origin(), now_ms), 100);
+            replica.sweep((test_origin(), now_ms), &mut SweepBudget::of_entries(100));
             (replies, replica.machine.sessions().len())
         };
         let five = Reply::Outcome(Outcome::Counter {

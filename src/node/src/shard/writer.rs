@@ -17,14 +17,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use generation_engine::Outcome;
 use generation_engine::batch::{Batch, BatchWriter, MAX_OPERATIONS, Operation, PushError, Spare};
 use generation_engine::machine::{Machine, Reply};
-use generation_engine::{Outcome, Victim};
 use generation_env::types::memory::Charge;
 use generation_env::types::queue::TakeFront as _;
 use generation_raft::history::History;
 
 use super::entry::{Entry, Growth, Written, growth, has_orphan, sum};
+use super::evictions::Evictions;
 use super::timing::{Described, describe};
 
 /// The size above which further writes go into the next entry, because an entry is written and sent as a whole.
@@ -128,7 +129,7 @@ pub(crate) struct Writer<K> {
     parked: VecDeque<Gathered<K>>,
     len_bytes: Charge,
     open: Option<Open<K>>,
-    /// The first batch found no room behind the procedures of the last entry.
+    /// The first batch found no room in the last entry.
     is_starved: bool,
     pub(super) may_evict: bool,
     pub(super) is_bundled: Option<IsBundled<K>>,
@@ -137,7 +138,7 @@ pub(crate) struct Writer<K> {
     /// The likely size of the next batch: a little more than the last.
     expected_bytes: usize,
     timeout: Duration,
-    victims: Vec<Victim>,
+    evictions: Evictions,
     spare: Spare,
 }
 
@@ -155,7 +156,7 @@ impl<K> Writer<K> {
             entry_bytes: usize::MAX,
             expected_bytes: 0,
             timeout,
-            victims: Vec::new(),
+            evictions: Evictions::default(),
             spare: Spare::default(),
         }
     }
@@ -192,6 +193,29 @@ impl<K> Writer<K> {
         self.is_starved
     }
 
+    /// Whether a procedure has left the shard above a limit.
+    #[inline]
+    pub(super) const fn has_excess(&self) -> bool {
+        self.evictions.excess.is_some()
+    }
+
+    /// Whether the last entry has left evictions to the next.
+    #[inline]
+    pub(super) const fn is_evicting(&self) -> bool {
+        self.evictions.is_unfinished || self.has_excess()
+    }
+
+    /// Notes that an [unlogged](Writer::unlogged) entry begins.
+    #[inline]
+    pub(super) const fn begin_unlogged(&mut self) {
+        self.evictions.begin();
+    }
+
+    /// Keeps procedures out of the next entry, if writes wait.
+    pub(super) fn reserve_entry(&mut self) {
+        self.is_starved = !self.backlog.is_empty();
+    }
+
     /// What the writes that wait may add.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.backlog.iter().map(|gathered| gathered.most.0).sum()
@@ -201,6 +225,7 @@ impl<K> Writer<K> {
     #[inline]
     pub(super) fn has_work(&self, machine: &Machine) -> bool {
         !self.backlog.is_empty()
+            || self.has_excess()
             || has_orphan(machine.shard())
             || (!self.parked.is_empty() && !machine.shard().has_lock())
     }
@@ -260,6 +285,7 @@ impl<K> Writer<K> {
     /// Opens the next entry, stamped with `now_ms` unless shard time is ahead of that.
     pub(super) fn open(&mut self, machine: &mut Machine, now: Instant, now_ms: u64) {
         machine.open_entry(now_ms);
+        self.evictions.begin();
         let mut batch = BatchWriter::within(self.entry_bytes);
         if machine.shard().has_page_edits() {
             batch.mark_page_edits();
@@ -289,7 +315,7 @@ impl<K> Writer<K> {
                 machine,
                 history,
                 batch: Some(&mut open.batch),
-                victims: &mut self.victims,
+                evictions: &mut self.evictions,
                 may_evict: self.may_evict,
             },
             max_bytes: self.entry_bytes,
@@ -304,7 +330,7 @@ impl<K> Writer<K> {
             machine,
             history,
             batch: None,
-            victims: &mut self.victims,
+            evictions: &mut self.evictions,
             may_evict: true,
         }
     }
@@ -328,7 +354,9 @@ impl<K> Writer<K> {
         mut history: Option<&mut History>,
         now: Instant,
     ) -> Option<Open<K>> {
-        self.page(machine, history.as_deref_mut())?.entry.abort_orphan();
+        let mut entry = self.page(machine, history.as_deref_mut())?.entry;
+        entry.abort_orphan();
+        entry.resume_excess();
         if !machine.shard().has_lock() {
             while let Some(mut parked) = self.parked.pop_back() {
                 parked.arrival.deadline = now + self.timeout;
@@ -336,6 +364,7 @@ impl<K> Writer<K> {
             }
         }
         self.is_starved = false;
+        let procedures = self.open.as_ref()?.landings.len();
         let start_bytes = self.open.as_ref()?.batch.len_bytes();
         while self.open.as_ref()?.batch.len_bytes() < start_bytes + ENTRY_BYTES
             && let Some(gathered) = self.pop_if(|front| front.control.is_none())
@@ -344,7 +373,8 @@ impl<K> Writer<K> {
             if let Some(rest) = self.execute(machine, history.as_deref_mut(), gathered, now) {
                 self.len_bytes += rest.batch.len_bytes();
                 self.backlog.push_front(rest);
-                self.is_starved = true;
+                // Procedures get an entry between any two writes that wait for evictions.
+                self.is_starved = !self.is_evicting() || self.open.as_ref()?.landings.len() == procedures;
                 break;
             }
         }
@@ -370,16 +400,30 @@ impl<K> Writer<K> {
             machine,
             history,
             batch: Some(&mut open.batch),
-            victims: &mut self.victims,
+            evictions: &mut self.evictions,
             may_evict: self.may_evict,
         };
         open.arrival.since = open.arrival.since.min(gathered.arrival.since);
-        open.arrival.first = open.arrival.first.take().or(gathered.arrival.first.take());
         open.arrival.deadline = open.arrival.deadline.min(gathered.arrival.deadline);
         open.is_timed |= gathered.batch.is_empty();
         gathered.batch.stamp(0);
         let parsed = Batch::parse_in(gathered.batch.bytes(), std::mem::take(&mut self.spare));
         let parsed = parsed.expect("invariant: the batch was encoded here");
+        let is_planned = entry.plan(parsed.as_slice().iter(), gathered.most)
+            && entry.machine.shard().positions() + gathered.batch.positions() <= MAX_OPERATIONS;
+        let batch = entry
+            .batch
+            .as_ref()
+            .filter(|batch| is_planned && batch.has_room_for(&gathered.batch));
+        let first_ordinal = batch.map(|batch| batch.operations());
+        let head = parsed.as_slice().first().filter(|_| first_ordinal.is_none());
+        let mut head = head.map(|operation| entry.write(operation));
+        if matches!(head, Some(Written::Full)) {
+            // A large write may wait for many entries, and is not copied for each.
+            self.spare = parsed.into_spare();
+            return Some(gathered);
+        }
+        open.arrival.first = open.arrival.first.take().or(gathered.arrival.first.take());
         let (landings, mut tokens) = (&mut open.landings, gathered.tokens.into_iter().peekable());
         landings.reserve(tokens.len());
         let mut token_of = |place: usize| {
@@ -387,13 +431,7 @@ impl<K> Writer<K> {
                 .next_if(|(_, ordinal)| *ordinal as usize == place)
                 .map(|(token, _)| token)
         };
-        let is_planned = entry.plan(parsed.as_slice().iter(), gathered.most)
-            && entry.machine.shard().positions() + gathered.batch.positions() <= MAX_OPERATIONS;
-        let batch = entry
-            .batch
-            .as_ref()
-            .filter(|batch| is_planned && batch.has_room_for(&gathered.batch));
-        if let Some(first) = batch.map(|batch| batch.operations()) {
+        if let Some(first) = first_ordinal {
             let each = |place, reply| {
                 let ordinal = Some((first + place) as u32);
                 landings.extend(token_of(place).map(|token| Landing { token, ordinal, reply }));
@@ -406,7 +444,7 @@ impl<K> Writer<K> {
         let (mut rest, sizes) = (VecDeque::new(), (self.entry_bytes, 0));
         for (place, operation) in parsed.as_slice().iter().enumerate() {
             let written = if rest.is_empty() {
-                entry.write(operation)
+                head.take().unwrap_or_else(|| entry.write(operation))
             } else {
                 Written::Full
             };

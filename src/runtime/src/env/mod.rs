@@ -19,6 +19,7 @@ mod spin;
 mod tasks;
 mod tcp;
 mod timers;
+mod turns;
 mod wake;
 
 use std::cell::{Cell, RefCell};
@@ -35,7 +36,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use generation_node::env::disk::Disk;
 use generation_node::env::tcp::Tcp;
-use generation_node::env::{CoreId, Datagram, Env, Environment, Task, Transmit, defer};
+use generation_node::env::{CoreId, Datagram, Env, Environment, PlainChunk, Task, Transmit, defer};
 use generation_node::mesh::MeshMessage;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -168,6 +169,7 @@ struct Core {
     /// `None`: it never spins.
     spin: RefCell<Option<Spin>>,
     collector: purge::Collector,
+    turns: turns::TurnTimer,
 }
 
 /// What a core knows of its socket's receive queue.
@@ -204,6 +206,7 @@ impl CoreEnv {
                 idle_time: Cell::default(),
                 socket_state: Cell::new(SocketState::Unknown),
                 collector: purge::Collector::default(),
+                turns: turns::TurnTimer::default(),
                 spin: RefCell::new(Some(Spin::default())),
             }),
         })
@@ -364,6 +367,18 @@ impl Environment for CoreEnv {
         Some(purge::is_sparse)
     }
 
+    fn collapse(&self, chunk: PlainChunk) {
+        crate::memory_thread::collapse(chunk);
+    }
+
+    fn note_activity(&self) {
+        crate::memory_thread::note_activity();
+    }
+
+    fn begin_turn(&self, now: Instant) -> Duration {
+        self.core.turns.begin(now)
+    }
+
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage> {
         self.core.mesh.send(to, message)?;
         self.core.shared.bells[usize::from(to)].ring();
@@ -468,6 +483,7 @@ impl Core {
     /// Spins or sleeps once. Returns whether something has arrived or `deadline` has come, and not just a timer or a file's completion.
     fn wait(&self, deadline: Option<Instant>, behind: bool) -> bool {
         let now = Instant::now();
+        self.turns.wait(now);
         if deadline.is_some_and(|deadline| deadline <= now) {
             return true;
         }

@@ -1,27 +1,26 @@
-//! Returns the allocator's free memory to the system.
+//! A core's part in returning the allocator's free memory to the system, which the [memory thread](crate::memory_thread) does.
 //!
-//! mimalloc does that a second after a page was freed, but only in the course of later allocations. A core that falls idle after a burst
-//! of writes makes too few of them, and would keep the burst's buffers resident.
+//! mimalloc gives up a thread's empty pages only in the course of later allocations. A core that falls idle after a burst of writes makes
+//! too few of them, and would keep the burst's buffers resident.
 //!
 //! A page goes back only when all its blocks are free, so the shards move theirs out of the sparse ones.
 //!
-//! The unsafe code here is two calls without preconditions.
+//! The unsafe code here is one call without preconditions.
 
 use std::cell::Cell;
 use std::ffi::c_void;
 use std::ptr::{null_mut, without_provenance_mut};
 use std::time::{Duration, Instant};
 
-/// The least time between two collections of a core. It is mimalloc's own delay, so memory that is reused sooner is never returned.
+/// The least time between two collections of a core.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A page is sparse if at most this share of its blocks is taken, in percent.
 const SPARSE_PERCENT: usize = 88;
 
-// SAFETY: these are their declarations in `mimalloc.h`. They may be called on any thread, whichever allocator is the global one. The second
+// SAFETY: this is its declaration in `mimalloc.h`. It may be called on any thread, whichever allocator is the global one. It
 // looks an address up before it reads anything, and is "unsafe" in that its answer may be stale for another thread's page.
 unsafe extern "C" {
-    safe fn mi_collect(force: bool);
     safe fn mi_unsafe_heap_page_is_under_utilized(heap: *mut c_void, block: *mut c_void, percent: usize) -> bool;
 }
 
@@ -41,7 +40,7 @@ impl Collector {
     pub(super) fn idle(&self, now: Instant) {
         if self.next.get().is_none_or(|next| next <= now) {
             self.next.set(Some(now + INTERVAL));
-            mi_collect(false);
+            crate::allocator::collect();
         }
     }
 }

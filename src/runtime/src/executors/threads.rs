@@ -32,6 +32,7 @@ impl<T: Send + 'static> IdleCore<T> {
         cpus: Option<&[usize]>,
         has_tcp: bool,
     ) -> Result<Vec<Self>, ExecutorError> {
+        crate::memory_thread::start();
         let start = |core| {
             let cpu = cpus.map(|cpus| cpus[usize::from(core)]);
             Self::start(backend, core, cpu, has_tcp).map_err(|error| ExecutorError::Start { core, error })

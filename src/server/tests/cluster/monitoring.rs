@@ -179,6 +179,7 @@ fn requests_are_counted_once(nodes: &Monitored) {
     for series in [
         "request_duration_seconds_count{operation=\"incr\"}",
         "journal_sync_duration_seconds_count",
+        "turn_duration_seconds_count",
         "forwarded_requests_total",
         "elections_total",
         "certificate_expiry_timestamp_seconds{certificate=\"ca\"}",

@@ -132,3 +132,30 @@ fn no_field_of_a_followed_database_is_removed() {
         (0, None)
     );
 }
+
+#[test]
+fn a_large_hash_loses_fields_in_every_tick_however_long_a_round_takes() {
+    let mut expiries = vec![Some(5_000); 2 * FIELDS_PER_STEP as usize + 10];
+    expiries.push(None);
+    let mut shard = shard_with(&expiries);
+    shard.begin(2, 1);
+    for key in 0..3_000_u32 {
+        let (key, condition) = (&key.to_be_bytes(), crate::Condition::None);
+        shard.apply(&Command::Put {
+            key,
+            value: &[7; 50],
+            expires_at_ms: 5_000,
+            condition,
+        });
+    }
+    for now_ms in [5_000, 5_100, 5_200] {
+        let mut victims = Vec::new();
+        assert_eq!(shard.propose_expired(now_ms, 256, &mut victims), Progress::More);
+        assert!(victims.len() > 200, "keys expire meanwhile");
+        shard.begin(shard.current_index() + 1, now_ms);
+        for Victim { hash, version } in victims {
+            shard.apply(&Command::Expire { hash, version });
+        }
+    }
+    assert_eq!(fields(&shard), Some((1, false)));
+}

@@ -102,6 +102,7 @@ fn counts(machine: &Machine) -> [u64; 3] {
 fn reclaim_all(machine: &mut Machine) -> usize {
     let steps = (0..1_000).take_while(|_| {
         machine.shard_mut().reclaim(0);
+        machine.shard_mut().free_deleted(4_000);
         machine.shard().has_leftovers()
     });
     steps.count()
@@ -301,4 +302,37 @@ crate::planted! {
     an_uncommitted_flush_is_not_read_and_can_be_taken_back: FlushSeenEarly,
     a_snapshot_has_what_is_flushed_after_its_beginning_and_nothing_else: FlushTearsSnapshot,
     only_entries_that_are_present_are_evicted_or_expire: FlushedOffered,
+}
+
+#[test]
+fn a_step_of_freeing_counts_the_pages_of_long_values() {
+    let mut machine = machine(Policy::Lru, u64::MAX);
+    log(&mut machine, 1, &puts(0, &keys(0..100), &vec![7; 40_000], 0));
+    log(&mut machine, 1, &[flush(0)]);
+    let shard = machine.shard_mut();
+    while shard.has_leftovers() {
+        let before = shard.stats().resident_bytes;
+        shard.free_deleted(100);
+        assert!(before.saturating_sub(shard.stats().resident_bytes) < 450_000);
+        shard.check();
+    }
+    assert!(shard.stats().resident_bytes < 100_000);
+}
+
+#[test]
+fn a_step_of_a_deletion_by_prefix_moves_no_more_entries_than_one_write() {
+    let mut machine = machine(Policy::Lru, u64::MAX);
+    log(&mut machine, 1, &puts(0, &keys(0..3_000), &[7; 1_000], 0));
+    let (mut places, mut moved) = (machine.shard().owned_entries(), 0);
+    while !places.is_empty() {
+        log(&mut machine, 1, &[deletion(0, &[0], true)]);
+        let before = std::mem::replace(&mut places, machine.shard().owned_entries());
+        moved = moved.max(
+            places
+                .iter()
+                .filter(|place| before.binary_search(place).is_err())
+                .count(),
+        );
+    }
+    assert!(moved <= 4, "{moved}");
 }

@@ -6,7 +6,7 @@ use generation_engine::atomic::{Answer, Effects, Stage};
 use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
-use generation_engine::{Mark, Need, Unit, Version};
+use generation_engine::{Mark, Unit, Version};
 use generation_env::types::time::ShardTime;
 use generation_raft::runtime::current;
 use generation_redis::procedure::{Finished, Run, Runner};
@@ -179,11 +179,7 @@ impl Running {
         let ordinal = entry.log(&of_procedure(effects, session));
         let ordinal = ordinal.expect("invariant: each unit was admitted to the entry's room");
         if entry.needs_room((0, 0)) {
-            let spared = std::mem::take(&mut work.spared);
-            entry.evict(&mut Need {
-                spared,
-                ..Need::default()
-            });
+            entry.evict_excess(std::mem::take(&mut work.spared));
         }
         work.spared.clear();
         let answer = if kept.is_some() {

@@ -93,7 +93,7 @@ impl Member {
         let now_ms = self.time(reading).now_ms;
         match self {
             Self::Elsewhere => {}
-            Self::Standalone(standalone) => standalone.step_budget(now_ms),
+            Self::Standalone(standalone) => standalone.step_budget(now, now_ms),
             Self::Group(group) => group.adjust(now, reading),
         }
         self.allotment().is_some_and(|allotment| allotment.is_active())

@@ -12,7 +12,7 @@ use generation_engine::{Command, Outcome as EngineOutcome, Version};
 use generation_raft::journal::{Journal, JournalConfig};
 use generation_raft::replica::Replica;
 use generation_raft::runtime::{Ambient, Runtime, yield_now};
-use generation_raft::testing::replicas::{JOURNAL, NOBODY, leads, put, replica_config, start, start_roomy};
+use generation_raft::testing::replicas::{JOURNAL, NOBODY, leads, put, replica_config, start, start_roomy, start_with};
 use generation_raft::testing::{Bench, MemoryDisk};
 use generation_raft::transport::Transport;
 use openraft_rt::AsyncRuntime as _;
@@ -103,6 +103,37 @@ fn a_turn_is_an_entry_with_its_victims_in_front() {
         let gone = replica.machine().with(|machine| machine.shard().peek(b"b").is_none());
         assert!(gone);
         assert_eq!(proposer.in_flight(), 0);
+        journal.stop();
+    });
+}
+
+#[test]
+fn the_victims_of_a_large_write_take_several_entries() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    bench.run(async {
+        let mut config = replica_config(&[1]);
+        config.machine.shard_config.max_records = None;
+        config.machine.shard_config.budget_bytes = 1_000 * generation_engine::cost(2, 0);
+        let (journal, replica) = start_with(&bench, &disk, config).await;
+        leads(&replica).await;
+        let mut proposer = Proposer::new(Duration::from_secs(1), Beat::default());
+        let keys: Vec<_> = (0..1_000).map(u16::to_be_bytes).collect();
+        let commands: Vec<_> = keys.iter().map(|key| put(key, b"", 0)).collect();
+        let (index, _) = applied(&propose(&bench, &mut proposer, &replica, 1_000, &commands).await[999]);
+        let answers = propose(
+            &bench,
+            &mut proposer,
+            &replica,
+            1_000,
+            &[put(b"large", &vec![7; 24_000], 0)],
+        )
+        .await;
+        let evictions = replica.machine().with(|machine| machine.shard().stats().evictions);
+        assert_eq!(
+            (evictions, applied(&answers[0]).1),
+            (591, Version::new(index + 2, 591 - 513))
+        );
         journal.stop();
     });
 }

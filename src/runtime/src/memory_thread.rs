@@ -1,0 +1,109 @@
+//! The thread that makes the slow system calls on memory, so that no core does: it returns the allocator's free memory to the system, and
+//! collapses small pages into huge ones. A process has one, as it has one allocator.
+//!
+//! # Invariants
+//! - It purges once a second while a core is active, and for [`TRAILING_PURGES`] seconds more. Then it sleeps without a timer.
+//! - A core waits for it only near the memory limit, and for at most [`RELEASE_TIMEOUT`].
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use generation_node::env::PlainChunk;
+
+use crate::allocator;
+
+/// The time between two purges. It is mimalloc's own default.
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The purges after the last activity. They outlast the timers that free idle buffers and old versions.
+const TRAILING_PURGES: u32 = 120;
+
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(5);
+
+/// The requests that may wait. Further ones are dropped.
+const MAX_REQUESTS: usize = 256;
+
+/// `None`: the thread could not be started.
+static REQUESTS: OnceLock<Option<SyncSender<Request>>> = OnceLock::new();
+static PURGES_LEFT: AtomicU32 = AtomicU32::new(0);
+
+enum Request {
+    /// Starts the timer.
+    Wake,
+    /// Purges at once, and then drops the sender.
+    Purge(SyncSender<()>),
+    Collapse(PlainChunk),
+}
+
+/// Starts the thread, unless it runs. The caller must not be pinned, because the thread inherits its processors.
+pub(crate) fn start() {
+    REQUESTS.get_or_init(|| {
+        let (sender, requests) = sync_channel(MAX_REQUESTS);
+        let builder = thread::Builder::new().name("memory".to_owned());
+        if let Err(error) = builder.spawn(move || run(&requests)) {
+            tracing::warn!(%error, "cannot start the memory thread; cores will pause to return memory");
+            return None;
+        }
+        allocator::defer_purges();
+        Some(sender)
+    });
+    note_activity();
+}
+
+/// Keeps the periodic purges going. It makes a system call only if they have ended.
+pub(crate) fn note_activity() {
+    if PURGES_LEFT.swap(TRAILING_PURGES, Ordering::Relaxed) == 0 {
+        send(Request::Wake);
+    }
+}
+
+/// Has a chunk collapsed, unless too many wait.
+pub(crate) fn collapse(chunk: PlainChunk) {
+    send(Request::Collapse(chunk));
+}
+
+/// Has free memory returned to the system at once, and waits briefly for that.
+pub(crate) fn release() {
+    allocator::collect();
+    let (sender, done) = sync_channel(1);
+    if send(Request::Purge(sender)) {
+        // After a timeout, a later reading of the resident size sees the rest.
+        let _ = done.recv_timeout(RELEASE_TIMEOUT);
+    } else {
+        // The memory limit matters more than the length of this turn.
+        allocator::purge();
+    }
+}
+
+/// Returns whether the request was queued.
+fn send(request: Request) -> bool {
+    let sender = REQUESTS.get().and_then(Option::as_ref);
+    sender.is_some_and(|sender| sender.try_send(request).is_ok())
+}
+
+fn run(requests: &Receiver<Request>) {
+    let mut last_purge = Instant::now();
+    loop {
+        let request = if PURGES_LEFT.load(Ordering::Relaxed) == 0 {
+            requests.recv().ok()
+        } else if let Some(timeout) = PURGE_INTERVAL.checked_sub(last_purge.elapsed()) {
+            requests.recv_timeout(timeout).ok()
+        } else {
+            PURGES_LEFT.fetch_sub(1, Ordering::Relaxed);
+            allocator::purge();
+            last_purge = Instant::now();
+            None
+        };
+        match request {
+            None | Some(Request::Wake) => {}
+            Some(Request::Purge(done)) => {
+                allocator::purge();
+                drop(done);
+            }
+            Some(Request::Collapse(chunk)) => chunk.collapse(),
+        }
+    }
+}
