@@ -208,14 +208,15 @@ fn promises_that_are_over_when_they_arrive_give_no_lease() {
         cluster.pass(7);
         let leader = cluster.leader();
         let lane = cluster.lane(leader);
-        let reads = [(); 50].map(|()| {
-            cluster.sim.run_for(20 * MS);
+        // Each arrives just after the round of the one before.
+        let reads = [(); 10].map(|()| {
+            cluster.sim.run_for(250 * MS);
             send(&mut cluster.sim, lane, GET, RequestOptions::default())
         });
         for id in reads {
             assert_eq!(status(&wait(&mut cluster.sim, lane, id)), Status::NotFound);
         }
-        assert_eq!(counts(&mut cluster, leader), [0, 50]);
+        assert_eq!(counts(&mut cluster, leader), [0, 10]);
     });
 }
 
