@@ -224,7 +224,7 @@ impl Connection {
 
     /// Whether requests can be sent.
     pub(crate) fn is_open(&self) -> bool {
-        self.open.load(Ordering::Acquire) && !self.idle.has_expired(now_ms())
+        self.open.load(Ordering::Acquire) && self.idle.is_usable(now_ms(), || self.quic.stats().udp_rx.datagrams)
     }
 
     /// Whether the node owes answers and nothing was heard of it for at least as long as `hearing` means.

@@ -5,6 +5,7 @@
 //! machine is suspended. A jump of that clock costs at most a handshake.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 /// Silence after which both sides give a connection up.
@@ -16,11 +17,11 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Silence after which nothing new is sent. The rest of the idle timeout is for a request to arrive.
 const USABLE_MS: u64 = IDLE_TIMEOUT.as_millis() as u64 - 1500;
 
-/// When a connection was last heard. One task checks it, and any may ask.
+/// When a connection was last heard.
 #[derive(Debug)]
 pub(super) struct IdleTimer {
-    /// Datagrams that had arrived by the last check.
-    datagrams: AtomicU64,
+    /// Datagrams that had arrived by the last check. The lock keeps checks apart.
+    datagrams: Mutex<u64>,
     checked_at_ms: AtomicU64,
     /// The last check before the newest datagram, which may have waited in the socket since then.
     heard_at_ms: AtomicU64,
@@ -41,15 +42,24 @@ impl IdleTimer {
         }
     }
 
-    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
+    /// Whether the connection may be used. A check that is overdue is made up for, so a busy connection does not depend on a timer.
+    pub(super) fn is_usable(&self, now_ms: u64, datagrams: impl FnOnce() -> u64) -> bool {
+        if now_ms > self.checked_at_ms.load(Relaxed) + CHECK_INTERVAL.as_millis() as u64 {
+            return !self.check(datagrams(), now_ms);
+        }
+        !self.has_expired(now_ms)
+    }
+
+    fn has_expired(&self, now_ms: u64) -> bool {
         now_ms > self.heard_at_ms.load(Relaxed) + USABLE_MS
     }
 
     /// Records how many datagrams have arrived in all. Returns whether the timer had expired.
     pub(super) fn check(&self, datagrams: u64, now_ms: u64) -> bool {
+        let mut known = self.datagrams.lock().unwrap_or_else(PoisonError::into_inner);
         let has_expired = self.has_expired(now_ms);
         let checked_at_ms = self.checked_at_ms.swap(now_ms, Relaxed);
-        if self.datagrams.swap(datagrams, Relaxed) != datagrams && !has_expired {
+        if std::mem::replace(&mut *known, datagrams) < datagrams && !has_expired {
             self.heard_at_ms.store(checked_at_ms, Relaxed);
         }
         has_expired
@@ -59,6 +69,13 @@ impl IdleTimer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_connection_in_use_stays_usable_without_a_timer_but_not_across_a_pause() {
+        let timer = IdleTimer::new(0);
+        assert!((1..=600).all(|step| timer.is_usable(step * 100, || step)));
+        assert!(!timer.is_usable(70_000, || 601));
+    }
 
     #[test]
     fn keep_alives_hold_it_off_and_a_datagram_from_before_a_pause_does_not() {
