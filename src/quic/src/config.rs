@@ -216,16 +216,17 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) 
     // A window of less than two packets lets nothing out at all.
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(mtu));
-    if profile.wide {
+    transport.congestion_controller_factory(Arc::new(LimitedCubicFactory(Arc::new(congestion))));
+    // A client's send window may be narrowed to one packet of the loopback's size, which would then wait for the receiver's timer.
+    if profile.wide || !profile.loopback {
         let mut frequency = AckFrequencyConfig::default();
         frequency.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS.into());
         transport.ack_frequency_config(Some(frequency));
+    }
+    if profile.wide {
         transport.datagram_receive_buffer_size(Some(DATAGRAM_BYTES));
         transport.datagram_send_buffer_size(DATAGRAM_BYTES);
         transport.stream_receive_window(WIDE_STREAM_WINDOW_BYTES.into());
-        transport.congestion_controller_factory(Arc::new(LimitedCubicFactory(Arc::new(congestion))));
-    } else {
-        transport.congestion_controller_factory(Arc::new(congestion));
     }
     Arc::new(transport)
 }

@@ -1,7 +1,7 @@
-//! Congestion control of [wide](crate::Driver::connect_wide) connections: CUBIC, with two limits on how its window grows.
+//! Congestion control: CUBIC, with two limits on how its window grows.
 //!
-//! Flow control keeps an ordinary connection's flight small. A wide one may have tens of megabytes in flight, where unrestrained slow
-//! start does harm:
+//! Flow control keeps an ordinary connection's flight small. A [wide](crate::Driver::connect_wide) one may have tens of megabytes in flight,
+//! where unrestrained slow start does harm:
 //! - **In a short queue** its last doubling loses thousands of packets, and quinn-proto closes a connection whose stream has more than
 //!   1,024 gaps. So the window grows by at most [`MAX_GROWTH_PACKETS`] per round trip (limited slow start, RFC 3742).
 //! - **In a long queue** nothing is lost until the queue holds seconds of data, and heartbeats wait in it too. So a window above

@@ -163,8 +163,8 @@ struct Record {
     closing: Option<CloseReason>,
     /// The connection has nothing left to say; its record goes as soon as its last event is given.
     drained: bool,
-    /// An unreliable datagram was queued, and no timer has fired since.
-    has_datagram: bool,
+    /// A datagram or stream data was queued, and no timer has fired since.
+    has_new_data: bool,
 }
 
 /// One core's QUIC. See the crate's documentation.
@@ -335,7 +335,7 @@ impl Driver {
                     .close(now, VarInt::from_u32(0), Bytes::from_static(b"the handshake timed out"));
                 record.closing = Some(CloseReason::HandshakeTimeout);
             } else if record.connection.poll_timeout().is_some_and(|at| at <= now) {
-                record.has_datagram = false;
+                record.has_new_data = false;
                 record.connection.handle_timeout(now);
             } else {
                 // The heap held an earlier deadline of this connection.
@@ -502,6 +502,7 @@ impl Driver {
                 Err(error) => blocked = write_error(&error)?,
             }
         }
+        record.has_new_data |= bytes > 0;
         if bytes > 0 || blocked {
             self.mark_dirty(key.index);
         }
@@ -522,6 +523,7 @@ impl Driver {
                 Err(error) => blocked = write_error(&error)?,
             }
         }
+        record.has_new_data |= bytes > 0;
         if bytes > 0 || blocked {
             self.mark_dirty(key.index);
         }
@@ -546,7 +548,7 @@ impl Driver {
         }
         // Whatever else goes wrong is a loss, which the caller allows for.
         let _ = datagrams.send(payload, true);
-        record.has_datagram = true;
+        record.has_new_data = true;
         self.mark_dirty(key.index);
         Ok(())
     }
@@ -689,7 +691,7 @@ impl Driver {
                 buffer.truncate(transmit.size);
                 // A packet that is half empty has taken all there is. Asking again would cost a third as much as making it.
                 let is_short = transmit.size < SHORT_PACKET_BYTES && transmit.segment_size.is_none();
-                if std::mem::take(&mut record.has_datagram) && is_short {
+                if std::mem::take(&mut record.has_new_data) && is_short {
                     record.dirty = false;
                     self.rearm(index);
                 } else {
@@ -840,7 +842,7 @@ impl Driver {
             connected: false,
             closing: None,
             drained: false,
-            has_datagram: false,
+            has_new_data: false,
         }));
         self.touch(index);
         ConnectionKey {
@@ -918,7 +920,7 @@ impl Driver {
             (a, b) => a.or(b),
         };
         match at {
-            Some(at) => self.timers.arm(index, at),
+            Some(at) => self.timers.follow(index, at),
             None => self.timers.disarm(index),
         }
     }

@@ -4,9 +4,12 @@
 //! too early: it is corrected when it comes up. Each connection has at most one entry, whose place is kept, so an earlier
 //! deadline moves it up instead of adding a second one and the heap never holds garbage.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const ABSENT: u32 = u32::MAX;
+
+/// A deadline that moves later by more than this is that of a connection which has become idle.
+const IDLE_STEP: Duration = Duration::from_secs(1);
 
 /// At most one deadline for each timer, which is a small number of the caller's.
 #[derive(Debug, Default)]
@@ -38,6 +41,15 @@ impl Timers {
         } else if at < self.heap[place as usize].0 {
             self.heap[place as usize].0 = at;
             self.up(place as usize);
+        }
+    }
+
+    /// Like [`Timers::arm`], but exact for a connection that has become idle, whose old deadline would wake its core for nothing.
+    pub(crate) fn follow(&mut self, timer: u32, at: Instant) {
+        let place = self.places.get(timer as usize);
+        let held = place.and_then(|place| self.heap.get(*place as usize));
+        if held.is_none_or(|&(held, _)| at < held || held + IDLE_STEP < at) {
+            self.set(timer, Some(at));
         }
     }
 

@@ -11,6 +11,7 @@
 //! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`hints`] |
 //! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`collection`], [`lease`], [`lock`], [`client`], [`blocking`] |
 
+mod acknowledgements;
 mod announcements;
 mod answer;
 mod attempt;

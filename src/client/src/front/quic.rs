@@ -62,18 +62,17 @@ fn size_buffers(socket: &std::net::UdpSocket) {
 pub(super) fn transport(loopback: bool) -> TransportConfig {
     let mut probing = MtuDiscoveryConfig::default();
     let mut transport = TransportConfig::default();
+    let mut congestion = CubicConfig::default();
     if loopback {
         // There is no path to probe, and probes are padding, which is slow to read. Discovery stays on for its other half: an
         // address of this machine may be forwarded to one that carries less, and that shows as a black hole.
-        let mut congestion = CubicConfig::default();
         congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(MAX_UDP_PAYLOAD));
-        transport
-            .initial_mtu(MAX_UDP_PAYLOAD)
-            .congestion_controller_factory(Arc::new(congestion));
+        transport.initial_mtu(MAX_UDP_PAYLOAD);
         probing.upper_bound(MAX_UDP_PAYLOAD);
     } else {
         probing.upper_bound(super::mtu::probed_udp_payload());
     }
+    super::acknowledgements::configure(&mut transport, congestion);
     transport
         .mtu_discovery_config(Some(probing))
         .initial_rtt(INITIAL_RTT)
