@@ -268,6 +268,11 @@ impl Core {
             self.tasks.write();
         }
         self.tasks.step();
+        if self.tasks.has_writes()
+            && let Some(control) = &self.control
+        {
+            control.context().beat.share_frame();
+        }
         // Applied entries are answered. New requests are executed as one batch per shard, whose writes are proposed as one entry.
         more |= self.execute(&mut moment);
         // Leaders append those entries, and queue them for their followers.
@@ -498,7 +503,9 @@ impl Core {
     /// The periodic work.
     #[cold]
     fn tick(&mut self, Moment { now, clock, stopping }: Moment) {
-        self.next_tick = now + self.tick_interval;
+        // Once a tick has shared a wake-up with the pings, all do.
+        let pings = self.peers.next_pings(self.tick_interval).filter(|at| now < *at);
+        self.next_tick = pings.unwrap_or(now + self.tick_interval);
         let control = self.control.as_mut();
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
         self.set_agreed(agreed.as_ref());

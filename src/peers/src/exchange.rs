@@ -38,7 +38,7 @@ mod timers;
 mod writing;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_access::Policy;
@@ -186,6 +186,12 @@ impl Exchange {
             || self.pool.connections.has_dirty();
         self.pool.timers.set_awake(more);
         more
+    }
+
+    pub(super) fn next_pings(&self, interval: Duration) -> Option<Instant> {
+        self.monitor
+            .next_step()
+            .filter(|_| self.pool.config.limits.ping_interval == interval)
     }
 
     pub(super) fn stats(&self, node: u64) -> Option<PeerStats> {

@@ -570,6 +570,11 @@ impl Peers {
         self.shared.exchange.borrow().pool.next_deadline()
     }
 
+    /// When the failure detector next pings, if it runs on this core and does so once in `interval`.
+    pub fn next_pings(&self, interval: Duration) -> Option<Instant> {
+        self.shared.exchange.borrow().next_pings(interval)
+    }
+
     /// Ends every call and closes every connection. No new ones are made.
     pub fn shut_down(&self, now: Instant, driver: &mut Driver) {
         self.with(|exchange| exchange.shut_down(now, driver));

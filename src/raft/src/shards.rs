@@ -62,6 +62,9 @@ use generation_env::types::view::View;
 /// How often the replicas are seen to.
 const TEND: Duration = Duration::from_millis(50);
 
+/// The longest wait for the core's tick while all replicas are dormant.
+const TEND_IDLE: Duration = Duration::from_millis(250);
+
 /// How often snapshots are seen to while the journal waits for them.
 const TEND_PRESSING: Duration = Duration::from_millis(10);
 
@@ -511,11 +514,15 @@ impl Shards {
     async fn tend(&self) {
         let mut told = BTreeSet::new();
         let (mut compaction, mut reclaimer) = (Compaction::new(), Reclaimer::default());
-        let (mut is_pressing, mut reviewed) = (false, CoreInstant::now());
+        let (mut is_pressing, mut is_idle, mut reviewed) = (false, false, CoreInstant::now());
         loop {
             // A fast writer can fill a small journal between two ticks. Either way it is time to look.
-            let tick = if is_pressing { TEND_PRESSING } else { TEND };
-            let _ = Runtime::timeout(tick, self.0.journal.next_segment()).await;
+            let segment = self.0.journal.next_segment();
+            if is_idle {
+                let _ = Runtime::timeout(TEND_IDLE, Runtime::select2(segment, self.0.dormancy.next_tick())).await;
+            } else {
+                let _ = Runtime::timeout(if is_pressing { TEND_PRESSING } else { TEND }, segment).await;
+            }
             if self.0.journal.is_stopped() {
                 return;
             }
@@ -545,6 +552,7 @@ impl Shards {
                 is_pressing = compaction.step(self, &replicas).await;
             }
             is_pressing |= reclaimer.step(self, &replicas).await;
+            is_idle = is_settled && !is_pressing && replicas.is_empty();
         }
     }
 

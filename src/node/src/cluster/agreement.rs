@@ -139,6 +139,8 @@ pub(crate) struct Agreement {
     /// Nodes whose announcement is of the process that runs now.
     current: RefCell<BTreeSet<u64>>,
     asking: RefCell<BTreeSet<u64>>,
+    /// The version of the peers' liveness at which an update changed nothing, unless a node was heard or forgotten since.
+    settled_at: Cell<Option<u64>>,
     /// The keys for which this node's file differs from the cluster, as [`Key::bit`]s.
     differing: Cell<u64>,
     /// Whether the file's memory budget has been the cluster's since this process started.
@@ -193,6 +195,7 @@ impl Agreement {
             heard: RefCell::default(),
             current: RefCell::default(),
             asking: RefCell::default(),
+            settled_at: Cell::new(None),
             differing: Cell::new(0),
             had_cluster_budget: Cell::new(false),
         })
@@ -291,6 +294,7 @@ impl Agreement {
 
     /// A node may have been restarted, with another release or another file.
     pub(crate) fn forget(&self, node: u64) {
+        self.settled_at.set(None);
         self.current.borrow_mut().remove(&node);
     }
 
@@ -352,6 +356,9 @@ impl Agreement {
 
     /// Works out what is in force. Says whether that has changed.
     pub(crate) fn update(&self, view: &View, peers: &Peers) -> bool {
+        if !view.managed && self.settled_at.get() == Some(peers.liveness_version()) {
+            return false;
+        }
         let (format, decided, usual, is_informed) = if view.managed {
             let config = view.cluster.as_ref().and_then(|cluster| cluster.config());
             let (format, settings) = config.map_or((format::FIRST, Settings::default()), |config| {
@@ -397,6 +404,8 @@ impl Agreement {
             // The announcement has changed with them.
             self.current.borrow_mut().clear();
         }
+        self.settled_at
+            .set((before == agreed).then(|| peers.liveness_version()));
         before != agreed
     }
 
@@ -428,18 +437,18 @@ impl Agreement {
 
     /// With a fixed node list: the settings of each database that a majority of the files has.
     fn common_databases(&self, view: &View) -> [Option<Database>; generation_engine::DATABASES as usize] {
+        if view.managed {
+            return Default::default();
+        }
         let heard = self.heard.borrow();
-        let others = self
-            .others(view)
-            .take_while(|_| !view.managed)
-            .filter_map(|node| heard.get(&node));
+        let others = self.others(view).filter_map(|node| heard.get(&node));
         let files: Vec<_> = others
             .map(|heard| &heard.databases)
             .chain([&self.databases.file])
             .collect();
         std::array::from_fn(|place| {
             let all = || files.iter().map(|file| file[place]);
-            all().find(|one| !view.managed && 2 * all().filter(|other| other == one).count() > view.members.len())
+            all().find(|one| 2 * all().filter(|other| other == one).count() > view.members.len())
         })
     }
 
@@ -504,6 +513,7 @@ impl Agreement {
                 "a node runs a release that is too old for this cluster's format; upgrade it, or remove its `cluster.max_format`"
             );
         }
+        self.settled_at.set(None);
         self.heard.borrow_mut().insert(node, *announcement);
         self.current.borrow_mut().insert(node);
     }

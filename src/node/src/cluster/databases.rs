@@ -206,6 +206,8 @@ impl KnownDatabases {
                     let set = |setting| databases::set(&current, number, setting, &ranges, 0);
                     let next = if database.is_changing {
                         self.ballots.settle((number, database), votes, now?)
+                    } else if file.settings() == database.settings() {
+                        self.follow_requests.next(number, database)
                     } else {
                         let requested = || self.follow_requests.next(number, database);
                         file.settings()

@@ -16,11 +16,14 @@
 //!   [`BUSY_PERIOD`], however slow they are.
 //! - A beat of writes that nothing had to wait for shows that they are sparse, so that waiting would batch little. The period after it is
 //!   a quarter, unless several writes arrive meanwhile.
+//! - While [other nodes append](foreign) between its beats, an idle core waits up to a second period for their next append, and beats
+//!   in that turn.
 //! - An idle core thus spends CPU to save time. On a [busy](load) one the period is at least [`BUSY_PERIOD`], so it batches instead.
 //! - A shard follows its own unanswered entries or rounds a period apart, and not at all once they take [`PIPELINE`] usual periods. What waits
 //!   then has not been proposed, and is not in doubt if the leader is lost.
 //! - A beat of writes that a commit has made due [lingers](linger) for at most half of that commit's time, a period, and [`MAX_LINGER`].
 
+mod foreign;
 mod linger;
 mod load;
 #[cfg(test)]
@@ -30,6 +33,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use self::foreign::ForeignAppends;
 use self::linger::Lingering;
 use self::load::Load;
 
@@ -72,6 +76,8 @@ struct Rhythm {
     follows_pause: Cell<bool>,
     /// The time that an answer takes. It follows a shorter one at once, and a longer one by doubling, so that a stall hardly counts.
     answer_time: Cell<Duration>,
+    /// That time divided by [`BEATS`], because every turn needs it.
+    period: Cell<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -81,6 +87,7 @@ struct Shared {
     linger: Lingering,
     /// Writes that have arrived since their last beat.
     arrived: Cell<usize>,
+    appends: ForeignAppends,
     load: Load,
 }
 
@@ -129,13 +136,16 @@ impl Beat {
         let answer_time = rhythm.answer_time.get();
         // Otherwise the period is the shortest anyway. A timer may fire a little late.
         if answer_time > BEATS * MIN_PERIOD && last < Some(now) {
-            let pause = answer_time / BEATS + MIN_PERIOD / 4;
+            let pause = rhythm.period.get() + MIN_PERIOD / 4;
             rhythm.follows_pause.set(last.is_none_or(|last| last + pause < now));
         }
         rhythm.is_answered.set(false);
         if traffic == Traffic::Writes {
             self.0.linger.release();
             self.0.arrived.set(0);
+            if last < Some(now) {
+                self.0.appends.beat();
+            }
         }
     }
 
@@ -146,6 +156,7 @@ impl Beat {
         rhythm
             .answer_time
             .update(|time| took.min(2 * time.max(BEATS * MIN_PERIOD)));
+        rhythm.period.set(rhythm.answer_time.get() / BEATS);
         let is_last = rhythm.last.get() <= Some(began);
         rhythm.is_answered.update(|is_answered| is_answered || is_last);
         is_last
@@ -181,15 +192,28 @@ impl Beat {
         self.0.linger.arrive(now, writes);
     }
 
-    /// Counts the turn that `began` then as work. `now` reads the clock, if that is of any use.
+    /// This turn writes a journal frame for another node's leader, which the core's own entries can share.
+    #[inline]
+    pub(crate) fn share_frame(&self) {
+        self.0.appends.arrive();
+    }
+
+    /// Ends the turn that `began` then, and counts it as work. `now` reads the clock, if that is of any use.
     #[inline]
     pub(crate) fn count_turn(&self, began: Instant, now: impl FnOnce() -> Instant) {
+        self.0.appends.end_turn();
         self.0.load.count_turn(began, now);
     }
 
     /// The period after the last beat.
     fn period(&self, traffic: Traffic) -> Duration {
         let rhythm = self.rhythm(traffic);
+        if traffic == Traffic::Writes
+            && !self.0.load.is_busy()
+            && let Some(periods) = self.0.appends.periods()
+        {
+            return periods * self.usual_period(traffic);
+        }
         // Of several shards, only the first would get the shorter period, and the others would need a beat of their own.
         let is_lone_write = traffic == Traffic::Writes && self.0.arrived.get() <= 1;
         if rhythm.follows_pause.get() && is_lone_write && !self.0.load.is_busy() {
@@ -201,7 +225,7 @@ impl Beat {
 
     fn usual_period(&self, traffic: Traffic) -> Duration {
         let least = if self.0.load.is_busy() { BUSY_PERIOD } else { MIN_PERIOD };
-        (self.rhythm(traffic).answer_time.get() / BEATS).max(least)
+        self.rhythm(traffic).period.get().max(least)
     }
 
     #[inline]

@@ -7,7 +7,9 @@
 //! - A request or a Raft message wakes its replica at once. Whatever else happens to a dormant one is seen within [`PERIOD`] ticks.
 //! - Replicas whose owner never calls [`Dormancy::tick`] are in a full pass for good.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::task::{Poll, Waker};
 
 use super::Shards;
 use crate::replica::Replica;
@@ -25,6 +27,8 @@ pub struct Dormancy {
     remaining: Cell<u8>,
     /// Ticks since the last one.
     skipped: Cell<u8>,
+    /// The task that waits for the next tick.
+    waiting: RefCell<Option<Waker>>,
 }
 
 impl Default for Dormancy {
@@ -32,6 +36,7 @@ impl Default for Dormancy {
         Self {
             remaining: Cell::new(SETTLING),
             skipped: Cell::new(0),
+            waiting: RefCell::default(),
         }
     }
 }
@@ -55,6 +60,22 @@ impl Dormancy {
             self.remaining.set(1);
         }
         self.skipped.set(skipped % PERIOD);
+        if let Some(waker) = self.waiting.take() {
+            waker.wake();
+        }
+    }
+
+    /// Waits for the next tick, which costs the core no wake-up of its own. Only one task may do so.
+    pub(super) async fn next_tick(&self) {
+        let mut has_waited = false;
+        poll_fn(|context| {
+            if std::mem::replace(&mut has_waited, true) && self.waiting.borrow().is_none() {
+                return Poll::Ready(());
+            }
+            self.waiting.replace(Some(context.waker().clone()));
+            Poll::Pending
+        })
+        .await;
     }
 }
 

@@ -160,3 +160,20 @@ fn a_busy_core_waits_for_its_commit_until_it_has_time_again() {
         assert_eq!(due, Some(core.at(now + 21_000 + period)), "{micros} of 1,000");
     }
 }
+
+#[test]
+fn a_beat_waits_for_the_next_append_of_another_node_only_while_those_come() {
+    let core = Core::new();
+    let end_turn = || core.beat.count_turn(core.origin, || core.origin);
+    core.beat.share_frame();
+    core.beat.strike(Writes, core.at(10_000));
+    end_turn();
+    assert_eq!(core.due(Writes, 10_100, &[10_000]), Some(12_000));
+    core.beat.share_frame();
+    assert_eq!(core.due(Writes, 10_100, &[10_000]), Some(11_000));
+    core.beat.strike(Writes, core.at(11_200));
+    end_turn();
+    core.beat.strike(Writes, core.at(13_200));
+    core.beat.arrive(core.at(13_300), 2);
+    assert_eq!(core.due(Writes, 13_300, &[13_200]), Some(14_200));
+}
