@@ -762,7 +762,7 @@ impl Replica {
     pub fn votes_for_good(&self) -> bool {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
-        let sides = metrics.committed_membership_config.get_joint_config();
+        let sides = metrics.committed_membership_config.membership().get_joint_config();
         self.votes() && !sides.is_empty() && sides.iter().all(|side| side.contains(&self.config().id))
     }
 }

@@ -72,7 +72,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Membership> {
     if sets == 0 {
         return nodes.is_empty().then(Membership::default);
     }
-    Membership::new(voters, nodes).ok()
+    Membership::new(voters, nodes)
 }
 
 #[cfg(test)]

@@ -372,7 +372,7 @@ fn a_replica_that_catches_up_leaves_most_of_its_core_to_others() {
             let (journal, replica) = start_with(&bench, &disk, config).await;
             let voters = if votes { vec![[1, 2].into()] } else { vec![[2].into()] };
             let places: BTreeMap<u64, Place> = [1, 2].map(|node| (node, Place { node })).into();
-            let membership = Payload::Membership(openraft::Membership::new(voters, places).unwrap());
+            let membership = Payload::Membership(crate::types::Membership::new(voters, places).unwrap());
             let append = async |index: u64, payload| {
                 let before = (index > 0).then(|| entry(index - 1, Payload::Blank).log_id);
                 let request = AppendEntriesRequest {

@@ -1,5 +1,7 @@
 //! openraft's type parameters, replica ids, and the configuration of a state machine.
 
+mod roles;
+
 use std::fmt;
 use std::time::Instant;
 
@@ -11,10 +13,8 @@ use openraft::impls::leader_id_adv;
 use openraft::raft::responder::Responder;
 use openraft::{OptionalSend, RaftTypeConfig};
 
+pub use self::roles::{Membership, Place, ReplicaId};
 use super::runtime::Runtime;
-
-/// A replica's id within its shard. Drawn from the shard's log and never used twice; not the id of the node it lives on.
-pub type ReplicaId = u64;
 
 /// How often a shard [had been recovered](generation_placement::cluster::records::Recovery) when a replica of this id joined its group: each time
 /// begins a range of ids of its own, so that no replica of the group that was lost is ever taken for one of those that came after it.
@@ -44,10 +44,7 @@ pub type LogId = openraft::LogId<LeaderId>;
 /// What a replica has promised.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 
-/// Who belongs to a shard's group.
-pub type Membership = openraft::Membership<ReplicaId, Place>;
-
-/// The same with the entry that said so.
+/// A membership with the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 
 /// What an entry holds.
@@ -85,13 +82,6 @@ impl RaftTypeConfig for Types {
     where
         T: OptionalSend + 'static;
     type ErrorSource = openraft::impls::BoxedErrorSource;
-}
-
-/// Where a replica lives.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
-    /// The node.
-    pub node: u64,
 }
 
 /// The commands of one log entry: an encoded [`generation_engine::batch::Batch`].

@@ -732,7 +732,7 @@ mod tests {
                 },
                 Entry {
                     log_id: log_id(3),
-                    payload: Payload::Membership(openraft::Membership::new(vec![[1].into()], members).unwrap()),
+                    payload: Payload::Membership(crate::types::Membership::new(vec![[1].into()], members).unwrap()),
                 },
             ],
             leader_commit: None,

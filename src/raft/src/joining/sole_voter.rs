@@ -88,7 +88,7 @@ impl Replica {
         let (committed, effective) = (&metrics.committed_membership_config, &metrics.membership_config);
         let is_elsewhere = |id| committed.get_node(&id).is_some_and(|place| place.node != asker);
         let is_needed = |id: &ReplicaId| {
-            let mut sides = effective.get_joint_config().iter();
+            let mut sides = effective.membership().get_joint_config().iter();
             effective.get_node(id).is_some_and(|place| place.node == asker)
                 && sides.any(|side| side.contains(id) && (side.len() - 1) * 2 <= side.len())
         };

@@ -223,7 +223,7 @@ impl Replica {
         }
         let is_sole_voter = move |state: &RaftState<Types>| {
             let membership = state.membership_state.effective();
-            matches!(&membership.get_joint_config()[..], [voters] if voters.iter().eq([&id]))
+            matches!(&membership.membership().get_joint_config()[..], [voters] if voters.iter().eq([&id]))
         };
         // A sole voter has no leader to wait for. Errors mean that the replica has ended, which `has_ended` reports.
         if replica.0.raft.with_raft_state(is_sole_voter).await != Ok(true) {
@@ -318,7 +318,7 @@ impl Replica {
 
 /// Whether a replica and the followers that count are a majority. Never in a joint configuration.
 fn is_quorum(metrics: &RaftServerMetrics<Types>, counts: &dyn Fn(ReplicaId) -> bool) -> bool {
-    let [voters] = &metrics.membership_config.get_joint_config()[..] else {
+    let [voters] = &metrics.membership_config.membership().get_joint_config()[..] else {
         return false;
     };
     voters

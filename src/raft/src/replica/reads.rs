@@ -95,7 +95,7 @@ impl Replica {
     pub fn alone(&self) -> Option<LogId> {
         let metrics = self.0.metrics.borrow_watched();
         // Both the effective and the committed membership must have one voter.
-        let one = |members: &StoredMembership| matches!(&members.get_joint_config()[..], [voters] if voters.len() == 1);
+        let one = |members: &StoredMembership| matches!(&members.membership().get_joint_config()[..], [voters] if voters.len() == 1);
         let alone = metrics.state == ServerState::Leader
             && !self.has_ended()
             && one(&metrics.membership_config)
@@ -110,7 +110,7 @@ impl Replica {
         let (vote, index) = self.leader_state().filter(|_| !has_planted_bug())?;
         let metrics = self.0.metrics.borrow_watched();
         let membership = &metrics.membership_config;
-        let [voters] = &membership.get_joint_config()[..] else {
+        let [voters] = &membership.membership().get_joint_config()[..] else {
             return None;
         };
         let own = self.0.config.id;
@@ -144,7 +144,7 @@ impl Replica {
     /// Whether this replica and another are a majority of the voters. Never in a joint configuration.
     fn is_majority_with(&self, other: ReplicaId) -> bool {
         let metrics = self.0.metrics.borrow_watched();
-        let [voters] = &metrics.membership_config.get_joint_config()[..] else {
+        let [voters] = &metrics.membership_config.membership().get_joint_config()[..] else {
             return false;
         };
         let own = self.0.config.id;
@@ -169,7 +169,7 @@ impl Replica {
     pub fn is_confirmed(&self) -> bool {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
-        if matches!(&metrics.membership_config.get_joint_config()[..], [voters] if voters.len() == 1) {
+        if matches!(&metrics.membership_config.membership().get_joint_config()[..], [voters] if voters.len() == 1) {
             return true;
         }
         // openraft's lease is the maximum election timeout. The margin lets the proposal reach it.
@@ -282,7 +282,7 @@ impl Replica {
             let others: Vec<_> = others
                 .filter_map(|id| Some((id, membership.get_node(&id)?.node)))
                 .collect();
-            (membership.get_joint_config().clone(), others)
+            (membership.membership().get_joint_config().clone(), others)
         };
         let (shard, transport) = (self.0.config.machine.shard as u16, &self.0.transport);
         let asked = others.into_iter().map(async |(id, node)| {

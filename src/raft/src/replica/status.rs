@@ -73,7 +73,11 @@ impl KnownMembers {
         }
         let members = Rc::new(Members {
             voters: effective.voter_ids().collect(),
-            all: effective.nodes().map(|(id, place)| (*id, *place)).collect(),
+            all: effective
+                .membership()
+                .nodes()
+                .map(|(id, place)| (*id, *place))
+                .collect(),
             changing: effective.membership().get_joint_config().len() > 1 || effective != committed,
         });
         *known = Some(([Arc::clone(effective), Arc::clone(committed)], Rc::clone(&members)));
@@ -187,13 +191,13 @@ impl Replica {
     /// Whether the group is in a joint configuration.
     pub fn is_between(&self) -> bool {
         let metrics = self.0.metrics.borrow_watched();
-        metrics.membership_config.get_joint_config().len() > 1
+        metrics.membership_config.membership().get_joint_config().len() > 1
     }
 
     /// The number of voters; in a joint configuration, of the smaller side.
     pub fn voters(&self) -> usize {
         let metrics = self.0.metrics.borrow_watched();
-        let sides = metrics.membership_config.get_joint_config().iter();
+        let sides = metrics.membership_config.membership().get_joint_config().iter();
         sides.map(BTreeSet::len).min().unwrap_or(0)
     }
 

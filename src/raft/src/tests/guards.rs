@@ -17,7 +17,7 @@ pub(super) async fn follower_on(bench: &Bench, disk: &MemoryDisk) -> (Journal, R
     let (journal, replica) = start_with(bench, disk, config).await;
     replica.allow_elections(false);
     let places: BTreeMap<u64, Place> = [1, 2, 3, 4].map(|node| (node, Place { node })).into();
-    let membership = openraft::Membership::new(vec![[1, 2, 3, 4].into()], places).unwrap();
+    let membership = crate::types::Membership::new(vec![[1, 2, 3, 4].into()], places).unwrap();
     let entries = vec![entry(0, Payload::Membership(membership))];
     append(&replica, Vote::new_committed(1, 2), None, entries).await;
     (journal, replica)
