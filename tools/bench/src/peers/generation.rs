@@ -180,6 +180,14 @@ impl Server {
             },
             directory,
         };
+        if read_mode == Reads::Lease && settings.nodes > 1 {
+            let counters = server.counters(&settings.program, &ready.client_config)?;
+            if counters.stats.get("node.lease_reads").is_none_or(|value| value == "0") {
+                return Err(server.unable(
+                    "does not read on leases: its `generation dev` ignores GENERATION_CLUSTER_LEASE_READS; pass a newer --generation-bin",
+                ));
+            }
+        }
         if read_mode == Reads::Session {
             let output = Command::new(&settings.program)
                 .args(["database", "set", "0", "--reads", "session", "--config"])
@@ -192,6 +200,17 @@ impl Server {
             }
         }
         Ok(server)
+    }
+
+    /// Reads the counters of the first node.
+    fn counters(&self, program: &Path, config: &Path) -> Result<Stats, PeerError> {
+        let output = Command::new(program)
+            .args(["stats", "--json", "--node", "1", "--config"])
+            .arg(config)
+            .output()
+            .map_err(PeerError::system(program.display().to_string()))?;
+        serde_json::from_slice(&output.stdout)
+            .map_err(|error| self.unable(&format!("did not report its counters: {error}")))
     }
 
     /// Does something while the nodes stand still.
@@ -238,13 +257,7 @@ impl Server {
         let Control::Generation { program, config, .. } = &self.control else {
             return Err(self.unable("does not report which files it reads on restart"));
         };
-        let told = Command::new(program)
-            .args(["stats", "--json", "--config"])
-            .arg(config)
-            .output()
-            .map_err(PeerError::system(program.display().to_string()))?;
-        let told: Stats = serde_json::from_slice(&told.stdout)
-            .map_err(|error| self.unable(&format!("did not report its counters: {error}")))?;
+        let told = self.counters(program, config)?;
         let used = |core: &str| {
             let value = told.stats.get(&format!("core.{core}.journal_bytes"));
             value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
@@ -316,8 +329,12 @@ impl Launch {
         command.arg("--data").arg(directory.join("data"));
         command.args(&self.durability);
         command.args(&settings.arguments);
-        if self.reads == Reads::Lease {
-            command.env("GENERATION_CLUSTER_LEASE_READS", "true");
+        if settings.nodes > 1 {
+            // Also when it is off, so that the cluster's default does not decide what is measured.
+            command.env(
+                "GENERATION_CLUSTER_LEASE_READS",
+                (self.reads == Reads::Lease).to_string(),
+            );
         }
         let (mut child, output) = generation_launch::spawn(&mut command, &directory.join("log")).map_err(
             PeerError::system("cannot start generation (setpriv and taskset come with util-linux)"),

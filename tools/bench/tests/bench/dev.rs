@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use generation_bench::peers::{DevSettings, Durability, PeerError, Server};
+use generation_bench::peers::{DevSettings, Durability, PeerError, Reads, Server};
 use generation_bench::system::Environment;
 
 /// A program with or without `--durability`, which serves nobody and reports the durability `level`.
@@ -16,8 +16,10 @@ fn program(directory: &Path, help: &str, level: &str) -> PathBuf {
 case "$*" in
 "dev --help") echo "Usage: generation dev [OPTIONS] {help}" ;;
 dev*) echo "$*" > "{directory}/arguments"
+      printf %s "$GENERATION_CLUSTER_LEASE_READS" > "{directory}/leases"
       echo '{{"ready":true,"client_config":"client.toml","nodes":[{{"addr":"127.0.0.1:1","pid":'$$'}}]}}'
       exec sleep 60 ;;
+stats*) cat "{directory}/stats" ;;
 status*) echo '{{"durability":"{level}"}}' ;;
 --version) echo "generation 9" ;;
 esac
@@ -84,4 +86,20 @@ fn a_program_that_does_not_serves_from_memory_and_cannot_be_asked_to_sync() {
     let error = refused.err().unwrap();
     assert!(matches!(error, PeerError::Unable { .. }), "{error}");
     assert!(error.to_string().contains("--durability memory"), "{error}");
+}
+
+#[test]
+fn leases_are_set_either_way_and_nodes_that_ignore_them_are_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = settings(program(directory.path(), "--durability", "sync"), None, 3);
+    let start = |reads, counter: &str| {
+        let stats = serde_json::json!({ "stats": { "node.lease_reads": counter } });
+        fs::write(directory.path().join("stats"), stats.to_string()).unwrap();
+        Server::start_generation_with(&settings, reads)
+            .map(|_| fs::read_to_string(directory.path().join("leases")).unwrap())
+    };
+    assert_eq!(start(Reads::Linearizable, "0").unwrap(), "false");
+    assert_eq!(start(Reads::Lease, "1").unwrap(), "true");
+    let error = start(Reads::Lease, "0").unwrap_err().to_string();
+    assert!(error.contains("does not read on leases"), "{error}");
 }
