@@ -11,6 +11,7 @@
 pub mod cli;
 pub mod clock;
 pub mod compare;
+pub mod console;
 pub mod endpoint;
 pub mod engine;
 pub mod floor;

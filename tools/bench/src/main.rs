@@ -26,7 +26,7 @@ use generation_bench::system::{self, Environment, Probe, ProcessProbe, RelayedPr
 use generation_bench::target::{Connector, TargetError, resolve};
 use generation_bench::threshold::Threshold;
 use generation_bench::workload::{CommandTemplate, KeyDistribution, Mix, WorkloadSpec};
-use generation_bench::{BenchError, floor};
+use generation_bench::{BenchError, console, errln, floor, out, outln};
 use indicatif::{ProgressBar, ProgressStyle};
 
 #[global_allocator]
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
         let armed = signal_hook::flag::register_conditional_shutdown(signal, 130, Arc::clone(&stop))
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&stop)));
         if let Err(error) = armed {
-            eprintln!("cannot install signal handlers: {error}");
+            errln!("cannot install signal handlers: {error}");
         }
     }
     let outcome = match cli.command {
@@ -56,9 +56,9 @@ fn main() -> ExitCode {
         Some(Command::Summary { reports, chart }) => summarise(&reports, chart.as_deref()),
     };
     match outcome {
-        Ok(code) => code,
+        Ok(code) => console::exit_code(code),
         Err(error) => {
-            eprintln!("error: {error}");
+            errln!("error: {error}");
             ExitCode::from(match error {
                 BenchError::Target(
                     TargetError::Unsupported { .. } | TargetError::Settings(_) | TargetError::Certificate { .. },
@@ -123,7 +123,7 @@ impl Screen {
             let now = Instant::now();
             if now >= *next {
                 *next = now + BETWEEN_LINES;
-                eprintln!("{text}");
+                errln!("{text}");
             }
             return;
         }
@@ -154,7 +154,7 @@ impl Observer for Screen {
     }
 
     fn row(&mut self, comparison: &Comparison, row: &RowResult) {
-        self.bar.suspend(|| println!("{}", table::row(comparison, row)));
+        self.bar.suspend(|| outln!("{}", table::row(comparison, row)));
     }
 }
 
@@ -213,7 +213,7 @@ fn run_one(args: &RunArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let probe = probe(&args.target);
     let mut result = measure(&*connector, &spec, &settings, probe.as_deref(), stop, &mut screen)?;
     apply(&args.require, &mut result);
-    print!("{}", table::machine(&environment));
+    out!("{}", table::machine(&environment));
     let code = exit_code(&result);
     write_report(
         &Report::Runs {
@@ -242,14 +242,14 @@ fn measure(
     };
     let result = run(connector, spec, settings, context)?;
     screen.bar.finish_and_clear();
-    print!("{}", table::run(&result));
+    out!("{}", table::run(&result));
     Ok(result)
 }
 
 /// Adds the outcomes of thresholds to a result, and prints them.
 fn apply(thresholds: &[Threshold], result: &mut RunResult) {
     result.thresholds = thresholds.iter().map(|threshold| threshold.check(result)).collect();
-    print!("{}", table::thresholds(result));
+    out!("{}", table::thresholds(result));
 }
 
 fn misses_threshold(result: &RunResult) -> bool {
@@ -296,7 +296,7 @@ fn show(json: &Path, html: Option<&Path>) -> Result<ExitCode, BenchError> {
     if let Some(path) = html {
         return write_page(&report, path);
     }
-    print!("{}", table::report(&report));
+    out!("{}", table::report(&report));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -320,13 +320,13 @@ fn summarise(reports: &[PathBuf], chart: Option<&Path>) -> Result<ExitCode, Benc
             message,
         })?;
     }
-    print!("{}", summary::markdown(&comparisons));
+    out!("{}", summary::markdown(&comparisons));
     Ok(ExitCode::SUCCESS)
 }
 
 fn diff(before: &Path, after: &Path) -> Result<ExitCode, BenchError> {
     let text = differences::diff(&Report::read(before)?, &Report::read(after)?).map_err(BenchError::Settings)?;
-    print!("{text}");
+    out!("{text}");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -370,7 +370,7 @@ fn canonical(args: &CanonicalArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         stop,
         &mut screen,
     )?;
-    print!("{}", table::machine(&environment));
+    out!("{}", table::machine(&environment));
     let code = exit_code(&result);
     write_report(
         &Report::Runs {
@@ -393,7 +393,7 @@ fn print_step(search: &SweepSettings, result: &RunResult, verdict: Verdict) {
         Verdict::Bad => "over the bound",
         Verdict::GeneratorTooSlow => "the generator fell behind",
     };
-    println!(
+    outln!(
         "{}{:>10}/s for {:>5.1} s  {:>8} successes/s  p50 {:>10}  p{} {:>10}  {word}",
         table::failures(result),
         table::short(rate_per_s),
@@ -443,10 +443,10 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
     let bound = table::time(search.bound_us);
     let lost = found.runs.iter().find_map(|run| run.error.clone());
     if let Some(error) = &lost {
-        println!("*** ENDED EARLY: {error} ***");
+        outln!("*** ENDED EARLY: {error} ***");
     } else {
         let knee = found.knee_per_s.map(table::short);
-        println!(
+        outln!(
             "{}",
             conclusion(
                 &connector.name(),
@@ -461,7 +461,7 @@ fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchErr
         apply(&args.require, knee);
     }
     let missed = found.runs.iter().any(misses_threshold);
-    print!("{}", table::machine(&environment));
+    out!("{}", table::machine(&environment));
     write_report(
         &Report::Runs {
             format: FORMAT,
@@ -491,9 +491,9 @@ fn cannot(action: impl Into<String>) -> impl FnOnce(std::io::Error) -> BenchErro
 fn relay(args: &RelayArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let relay = Relay::new(&args.hosts, args.round_trip).map_err(cannot("create TUN devices, which needs root"))?;
     if !relay.batches_udp() {
-        eprintln!("warning: before Linux 6.2 each UDP datagram passes singly, which makes QUIC cost more than TCP");
+        errln!("warning: before Linux 6.2 each UDP datagram passes singly, which makes QUIC cost more than TCP");
     }
-    println!("relaying between {} hosts", args.hosts.len());
+    outln!("relaying between {} hosts", args.hosts.len());
     relay.run(stop).map_err(cannot("pass packets"))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -503,7 +503,7 @@ fn measure_floor(args: &FloorArgs) -> Result<ExitCode, BenchError> {
     let sync = floor::sync(&args.files, args.value_size);
     let sync = sync.map_err(cannot(format!("sync a file in {}", args.files.display())))?;
     let (round_trip_us, sync_us) = (round_trip.as_micros(), sync.as_micros());
-    println!(r#"{{"round_trip_us":{round_trip_us},"sync_us":{sync_us}}}"#);
+    outln!(r#"{{"round_trip_us":{round_trip_us},"sync_us":{sync_us}}}"#);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -646,7 +646,7 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
     if runs > 0 && !args.output.quiet {
         let seconds = settings.time_of(runs).as_secs();
         screen.bar.suspend(|| {
-            eprintln!(
+            errln!(
                 "{} rows x {} rounds x {} servers, plus an A/A run: {runs} runs, about {} min {} s plus loading",
                 settings.rows.len(),
                 settings.rounds,
@@ -658,7 +658,7 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
     }
     let comparison = compare::compare(&servers, settings, environment, stop, &mut screen);
     screen.bar.finish_and_clear();
-    print!("{}", table::comparison(&comparison));
+    out!("{}", table::comparison(&comparison));
     let code = match &comparison {
         Comparison { error: Some(_), .. } => 5,
         Comparison { interrupted: true, .. } => INTERRUPTED,
@@ -705,9 +705,9 @@ fn act_all(
         match act(args, kind, &server_cpus, &settings, &mut environment, stop, &mut screen) {
             Ok(result) => {
                 if args.scenario == Scenario::Restart {
-                    print!("{}", table::verdict(&result));
+                    out!("{}", table::verdict(&result));
                 } else {
-                    screen.bar.suspend(|| println!("{}", table::run(&result)));
+                    screen.bar.suspend(|| outln!("{}", table::run(&result)));
                 }
                 runs.push(result);
             }
@@ -720,7 +720,7 @@ fn act_all(
     }
     screen.bar.finish_and_clear();
     if !runs.is_empty() {
-        print!("{}{}", table::findings(&runs), table::machine(&environment));
+        out!("{}{}", table::findings(&runs), table::machine(&environment));
         let report = Report::Runs {
             format: FORMAT,
             environment: Box::new(environment),

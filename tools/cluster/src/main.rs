@@ -36,6 +36,7 @@ use generation_bench::system::{Environment, Probe as _, ProcessProbe};
 use generation_bench::target::cluster::ClusterConnector;
 use generation_bench::target::generation::GenerationConnector;
 use generation_bench::workload::{Mix, SizeDistribution, WorkloadSpec};
+use generation_bench::{console, errln, out, outln};
 use generation_cluster_load::client::block_on;
 use generation_cluster_load::files::{Layout, Place};
 use generation_cluster_load::program::Program;
@@ -112,10 +113,9 @@ enum Failure {
 fn main() -> ExitCode {
     let args = Args::parse();
     match perform(&args) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(1),
+        Ok(passed) => console::exit_code(ExitCode::from(u8::from(!passed))),
         Err(error) => {
-            eprintln!("error: {error}");
+            errln!("error: {error}");
             ExitCode::from(match error {
                 Failure::Script(_) | Failure::Cluster(LoadError::System { .. }) => 2,
                 _ => 5,
@@ -127,7 +127,7 @@ fn main() -> ExitCode {
 /// Does what the command line asks for; whether the outcome is good.
 fn perform(args: &Args) -> Result<bool, Failure> {
     if args.print_script {
-        print!("{}", script::DEFAULT);
+        out!("{}", script::DEFAULT);
         return Ok(true);
     }
     let script = args
@@ -137,7 +137,7 @@ fn perform(args: &Args) -> Result<bool, Failure> {
         .transpose()?
         .unwrap_or_default();
     if args.check {
-        println!("valid: {} events in {:?}", script.events.len(), script.duration);
+        outln!("valid: {} events in {:?}", script.events.len(), script.duration);
         return Ok(true);
     }
     let stop = Arc::new(AtomicBool::new(false));
@@ -165,7 +165,7 @@ fn perform(args: &Args) -> Result<bool, Failure> {
         .canonicalize()
         .map_err(LoadError::system(&directory.display().to_string()))?;
     let report = measure(script, &directory, &program, &stop)?;
-    print!("{}", report.text());
+    out!("{}", report.text());
     if let Some(path) = &args.json {
         let json = serde_json::to_vec_pretty(&report).map_err(|error| Failure::Page(error.to_string()))?;
         std::fs::write(path, json).map_err(LoadError::system(&path.display().to_string()))?;

@@ -1,5 +1,6 @@
 //! The harness against servers that misbehave, and against real nodes.
 
+mod console;
 mod dev;
 mod harness;
 mod native;
