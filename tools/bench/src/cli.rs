@@ -298,6 +298,7 @@ impl WorkloadArgs {
             keys: self.keys,
             distribution: self.distribution.clone(),
             key_len: self.key_len,
+            key_prefix: String::new(),
             value_size: self.value_size.clone(),
             ttl_ms: self
                 .ttl

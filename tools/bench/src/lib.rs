@@ -16,6 +16,7 @@ pub mod endpoint;
 pub mod engine;
 pub mod floor;
 mod measurement;
+pub mod merge;
 pub mod peers;
 pub mod relay;
 pub mod report;

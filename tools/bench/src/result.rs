@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
-use crate::measurement::{Counters, Distribution, Ended, new_histogram};
+use crate::measurement::{Counters, Distribution, Ended, merge_histogram, new_histogram};
 use crate::schedule::Lateness;
 use crate::settings::RunSettings;
 use crate::target::options::ClientOptions;
@@ -362,7 +362,21 @@ impl Percentiles {
 
 impl Latencies {
     fn new(times: &Distribution) -> Self {
-        let histogram = &times.with_ages();
+        Self::of(&times.with_ages(), times)
+    }
+
+    /// Adds the operations of `other`.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        let mut with_ages = new_histogram();
+        for histogram in [self.histogram(), other.histogram()].iter().flatten() {
+            merge_histogram(&mut with_ages, histogram);
+        }
+        let mut times = self.distribution();
+        times.merge(&other.distribution());
+        *self = Self::of(&with_ages, &times);
+    }
+
+    fn of(histogram: &Histogram<u64>, times: &Distribution) -> Self {
         let us = |quantile| histogram.value_at_quantile(quantile) as f64 / 1e3;
         Self {
             count: histogram.len(),

@@ -152,12 +152,30 @@ pub fn sweep(
     settings: &RunSettings,
     sweep: &SweepSettings,
     context: SweepContext<'_>,
-    mut each: impl FnMut(&RunResult, Verdict),
+    each: impl FnMut(&RunResult, Verdict),
 ) -> Result<Found, BenchError> {
     let SweepContext { stop, probe, progress } = context;
+    let measure = |settings: &RunSettings| {
+        let context = RunContext {
+            probe,
+            ..RunContext::plain(stop, &mut *progress)
+        };
+        run(connector, spec, settings, context)
+    };
+    sweep_with(measure, settings, sweep, stop, each)
+}
+
+/// [`sweep`] with the caller's own way to make a run, such as on several hosts.
+pub fn sweep_with<E>(
+    mut measure: impl FnMut(&RunSettings) -> Result<RunResult, E>,
+    settings: &RunSettings,
+    sweep: &SweepSettings,
+    stop: &AtomicBool,
+    mut each: impl FnMut(&RunResult, Verdict),
+) -> Result<Found, E> {
     let duration = settings.duration;
     // Returns the verdict on a rate, or `None` if the sweep was stopped or has lost its target.
-    let mut step = |rate_per_s, is_past_knee: bool, runs: &mut Vec<RunResult>| -> Result<_, BenchError> {
+    let mut step = |rate_per_s, is_past_knee: bool, runs: &mut Vec<RunResult>| -> Result<_, E> {
         let mut settings = RunSettings {
             mode: Mode::Open {
                 rate_per_s,
@@ -169,11 +187,7 @@ pub fn sweep(
         let mut made = u32::from(is_past_knee);
         loop {
             settings.duration = duration.saturating_mul(REPEAT_FACTOR.pow(made));
-            let context = RunContext {
-                probe,
-                ..RunContext::plain(stop, &mut *progress)
-            };
-            let mut result = run(connector, spec, &settings, context)?;
+            let mut result = measure(&settings)?;
             let verdict = sweep.judge(&result);
             result.verdict = Some(verdict);
             made += 1;

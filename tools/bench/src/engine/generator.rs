@@ -145,7 +145,7 @@ impl<'a> Generator<'a> {
             clock,
             stop,
             probe,
-            keys: KeyBuffer::new(spec.key_len, spec.multiget_keys),
+            keys: KeyBuffer::of(spec, spec.multiget_keys),
             values: ValuePool::new(max_value as usize, spec.seed),
             words: Words::default(),
             in_flight: Slab::with_capacity(4_096),

@@ -1,6 +1,8 @@
 //! One self-contained page: latency by percentile, latency and rate over time with an event line, and the
 //! figures as tables. Charts are inline SVG; nothing is loaded from anywhere, nothing runs.
 
+pub mod scaling;
+
 use std::fmt::Write as _;
 
 use plotters::coord::Shift;
@@ -34,6 +36,9 @@ const OFFERED: &str = "offered operations/s";
 /// Share of a chart's height that labels of events may take.
 const LABELS: f64 = 0.2;
 
+/// A cell with more bytes may take several lines.
+const LONG_CELL: usize = 40;
+
 /// A named line of points; one that is not finite is a gap.
 struct Curve {
     name: String,
@@ -64,7 +69,8 @@ impl Section {
         for row in &self.rows {
             body.push_str("<tr>");
             for cell in row {
-                let _ = write!(body, "<td>{}</td>", escape(cell));
+                let class = if cell.len() > LONG_CELL { " class=\"long\"" } else { "" };
+                let _ = write!(body, "<td{class}>{}</td>", escape(cell));
             }
             body.push_str("</tr>");
         }
@@ -676,7 +682,7 @@ fn page(title: &str, environment: &Environment, body: &str) -> String {
          td:first-child,th:first-child{{text-align:left}}figure{{margin:1rem 0}}svg{{width:100%;height:auto}}\
          figcaption{{padding-left:84px;font-size:13px}}figcaption span{{margin-right:1.2rem;white-space:nowrap}}\
          figcaption i{{display:inline-block;width:18px;height:3px;margin-right:.4rem;vertical-align:middle}}\
-         .bad{{color:#b00;font-weight:600}}.small{{color:#666;font-size:13px}}</style></head><body>\
+         td.long{{white-space:normal}}.bad{{color:#b00;font-weight:600}}.small{{color:#666;font-size:13px}}</style></head><body>\
          <h1>{title}</h1><p class=\"small\">{} × {}{}, Linux {}, load average at start {:.2}<br>{}<br><code>{}</code></p>{warnings}{body}</body></html>\n",
         environment.cpus,
         escape(&environment.cpu),

@@ -167,6 +167,9 @@ pub struct WorkloadSpec {
     pub distribution: KeyDistribution,
     /// Length of a key in bytes.
     pub key_len: usize,
+    /// Text in front of every key. It counts towards the length.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub key_prefix: String,
     /// Sizes of values in bytes.
     pub value_size: SizeDistribution,
     /// Time to live given to every write, in milliseconds; 0 = none.
@@ -199,6 +202,7 @@ impl Default for WorkloadSpec {
             keys: 1_000_000,
             distribution: KeyDistribution::Uniform,
             key_len: 16,
+            key_prefix: String::new(),
             value_size: SizeDistribution::Fixed { bytes: 100 },
             ttl_ms: 0,
             multiget_keys: 16,
@@ -255,7 +259,8 @@ impl WorkloadSpec {
                 self.multiget_keys
             ));
         }
-        if self.key_len < 20 && self.keys > 10_u64.pow(self.key_len as u32 - 1) {
+        let digits = self.key_len.saturating_sub(self.key_prefix.len() + 1);
+        if digits == 0 || digits < 19 && self.keys > 10_u64.pow(digits as u32) {
             return fail(format!(
                 "{} keys do not fit into {} bytes (--key-len)",
                 self.keys, self.key_len
@@ -420,6 +425,7 @@ impl Workload {
 #[derive(Debug)]
 pub struct KeyBuffer {
     len: usize,
+    prefix: Vec<u8>,
     bytes: Vec<u8>,
 }
 
@@ -428,7 +434,16 @@ impl KeyBuffer {
     pub fn new(len: usize, capacity: usize) -> Self {
         Self {
             len,
+            prefix: Vec::new(),
             bytes: Vec::with_capacity(len * capacity),
+        }
+    }
+
+    /// A buffer for up to `capacity` keys of a valid workload.
+    pub fn of(spec: &WorkloadSpec, capacity: usize) -> Self {
+        Self {
+            prefix: spec.key_prefix.clone().into_bytes(),
+            ..Self::new(spec.key_len, capacity)
         }
     }
 
@@ -444,12 +459,12 @@ impl KeyBuffer {
     pub fn push_counter(&mut self, key: u64) {
         let start = self.bytes.len();
         self.push(key);
-        self.bytes[start] = b'c';
+        self.bytes[start + self.prefix.len()] = b'c';
     }
 
     /// Replaces the one key in the buffer by two of its slot, `{KEY}a` and `{KEY}b`, and returns them.
     pub fn pair(&mut self) -> [&[u8]; 2] {
-        self.bytes.insert(0, b'{');
+        self.bytes.insert(self.prefix.len(), b'{');
         self.bytes.extend_from_slice(b"}a");
         let len = self.bytes.len();
         self.bytes.extend_from_within(..len - 1);
@@ -461,8 +476,9 @@ impl KeyBuffer {
     #[inline]
     pub fn push(&mut self, key: u64) {
         let start = self.bytes.len();
+        self.bytes.extend_from_slice(&self.prefix);
         self.bytes.resize(start + self.len, b'0');
-        let name = &mut self.bytes[start..];
+        let name = &mut self.bytes[start + self.prefix.len()..];
         name[0] = KEY_PREFIX;
         let mut rest = key;
         for digit in name[1..].iter_mut().rev() {
@@ -507,6 +523,23 @@ impl ValuePool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_kind_of_key_starts_with_the_prefix() {
+        let spec = WorkloadSpec {
+            key_prefix: "own:".to_owned(),
+            key_len: 8,
+            ..WorkloadSpec::default()
+        };
+        assert!(spec.validate().is_err(), "three digits do not hold a million keys");
+        let mut keys = KeyBuffer::of(&spec, 2);
+        keys.push(7);
+        keys.push_counter(12);
+        assert_eq!(keys.as_bytes(), b"own:k007own:c012");
+        keys.clear();
+        keys.push(7);
+        assert_eq!(keys.pair(), [b"own:{k007}a", b"own:{k007}b"]);
+    }
 
     #[test]
     fn a_mix_reads_as_it_prints() {

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use generation_bench::engine::{Mode, RunContext, RunSettings, run};
+use generation_bench::merge::merge;
 use generation_bench::report::{FORMAT, Report, diff, html, table};
 use generation_bench::result::RunResult;
 use generation_bench::schedule::Arrival;
@@ -37,7 +38,6 @@ fn measure(settings: RunSettings) -> RunResult {
         }
     });
     let settings = RunSettings {
-        connections: 3,
         warmup: Duration::ZERO,
         duration: Duration::from_millis(100),
         spin: false,
@@ -51,16 +51,23 @@ fn measure(settings: RunSettings) -> RunResult {
     run(&connector, &WorkloadSpec::default(), &settings, context).unwrap()
 }
 
-fn check_known_percentiles(threads: usize) {
-    let result = measure(RunSettings {
+fn check_known_percentiles(generators: usize, threads: usize) {
+    let settings = RunSettings {
+        connections: 3 / generators,
         mode: Mode::Closed {
             depth: 100,
             window: false,
         },
-        operations: Some(300),
+        operations: Some(300 / generators as u64),
         drain: Duration::from_secs(3),
         threads,
         ..RunSettings::default()
+    };
+    let result = std::thread::scope(|scope| {
+        let running: Vec<_> = (0..generators)
+            .map(|_| scope.spawn(|| measure(settings.clone())))
+            .collect();
+        merge(running.into_iter().map(|generator| generator.join().unwrap())).unwrap()
     });
     let successes = result.ended.iter().filter(|ended| ended.failure.is_none());
     let mut times_ns: Vec<_> = successes.map(|ended| ended.ended_ns - ended.intended_ns).collect();
@@ -105,12 +112,17 @@ fn check_known_percentiles(threads: usize) {
 
 #[test]
 fn one_generator_reports_the_known_percentiles() {
-    check_known_percentiles(1);
+    check_known_percentiles(1, 1);
+}
+
+#[test]
+fn three_threads_report_the_known_percentiles() {
+    check_known_percentiles(1, 3);
 }
 
 #[test]
 fn three_merged_generators_report_the_known_percentiles() {
-    check_known_percentiles(3);
+    check_known_percentiles(3, 1);
 }
 
 #[test]
@@ -120,6 +132,7 @@ fn unsent_operations_are_failures_without_a_service_time() {
             rate_per_s: 1_000.0,
             arrival: Arrival::Constant,
         },
+        connections: 3,
         max_in_flight: 3,
         drain: Duration::ZERO,
         ..RunSettings::default()
