@@ -6,15 +6,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use generation_bench::report::table;
 use generation_cluster_load::client::{block_on, connect};
-use generation_cluster_load::program::Program;
 use generation_cluster_load::{LoadError, files, observe};
-use rustix::process::Signal;
 use serde::Serialize;
 
+use crate::cluster::Cluster;
+use crate::generators::{self, Generators};
 use crate::hot;
-use crate::nodes::Nodes;
-use crate::script::{Action, Event, Script};
+use crate::machine::Request;
+use crate::script::{Action, Event};
+use crate::threads::sleep;
+use crate::timeline::Timeline;
 
 /// How long the cluster may take to be whole between two nodes of a rolling restart.
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -42,49 +45,28 @@ pub(crate) struct Happened {
     pub(crate) kills: bool,
 }
 
-/// The time of the load, and whom to tell.
-pub(crate) trait Stage {
-    /// Waits for a moment of the load; `false` when it ended before.
-    fn wait_until(&self, at: Duration) -> bool;
-
-    /// Seconds of the load so far.
-    fn now_s(&self) -> f64;
-
-    /// Tells what happens now.
-    fn note(&self, text: &str);
+/// Carries out a script's events on its cluster.
+pub(crate) struct Player<'a> {
+    cluster: &'a Cluster<'a>,
+    timeline: &'a Timeline<'a>,
 }
 
-/// The cluster that a script is about.
-#[derive(Clone, Copy)]
-pub(crate) struct Subject<'a> {
-    /// What it is to be.
-    pub(crate) script: &'a Script,
-    /// Its nodes.
-    pub(crate) nodes: &'a Nodes,
-    /// What commands it.
-    pub(crate) program: &'a Program,
-    /// The clients' configuration.
-    pub(crate) client: &'a Path,
-}
-
-impl Subject<'_> {
-    /// Waits until every shard has a leader and all its replicas.
-    pub(crate) fn wait_until_whole(&self, patience: Duration) -> Result<Duration, LoadError> {
-        let nodes = self.nodes.ids().len() as u64;
-        observe::wait_until_whole(self.client, nodes, nodes.min(self.script.cluster.replicas), patience)
+impl<'a> Player<'a> {
+    pub(crate) const fn new(cluster: &'a Cluster<'a>, timeline: &'a Timeline<'a>) -> Self {
+        Self { cluster, timeline }
     }
 
     /// Carries out a script's events in their order.
-    pub(crate) fn play(&self, stage: &dyn Stage) -> Vec<Happened> {
+    pub(crate) fn play(&self) -> Vec<Happened> {
         let mut happened = Vec::new();
-        for (number, Event { at, action }) in self.script.events.iter().enumerate() {
-            if !stage.wait_until(*at) {
+        for (number, Event { at, action }) in self.cluster.script.events.iter().enumerate() {
+            if !self.timeline.wait_until(*at) {
                 break;
             }
-            let at_s = stage.now_s();
-            stage.note(&action.to_string());
+            let at_s = self.timeline.now_s();
+            self.timeline.note(&action.to_string());
             let began = Instant::now();
-            let (text, error) = match self.carry_out(action, number, stage) {
+            let (text, error) = match self.carry_out(action, number) {
                 Ok(text) => (text, None),
                 Err(error) => (action.to_string(), Some(error.to_string())),
             };
@@ -100,22 +82,22 @@ impl Subject<'_> {
         happened
     }
 
-    fn carry_out(&self, action: &Action, number: usize, stage: &dyn Stage) -> Result<String, LoadError> {
-        let nodes = self.nodes;
+    fn carry_out(&self, action: &Action, number: usize) -> Result<String, LoadError> {
+        let nodes = &self.cluster.nodes;
         match action {
             Action::Kill(ids) => {
-                nodes.kill(ids);
+                nodes.kill(ids)?;
                 Ok(format!("killed {ids:?}"))
             }
             Action::KillPercent(percent) => {
-                let running: Vec<u64> = nodes.running().into_iter().map(|(id, _)| id).collect();
+                let running: Vec<u64> = nodes.running().into_keys().collect();
                 let ids = draw(&running, *percent, number);
-                nodes.kill(&ids);
+                nodes.kill(&ids)?;
                 Ok(format!("killed {ids:?}, {percent} % of {}", running.len()))
             }
             Action::KillZone(zone) => {
                 let ids = nodes.in_zone(*zone);
-                nodes.kill(&ids);
+                nodes.kill(&ids)?;
                 Ok(format!("killed {ids:?}, zone {zone}"))
             }
             Action::StartStopped => {
@@ -130,28 +112,33 @@ impl Subject<'_> {
                 for id in ids {
                     // New clients must find the cluster when its first nodes are gone.
                     if let seeds @ [_, ..] = &nodes.addresses_without(*id)[..] {
-                        files::write_client(self.client, seeds)?;
+                        files::write_client(self.cluster.client(), seeds)?;
                     }
                     self.each("decommission", &[*id])?;
                     nodes.strike(*id);
-                    nodes.stop(&[*id]);
+                    nodes.stop(&[*id])?;
                 }
                 Ok(format!("decommissioned {ids:?}"))
             }
             Action::Split(shards) => {
                 let words = ["split", "--to", &shards.to_string(), "--wait", SPLITS].map(str::to_owned);
-                self.program.cluster(self.client, &words)?;
+                self.cluster.program.cluster(self.cluster.client(), &words)?;
                 Ok(format!("split to {shards} shards"))
             }
             Action::WaitWhole => {
-                self.wait_until_whole(PATIENCE)?;
+                self.cluster.wait_until_whole(PATIENCE)?;
                 Ok("every shard has its leader and all its replicas".into())
             }
-            Action::RollingRestart(pause) => self.restart_all(*pause, stage),
-            Action::Freeze(ids, time) => Ok(self.freeze(ids, *time)),
-            Action::FreezeZone(zone, time) => Ok(self.freeze(&nodes.in_zone(*zone), *time)),
-            Action::ReadHot(time) => hot::read(self.client, *time),
-            Action::Reconnect(clients) => reconnect(*clients, self.client),
+            Action::RollingRestart(pause) => self.restart_all(*pause),
+            Action::Freeze(ids, time) => self.freeze(ids, *time),
+            Action::FreezeZone(zone, time) => self.freeze(&nodes.in_zone(*zone), *time),
+            Action::Overload(rate, time) => Ok(format!("{action}: {}", self.overload(*rate, *time)?)),
+            Action::CutLink(ids, time) => Ok(format!("{action}: {}", self.drop_packets(*ids, 100, *time)?)),
+            Action::LossyLink(ids, percent, time) => {
+                Ok(format!("{action}: {}", self.drop_packets(*ids, *percent, *time)?))
+            }
+            Action::ReadHot(time) => hot::read(self.cluster.client(), *time),
+            Action::Reconnect(clients) => reconnect(*clients, self.cluster.client()),
         }
     }
 
@@ -159,44 +146,77 @@ impl Subject<'_> {
     fn each(&self, verb: &str, ids: &[u64]) -> Result<String, LoadError> {
         for id in ids {
             let words = [verb, &id.to_string(), "--wait", MOVES].map(str::to_owned);
-            self.program.cluster(self.client, &words)?;
+            self.cluster.program.cluster(self.cluster.client(), &words)?;
         }
         Ok(format!("{verb} {ids:?}: done"))
     }
 
     /// Has nodes join, all at once, and waits until replicas are spread over them too.
     fn add(&self, count: u64) -> Result<String, LoadError> {
-        let new = self.nodes.enrol(count);
+        let new = self.cluster.nodes.enrol(count);
         let ids: Vec<u64> = new.iter().map(|plan| plan.id).collect();
-        self.nodes.start(&ids)?;
+        self.cluster.nodes.start(&ids)?;
         let mut words = vec!["join".to_owned()];
         words.extend(new.iter().map(|plan| plan.addr.to_string()));
-        self.program.cluster(self.client, &words)?;
+        self.cluster.program.cluster(self.cluster.client(), &words)?;
         // The controller has to hear of them first, and nothing is outstanding before it has. Who leads has a replica.
-        observe::wait_until_even(self.client, SHARED)?
+        observe::wait_until_even(self.cluster.client(), SHARED)?
             .ok_or_else(|| LoadError::Client(format!("{ids:?} did not receive their share of leaders")))?;
         let words = ["rebalance", "--wait", MOVES].map(str::to_owned);
-        self.program.cluster(self.client, &words)?;
+        self.cluster.program.cluster(self.cluster.client(), &words)?;
         Ok(format!(
             "{ids:?} joined and received their share of replicas and leaders"
         ))
     }
 
-    fn freeze(&self, ids: &[u64], time: Duration) -> String {
-        self.nodes.signal(ids, Signal::STOP);
-        thread::sleep(time);
-        self.nodes.signal(ids, Signal::CONT);
-        format!("froze {ids:?} for {time:?}")
+    fn freeze(&self, ids: &[u64], time: Duration) -> Result<String, LoadError> {
+        let nodes = &self.cluster.nodes;
+        let frozen = nodes
+            .call::<()>(ids, Request::Freeze)
+            .map(|_| sleep(time, self.timeline.stop()));
+        frozen.and(nodes.call::<()>(ids, Request::Thaw))?;
+        Ok(format!("froze {ids:?} for {time:?}"))
     }
 
-    fn restart_all(&self, pause: Duration, stage: &dyn Stage) -> Result<String, LoadError> {
-        let ids = self.nodes.ids();
+    fn drop_packets(&self, ids: [u64; 2], percent: u32, time: Duration) -> Result<String, LoadError> {
+        let (nodes, loss) = (&self.cluster.nodes, self.cluster.loss(ids, percent));
+        let begun = nodes
+            .call::<()>(&ids, |_| Request::BeginLoss(loss.clone()))
+            .map(|_| sleep(time, self.timeline.stop()));
+        // One host may have begun although the other failed.
+        let dropped = begun.and(nodes.call::<u64>(&ids, |_| Request::EndLoss))?;
+        Ok(format!("{} packets dropped", dropped.iter().sum::<u64>()))
+    }
+
+    /// Runs a second load. Its failed operations are a finding, and do not fail the event.
+    fn overload(&self, rate: u32, time: Duration) -> Result<String, LoadError> {
+        let Cluster {
+            script,
+            hosts,
+            keyspace,
+            ..
+        } = self.cluster;
+        let mut settings = generators::settings(script, rate.into(), time);
+        settings.spin = !self.cluster.shares_cpus(2);
+        let result = Generators::connect(hosts, keyspace, script, &settings)?.run(self.timeline.stop())?;
+        if let Some(error) = result.error {
+            return Err(LoadError::Client(error));
+        }
+        let mut parts = vec![format!("{} succeeded", result.completed)];
+        parts.extend(result.failures.iter().map(|(kind, count)| format!("{count} {kind}")));
+        parts.push(format!("p99 {}", table::time(result.latency_us(0.99))));
+        parts.extend((!result.valid).then(|| "the generator fell behind".to_owned()));
+        Ok(parts.join(", "))
+    }
+
+    fn restart_all(&self, pause: Duration) -> Result<String, LoadError> {
+        let ids = self.cluster.nodes.ids();
         let mut killed = Vec::new();
         for id in &ids {
-            stage.note(&format!("restart {id}"));
-            killed.extend(self.nodes.stop(&[*id]));
-            self.nodes.start(&[*id])?;
-            self.wait_until_whole(PATIENCE)?;
+            self.timeline.note(&format!("restart {id}"));
+            killed.extend(self.cluster.nodes.stop(&[*id])?);
+            self.cluster.nodes.start(&[*id])?;
+            self.cluster.wait_until_whole(PATIENCE)?;
             thread::sleep(pause);
         }
         let late = if killed.is_empty() {

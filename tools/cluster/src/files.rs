@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use crate::LoadError;
@@ -38,6 +38,8 @@ pub struct Layout {
     pub places: Vec<Place>,
     /// So many of them are there in the beginning.
     pub first: usize,
+    /// Cores of each node.
+    pub cores: u16,
     /// Shards.
     pub shards: u16,
     /// As a node's configuration has it.
@@ -78,7 +80,7 @@ pub fn write(program: &Program, layout: &Layout) -> Result<Plan, LoadError> {
         let others = first.iter().filter(|other| other.gossip != place.gossip);
         let seeds: Vec<String> = others.map(|other| other.gossip.to_string()).collect();
         let text = format!(
-            "listen = \"{addr}\"\ndata_dir = \"{data_dir}\"\ncores = 1\npin = false\nshards = {shards}\n\
+            "listen = \"{addr}\"\ndata_dir = \"{data_dir}\"\ncores = {cores}\npin = false\nshards = {shards}\n\
              durability = \"{durability}\"\n\n\
              [cluster]\nid = \"{identity}\"\nzone = \"{zone_name}\"\n\n\
              [gossip]\nkey_file = \"certs/gossip.keys\"\nlisten = \"{gossip}\"\nseeds = {seeds:?}\n\n\
@@ -88,6 +90,7 @@ pub fn write(program: &Program, layout: &Layout) -> Result<Plan, LoadError> {
             addr = place.listen,
             data_dir = place.data_dir,
             gossip = place.gossip,
+            cores = layout.cores,
             shards = layout.shards,
             durability = layout.durability,
             memory = layout.memory,
@@ -108,6 +111,17 @@ pub fn write(program: &Program, layout: &Layout) -> Result<Plan, LoadError> {
     write_client(&client, &seeds)?;
     write_client(&founder, &seeds[..1])?;
     Ok(Plan { nodes, client, founder })
+}
+
+/// The files that a node reads, relative to the directory of all files.
+pub fn of_node(id: u64) -> [String; 5] {
+    [
+        format!("node-{id}.toml"),
+        format!("certs/node-{id}.pem"),
+        format!("certs/node-{id}.key"),
+        "certs/ca.pem".to_owned(),
+        "certs/gossip.keys".to_owned(),
+    ]
 }
 
 /// Writes a client's configuration, or replaces one that clients may be reading.
@@ -136,6 +150,11 @@ const END_PORT: u16 = 12_000;
 /// Addresses of this machine with ports that nobody listens on, nor is given by chance: a node may take its own long after others have
 /// opened thousands of sockets. Only where the system gives any port by chance are these such.
 pub fn free_addresses(count: u64) -> io::Result<Vec<SocketAddr>> {
+    free_addresses_at(Ipv4Addr::LOCALHOST.into(), count)
+}
+
+/// [`free_addresses`] at any address of this machine.
+pub fn free_addresses_at(address: IpAddr, count: u64) -> io::Result<Vec<SocketAddr>> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let first_by_chance: Option<u16> = range.split_whitespace().next().and_then(|first| first.parse().ok());
     let ports = FIRST_PORT..first_by_chance.unwrap_or(FIRST_PORT).min(END_PORT);
@@ -144,11 +163,11 @@ pub fn free_addresses(count: u64) -> io::Result<Vec<SocketAddr>> {
     let in_turn = ports.clone().skip(begin).chain(ports.take(begin));
     // All are held until all are chosen, so that they differ.
     let mut sockets: Vec<UdpSocket> = in_turn
-        .filter_map(|port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).ok())
+        .filter_map(|port| UdpSocket::bind((address, port)).ok())
         .take(count as usize)
         .collect();
     while (sockets.len() as u64) < count {
-        sockets.push(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?);
+        sockets.push(UdpSocket::bind((address, 0))?);
     }
     sockets.iter().map(UdpSocket::local_addr).collect()
 }

@@ -1,16 +1,18 @@
 //! Writes every key of the load before it begins, as an application would: through the client, which tries again what a busy cluster refuses.
 
 use std::cell::Cell;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use generation_bench::workload::{KeyBuffer, SizeDistribution, ValuePool, WorkloadSpec};
-use generation_client::State;
+use generation_bench::workload::{KeyBuffer, ValuePool};
+use generation_client::{Item, State};
 use generation_cluster_load::LoadError;
-use generation_cluster_load::client::{block_on, connect};
+use generation_cluster_load::client::block_on;
 use tokio::time::Instant;
+
+use crate::keyspace::Keyspace;
+use crate::script::Load;
 
 /// Keys of a request, and how many requests are under way.
 const BATCH: u64 = 64;
@@ -20,17 +22,15 @@ const ANSWER: Duration = Duration::from_secs(10);
 /// How long the cluster may refuse what one request writes.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// Writes every key of `workload` once.
-pub(crate) fn write(config: &Path, workload: &WorkloadSpec, stop: &AtomicBool) -> Result<(), LoadError> {
-    let SizeDistribution::Fixed { bytes } = workload.value_size else {
-        unreachable!("invariant: a script has values of one size")
-    };
+/// Writes every key of `load` once.
+pub(crate) fn write(keyspace: &Keyspace, load: &Load, stop: &AtomicBool) -> Result<(), LoadError> {
+    let (workload, bytes) = (keyspace.workload(load), load.value);
     let values = ValuePool::new(bytes as usize, workload.seed);
     block_on(async {
-        let client = connect(config, ANSWER).await?;
+        let client = keyspace.connect(ANSWER).await?;
         let next = Cell::new(0);
         let writer = async |_| {
-            let mut keys = KeyBuffer::new(workload.key_len, BATCH as usize);
+            let mut keys = KeyBuffer::of(&workload, BATCH as usize);
             while !stop.load(Ordering::Relaxed) && next.get() < workload.keys {
                 let first = next.replace(next.get() + BATCH);
                 keys.clear();
@@ -40,7 +40,10 @@ pub(crate) fn write(config: &Path, workload: &WorkloadSpec, stop: &AtomicBool) -
                 let mut left: Vec<_> = keys.zip(numbers.map(|number| values.value(number, bytes))).collect();
                 let begun = Instant::now();
                 while !left.is_empty() && !stop.load(Ordering::Relaxed) {
-                    let written = client.multi_put(left.iter().copied()).await;
+                    let ttl = keyspace.ttl;
+                    let written = client
+                        .multi_put(left.iter().map(|&(key, value)| Item { key, value, ttl }))
+                        .await;
                     let mut failed = Vec::new();
                     for (item, result) in left.iter().zip(written) {
                         match result {

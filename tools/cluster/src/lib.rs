@@ -1,4 +1,4 @@
-//! What it takes to run whole clusters of real processes on one machine: their files, their command line, their limits, and what the
+//! What it takes to run whole clusters of real processes: their files, their command line, their limits, and what the
 //! nodes say of themselves.
 
 #![forbid(unsafe_code)]

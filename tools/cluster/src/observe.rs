@@ -167,3 +167,16 @@ pub fn gossip_bytes(config: &Path) -> Result<BTreeMap<u64, u64>, LoadError> {
         Ok(answers.into_iter().filter_map(bytes).collect())
     })
 }
+
+/// Whether a node has evicted any entry since its start, or does not tell.
+pub fn may_have_evicted(config: &Path) -> Result<bool, LoadError> {
+    block_on(async {
+        let client = connect_patiently(config, PATIENT_ANSWER).await?;
+        let (answers, shards) = (client.stats().await, client.known_map().shards.len());
+        client.close().await;
+        let keeps = |stats: &NodeStats| {
+            (0..shards).all(|shard| stats.get(&format!("shard.{shard}.evictions")).unwrap_or(0) == 0)
+        };
+        Ok(!answers.iter().all(|(_, answer)| answer.as_ref().is_ok_and(keeps)))
+    })
+}

@@ -5,7 +5,6 @@
 //! is the time between two acknowledgements that follow each other, whatever was written when.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -15,10 +14,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use generation_client::Client;
 use generation_cluster_load::LoadError;
-use generation_cluster_load::client::{block_on, connect_patiently};
+use generation_cluster_load::client::block_on;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
+use crate::keyspace::Keyspace;
 use crate::script::Probe;
 
 /// Keys looked for at a time.
@@ -84,12 +84,12 @@ pub(crate) struct Prober {
 
 impl Prober {
     /// Begins to write. Times are counted from `began`.
-    pub(crate) fn start(config: PathBuf, shards: u16, settings: Probe, began: Instant) -> Result<Self, LoadError> {
+    pub(crate) fn start(keyspace: Keyspace, settings: Probe, began: Instant) -> Result<Self, LoadError> {
         let over = Arc::new(AtomicBool::new(false));
         let told = Arc::clone(&over);
         let thread = thread::Builder::new()
             .name("prober".into())
-            .spawn(move || block_on(probe(&config, shards, &settings, began, &told)))
+            .spawn(move || block_on(probe(&keyspace, &settings, began, &told)))
             .map_err(LoadError::system("cannot start a thread"))?;
         Ok(Self { over, thread })
     }
@@ -104,19 +104,22 @@ impl Prober {
 }
 
 /// The beginning of keys of each shard, by shard. Its slot is in the half that a split gives away, which waits longest.
-async fn names(client: &Client, shards: u16) -> Result<Vec<String>, LoadError> {
-    let mut names = vec![None; usize::from(shards)];
-    let (mut missing, ranges) = (names.len(), client.known_map().ranges);
+async fn names(client: &Client, keyspace: &Keyspace) -> Result<BTreeMap<u16, String>, LoadError> {
+    let (map, mut names) = (client.known_map(), BTreeMap::new());
+    let is_sharded = client.placement().home(keyspace.database).is_none();
+    let shards = if is_sharded { map.shards.len() } else { 1 };
     for number in 0..NAMES {
-        if missing == 0 {
-            break;
+        if names.len() >= shards {
+            return Ok(names);
         }
         // Keys with one tag are of one shard.
-        let name = format!("{{probe-{number}}}-");
-        let slot = client.placement().slot_of(0, name.as_bytes());
-        if !ranges
-            .iter()
-            .any(|range| (range.first.midpoint(range.last + 1)..=range.last).contains(&slot))
+        let name = format!("{}{{probe-{number}}}-", keyspace.prefix);
+        let slot = client.placement().slot_of(keyspace.database, name.as_bytes());
+        if is_sharded
+            && !map
+                .ranges
+                .iter()
+                .any(|range| (range.first.midpoint(range.last + 1)..=range.last).contains(&slot))
         {
             continue;
         }
@@ -124,33 +127,25 @@ async fn names(client: &Client, shards: u16) -> Result<Vec<String>, LoadError> {
             .get(&name)
             .await
             .map_err(|error| LoadError::Client(error.to_string()))?;
-        if let Some(place) = names.get_mut(usize::from(read.meta.shard))
-            && place.is_none()
-        {
-            *place = Some(name);
-            missing -= 1;
-        }
+        names.entry(read.meta.shard).or_insert(name);
     }
-    let names: Option<Vec<String>> = names.into_iter().collect();
-    names.ok_or_else(|| {
-        LoadError::Client(format!(
-            "no probe key found for {missing} shards among {NAMES} candidates"
-        ))
-    })
+    let missing = shards - names.len();
+    Err(LoadError::Client(format!(
+        "no probe key found for {missing} shards among {NAMES} candidates"
+    )))
 }
 
 async fn probe(
-    config: &Path,
-    shards: u16,
+    keyspace: &Keyspace,
     settings: &Probe,
     began: Instant,
     over: &AtomicBool,
 ) -> Result<Vec<ShardProbes>, LoadError> {
-    let client = connect_patiently(config, settings.timeout).await?;
-    let names = names(&client, shards).await?;
-    let shards = (0..)
-        .zip(names)
-        .map(|(shard, name)| of_shard(&client, shard, name, settings, began, over));
+    let client = keyspace.connect(settings.timeout).await?;
+    let names = names(&client, keyspace).await?;
+    let shards = names
+        .into_iter()
+        .map(|(shard, name)| of_shard(&client, shard, name, keyspace.ttl, settings, began, over));
     let probes = futures_util::future::join_all(shards).await;
     client.close().await;
     Ok(probes)
@@ -160,6 +155,7 @@ async fn of_shard(
     client: &Client,
     shard: u16,
     name: String,
+    ttl: Option<Duration>,
     settings: &Probe,
     began: Instant,
     over: &AtomicBool,
@@ -195,7 +191,10 @@ async fn of_shard(
                 let key = format!("{name}{number}");
                 let from_s = due.into_std().saturating_duration_since(began).as_secs_f64();
                 under_way.push(async move {
-                    let put = client.put(&key, &key).await;
+                    let put = match ttl {
+                        Some(ttl) => client.put(&key, &key).ttl(ttl).await,
+                        None => client.put(&key, &key).await,
+                    };
                     (number, from_s, put.map(drop).map_err(|error| error.code().to_owned()))
                 });
             }
@@ -224,8 +223,8 @@ fn outages(acknowledged_s: &[f64], end_s: f64, least_ms: f64) -> Vec<Outage> {
 }
 
 /// Looks for every acknowledged write, and counts those that are not there or are something else.
-pub(crate) async fn lost(config: &Path, probes: &[ShardProbes]) -> Result<u64, LoadError> {
-    let client = connect_patiently(config, SEARCH).await?;
+pub(crate) async fn lost(keyspace: &Keyspace, probes: &[ShardProbes]) -> Result<u64, LoadError> {
+    let client = keyspace.connect(SEARCH).await?;
     let mut lost = 0;
     for ShardProbes {
         keys: (name, numbers), ..

@@ -11,7 +11,7 @@ use generation_launch::Output;
 use crate::LoadError;
 
 /// A node to be started.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct NodePlan {
     /// Its id, from 1.
     pub id: u64,

@@ -9,12 +9,14 @@ use generation_bench::result::RunResult;
 use generation_bench::system::Environment;
 use serde::Serialize;
 
+use crate::cluster::Startup;
 use crate::events::Happened;
+use crate::hosts::HostReport;
 use crate::probe::{Outage, ShardProbes};
 use crate::script::Script;
 
 /// Version of the JSON's layout.
-const LAYOUT: u32 = 3;
+pub(crate) const LAYOUT: u32 = 3;
 
 /// Widest column of the text, in characters; what is longer pushes the rest of its line.
 const WIDEST: usize = 60;
@@ -31,21 +33,6 @@ const BOUNDS_MS: [f64; 9] = [
     10_000.0,
     f64::INFINITY,
 ];
-
-/// How a cluster came up.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Startup {
-    /// How many nodes.
-    pub(crate) nodes: u64,
-    /// Until every node served, in milliseconds.
-    pub(crate) serving_ms: f64,
-    /// Until one of them had founded a cluster and taken in the others, in milliseconds.
-    pub(crate) joined_ms: f64,
-    /// Until every node knew of every node and leader, in milliseconds.
-    pub(crate) known_ms: f64,
-    /// Until every shard had a leader and all its replicas, in milliseconds.
-    pub(crate) whole_ms: f64,
-}
 
 /// How a cluster was left.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -65,8 +52,12 @@ pub(crate) struct Report {
     pub(crate) environment: Environment,
     /// What was asked.
     pub(crate) script: Script,
-    /// How the cluster came up.
-    pub(crate) startup: Startup,
+    /// The remote hosts.
+    pub(crate) hosts: Vec<HostReport>,
+    /// The reason why keys remain in an attached cluster.
+    pub(crate) leftover: Option<String>,
+    /// How the cluster came up, unless it existed.
+    pub(crate) startup: Option<Startup>,
     /// Each node's CPU while nobody asked for anything, in parts of a core.
     pub(crate) idle_cpu: BTreeMap<u64, f64>,
     /// What happened.
@@ -87,8 +78,8 @@ pub(crate) struct Report {
     pub(crate) leaders: [BTreeMap<u64, u64>; 2],
     /// How many terms shards began meanwhile: elections, and leaderships that were handed over.
     pub(crate) terms: u64,
-    /// How the cluster was left.
-    pub(crate) settling: Settling,
+    /// How the cluster was left, unless it existed or lost a host.
+    pub(crate) settling: Option<Settling>,
     /// Bytes of gossip each node has sent since its start, of those that say so.
     pub(crate) gossip_bytes: BTreeMap<u64, u64>,
     /// The load.
@@ -99,14 +90,15 @@ pub(crate) struct Report {
 pub(crate) struct Measured {
     pub(crate) environment: Environment,
     pub(crate) script: Script,
-    pub(crate) startup: Startup,
+    pub(crate) hosts: Vec<HostReport>,
+    pub(crate) startup: Option<Startup>,
     pub(crate) idle_cpu: BTreeMap<u64, f64>,
     pub(crate) events: Vec<Happened>,
     pub(crate) probes: Vec<ShardProbes>,
     pub(crate) lost: Option<u64>,
     pub(crate) leaders: [BTreeMap<u64, u64>; 2],
     pub(crate) terms: u64,
-    pub(crate) settling: Settling,
+    pub(crate) settling: Option<Settling>,
     pub(crate) gossip_bytes: BTreeMap<u64, u64>,
     pub(crate) load: Option<RunResult>,
 }
@@ -124,6 +116,8 @@ impl From<Measured> for Report {
             layout: LAYOUT,
             environment: measured.environment,
             script: measured.script,
+            hosts: measured.hosts,
+            leftover: None,
             startup: measured.startup,
             idle_cpu: measured.idle_cpu,
             events: measured.events,
@@ -301,15 +295,6 @@ fn row(name: &str, value: String) -> Vec<String> {
 }
 
 impl Report {
-    /// Whether every event was carried out, every shard has taken writes, and nothing that was acknowledged is missing.
-    pub(crate) fn is_good(&self) -> bool {
-        self.lost.unwrap_or(0) == 0
-            && self.events.len() == self.script.events.len()
-            && self.events.iter().all(|event| event.error.is_none())
-            && self.probes.iter().all(|probes| probes.acknowledged > 0)
-            && self.load.as_ref().is_none_or(|load| load.error.is_none())
-    }
-
     /// What there is to say of the cluster as a whole.
     fn cluster(&self) -> Vec<Vec<String>> {
         let acknowledged: u64 = self.probes.iter().map(|probes| probes.acknowledged).sum();
@@ -319,28 +304,41 @@ impl Report {
             *failures.entry(kind.clone()).or_default() += count;
         }
         let led = |led: &BTreeMap<u64, u64>| by_node(led.iter().map(|(node, count)| (*node, *count)));
-        let mut cluster = vec![
-            row("initial nodes", self.startup.nodes.to_string()),
-            row("all nodes serving after", ms(self.startup.serving_ms)),
-            row("all nodes joined after", ms(self.startup.joined_ms)),
-            row("every node has a full map after", ms(self.startup.known_ms)),
-            row("every shard has all its replicas after", ms(self.startup.whole_ms)),
-            row(
-                "idle CPU per node, % of a core",
-                by_node(
-                    self.idle_cpu
-                        .iter()
-                        .map(|(node, share)| (*node, format!("{:.2}", share * 100.0))),
-                ),
-            ),
+        let mut cluster = Vec::new();
+        cluster.extend(
+            self.leftover
+                .clone()
+                .map(|leftover| row("FAILED to delete its keys", leftover)),
+        );
+        if let Some(startup) = &self.startup {
+            let idle_cpu = self
+                .idle_cpu
+                .iter()
+                .map(|(node, share)| (*node, format!("{:.2}", share * 100.0)));
+            cluster.extend([
+                row("initial nodes", startup.nodes.to_string()),
+                row("all nodes serving after", ms(startup.serving_ms)),
+                row("all nodes joined after", ms(startup.joined_ms)),
+                row("every node has a full map after", ms(startup.known_ms)),
+                row("every shard has all its replicas after", ms(startup.whole_ms)),
+                row("idle CPU per node, % of a core", by_node(idle_cpu)),
+            ]);
+        }
+        cluster.extend([
             row("shards led, at the start", led(&self.leaders[0])),
             row("shards led, at the end", led(&self.leaders[1])),
             row("new terms (elections and transfers)", self.terms.to_string()),
-            row("time to healthy after the load", ms(self.settling.whole_ms)),
-            row(
-                "time to balanced leaders",
-                self.settling.even_ms.map_or("timed out".to_owned(), ms),
-            ),
+        ]);
+        if let Some(settling) = &self.settling {
+            cluster.extend([
+                row("time to healthy after the load", ms(settling.whole_ms)),
+                row(
+                    "time to balanced leaders",
+                    settling.even_ms.map_or("timed out".to_owned(), ms),
+                ),
+            ]);
+        }
+        cluster.extend([
             row("probes acknowledged", format!("{acknowledged} of {sent}")),
             row("probes failed", counts(&failures)),
             row(
@@ -350,7 +348,7 @@ impl Report {
                         lost.to_string()
                     }),
             ),
-        ];
+        ]);
         if let Some(before_ms) = self.writes_with_failures.before_p99_ms {
             cluster.push(row("p99 of writes before the first event", short_ms(before_ms)));
         }
@@ -406,7 +404,7 @@ impl Report {
                 counts(&probes.failures),
             ]
         });
-        vec![
+        let sections = [
             section("Cluster", &["", ""], self.cluster()),
             section(
                 "Events",
@@ -419,42 +417,86 @@ impl Report {
                 &["shard", "outages", "longest", "total", "acknowledged", "failures"],
                 shards.collect(),
             ),
-        ]
+        ];
+        HostReport::section(&self.hosts)
+            .into_iter()
+            .chain(sections)
+            .filter(|section| !section.rows.is_empty())
+            .collect()
+    }
+}
+
+/// Lays out tables for a terminal.
+pub(crate) fn tables(sections: Vec<Section>) -> String {
+    let mut text = String::new();
+    for Section { title, header, rows } in sections {
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "\n{title}");
+        let lines = || std::iter::once(&header).chain(&rows);
+        let width = |column: usize| {
+            lines()
+                .filter_map(|row| row.get(column))
+                .map(|cell| cell.chars().count())
+                .max()
+        };
+        let widths: Vec<usize> = (0..header.len())
+            .map(|column| width(column).unwrap_or(0).min(WIDEST))
+            .collect();
+        for row in lines().filter(|row| row.iter().any(|cell| !cell.is_empty())) {
+            let cells: Vec<String> = row
+                .iter()
+                .zip(&widths)
+                .map(|(cell, width)| format!("{cell:<width$}"))
+                .collect();
+            let _ = writeln!(text, "  {}", cells.join("  ").trim_end());
+        }
+    }
+    text
+}
+
+/// The result of any kind of run.
+pub(crate) trait Outcome: Serialize {
+    /// Whether the run passed.
+    fn is_good(&self) -> bool;
+
+    /// The report for a terminal.
+    fn text(&self) -> String;
+
+    /// The report as one page.
+    fn html(&self) -> Result<String, String>;
+}
+
+impl Outcome for Report {
+    /// Whether every event was carried out, every shard has taken writes, and nothing that was acknowledged is missing.
+    fn is_good(&self) -> bool {
+        self.lost.unwrap_or(0) == 0
+            && self.leftover.is_none()
+            && self.hosts.iter().all(|host| host.failure.is_none())
+            && self.events.len() == self.script.events.len()
+            && self.events.iter().all(|event| event.error.is_none())
+            && self.probes.iter().all(|probes| probes.acknowledged > 0)
+            && self.load.as_ref().is_none_or(|load| load.error.is_none())
     }
 
-    /// For people, on a terminal.
-    pub(crate) fn text(&self) -> String {
+    fn text(&self) -> String {
         let mut text = self.load.as_ref().map(table::failures).unwrap_or_default();
-        for Section { title, header, rows } in self.sections() {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "\n{title}");
-            let lines = || std::iter::once(&header).chain(&rows);
-            let width = |column: usize| {
-                lines()
-                    .filter_map(|row| row.get(column))
-                    .map(|cell| cell.chars().count())
-                    .max()
-            };
-            let widths: Vec<usize> = (0..header.len())
-                .map(|column| width(column).unwrap_or(0).min(WIDEST))
-                .collect();
-            for row in lines().filter(|row| row.iter().any(|cell| !cell.is_empty())) {
-                let cells: Vec<String> = row
-                    .iter()
-                    .zip(&widths)
-                    .map(|(cell, width)| format!("{cell:<width$}"))
-                    .collect();
-                let _ = writeln!(text, "  {}", cells.join("  ").trim_end());
-            }
-        }
+        text.push_str(&tables(self.sections()));
         if let Some(load) = &self.load {
             let _ = writeln!(text, "\nLoad: {}", table::headline(load));
+            let [p50, p99] = [0.5, 0.99].map(|quantile| table::time(load.latency_us(quantile)));
+            let _ = writeln!(
+                text,
+                "  {} successes/s, p50 {p50}, p99 {p99}",
+                table::short(load.rate_per_s)
+            );
+            for reason in load.error.iter().chain(&load.invalid) {
+                let _ = writeln!(text, "  invalid: {reason}");
+            }
         }
         text
     }
 
-    /// One page.
-    pub(crate) fn html(&self) -> Result<String, String> {
+    fn html(&self) -> Result<String, String> {
         let report = BenchReport::Runs {
             format: FORMAT,
             environment: Box::new(self.environment.clone()),

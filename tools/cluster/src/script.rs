@@ -10,8 +10,20 @@ use serde::{Deserialize, Serialize};
 /// The documented defaults.
 pub(crate) const DEFAULT: &str = include_str!("default.toml");
 
-/// Most nodes: each is a process with a journal of its own.
-const MAX_NODES: u64 = 64;
+/// Most nodes on one host: each is a process with a journal of its own.
+const MAX_NODES_PER_HOST: u64 = 64;
+/// Most nodes on all hosts.
+const MAX_NODES: u64 = 1_024;
+/// Most cores of a node.
+const MAX_CORES: u16 = 256;
+/// Most shards of a cluster.
+const MAX_SHARDS: u64 = 4_096;
+/// Highest rate, in operations a second.
+const MAX_RATE: u32 = 100_000_000;
+/// Most threads of a generator.
+pub(crate) const MAX_THREADS: usize = 256;
+/// Most connections of a generator to each core.
+const MAX_CONNECTIONS: usize = 100_000;
 
 /// Most clients of a `reconnect`.
 const MAX_CLIENTS: u32 = 10_000;
@@ -64,6 +76,91 @@ pub(crate) struct Script {
     /// What happens.
     #[serde(rename = "event")]
     pub(crate) events: Vec<Event>,
+    /// The steps of a scaling test, which has no events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scale: Option<Scale>,
+}
+
+/// A scaling test.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Scale {
+    /// Counts of nodes, ascending.
+    nodes: Vec<u64>,
+    /// Counts of a node's cores, ascending.
+    cores: Vec<u16>,
+    /// Bound on the 99th percentile of latency.
+    #[serde(with = "time")]
+    pub(crate) p99: Duration,
+    /// Gap between a passing and a failing rate at which the search ends.
+    pub(crate) precision_percent: u32,
+    /// Highest rate that is tried.
+    pub(crate) max_rate: u32,
+    /// Shards for each core of the cluster.
+    pub(crate) shards_per_core: u16,
+}
+
+impl Default for Scale {
+    fn default() -> Self {
+        Self {
+            nodes: vec![3, 4, 6],
+            cores: vec![1, 2],
+            p99: Duration::from_millis(10),
+            precision_percent: 5,
+            max_rate: MAX_RATE,
+            shards_per_core: 1,
+        }
+    }
+}
+
+impl Scale {
+    /// The nodes and cores of each step.
+    pub(crate) fn steps(&self) -> impl Iterator<Item = (u64, u16)> {
+        self.cores
+            .iter()
+            .flat_map(|&cores| self.nodes.iter().map(move |&nodes| (nodes, cores)))
+    }
+
+    fn validate(&self, script: &Script, max_nodes: u64) -> Result<(), ScriptError> {
+        if !script.events.is_empty() {
+            return wrong(
+                "scale",
+                "a scaling test has no events; put them in another script".into(),
+            );
+        }
+        let cores = self.cores.iter().copied().map(u64::from).collect();
+        // A step with fewer replicas than the others would do less work for a write.
+        for (key, counts, least, most) in [
+            ("scale.nodes", &self.nodes, script.cluster.replicas, max_nodes),
+            ("scale.cores", &cores, 1, MAX_CORES.into()),
+        ] {
+            if counts.is_empty()
+                || !counts.is_sorted_by(|a, b| a < b)
+                || counts.iter().any(|count| !(least..=most).contains(count))
+            {
+                return wrong(
+                    key,
+                    format!("must be an ascending list of counts from {least} to {most}"),
+                );
+            }
+        }
+        let shards = |(nodes, cores)| nodes * u64::from(cores) * u64::from(self.shards_per_core);
+        if self
+            .steps()
+            .map(shards)
+            .any(|shards: u64| !(1..=MAX_SHARDS).contains(&shards))
+        {
+            return wrong(
+                "scale.shards_per_core",
+                format!("must give each step 1 to {MAX_SHARDS} shards"),
+            );
+        }
+        if self.p99.is_zero() || self.p99 > Duration::from_secs(5) {
+            return wrong("scale.p99", "must be above zero and at most \"5s\"".into());
+        }
+        within("scale.precision_percent", self.precision_percent.into(), 100)?;
+        within("scale.max_rate", self.max_rate.into(), MAX_RATE.into())
+    }
 }
 
 /// The nodes.
@@ -72,6 +169,8 @@ pub(crate) struct Script {
 pub(crate) struct Cluster {
     /// How many at the beginning.
     pub(crate) nodes: u64,
+    /// Cores of each.
+    pub(crate) cores: u16,
     /// Shards.
     pub(crate) shards: u16,
     /// Replicas of a shard, where there are nodes enough: 1, 3 or 5.
@@ -97,7 +196,9 @@ pub(crate) struct Cluster {
 pub(crate) struct Load {
     /// Operations a second.
     pub(crate) rate: f64,
-    /// Connections to each core.
+    /// Threads of each generator.
+    pub(crate) threads: usize,
+    /// Connections of each thread to each core.
     pub(crate) connections: usize,
     /// Reads among a hundred operations.
     pub(crate) reads: u32,
@@ -165,6 +266,22 @@ pub(crate) enum Action {
     Reconnect(u32),
     /// One shard is read as fast as can be, so long through its leader, then from all its replicas.
     ReadHot(#[serde(with = "time")] Duration),
+    /// So many more operations a second are offered for so long.
+    Overload(u32, #[serde(with = "time")] Duration),
+    /// All packets between two nodes are dropped for so long.
+    CutLink([u64; 2], #[serde(with = "time")] Duration),
+    /// A percentage of the packets between two nodes is dropped for so long.
+    LossyLink([u64; 2], u32, #[serde(with = "time")] Duration),
+}
+
+impl Action {
+    /// The nodes between which it drops packets.
+    pub(crate) const fn link(&self) -> Option<[u64; 2]> {
+        match self {
+            Self::CutLink(nodes, _) | Self::LossyLink(nodes, ..) => Some(*nodes),
+            _ => None,
+        }
+    }
 }
 
 impl std::fmt::Display for Action {
@@ -184,6 +301,9 @@ impl std::fmt::Display for Action {
             Self::RollingRestart(_) => write!(f, "rolling restart"),
             Self::Freeze(nodes, time) => write!(f, "freeze {nodes:?} for {time:?}"),
             Self::FreezeZone(zone, time) => write!(f, "freeze zone {zone} for {time:?}"),
+            Self::Overload(rate, time) => write!(f, "overload by {rate}/s for {time:?}"),
+            Self::CutLink(nodes, time) => write!(f, "cut link {nodes:?} for {time:?}"),
+            Self::LossyLink(nodes, percent, time) => write!(f, "{percent} % loss on link {nodes:?} for {time:?}"),
             Self::ReadHot(_) => write!(f, "read one shard"),
             Self::Reconnect(clients) => write!(f, "{clients} clients connect"),
         }
@@ -215,21 +335,39 @@ struct Table {
     reconnect: Option<u32>,
     #[serde(default, with = "optional_time")]
     read_hot: Option<Duration>,
+    overload: Option<u32>,
+    cut_link: Option<Vec<u64>>,
+    lossy_link: Option<Vec<u64>>,
+    loss_percent: Option<u32>,
 }
 
 impl<'de> Deserialize<'de> for Event {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let wrong = |message: String| serde::de::Error::custom(message);
         let table = Table::deserialize(deserializer)?;
-        let freezes = table.freeze.is_some() || table.freeze_zone.is_some();
-        if freezes != table.lasting.is_some() {
-            let message = if freezes {
-                "`freeze` needs `for`, such as for = \"2s\""
-            } else {
-                "`for` is only valid with `freeze` or `freeze_zone`"
-            };
-            return Err(wrong(message.into()));
+        let timed = [
+            ("`freeze`", table.freeze.is_some()),
+            ("`freeze_zone`", table.freeze_zone.is_some()),
+            ("`overload`", table.overload.is_some()),
+            ("`cut_link`", table.cut_link.is_some()),
+            ("`lossy_link`", table.lossy_link.is_some()),
+        ];
+        match (timed.iter().find(|(_, is_given)| *is_given), table.lasting) {
+            (Some((key, _)), None) => return Err(wrong(format!("{key} needs `for`, such as for = \"2s\""))),
+            (None, Some(_)) => {
+                let keys = timed.map(|(key, _)| key).join(", ");
+                return Err(wrong(format!("`for` is only valid with {keys}")));
+            }
+            _ => {}
         }
+        if table.lossy_link.is_some() != table.loss_percent.is_some() {
+            return Err(wrong("`lossy_link` and `loss_percent` need each other".into()));
+        }
+        let link = |nodes: Option<Vec<u64>>| match nodes.as_deref() {
+            None => Ok(None),
+            Some(&[one, other]) if one != other => Ok(Some([one, other])),
+            Some(_) => Err(wrong("a link is a list of two different nodes, such as [1, 2]".into())),
+        };
         let lasting = table.lasting.unwrap_or_default();
         let word = |key: &str, given: Option<String>, only: &str, action: Action| match given {
             None => Ok(None),
@@ -252,13 +390,18 @@ impl<'de> Deserialize<'de> for Event {
             table.freeze_zone.map(|zone| Action::FreezeZone(zone, lasting)),
             table.reconnect.map(Action::Reconnect),
             table.read_hot.map(Action::ReadHot),
+            table.overload.map(|rate| Action::Overload(rate, lasting)),
+            link(table.cut_link)?.map(|nodes| Action::CutLink(nodes, lasting)),
+            link(table.lossy_link)?
+                .zip(table.loss_percent)
+                .map(|(nodes, percent)| Action::LossyLink(nodes, percent, lasting)),
         ];
         let mut actions = actions.into_iter().flatten();
         match (actions.next(), actions.next()) {
             (Some(action), None) => Ok(Self { at: table.at, action }),
             _ => Err(wrong(
                 "an event needs `at` and exactly one of `kill`, `kill_percent`, `kill_zone`, `start`, `add`, `drain`, `resume`, `decommission`, `wait`, \
-                 `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`"
+                 `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`, `overload`, `cut_link`, `lossy_link`"
                     .into(),
             )),
         }
@@ -274,6 +417,7 @@ impl Default for Script {
             load: Load::default(),
             probe: Probe::default(),
             events: Vec::new(),
+            scale: None,
         }
     }
 }
@@ -282,6 +426,7 @@ impl Default for Cluster {
     fn default() -> Self {
         Self {
             nodes: 5,
+            cores: 1,
             shards: 16,
             replicas: 3,
             zones: 0,
@@ -298,6 +443,7 @@ impl Default for Load {
     fn default() -> Self {
         Self {
             rate: 500.0,
+            threads: 1,
             connections: 4,
             reads: 50,
             keys: 10_000,
@@ -336,18 +482,18 @@ impl Script {
         added.fold(self.cluster.nodes, u64::saturating_add)
     }
 
-    /// Reads and checks a file.
-    pub(crate) fn load(path: &Path) -> Result<Self, ScriptError> {
+    /// Reads and checks a file for so many hosts of nodes.
+    pub(crate) fn load(path: &Path, hosts: usize) -> Result<Self, ScriptError> {
         let shown = path.display().to_string();
         let text = std::fs::read_to_string(path).map_err(|error| ScriptError::Unreadable {
             path: shown.clone(),
             error,
         })?;
-        Self::parse(&shown, &text)
+        Self::parse(&shown, &text, hosts)
     }
 
     /// Parses and checks the text of a file, which is only named in errors. Events come out in the order of their times.
-    pub(crate) fn parse(path: &str, text: &str) -> Result<Self, ScriptError> {
+    pub(crate) fn parse(path: &str, text: &str, hosts: usize) -> Result<Self, ScriptError> {
         let mut script: Self = toml::from_str(text).map_err(|error| ScriptError::Form {
             path: path.to_owned(),
             message: {
@@ -358,12 +504,12 @@ impl Script {
                 format!("line {line}: {message}")
             },
         })?;
-        script.validate()?;
+        script.validate((MAX_NODES_PER_HOST * hosts.max(1) as u64).min(MAX_NODES))?;
         script.events.sort_by_key(|event| event.at);
         Ok(script)
     }
 
-    fn validate_cluster(&self) -> Result<(), ScriptError> {
+    fn validate_cluster(&self, max_nodes: u64) -> Result<(), ScriptError> {
         let Cluster {
             nodes,
             replicas,
@@ -372,23 +518,24 @@ impl Script {
             durability,
             ..
         } = &self.cluster;
-        if !(1..=MAX_NODES).contains(nodes) {
-            return wrong("cluster.nodes", format!("must be 1 to {MAX_NODES}, not {nodes}"));
+        if !(1..=max_nodes).contains(nodes) {
+            return wrong("cluster.nodes", format!("must be 1 to {max_nodes}, not {nodes}"));
         }
         let all = self.all_nodes();
-        if all > MAX_NODES {
+        if all > max_nodes {
             return wrong(
                 "cluster.nodes",
-                format!("including added nodes, {all} exceeds the limit of {MAX_NODES}"),
+                format!("including added nodes, {all} exceeds the limit of {max_nodes}"),
             );
         }
         if ![1, 3, 5].contains(replicas) {
             return wrong("cluster.replicas", format!("must be 1, 3 or 5, not {replicas}"));
         }
-        if self.cluster.cpu_percent > 100 {
+        within("cluster.cores", self.cluster.cores.into(), MAX_CORES.into())?;
+        if self.cluster.cpu_percent > 100 * u32::from(self.cluster.cores) {
             return wrong(
                 "cluster.cpu_percent",
-                "must be at most 100, because each node has one core".into(),
+                "must be at most 100 for each of cluster.cores".into(),
             );
         }
         if zones > nodes {
@@ -411,10 +558,13 @@ impl Script {
         Ok(())
     }
 
-    fn validate(&self) -> Result<(), ScriptError> {
-        self.validate_cluster()?;
-        if !(1.0..=1e6).contains(&self.load.rate) && self.load.rate != 0.0 {
-            return wrong("load.rate", "must be 0, or 1 to 1000000".into());
+    fn validate(&self, max_nodes: u64) -> Result<(), ScriptError> {
+        self.validate_cluster(max_nodes)?;
+        if let Some(scale) = &self.scale {
+            scale.validate(self, max_nodes)?;
+        }
+        if !(1.0..=f64::from(MAX_RATE)).contains(&self.load.rate) && self.load.rate != 0.0 {
+            return wrong("load.rate", format!("must be 0, or 1 to {MAX_RATE}"));
         }
         if self.load.reads > 100 {
             return wrong("load.reads", "is a percentage and must be at most 100".into());
@@ -422,6 +572,12 @@ impl Script {
         if self.load.keys == 0 || self.load.connections == 0 {
             return wrong("load", "keys and connections must be at least 1".into());
         }
+        within("load.threads", self.load.threads as u64, MAX_THREADS as u64)?;
+        within(
+            "load.connections",
+            self.load.connections as u64,
+            (MAX_CONNECTIONS / self.load.threads) as u64,
+        )?;
         if !(Duration::from_millis(5)..=Duration::from_secs(1)).contains(&self.probe.interval) {
             return wrong("probe.interval", "must be \"5ms\" to \"1s\"".into());
         }
@@ -453,7 +609,7 @@ impl Script {
                     }
                     nodes
                 }
-                Action::KillPercent(percent) if !(1..=100).contains(percent) => {
+                Action::KillPercent(percent) | Action::LossyLink(_, percent, _) if !(1..=100).contains(percent) => {
                     return event("the percentage must be 1 to 100".into());
                 }
                 Action::KillZone(zone) | Action::FreezeZone(zone, _) if !(1..=zones).contains(zone) => {
@@ -466,6 +622,14 @@ impl Script {
                 Action::Reconnect(clients) if !(1..=MAX_CLIENTS).contains(clients) => {
                     return event(format!("the number of clients must be 1 to {MAX_CLIENTS}"));
                 }
+                Action::Overload(rate, time)
+                    if !(1..=MAX_RATE).contains(rate) || time.is_zero() || *time > self.duration =>
+                {
+                    return event(format!(
+                        "the rate must be 1 to {MAX_RATE}, and `for` above zero and at most `duration`"
+                    ));
+                }
+                Action::CutLink(nodes, _) | Action::LossyLink(nodes, ..) => nodes,
                 _ => &[],
             };
             if let Some(node) = named.iter().find(|node| !(1..=all).contains(*node)) {
@@ -481,6 +645,14 @@ fn wrong(key: &str, message: String) -> Result<(), ScriptError> {
         key: key.to_owned(),
         message,
     })
+}
+
+fn within(key: &str, value: u64, most: u64) -> Result<(), ScriptError> {
+    if (1..=most).contains(&value) {
+        Ok(())
+    } else {
+        wrong(key, format!("must be 1 to {most}, not {value}"))
+    }
 }
 
 /// Durations as texts.
@@ -519,11 +691,15 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Script, ScriptError> {
-        Script::parse("script.toml", text)
+        Script::parse("script.toml", text, 1)
     }
 
     #[test]
-    fn the_script_of_the_failover_benchmark_is_right() {
+    fn the_scripts_of_the_benchmarks_are_right() {
+        assert_eq!(
+            parse(include_str!("../scale.toml")).unwrap().scale,
+            Some(Scale::default())
+        );
         parse(include_str!("../failover.toml")).unwrap();
     }
 
@@ -553,7 +729,10 @@ mod tests {
                 "freeze [4] for 2s",
                 "freeze zone 2 for 2s",
                 "1000 clients connect",
-                "read one shard"
+                "read one shard",
+                "overload by 50000/s for 2s",
+                "cut link [2, 3] for 2s",
+                "20 % loss on link [2, 3] for 2s"
             ]
         );
     }
@@ -598,8 +777,19 @@ mod tests {
             (event("freeze = [1]"), "`freeze` needs `for`"),
             (
                 event("kill = [1]\nfor = \"1s\""),
-                "`for` is only valid with `freeze` or `freeze_zone`",
+                "`for` is only valid with `freeze`, `freeze_zone`",
             ),
+            (event("overload = 5"), "`overload` needs `for`"),
+            (event("overload = 0\nfor = '1s'"), "the rate must be"),
+            (event("cut_link = [1, 2, 3]\nfor = '1s'"), "two different nodes"),
+            (event("cut_link = [0, 1]\nfor = '1s'"), "there is no node 0"),
+            (event("lossy_link = [1, 2]\nfor = '1s'"), "need each other"),
+            (event("lossy_link = [1, 2]\nloss_percent = 0\nfor = '1s'"), "1 to 100"),
+            (event("kill = [1]\n[scale]"), "has no events"),
+            ("scale.nodes = [1, 3]".to_owned(), "counts from 3 to 64"),
+            ("scale.cores = [2, 1]".to_owned(), "scale.cores: must be an ascending"),
+            ("scale.shards_per_core = 400".to_owned(), "1 to 4096 shards"),
+            ("load.threads = 0".to_owned(), "load.threads"),
             (event("start = \"all\""), "start = \"stopped\""),
             (event("reconnect = 0"), "number of clients must be"),
             ("[[event]]\nat = \"30s\"\nkill = [1]".to_owned(), "not before the end"),

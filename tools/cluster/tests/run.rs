@@ -268,3 +268,49 @@ fn leaders_are_even_when_no_node_could_give_one_to_another() {
     assert!(!is_even(&led(&[5, 3, 3, 3, 2])));
     assert!(!is_even(&led(&[])));
 }
+
+#[test]
+fn a_closed_output_is_no_failure() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_generation-cluster-load"));
+    command.arg("--print-script").stdout(std::io::pipe().unwrap().1);
+    assert_eq!(command.status().unwrap().code(), Some(0));
+}
+
+#[test]
+fn no_event_is_injected_into_an_attached_cluster() {
+    let output = run(
+        Path::new(env!("CARGO_MANIFEST_DIR")),
+        &["--attach", "none.toml", "--script", "failover.toml"],
+    );
+    assert_eq!(output.status.code(), Some(2));
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("injects nothing"),
+        "{output:?}"
+    );
+}
+
+/// A local shell stands in for ssh, and the server is a program that fails. tests/hosts has the real ones.
+#[test]
+fn a_hosts_directory_stays_text_and_is_left_empty_after_a_failure() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let disk = directory.path().join("it's \"$a\"; `true` *");
+    fs::create_dir(&disk).unwrap();
+    let hosts = format!(
+        r#"command = ['sh', '-c', 'printf welcome; eval "$1"']
+        timeout = '10m'
+        node = [{{ name = 'one', address = '127.0.0.1', directory = {} }}]"#,
+        Value::from(disk.to_str())
+    );
+    fs::write(directory.path().join("hosts.toml"), hosts).unwrap();
+    let output = run(
+        directory.path(),
+        &["--hosts", "hosts.toml", "--generation-bin", "/bin/false"],
+    );
+    assert_eq!(output.status.code(), Some(5), "{output:?}");
+    // Certificates are made after the host has received both programs and found ports.
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("certs ca"),
+        "{output:?}"
+    );
+    assert_eq!(fs::read_dir(disk).unwrap().count(), 0);
+}

@@ -250,6 +250,7 @@ fn found(
     let layout = Layout {
         places: places.collect(),
         first: NODES,
+        cores: 1,
         shards: SHARDS,
         durability: settings.durability.into(),
         memory: "64MiB".into(),

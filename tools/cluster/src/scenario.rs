@@ -1,0 +1,85 @@
+//! A run of a script's events on a new cluster.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use generation_bench::system::Environment;
+use generation_cluster_load::client::block_on;
+use generation_cluster_load::program::Program;
+use generation_cluster_load::{LoadError, observe};
+
+use crate::cluster::{Cluster, EVEN, PATIENCE};
+use crate::events::Player;
+use crate::hosts::Hosts;
+use crate::nodes::Nodes;
+use crate::probe::lost;
+use crate::report::{Measured, Report, Settling};
+use crate::script::Script;
+use crate::threads::sleep;
+use crate::timeline::under_load;
+
+pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &AtomicBool) -> Result<Report, LoadError> {
+    let environment = Environment::capture();
+    let (cluster, startup) = Cluster::start(script, hosts, program)?;
+    let idle_cpu = idle_cpu(&cluster.nodes, script.idle, stop);
+    // No sooner: leaders can be even in number while some are still on their way home from the founding.
+    let before = observe::leaders(cluster.client())?;
+    let spin = !cluster.shares_cpus(1);
+    let mut events = Vec::new();
+    let (probes, load) = under_load(script, hosts, &cluster.keyspace, spin, stop, |timeline| {
+        events = Player::new(&cluster, timeline).play();
+    })?;
+    let settling = match settle(&cluster) {
+        // The other hosts may still have every acknowledged write.
+        Err(_) if !hosts.failures().is_empty() => None,
+        settled => Some(settled?),
+    };
+    let keeps = script.cluster.policy == "no-evict";
+    let lost = keeps.then(|| block_on(lost(&cluster.keyspace, &probes))).transpose()?;
+    let after = observe::leaders(cluster.client())?;
+    let gossip_bytes = observe::gossip_bytes(cluster.client())?;
+    // It fails only on a lost host, which the report names.
+    let _ = cluster.nodes.stop(&cluster.nodes.ids());
+    Ok(Report::from(Measured {
+        environment,
+        script: script.clone(),
+        hosts: hosts.reports(),
+        startup: Some(startup),
+        idle_cpu,
+        events,
+        probes,
+        lost,
+        terms: after.terms.saturating_sub(before.terms),
+        leaders: [before.led, after.led],
+        settling,
+        gossip_bytes,
+        load,
+    }))
+}
+
+/// Starts the nodes that were left stopped, so that acknowledged writes are looked for on a whole cluster.
+fn settle(cluster: &Cluster<'_>) -> Result<Settling, LoadError> {
+    let began = Instant::now();
+    cluster.nodes.start(&cluster.nodes.stopped())?;
+    cluster.wait_until_whole(PATIENCE)?;
+    let whole_ms = began.elapsed().as_secs_f64() * 1e3;
+    let even = observe::wait_until_even(cluster.client(), EVEN)?;
+    Ok(Settling {
+        whole_ms,
+        even_ms: even.map(|even| even.as_secs_f64() * 1e3),
+    })
+}
+
+/// Each node's CPU while nobody asks for anything, over the second half of `idle`: the first is for shards to quiesce.
+fn idle_cpu(nodes: &Nodes<'_>, idle: Duration, stop: &AtomicBool) -> BTreeMap<u64, f64> {
+    sleep(idle / 2, stop);
+    let (before, began) = (nodes.running(), Instant::now());
+    sleep(idle / 2, stop);
+    let (after, lasted) = (nodes.running(), began.elapsed());
+    let share = |(id, ns): (u64, u64)| {
+        let since = ns.saturating_sub(*before.get(&id)?);
+        Some((id, since as f64 / lasted.as_nanos() as f64))
+    };
+    after.into_iter().filter_map(share).collect()
+}

@@ -1,0 +1,101 @@
+//! The measured part of a run: the probes and the load, with the events beside them.
+
+use std::cell::RefCell;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use generation_bench::engine::RunSettings;
+use generation_bench::result::{Event, RunResult};
+use generation_cluster_load::LoadError;
+
+use crate::fill;
+use crate::generators::{self, Generators};
+use crate::hosts::Hosts;
+use crate::keyspace::Keyspace;
+use crate::probe::{Prober, ShardProbes};
+use crate::script::Script;
+use crate::threads::sleep;
+
+/// How long a load may outlast its script's time while events are still being carried out.
+const OVERTIME: Duration = Duration::from_hours(1);
+
+/// The clock of the load, and the labels on its charts.
+pub(crate) struct Timeline<'a> {
+    began: Instant,
+    stop: &'a AtomicBool,
+    labels: RefCell<Vec<Event>>,
+}
+
+impl Timeline<'_> {
+    /// Waits for a moment of the load; `false` if the run was interrupted.
+    pub(crate) fn wait_until(&self, at: Duration) -> bool {
+        sleep(at.saturating_sub(self.began.elapsed()), self.stop)
+    }
+
+    /// The flag that a signal sets.
+    pub(crate) const fn stop(&self) -> &AtomicBool {
+        self.stop
+    }
+
+    /// Seconds of the load so far.
+    pub(crate) fn now_s(&self) -> f64 {
+        self.began.elapsed().as_secs_f64()
+    }
+
+    /// Labels the present moment.
+    pub(crate) fn note(&self, text: &str) {
+        self.labels.borrow_mut().push(Event {
+            at_s: self.now_s(),
+            text: text.to_owned(),
+        });
+    }
+}
+
+/// Runs `events` under load, which ends when they and the script's time are over. With `spin`, generators poll without pause.
+pub(crate) fn under_load(
+    script: &Script,
+    hosts: &Hosts,
+    keyspace: &Keyspace,
+    spin: bool,
+    stop: &AtomicBool,
+    events: impl FnOnce(&Timeline<'_>),
+) -> Result<(Vec<ShardProbes>, Option<RunResult>), LoadError> {
+    if script.load.fill {
+        fill::write(keyspace, &script.load, stop)?;
+    }
+    let settings = RunSettings {
+        spin,
+        ..generators::settings(script, script.load.rate, script.duration + OVERTIME)
+    };
+    let generators = (script.load.rate > 0.0)
+        .then(|| Generators::connect(hosts, keyspace, script, &settings))
+        .transpose()?;
+    let timeline = Timeline {
+        began: Instant::now(),
+        stop,
+        labels: RefCell::default(),
+    };
+    let writers = Prober::start(keyspace.clone(), script.probe.clone(), timeline.began)?;
+    let over = AtomicBool::new(false);
+    let (probes, load) = std::thread::scope(|scope| {
+        let load = scope.spawn(|| generators.map(|generators| generators.run(&over)).transpose());
+        events(&timeline);
+        timeline.wait_until(script.duration);
+        over.store(true, Ordering::Relaxed);
+        (
+            writers.finish(),
+            load.join().expect("invariant: generators return their errors"),
+        )
+    });
+    let load = match load {
+        // The probes are still worth a report, which names the hosts.
+        Err(_) if !hosts.failures().is_empty() => None,
+        load => load?,
+    };
+    let load = load.map(|load| RunResult {
+        interrupted: stop.load(Ordering::Relaxed),
+        events: timeline.labels.into_inner(),
+        ..load
+    });
+    Ok((probes?, load))
+}
