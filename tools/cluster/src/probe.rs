@@ -104,7 +104,7 @@ impl Prober {
 }
 
 /// The beginning of keys of each shard, by shard. Its slot is in the half that a split gives away, which waits longest.
-async fn names(client: &Client, keyspace: &Keyspace) -> Result<BTreeMap<u16, String>, LoadError> {
+fn names(client: &Client, keyspace: &Keyspace) -> Result<BTreeMap<u16, String>, LoadError> {
     let (map, mut names) = (client.known_map(), BTreeMap::new());
     let is_sharded = client.placement().home(keyspace.database).is_none();
     let shards = if is_sharded { map.shards.len() } else { 1 };
@@ -115,19 +115,13 @@ async fn names(client: &Client, keyspace: &Keyspace) -> Result<BTreeMap<u16, Str
         // Keys with one tag are of one shard.
         let name = format!("{}{{probe-{number}}}-", keyspace.prefix);
         let slot = client.placement().slot_of(keyspace.database, name.as_bytes());
-        if is_sharded
-            && !map
-                .ranges
-                .iter()
-                .any(|range| (range.first.midpoint(range.last + 1)..=range.last).contains(&slot))
-        {
-            continue;
+        let range = map
+            .ranges
+            .iter()
+            .find(|range| (range.first..=range.last).contains(&slot));
+        if let Some(range) = range.filter(|range| !is_sharded || slot >= range.first.midpoint(range.last + 1)) {
+            names.entry(range.shard).or_insert(name);
         }
-        let read = client
-            .get(&name)
-            .await
-            .map_err(|error| LoadError::Client(error.to_string()))?;
-        names.entry(read.meta.shard).or_insert(name);
     }
     let missing = shards - names.len();
     Err(LoadError::Client(format!(
@@ -142,7 +136,9 @@ async fn probe(
     over: &AtomicBool,
 ) -> Result<Vec<ShardProbes>, LoadError> {
     let client = keyspace.connect(settings.timeout).await?;
-    let names = names(&client, keyspace).await?;
+    let names = names(&client, keyspace)?;
+    // These open the connections. A shard that does not answer shows in its probes.
+    futures_util::future::join_all(names.values().map(|name| client.get(name).into_future())).await;
     let shards = names
         .into_iter()
         .map(|(shard, name)| of_shard(&client, shard, name, keyspace.ttl, settings, began, over));
