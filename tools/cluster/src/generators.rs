@@ -109,7 +109,7 @@ impl<'a> Generators<'a> {
             result
         })?;
         for reason in result.invalid.iter_mut().chain(&mut result.error) {
-            *reason = host.label(&reason);
+            *reason = host.label(reason.replace("--threads", "load.threads"));
         }
         Ok(result)
     }

@@ -37,7 +37,7 @@ const OFFERED: &str = "offered operations/s";
 const LABELS: f64 = 0.2;
 
 /// A cell with more bytes may take several lines.
-const LONG_CELL: usize = 40;
+const LONG_CELL: usize = 30;
 
 /// A named line of points; one that is not finite is a gap.
 struct Curve {

@@ -24,7 +24,7 @@ use session::Session;
 const LOGINS: usize = 8;
 
 enum Transport {
-    Local(Machine),
+    Local(Box<Machine>),
     Remote(Session),
 }
 
@@ -179,7 +179,7 @@ impl Hosts {
             }
             if hosts.is_empty() {
                 let machine = Machine::new(directory.to_owned(), program.to_owned());
-                hosts.push(Host::new("this machine", None, Transport::Local(machine))?);
+                hosts.push(Host::new("this machine", None, Transport::Local(Box::new(machine)))?);
             }
             Ok(hosts)
         };
