@@ -16,8 +16,8 @@
 //!   [`BUSY_PERIOD`], however slow they are.
 //! - A beat of writes that nothing had to wait for shows that they are sparse, so that waiting would batch little. The period after it is
 //!   a quarter, unless several writes arrive meanwhile.
-//! - While [other nodes append](foreign) between its beats, an idle core waits up to a second period for their next append, and beats
-//!   in that turn.
+//! - While [other nodes append](foreign) between beats of several writes, an idle core waits up to a second period for their next append,
+//!   and beats in that turn.
 //! - An idle core thus spends CPU to save time. On a [busy](load) one the period is at least [`BUSY_PERIOD`], so it batches instead.
 //! - A shard follows its own unanswered entries or rounds a period apart, and not at all once they take [`PIPELINE`] usual periods. What waits
 //!   then has not been proposed, and is not in doubt if the leader is lost.
@@ -142,9 +142,9 @@ impl Beat {
         rhythm.is_answered.set(false);
         if traffic == Traffic::Writes {
             self.0.linger.release();
-            self.0.arrived.set(0);
+            let writes = self.0.arrived.take();
             if last < Some(now) {
-                self.0.appends.beat();
+                self.0.appends.beat(writes);
             }
         }
     }

@@ -10,7 +10,7 @@ use std::cell::Cell;
 pub(super) struct ForeignAppends {
     in_turn: Cell<bool>,
     since_beat: Cell<bool>,
-    /// One came between the last two beats.
+    /// One came between the last two beats, and writes are dense enough that waiting batches them.
     are_regular: Cell<bool>,
 }
 
@@ -20,8 +20,8 @@ impl ForeignAppends {
         self.since_beat.set(true);
     }
 
-    pub(super) fn beat(&self) {
-        self.are_regular.set(self.since_beat.take());
+    pub(super) fn beat(&self, writes: usize) {
+        self.are_regular.set(self.since_beat.take() && writes > 1);
     }
 
     pub(super) fn end_turn(&self) {

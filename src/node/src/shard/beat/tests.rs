@@ -165,6 +165,7 @@ fn a_busy_core_waits_for_its_commit_until_it_has_time_again() {
 fn a_beat_waits_for_the_next_append_of_another_node_only_while_those_come() {
     let core = Core::new();
     let end_turn = || core.beat.count_turn(core.origin, || core.origin);
+    core.beat.arrive(core.at(10_000), 2);
     core.beat.share_frame();
     core.beat.strike(Writes, core.at(10_000));
     end_turn();
