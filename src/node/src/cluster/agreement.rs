@@ -308,11 +308,12 @@ impl Agreement {
             {
                 continue;
             }
+            let (sent, is_static) = (self.own().encode(), !view.managed);
             let call = peers.call(
                 PeerId { node, core: 0 },
                 CONTROLLER,
                 Kind::Agreement.code(),
-                self.own().encode(),
+                sent.clone(),
                 now + TIMEOUT,
             );
             let this = Rc::clone(self);
@@ -324,6 +325,9 @@ impl Agreement {
                     ),
                     Err(PeerError::Refused(Refusal::Unanswered)) => this.hear(node, &Announcement::of_first_release()),
                     Err(_) => {}
+                }
+                if is_static && this.own().encode() != sent {
+                    this.forget(node);
                 }
                 this.asking.borrow_mut().remove(&node);
             }));

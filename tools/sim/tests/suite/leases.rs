@@ -27,6 +27,7 @@ fn setup() -> NodeSetup {
         redis_timeout: Some(Duration::from_secs(20)),
         ..NodeSetup::default()
     };
+    setup.replication.as_mut().unwrap().timing.lease_reads = None;
     setup.databases[1].retention = Retention::NoEvict;
     (setup.databases[2].retention, setup.databases[2].lease) = (Retention::NoEvict, LeaseUse::On);
     setup.databases[3].lease = LeaseUse::Off;
@@ -208,6 +209,7 @@ fn promises_that_are_over_when_they_arrive_give_no_lease() {
         cluster.pass(7);
         let leader = cluster.leader();
         let lane = cluster.lane(leader);
+        assert_eq!(cluster.stat(leader, "node.leased_databases").unwrap() & 1, 1);
         // Each arrives just after the round of the one before.
         let reads = [(); 10].map(|()| {
             cluster.sim.run_for(250 * MS);

@@ -9,7 +9,7 @@ use generation_sim::{Kill, NodeSetup, Response, Sim, Weather};
 
 use super::{Lane, call, call_with, lane_of, status};
 
-/// Synchronous replication among a fixed list of nodes, with a journal of this shape.
+/// Synchronous replication among a fixed list of nodes, with a journal of this shape. Every read takes a round.
 pub fn replication(segment_bytes: u64, segments: usize, snapshot_bytes: u64) -> Replication {
     Replication {
         cluster: 1,
@@ -17,7 +17,10 @@ pub fn replication(segment_bytes: u64, segments: usize, snapshot_bytes: u64) -> 
         segment_bytes,
         segments,
         snapshot_bytes,
-        timing: Timing::default(),
+        timing: Timing {
+            lease_reads: Some(false),
+            ..Timing::default()
+        },
         membership: Membership::Fixed,
     }
 }
