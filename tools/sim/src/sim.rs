@@ -479,6 +479,7 @@ impl Sim {
             NodeTotals {
                 datagrams: state.sent,
                 bytes: state.sent_bytes,
+                syncs: state.storage.syncs,
                 gossip_messages: gossip.messages,
                 gossip_bytes: gossip.bytes,
                 cpu: ran.get(node).copied().unwrap_or_default(),

@@ -116,6 +116,8 @@ pub(crate) struct Storage {
     pub(crate) generation: u64,
     /// Syncs that will fail, whatever the weather.
     pub(crate) failing_syncs: u64,
+    /// Syncs of files that have ended.
+    pub(crate) syncs: u64,
     /// Whether bits have flipped.
     pub(crate) rot: Rot,
 }
@@ -332,6 +334,7 @@ impl Storage {
         inode: Inode,
         mark: u64,
     ) -> Result<()> {
+        self.syncs += 1;
         let ordered = self.failing_syncs > 0;
         let fails = ordered || dice.chance(weather.sync_error_per_mille);
         self.failing_syncs -= u64::from(ordered);

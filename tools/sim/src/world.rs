@@ -392,6 +392,7 @@ pub(crate) fn host_of(addr: SocketAddr) -> Option<Host> {
 pub(crate) struct NodeTotals {
     pub(crate) datagrams: u64,
     pub(crate) bytes: u64,
+    pub(crate) syncs: u64,
     pub(crate) gossip_messages: u64,
     pub(crate) gossip_bytes: u64,
     /// Processor time of this machine that its tasks had.

@@ -119,6 +119,15 @@ enum Command {
         #[arg(long, value_name = "FILTER", conflicts_with = "json")]
         log: Option<Targets>,
     },
+    /// Counts datagrams, bytes and syncs for a request, in clusters of several sizes under the same load for each node.
+    Cost {
+        /// The sizes.
+        #[arg(long, value_delimiter = ',', default_value = "3,12,48,200")]
+        nodes: Vec<u16>,
+        /// The seed.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
     /// Draws a page of what `sim large --json` has printed: cost against size.
     Page {
         /// Files of such lines.
@@ -227,6 +236,7 @@ fn execute(command: Command) -> Result<bool, String> {
                     .try_fold(true, |held, nodes| Ok(run_large(&setup(nodes), json)? && held))
             })
         }
+        Command::Cost { nodes, seed } => print_costs(&nodes, seed),
         Command::Page { results, output } => draw_page(&results, &output),
         Command::Scenarios => {
             for scenario in SCENARIOS {
@@ -235,6 +245,29 @@ fn execute(command: Command) -> Result<bool, String> {
             Ok(true)
         }
     }
+}
+
+/// Prints a row of a Markdown table for each size.
+fn print_costs(sizes: &[u16], seed: u64) -> Result<bool, String> {
+    println!(
+        "| nodes | datagrams | their bytes | bytes of gossip | syncs | busiest core's share; over the mean | idle datagrams a second: median; most |"
+    );
+    println!("|---|---|---|---|---|---|---|");
+    for &nodes in sizes {
+        let cost = large::cost::measure(nodes, seed).map_err(|error| format!("{nodes} nodes: {error}"))?;
+        println!(
+            "| {nodes} | {:.2} | {:.0} | {:.0} | {:.2} | {:.2} %; {:.2} | {}; {} |",
+            cost.datagrams,
+            cost.bytes,
+            cost.gossip_bytes,
+            cost.syncs,
+            cost.busiest_share * 100.0,
+            cost.busiest_share * f64::from(nodes),
+            cost.idle_median,
+            cost.idle_max
+        );
+    }
+    Ok(true)
 }
 
 /// Runs a large cluster; says whether every phase came to its end.

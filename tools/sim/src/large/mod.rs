@@ -11,6 +11,7 @@
 //! comes to its end in time.
 
 mod callers;
+pub mod cost;
 mod meter;
 pub mod page;
 
@@ -163,6 +164,9 @@ pub enum LargeError {
     /// The setup cannot be run.
     #[error("{0}")]
     Setup(&'static str),
+    /// Requests failed, so that their cost means nothing.
+    #[error("{0} requests failed")]
+    Failed(u32),
     /// A phase took longer than anything may.
     #[error("{phase}: not within {} simulated minutes: {what}", PATIENCE.as_secs() / 60)]
     Late {
@@ -186,7 +190,12 @@ pub fn run(setup: &LargeSetup, mut progress: impl FnMut(&Phase)) -> Result<Outco
         ));
     }
     let (began, cpu) = (Instant::now(), processor_time());
-    let mut cluster = Cluster::new(setup);
+    let settings = NodeSettings {
+        heartbeat: HEARTBEAT,
+        gossip_interval: HEARTBEAT,
+        durability: Durability::Memory,
+    };
+    let mut cluster = Cluster::new(setup, settings);
     let mut phases = Vec::new();
     for (name, _) in PHASES {
         let meter = Meter::begin(&cluster.sim);
@@ -207,9 +216,19 @@ pub fn run(setup: &LargeSetup, mut progress: impl FnMut(&Phase)) -> Result<Outco
 /// What took how long.
 type Took = Vec<(&'static str, Duration)>;
 
+/// The settings in which measurements differ.
+#[derive(Clone, Copy)]
+struct NodeSettings {
+    /// Interval of heartbeats and pings.
+    heartbeat: Duration,
+    gossip_interval: Duration,
+    durability: Durability,
+}
+
 /// A cluster while it runs.
 struct Cluster<'a> {
     setup: &'a LargeSetup,
+    settings: NodeSettings,
     sim: Sim,
     /// The version of the records that was the newest when it was last looked, and since when.
     newest: (u64, Instant),
@@ -223,7 +242,7 @@ struct Groups {
 }
 
 impl<'a> Cluster<'a> {
-    fn new(setup: &'a LargeSetup) -> Self {
+    fn new(setup: &'a LargeSetup, settings: NodeSettings) -> Self {
         let weather = Weather {
             delay: Duration::from_micros(250),
             jitter: Duration::from_micros(250),
@@ -232,12 +251,13 @@ impl<'a> Cluster<'a> {
         let mut sim = Sim::new(setup.seed, weather);
         sim.measure_nodes();
         sim.gossip(GossipSetup {
-            interval: HEARTBEAT,
+            interval: settings.gossip_interval,
             seeds: vec![0, 1, 2],
         });
         let start = sim.now();
         Self {
             setup,
+            settings,
             sim,
             newest: (0, start),
         }
@@ -247,17 +267,7 @@ impl<'a> Cluster<'a> {
     fn run(&mut self, phase: &'static str) -> Result<Took, LargeError> {
         let half = self.setup.nodes / 2;
         match phase {
-            "start" => {
-                let found = Order::Found {
-                    replication: 3,
-                    replace_after_ms: REPLACE_AFTER.as_millis() as u64,
-                };
-                self.start_nodes(half);
-                let per_node = Order::Configure("moves_per_node", MOVES.0);
-                let total = Order::Configure("moves_total", MOVES.1);
-                self.order(phase, vec![vec![found, per_node, total]])?;
-                self.join(phase, 1..half)
-            }
+            "start" => self.bootstrap(phase, half),
             "join storm" => {
                 self.start_nodes(self.setup.nodes - half);
                 self.join(phase, half..self.setup.nodes)
@@ -278,6 +288,19 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Starts the first nodes, and forms a cluster of them.
+    fn bootstrap(&mut self, phase: &'static str, nodes: usize) -> Result<Took, LargeError> {
+        let found = Order::Found {
+            replication: 3,
+            replace_after_ms: REPLACE_AFTER.as_millis() as u64,
+        };
+        self.start_nodes(nodes);
+        let per_node = Order::Configure("moves_per_node", MOVES.0);
+        let total = Order::Configure("moves_total", MOVES.1);
+        self.order(phase, vec![vec![found, per_node, total]])?;
+        self.join(phase, 1..nodes)
+    }
+
     fn node_setup(&self, node: usize) -> NodeSetup {
         NodeSetup {
             cores: 1,
@@ -289,18 +312,18 @@ impl<'a> Cluster<'a> {
             // It knows nobody: it learns of the others from the records.
             nodes: 1,
             peer_limits: PeerLimits {
-                ping_interval: HEARTBEAT,
-                suspect_after: 5 * HEARTBEAT,
+                ping_interval: self.settings.heartbeat,
+                suspect_after: 5 * self.settings.heartbeat,
                 mesh_nodes: self.setup.mesh,
                 ..PeerLimits::default()
             },
             replication: Some(Replication {
                 cluster: 1,
-                durability: Durability::Memory,
+                durability: self.settings.durability,
                 segment_bytes: Replication::MIN_SEGMENT_BYTES,
                 segments: 16,
                 snapshot_bytes: Replication::MIN_SEGMENT_BYTES,
-                timing: Timing::of(HEARTBEAT),
+                timing: Timing::of(self.settings.heartbeat),
                 membership: Membership::Managed {
                     zone: format!("zone-{}", node % self.setup.zones),
                 },

@@ -1,6 +1,6 @@
 //! A large cluster, made small: every phase comes to its end.
 
-use generation_sim::large::{LargeError, LargeSetup, PHASES, run};
+use generation_sim::large::{LargeError, LargeSetup, PHASES, cost, run};
 
 #[test]
 fn thirty_nodes_come_through_every_phase() {
@@ -36,4 +36,17 @@ fn too_few_nodes_are_refused() {
         ..LargeSetup::default()
     };
     assert!(matches!(run(&setup, |_| {}), Err(LargeError::Setup(_))));
+}
+
+#[test]
+fn a_request_costs_about_the_same_on_twice_the_nodes() {
+    let [three, six] = [3, 6].map(|nodes| cost::measure(nodes, 1).unwrap());
+    for ratio in [
+        six.datagrams / three.datagrams,
+        six.bytes / three.bytes,
+        six.syncs / three.syncs,
+    ] {
+        assert!((0.7..1.3).contains(&ratio), "{three:?}, {six:?}");
+    }
+    assert!(six.busiest_share < three.busiest_share, "{three:?}, {six:?}");
 }
