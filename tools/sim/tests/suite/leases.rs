@@ -190,7 +190,7 @@ fn a_change_of_voters_ends_the_lease() {
         let change = ChangeMembers::RemoveVoters([replica(&cluster, followers[0]).config().id].into());
         let own = replica(&cluster, leader);
         spawn(&mut cluster, leader, async move {
-            drop(own.raft().change_membership(change, false).await)
+            drop(own.raft().change_membership(change, false).await);
         });
         cluster.sim.run_for(10 * MS);
         assert_ne!(status(&cluster.call(leader, GET)), Status::Ok);

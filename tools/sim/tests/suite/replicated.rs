@@ -857,6 +857,7 @@ fn led_by_first(seed: u64, shards: u16) -> (Sim, Lane, Vec<u16>) {
     let mut setup = NodeSetup { shards, ..setup() };
     let replication = setup.replication.as_mut().unwrap();
     (replication.segment_bytes, replication.snapshot_bytes) = (32 << 20, 32 << 20);
+    replication.timing.lease_reads = Some(false);
     let (mut sim, lane) = complete_with(seed, &setup);
     eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 4).then_some(()));
     sim.run_for(Duration::from_secs(3));

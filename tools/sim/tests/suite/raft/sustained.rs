@@ -81,14 +81,16 @@ impl Load {
         // With when it was sent, if it is the other client's, and the number of its key otherwise.
         let mut in_flight: Vec<(Lane, u64, Option<Instant>, usize)> = Vec::new();
         let (mut probes, mut sent) = (0_usize, 0_usize);
-        while keys.peek().is_some() || !in_flight.is_empty() {
-            if keys.peek().is_some() && in_flight.iter().all(|write| write.2.is_none()) {
+        let (mut refused, mut resumes_at) = (Vec::new(), self.cluster.sim.now());
+        while keys.peek().is_some() || !refused.is_empty() || !in_flight.is_empty() {
+            if (keys.peek().is_some() || !refused.is_empty()) && in_flight.iter().all(|write| write.2.is_none()) {
                 probes += 1;
                 let (lane, id) = self.send(format!("probe-{}", probes % 16).as_bytes(), b"short");
                 in_flight.push((lane, id, Some(self.cluster.sim.now()), 0));
             }
             while in_flight.len() <= WINDOW
-                && let Some(number) = keys.next()
+                && resumes_at <= self.cluster.sim.now()
+                && let Some(number) = refused.pop().or_else(|| keys.next())
             {
                 let (lane, id) = self.send(&key(number), &value);
                 in_flight.push((lane, id, None, number));
@@ -106,8 +108,8 @@ impl Load {
             let (.., began, number) = in_flight.swap_remove(place);
             if self.allows_busy && began.is_none() && status(&response) == Status::Busy {
                 assert!(response.retry_after_ms.is_some_and(|ms| ms <= 250), "{response:?}");
-                let (lane, id) = self.send(&key(number), &value);
-                in_flight.push((lane, id, None, number));
+                refused.push(number);
+                resumes_at = self.cluster.sim.now() + Duration::from_millis(response.retry_after_ms.unwrap().into());
                 continue;
             }
             assert_eq!(status(&response), Status::Ok, "after {sent} writes: {response:?}");
@@ -196,6 +198,8 @@ fn the_journal_follows_the_data_and_snapshots_cost_less_than_the_log() {
 fn the_journal_leaves_the_disk_space_that_snapshots_need() {
     const KEYS: usize = 500;
     let mut load = Load::new(1, 1_000, 1 << 30);
+    // The disk leaves the journal so little space that delays alone may not be enough.
+    load.allows_busy = true;
     let capacity_bytes = (KEYS * VALUE_BYTES * 5 / 2) as u64;
     load.cluster
         .sim
