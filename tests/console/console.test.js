@@ -142,7 +142,8 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await cluster.run("database", "set", "9", "--unsharded", "--policy", "no-evict", "--quota", "1MiB");
     await putAll([{ key: "job", value: "x" }], 9);
     await visit("overview");
-    const name = /^Database 9 Unsharded, in shard \d+ Node \d no-evict linearizable 1 .* of 1(\.0+)? MiB.* off \(default\)/;
+    const name =
+      /^Database 9 Unsharded, in shard \d+ Node \d no-evict linearizable 1 .* of 1(\.0+)? MiB.* off \(default\)/;
     await region("Databases").getByRole("row", { name }).waitFor();
   });
 

@@ -175,7 +175,7 @@ pub fn sweep_with<E>(
 ) -> Result<Found, E> {
     let duration = settings.duration;
     // Returns the verdict on a rate, or `None` if the sweep was stopped or has lost its target.
-    let mut step = |rate_per_s, is_past_knee: bool, runs: &mut Vec<RunResult>| -> Result<_, E> {
+    let mut try_rate = |rate_per_s, is_past_knee: bool, runs: &mut Vec<RunResult>| -> Result<_, E> {
         let mut settings = RunSettings {
             mode: Mode::Open {
                 rate_per_s,
@@ -203,7 +203,7 @@ pub fn sweep_with<E>(
     let mut found = Found::default();
     let (mut bad, mut behind) = (None, 0);
     while let Some(rate_per_s) = sweep.next(found.knee_per_s, bad) {
-        let Some(verdict) = step(rate_per_s, false, &mut found.runs)? else {
+        let Some(verdict) = try_rate(rate_per_s, false, &mut found.runs)? else {
             return Ok(found);
         };
         if verdict == Verdict::Good {
@@ -225,7 +225,7 @@ pub fn sweep_with<E>(
     };
     while rate_per_s < sweep.max_per_s {
         rate_per_s = (rate_per_s * OVERLOAD_STEP).min(sweep.max_per_s);
-        let verdict = step(rate_per_s, true, &mut found.runs)?;
+        let verdict = try_rate(rate_per_s, true, &mut found.runs)?;
         let peak_per_s = found.runs.iter().map(|run| run.rate_per_s).fold(0.0, f64::max);
         if matches!(verdict, None | Some(Verdict::GeneratorTooSlow)) || rate_per_s >= OVERLOAD_FACTOR * peak_per_s {
             break;

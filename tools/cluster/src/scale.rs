@@ -116,8 +116,8 @@ pub(crate) fn run(
         script.cluster.shards = nodes as u16 * cores * scale.shards_per_core;
         let cause = match measure(&script, scale, hosts, program, stop) {
             _ if stop.load(Ordering::Relaxed) => "interrupted".to_owned(),
-            Ok(step) => {
-                steps.push(step);
+            Ok(measured) => {
+                steps.push(measured);
                 continue;
             }
             Err(cause) if steps.is_empty() => return Err(cause),
