@@ -50,7 +50,7 @@ struct Set {
     #[command(flatten)]
     connection: Connection,
     /// The database, from 0 to 15.
-    #[arg(value_name = "N", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     number: u8,
     /// Keep all its keys in one slot, so that every command, transaction and script is atomic over any keys. It must be empty, and
     /// must fit one node.

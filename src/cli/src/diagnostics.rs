@@ -42,7 +42,7 @@ struct Listing {
     #[arg(long, value_name = "NODE")]
     node: Option<u64>,
     /// Show only this database [default: all].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     database: Option<u8>,
     /// Show at most this many, up to 200.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=LISTED as i64))]

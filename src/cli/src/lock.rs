@@ -50,7 +50,7 @@ pub struct Args {
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     kill_after: Option<Duration>,
     /// The database of the lock's key, from 0 to 15.
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     database: u8,
     /// Become the command, and die with this parent process.
     #[arg(long, hide = true, value_name = "PID")]

@@ -62,7 +62,7 @@ enum Command {
         /// The key, or the prefix of a scan or a watch [default: every key]
         key: Option<std::ffi::OsString>,
         /// The database of the key.
-        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
         database: u8,
         /// Serial number of the identity's certificate.
         #[arg(long, value_name = "HEX")]

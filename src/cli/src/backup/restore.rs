@@ -34,10 +34,10 @@ pub(super) struct Restore {
     #[arg(long)]
     prefix: Option<OsString>,
     /// Restore only this database of the backup, and leave the cluster's other databases as they are.
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     database: Option<u8>,
     /// Restore that database under another number.
-    #[arg(long, value_name = "NUMBER", requires = "database", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    #[arg(long, value_name = "NUMBER", requires = "database", value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     into_database: Option<u8>,
     /// Keep the cluster's entries, except those whose key the backup has.
     #[arg(long, conflicts_with = "replace")]

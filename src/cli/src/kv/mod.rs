@@ -49,7 +49,7 @@ pub struct Args {
     #[command(flatten)]
     connection: Connection,
     /// The database of the keys, from 0 to 15, as Redis clients choose it with SELECT [default: 0].
-    #[arg(long, global = true, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    #[arg(long, global = true, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     database: Option<u8>,
     #[command(subcommand)]
     command: KvCommand,

@@ -90,7 +90,7 @@ pub(crate) struct Args {
     #[arg(long)]
     all_bad_lines: bool,
     /// Redis: store the keys of one database in this database [default: the same number].
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..=i64::from(DATABASES - 1)))]
     into_database: Option<u8>,
     /// The value of `--database`, which means the same.
     #[arg(from_global)]
