@@ -173,10 +173,10 @@ pub(crate) fn server(
     server.transport_config(Arc::clone(transport));
     server.time_source(Arc::clone(clock) as _);
     server.migration(config.limits.migration);
-    // Every attempt is accepted, refused or told to retry as it arrives, so none is ever pending.
-    server.max_incoming(1);
-    server.incoming_buffer_size(0);
-    server.incoming_buffer_size_total(0);
+    // The attempts that wait for their turn, and one that is being decided. A first flight may take several datagrams.
+    server.max_incoming(config.limits.handshakes + 1);
+    server.incoming_buffer_size(32 << 10);
+    server.incoming_buffer_size_total(4 << 20);
     // Retry is asked for under load only; tokens for later connections would have to be remembered to be used once.
     let mut tokens = ValidationTokenConfig::default();
     tokens.sent(0);

@@ -18,7 +18,7 @@ use crate::cid;
 use crate::config::{self, DriverConfig, Limits, MAX_TRAIN_BYTES, Profile, UnixTime, WIDE_WINDOW_BYTES};
 use crate::congestion::SHORT_PACKET_BYTES;
 use crate::error::{CloseReason, ConnectError, Misrouted, StreamError};
-use crate::handshakes::{Handshake, Handshakes};
+use crate::handshakes::{Attempt, Backlog, Handshake, Handshakes};
 use crate::steer;
 use crate::timers::Timers;
 use crate::tls::{ClientCrypto, ServerCrypto};
@@ -191,6 +191,7 @@ pub struct Driver {
     rng: Arc<Mutex<StdRng>>,
     connections: usize,
     handshakes: Handshakes,
+    backlog: Backlog,
     generation: u32,
     refusing: bool,
     stats: DriverStats,
@@ -244,6 +245,7 @@ impl Driver {
             rng,
             connections: 0,
             handshakes: Handshakes::default(),
+            backlog: Backlog::default(),
             generation: 0,
             refusing: false,
             stats: DriverStats::default(),
@@ -317,11 +319,12 @@ impl Driver {
 
     /// When [`handle_timeout`](Self::handle_timeout) is due, at the latest.
     pub fn next_timeout(&self) -> Option<Instant> {
-        self.timers.next()
+        self.backlog.next_turn().or_else(|| self.timers.next())
     }
 
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
+        self.accept_waiting(now, &mut Vec::new());
         while let Some(index) = self.timers.pop_due(now) {
             let Some(record) = self.records[index as usize].as_mut() else {
                 continue;
@@ -779,7 +782,7 @@ impl Driver {
     fn admit(&mut self, now: Instant, incoming: Incoming, buffer: &mut Vec<u8>) {
         let limits: &Limits = &self.config.limits;
         let (address, is_validated) = (incoming.remote_address().ip(), incoming.remote_address_validated());
-        if self.refusing || self.connections >= limits.connections {
+        if self.refusing || self.connections + self.backlog.waiting.len() >= limits.connections {
             self.stats.refused += 1;
             let transmit = self.endpoint.refuse(incoming, buffer);
             self.respond(&transmit, buffer);
@@ -793,8 +796,35 @@ impl Driver {
             self.stats.ignored += 1;
             self.endpoint.ignore(incoming);
         } else {
+            let is_peer = cid::is_wide(incoming.orig_dst_cid());
+            let place = self.handshakes.begin(is_validated.then_some(address));
+            let attempt = Attempt {
+                incoming,
+                place,
+                since: now,
+            };
+            // The clients that a failover sends here must not keep the nodes apart.
+            if is_peer {
+                self.backlog.waiting.push_front(attempt);
+            } else {
+                self.backlog.waiting.push_back(attempt);
+            }
+            self.accept_waiting(now, buffer);
+        }
+    }
+
+    /// Begins this turn's handshakes.
+    fn accept_waiting(&mut self, now: Instant, buffer: &mut Vec<u8>) {
+        while let Some(Attempt { incoming, place, since }) = self.backlog.pop(now) {
+            // A client that has not given up sends its first packet again.
+            if self.refusing || since + self.config.limits.handshake_timeout / 2 <= now {
+                self.stats.ignored += 1;
+                self.handshakes.end(&mut Some(place));
+                self.endpoint.ignore(incoming);
+                continue;
+            }
             let profile = Profile {
-                loopback: address.is_loopback(),
+                loopback: incoming.remote_address().ip().is_loopback(),
                 wide: cid::is_wide(incoming.orig_dst_cid()),
             };
             let server = self
@@ -804,11 +834,11 @@ impl Driver {
             match self.endpoint.accept(incoming, now, buffer, server) {
                 Ok((handle, connection)) => {
                     self.stats.accepted += 1;
-                    let handshake = self.handshakes.begin(is_validated.then_some(address));
-                    self.insert(now, handle, connection, Some(handshake));
+                    self.insert(now, handle, connection, Some(place));
                 }
                 Err(error) => {
                     self.stats.ignored += 1;
+                    self.handshakes.end(&mut Some(place));
                     if let Some(transmit) = error.response {
                         self.respond(&transmit, buffer);
                     }

@@ -3,15 +3,23 @@
 //! Half of [`Limits::handshakes`] goes to whoever comes first. In the other half a host gets a place only while it holds fewer than a
 //! sixteenth of all, so one host that never finishes its handshakes keeps nobody else out. A handshake counts for a host only when its
 //! address was validated: otherwise forged packets could use up the share of another.
+//!
+//! Beginning a handshake costs a key exchange and a signature, so a turn begins [`PER_TURN`], and the others wait in a [`Backlog`].
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
+use std::time::{Duration, Instant};
+
+use quinn_proto::Incoming;
 
 use crate::config::Limits;
 
 /// Into how many shares the limit is divided.
 const SHARES: usize = 16;
+
+/// Handshakes that one turn begins. A turn is known by its time.
+const PER_TURN: usize = 2;
 
 /// The host that an address counts for in per-host limits. In IPv6 that is its /64 network, all of which one machine usually has.
 pub fn host_of(address: IpAddr) -> IpAddr {
@@ -64,6 +72,41 @@ impl Handshakes {
                 held.remove();
             }
         }
+    }
+}
+
+/// A connection attempt that has its place, and waits for a turn.
+pub(crate) struct Attempt {
+    pub(crate) incoming: Incoming,
+    pub(crate) place: Handshake,
+    pub(crate) since: Instant,
+}
+
+/// The attempts that wait. Their places bound them.
+#[derive(Default)]
+pub(crate) struct Backlog {
+    pub(crate) waiting: VecDeque<Attempt>,
+    /// The last turn that has taken any, and how many.
+    turn: Option<Instant>,
+    taken: usize,
+}
+
+impl Backlog {
+    /// The next attempt, if this turn may take another.
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<Attempt> {
+        if self.turn.replace(now) != Some(now) {
+            self.taken = 0;
+        }
+        let attempt = (self.taken < PER_TURN).then(|| self.waiting.pop_front())??;
+        self.taken += 1;
+        Some(attempt)
+    }
+
+    /// When the next turn is due, if any wait.
+    #[inline]
+    pub(crate) fn next_turn(&self) -> Option<Instant> {
+        let turn = self.turn.filter(|_| !self.waiting.is_empty())?;
+        Some(turn + Duration::from_micros(1))
     }
 }
 

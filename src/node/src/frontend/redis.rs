@@ -6,6 +6,7 @@ mod directory;
 mod envelope;
 pub(crate) mod farewell;
 mod feeds;
+mod handshakes;
 mod listener;
 mod load;
 mod mover;
@@ -39,6 +40,7 @@ use rustls::{ServerConfig, ServerConnection};
 use self::broadcast::{Arrivals, Broadcasts};
 use self::directory::Directory;
 use self::feeds::Feeds;
+use self::handshakes::Handshakes;
 use self::mover::Mover;
 use self::peers::{Peers, Seat};
 use self::sharing::Exchanges;
@@ -102,6 +104,7 @@ pub(crate) struct RedisFrontend {
     cluster: Cluster,
     broadcasts: Broadcasts,
     mover: Mover,
+    handshakes: Handshakes,
     /// Channels with deferred requests.
     stalled: Vec<ChannelRef>,
     touched: Vec<ChannelRef>,
@@ -155,6 +158,7 @@ impl RedisFrontend {
         Self {
             broadcasts,
             mover,
+            handshakes: Handshakes::default(),
             gateway: Rc::new(RefCell::new(Gateway::new(
                 listener.config,
                 node,
@@ -225,6 +229,9 @@ impl RedisFrontend {
             self.exchange(gateway, service);
         }
         self.poll(gateway, service);
+        if !self.handshakes.is_empty() {
+            self.advance_handshakes(gateway, service);
+        }
         gateway.advance(&mut NodeHost {
             service,
             peers: &mut self.peers,
@@ -286,6 +293,7 @@ impl RedisFrontend {
         let mut gateway = self.gateway.borrow_mut();
         gateway.has_work()
             || self.broadcasts.has_work()
+            || !self.handshakes.is_empty()
             || !gateway.waits().is_empty()
             || !self.stalled.is_empty()
             || gateway.requests().len() > self.paused
@@ -486,24 +494,12 @@ impl RedisFrontend {
                 };
                 gateway.execute(connection, bytes, &mut host);
             }
-            Event::Received(bytes) => match socket.received(bytes, connection, gateway) {
-                Ok(false) => {}
-                Ok(true) => {
-                    let mut host = NodeHost {
-                        service,
-                        peers: &mut self.peers,
-                        cluster: &mut self.cluster,
-                    };
-                    if let Ok(identity) = host.authenticate(connection, None) {
-                        gateway.admit(connection, &identity);
-                    }
-                }
-                Err(error) => {
-                    tracing::debug!(remote = %socket.remote, %error, "TLS of a Redis connection failed");
-                    service.stats().redis_tls_failures += 1;
-                    gateway.ended(connection, true);
-                }
-            },
+            Event::Received(bytes) if socket.is_handshaking() => {
+                self.handshakes.push(connection, bytes, socket.is_new());
+                // It is read on, which shows whether its client gives up.
+                gateway.revisit(connection);
+            }
+            Event::Received(bytes) => self.decrypt(gateway, service, connection, bytes),
             Event::Sent(left) => {
                 socket.is_sending = left > 0;
                 gateway.sent(connection, left);
@@ -511,9 +507,52 @@ impl RedisFrontend {
                     gateway.revisit(connection);
                 }
             }
+            Event::Ended if self.handshakes.defers_end(connection) => {}
             Event::Ended => gateway.ended(connection, false),
             Event::Broken => gateway.ended(connection, true),
             Event::Paused => gateway.propose_move(connection),
+        }
+    }
+
+    #[cold]
+    fn advance_handshakes(&mut self, gateway: &mut Gateway, service: &mut Service) {
+        for (connection, flight) in self.handshakes.take() {
+            let is_new = self.peers.connections[connection]
+                .socket
+                .as_ref()
+                .is_some_and(Socket::is_new);
+            // A client that has gone cannot complete a handshake.
+            if !(flight.has_ended && is_new) || socket::is_resp(&flight.bytes) {
+                self.decrypt(gateway, service, connection, &flight.bytes);
+            }
+            if flight.has_ended {
+                gateway.ended(connection, false);
+            }
+        }
+    }
+
+    /// Handles bytes that have arrived over TLS.
+    fn decrypt(&mut self, gateway: &mut Gateway, service: &mut Service, connection: ConnectionId, bytes: &[u8]) {
+        let Some(socket) = &mut self.peers.connections[connection].socket else {
+            return;
+        };
+        match socket.received(bytes, connection, gateway) {
+            Ok(false) => {}
+            Ok(true) => {
+                let mut host = NodeHost {
+                    service,
+                    peers: &mut self.peers,
+                    cluster: &mut self.cluster,
+                };
+                if let Ok(identity) = host.authenticate(connection, None) {
+                    gateway.admit(connection, &identity);
+                }
+            }
+            Err(error) => {
+                tracing::debug!(remote = %socket.remote, %error, "TLS of a Redis connection failed");
+                service.stats().redis_tls_failures += 1;
+                gateway.ended(connection, true);
+            }
         }
     }
 
@@ -552,11 +591,14 @@ impl RedisFrontend {
                 socket.send(connection, gateway, &*self.tcp);
             }
             let state = gateway.state(connection);
-            if let (Some(socket), State::Reading) = (&open, state) {
+            if let (Some(socket), State::Reading) = (&open, state)
+                && !self.handshakes.is_full(connection)
+            {
                 self.tcp.receive(socket.id);
             }
             if let Some(socket) = open.take_if(|_| matches!(state, State::Closing | State::Closed)) {
                 self.peers.by_socket[socket.id] = None;
+                self.handshakes.remove(connection);
                 socket.close(&*self.tcp);
             }
             if state == State::Closed {

@@ -192,6 +192,10 @@ fn unfinished_handshakes_of_one_host_keep_nobody_else_out() {
             }
         }
     }
+    for _ in 0..limits.handshakes {
+        net.now += Duration::from_micros(1);
+        net.nodes[0].driver.handle_timeout(net.now);
+    }
     assert_eq!(net.nodes[0].driver.connections(), limits.handshakes / 2);
     net.nodes[1].driver.connect(now, &target(0, None, crypto)).unwrap();
     net.connected(0);
@@ -200,6 +204,22 @@ fn unfinished_handshakes_of_one_host_keep_nobody_else_out() {
         0,
         "it had to wait for a place"
     );
+}
+
+#[test]
+fn a_turn_begins_two_handshakes_and_skips_those_that_have_waited_too_long() {
+    let authority = Authority::new();
+    let server = Driver::new(config(0, 1, 1, Some(authority.server()), Limits::default()));
+    let mut net = Net::new(1, vec![server]);
+    for packet in initials(&authority, 6) {
+        net.inject(0, address(5), &packet);
+    }
+    let server = &mut net.nodes[0].driver;
+    assert_eq!(server.stats().accepted, 2);
+    server.handle_timeout(server.next_timeout().unwrap());
+    assert_eq!(server.stats().accepted, 4);
+    server.handle_timeout(net.now + Duration::from_secs(3));
+    assert_eq!((server.stats().accepted, server.stats().ignored), (4, 2));
 }
 
 #[test]

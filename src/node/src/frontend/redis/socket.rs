@@ -12,6 +12,11 @@ use rustls::ServerConnection;
 const NEEDS_TLS: &[u8] =
     b"-ERR this port speaks TLS, and the client does not: use a rediss:// URL or --tls, and trust the cluster's ca.pem\r\n";
 
+/// Whether a client's first bytes are RESP. No record of TLS begins with a printable character.
+pub(super) fn is_resp(bytes: &[u8]) -> bool {
+    bytes.first().is_some_and(u8::is_ascii_graphic)
+}
+
 /// How a client of a TLS listener has begun.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Opening {
@@ -54,6 +59,16 @@ impl Socket {
         self.tls.is_none()
     }
 
+    /// Whether its TLS handshake has not ended.
+    pub(super) fn is_handshaking(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
+    }
+
+    /// Whether it has been given no bytes of TLS yet.
+    pub(super) fn is_new(&self) -> bool {
+        self.opening == Opening::Silent
+    }
+
     /// The certificate that the client has proved to own.
     pub(super) fn certificate(&self) -> Option<Credentials> {
         let chain = self
@@ -77,13 +92,8 @@ impl Socket {
             .expect("invariant: plaintext goes straight to the gateway");
         let was_handshaking = tls.is_handshaking();
         if was_handshaking {
-            if let (Opening::Silent, Some(first)) = (self.opening, bytes.first()) {
-                // No record of TLS begins with a printable character.
-                self.opening = if first.is_ascii_graphic() {
-                    Opening::Resp
-                } else {
-                    Opening::Tls
-                };
+            if self.opening == Opening::Silent && !bytes.is_empty() {
+                self.opening = if is_resp(bytes) { Opening::Resp } else { Opening::Tls };
             }
             if self.opening == Opening::Resp {
                 return Err(io::Error::other("the client does not use TLS"));
