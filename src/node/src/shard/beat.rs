@@ -205,6 +205,11 @@ impl Beat {
         self.0.load.count_turn(began, now);
     }
 
+    /// About the longest recent turn of a core that batches.
+    pub(crate) fn longest_turn(&self, now: Instant) -> Duration {
+        self.0.load.longest_turn(now)
+    }
+
     /// The period after the last beat.
     fn period(&self, traffic: Traffic) -> Duration {
         let rhythm = self.rhythm(traffic);

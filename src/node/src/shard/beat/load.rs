@@ -16,11 +16,23 @@ pub(super) struct Load {
     since: Cell<Option<Instant>>,
     worked: Cell<Duration>,
     is_busy: Cell<bool>,
+    /// The longest recent turn, which fades with each measurement, and when the last of those ended.
+    longest: Cell<Duration>,
+    ended: Cell<Option<Instant>>,
 }
 
 impl Load {
     pub(super) fn is_busy(&self) -> bool {
         self.is_busy.get()
+    }
+
+    /// About the longest turn of the last second, if turns were measured then.
+    pub(super) fn longest_turn(&self, now: Instant) -> Duration {
+        let is_recent = self
+            .ended
+            .get()
+            .is_some_and(|ended| now < ended + Duration::from_secs(1));
+        if is_recent { self.longest.get() } else { Duration::ZERO }
     }
 
     /// Begins a measurement, unless one runs. It is repeated for as long as the core is busy.
@@ -36,10 +48,13 @@ impl Load {
     }
 
     fn add(&self, since: Instant, began: Instant, now: Instant) {
-        self.worked
-            .update(|worked| worked + now.saturating_duration_since(began));
+        let took = now.saturating_duration_since(began);
+        self.worked.update(|worked| worked + took);
+        self.longest.update(|longest| longest.max(took));
         let elapsed = now.saturating_duration_since(since);
         if elapsed >= WINDOW {
+            self.longest.update(|longest| longest * 15 / 16);
+            self.ended.set(Some(now));
             let parts = if self.is_busy() { 4 } else { 3 };
             self.is_busy.set(self.worked.take() * parts > elapsed);
             self.since.set(self.is_busy().then_some(now));
