@@ -30,6 +30,7 @@ pub mod limits;
 pub mod map;
 mod opcode;
 pub mod options;
+pub mod overload;
 pub mod peer;
 pub mod placement;
 pub mod prefix;

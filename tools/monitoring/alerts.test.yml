@@ -139,6 +139,22 @@ tests:
             exp_annotations: {summary: "The disk of b is hung, so the node hands its leaderships over."}
           - exp_labels: {job: generation, instance: c, fault: slow, severity: critical}
             exp_annotations: {summary: "The disk of c is slow, so the node hands its leaderships over."}
+  - name: Overloaded is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_overloaded_cores{job="generation",instance="a"}', values: '0x27 1x3'}
+    alert_rule_test:
+      - {alertname: GenerationOverloaded, eval_time: 30m}
+  - name: Overloaded fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_overloaded_cores{job="generation",instance="a"}', values: '1x40'}
+    alert_rule_test:
+      - alertname: GenerationOverloaded
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "a is offered more than it can carry. Send less, or add capacity."}
   - name: FrequentElections is silent
     interval: 1m
     input_series:

@@ -64,6 +64,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $labels.fault }}, so the node hands its leaderships over."
+      - alert: GenerationOverloaded
+        expr: generation_overloaded_cores > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is offered more than it can carry. Send less, or add capacity."
       # A leader that follows its clients causes two elections, there and back.
       - alert: GenerationFrequentElections
         expr: >-

@@ -112,6 +112,10 @@ mutants! {
     LeaseKeptInSplit = "lease-kept-in-split",
     /// A lease is judged by a reading of the clock from before the request arrived.
     LeaseClockEarly = "lease-clock-early",
+    /// A write that has waited is executed after its deadline.
+    DeadlineForgotten = "deadline-forgotten",
+    /// A shard admits writes however long its queue has stood.
+    QueueDelayIgnored = "queue-delay-ignored",
     /// A read's session token is not looked at.
     TokenIgnored = "token-ignored",
     /// A state that was the newest once is called fresh for ever.

@@ -57,6 +57,11 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             "clock jumped by {step_ms} ms; expiry ignores the jump until a majority of the nodes has agreed with it for a minute"
         ));
     }
+    if let Some(cores) = get("node.overloaded_cores") {
+        warnings.push(format!(
+            "is overloaded on {cores} of its cores, so requests wait or are refused; send less, or add CPU, disk or network capacity"
+        ));
+    }
     if get("node.lease_reads").is_some() {
         warnings.push(LEASE_READS.to_owned());
     }
@@ -249,6 +254,7 @@ mod tests {
             ("node.disk_full", "disk is full"),
             ("node.disk_hung", "disk is hung"),
             ("node.disk_slow", "disk is much slower"),
+            ("node.overloaded_cores", "is overloaded on 1 of"),
         ] {
             let warnings = |value| of_node(&Survey::of_counters(1, [(counter, value)]), 1, 0);
             assert_eq!(warnings(0), [""; 0]);

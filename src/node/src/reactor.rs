@@ -262,7 +262,7 @@ impl Core {
     /// One turn. Returns whether there is more to do at once.
     fn turn(&mut self) -> bool {
         // Datagrams and messages of other cores. Peers' requests become tasks, and their replies wake the tasks that wait for them.
-        let (mut moment, mut more) = self.receive();
+        let (mut moment, has_input) = self.receive();
         // Frames that have become durable are acknowledged. Followers append, and leaders commit and apply.
         if self.tasks.has_writes() {
             self.tasks.write();
@@ -274,7 +274,7 @@ impl Core {
             control.context().beat.share_frame();
         }
         // Applied entries are answered. New requests are executed as one batch per shard, whose writes are proposed as one entry.
-        more |= self.execute(&mut moment);
+        let mut more = self.execute(&mut moment);
         // Leaders append those entries, and queue them for their followers.
         self.tasks.step();
         more |= self.reply(moment.now);
@@ -291,7 +291,11 @@ impl Core {
         if let Some(control) = &self.control {
             control.context().beat.count_turn(moment.now, || self.env.now());
         }
-        more || self.has_backlog()
+        if has_input || self.has_requests() {
+            return true;
+        }
+        self.service.note_caught_up();
+        more || self.tasks.has_work() || self.service.has_backlog()
     }
 
     /// Takes in datagrams, other cores' messages and other nodes'. Returns the time of the turn, and whether there is more.
@@ -478,10 +482,9 @@ impl Core {
         self.socket.transmit(&self.env, &self.peers, now, self.service.stats())
     }
 
-    fn has_backlog(&mut self) -> bool {
-        self.tasks.has_work()
-            || self.service.has_backlog()
-            || self.connections.has_readable()
+    /// Whether a front end has more than this turn took.
+    fn has_requests(&mut self) -> bool {
+        self.connections.has_readable()
             || self.pipes.as_ref().is_some_and(Pipes::has_readable)
             || self.redis.as_deref_mut().is_some_and(RedisFrontend::has_work)
     }

@@ -44,6 +44,7 @@ mod messages;
 mod observe;
 mod openings;
 mod outcome;
+mod overload;
 mod packing;
 mod parts;
 mod principal;
@@ -184,6 +185,7 @@ pub(crate) struct Service {
     admin: Admin,
     counters: Counters,
     observer: Observer,
+    overload: overload::Overload,
     scratch: Scratch,
     chunks: Chunks,
     ready: Vec<u16>,
@@ -494,6 +496,7 @@ impl Service {
             counters: Counters::new(config, core, peers.clone(), Rc::clone(&databases)),
             databases,
             observer: Observer::new(core, &config.node_limits),
+            overload: overload::Overload::default(),
             scratch: Scratch::default(),
             chunks: Chunks::default(),
             ready: Vec::new(),
@@ -662,6 +665,12 @@ impl Service {
         });
         for (shard, held) in &released {
             let (mut batch, member) = (held.batch(), self.shards.member_mut(*shard));
+            for (late, _) in batch
+                .operations
+                .extract_if(.., |(waiter, _)| moment.is_past(waiter.deadline))
+            {
+                self.replies.late(late.token);
+            }
             self.budgets
                 .refuse_oversized(*shard, member, &mut batch, &mut self.replies, moment.now);
             let mut executor = executor!(self, moment);
@@ -669,7 +678,7 @@ impl Service {
             self.procedures.follow_evictions(*shard, member);
             // The shard has left this core.
             for (origin, _) in batch.operations.drain(..) {
-                self.replies.moving(origin);
+                self.replies.moving(origin.token);
             }
             self.shards.occupy(*shard);
         }
@@ -807,6 +816,8 @@ impl Service {
     pub(crate) fn tick(&mut self, now: Instant, reading: &Reading, env: &Env) {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
+        self.replies.copy_counters(&mut self.counters.stats);
+        self.overload.tick(now, &mut self.counters.stats);
         self.tick_accounts(now);
         self.procedures.runner().tick(now, self.shards.node_budget());
         self.shards.vacate();
@@ -945,6 +956,12 @@ impl Service {
     #[inline]
     pub(crate) fn count_turn(&mut self, duration: std::time::Duration) {
         self.counters.turn_times.record(duration, 1);
+    }
+
+    /// Notes that a turn has left no input waiting.
+    #[inline]
+    pub(crate) const fn note_caught_up(&mut self) {
+        self.overload.has_caught_up = true;
     }
 
     pub(crate) fn set_clock_step(&mut self, step_ms: u64) {

@@ -43,6 +43,7 @@ mod moves;
 mod notices;
 mod outbox;
 mod overtakers;
+mod pacing;
 mod paged;
 mod parts;
 mod pipeline;

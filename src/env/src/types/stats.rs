@@ -145,6 +145,12 @@ NodeStats {
     audit_suppressed,
     /// Requests answered `Busy`.
     requests_busy,
+    /// Those of them that were refused for overload.
+    requests_shed,
+    /// For how long the core has refused requests for overload, or has not kept up with its input.
+    overloaded_ms,
+    /// 1 while that has lately been so for most of the time.
+    overloaded_cores,
     /// Requests that waited for the limits of their client's roles.
     requests_delayed,
     /// Requests refused for those limits. They also count as `Busy`.

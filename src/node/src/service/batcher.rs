@@ -7,6 +7,7 @@ use generation_proto::request::Scan;
 
 use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::{LocalShards, Member};
+use crate::shard::writer::Waiter;
 
 /// The requester of a read.
 #[derive(Debug, Clone, Copy)]
@@ -27,10 +28,10 @@ pub(super) struct Batch<'t> {
     pub(super) hashes: Vec<u64>,
     pub(super) readers: Vec<Reader>,
     /// Writes to database 0 outside sessions. Only a standalone shard, which applies them at once, has their hashes.
-    pub(super) writes: Vec<(Origin, Command<'t>)>,
+    pub(super) writes: Vec<(Waiter<Origin>, Command<'t>)>,
     pub(super) write_hashes: Vec<u64>,
     /// All other writes and log operations, in arrival order.
-    pub(super) operations: Vec<(Origin, Operation<'t>)>,
+    pub(super) operations: Vec<(Waiter<Origin>, Operation<'t>)>,
     /// Scans and counts.
     pub(super) pages: Vec<(Reader, PageKind, Scan<'t>)>,
     /// Read-only transactions and queries.
@@ -130,7 +131,7 @@ impl<'t> Batcher<'t> {
     }
 
     #[inline]
-    pub(super) fn add_write(&mut self, shard: u16, member: &Member, origin: Origin, command: Command<'t>) {
+    pub(super) fn add_write(&mut self, shard: u16, member: &Member, origin: Waiter<Origin>, command: Command<'t>) {
         let batch = self.batch(shard);
         if let Member::Standalone(standalone) = member {
             batch.write_hashes.push(standalone.shard().command_hash(&command));
@@ -139,7 +140,7 @@ impl<'t> Batcher<'t> {
     }
 
     #[inline]
-    pub(super) fn add_operation(&mut self, shard: u16, origin: Origin, operation: Operation<'t>) {
+    pub(super) fn add_operation(&mut self, shard: u16, origin: Waiter<Origin>, operation: Operation<'t>) {
         self.batch(shard).operations.push((origin, operation));
     }
 

@@ -41,6 +41,7 @@ use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::shard::entry::of_procedure;
 use crate::shard::local::Member;
+use crate::shard::writer::Waiter;
 
 /// Bytes of writes that wait on a core, above which more are `Busy`.
 const WAITING_BYTES: u64 = 16 << 20;
@@ -166,7 +167,7 @@ impl Budgets {
         let mut batch = Batch::default();
         batch
             .operations
-            .push((origin, of_procedure(Effects::void((bytes, 0)), session)));
+            .push((Waiter::new(origin), of_procedure(Effects::void((bytes, 0)), session)));
         self.admit(shard, member, &mut batch, replies, now);
         batch.operations.is_empty()
     }

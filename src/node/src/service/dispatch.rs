@@ -59,6 +59,7 @@ use super::watches::{NewWatch, Sink, Watches};
 use crate::cluster::controller::Question;
 use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::LocalShards;
+use crate::shard::writer::Waiter;
 
 const _: () = assert!(
     SESSION_WINDOW == session::SESSION_WINDOW,
@@ -82,6 +83,16 @@ struct Admitted<'t> {
     shard: Option<u16>,
     origin: Origin,
     deadline: Option<Instant>,
+}
+
+impl Admitted<'_> {
+    /// Who waits for its write.
+    const fn waiter(&self) -> Waiter<Origin> {
+        Waiter {
+            token: self.origin,
+            deadline: self.deadline,
+        }
+    }
 }
 
 /// The parts of the service, borrowed for one turn. `'t` is the lifetime of the turn's requests.
@@ -224,7 +235,7 @@ impl<'t> Dispatcher<'_, 't> {
         if shard.is_some_and(|shard| !self.claim(admitted, shard)) {
             return;
         }
-        let shard = shard.unwrap_or(0);
+        let (shard, waiter) = (shard.unwrap_or(0), admitted.waiter());
         match admitted.request.operation {
             Operation::Get { key } => self.read(admitted, shard, origin, key),
             Operation::Put { key, value } => {
@@ -234,13 +245,13 @@ impl<'t> Dispatcher<'_, 't> {
                     expires_at_ms: self.expires_at(shard, options.ttl_ms),
                     condition,
                 };
-                self.write(shard, origin, command, options);
+                self.write(shard, waiter, command, options);
             }
-            Operation::Delete { key } => self.write(shard, origin, Command::Delete { key, condition }, options),
-            Operation::Incr { key, delta } => self.write(shard, origin, Command::Incr { key, delta }, options),
+            Operation::Delete { key } => self.write(shard, waiter, Command::Delete { key, condition }, options),
+            Operation::Incr { key, delta } => self.write(shard, waiter, Command::Incr { key, delta }, options),
             Operation::Touch { key } => {
                 let expires_at_ms = self.expires_at(shard, options.ttl_ms);
-                self.write(shard, origin, Command::Touch { key, expires_at_ms }, options);
+                self.write(shard, waiter, Command::Touch { key, expires_at_ms }, options);
             }
             Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted, false),
             Operation::Txn(txn) => {
@@ -266,7 +277,7 @@ impl<'t> Dispatcher<'_, 't> {
             },
             Operation::CloseSession(ShardSession { id: session, .. }) => {
                 self.batcher
-                    .add_operation(shard, origin, batch::Operation::CloseSession { session });
+                    .add_operation(shard, waiter, batch::Operation::CloseSession { session });
             }
             Operation::Ping { payload } => self.ping(admitted, payload),
             Operation::Map => self.map(origin),
@@ -499,12 +510,12 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::Get { key } => return self.read(admitted, shard, origin, key),
             _ => unreachable!("invariant: a part is a get, a put or a delete"),
         };
-        self.write(shard, origin, command, &part.options);
+        self.write(shard, admitted.waiter().map(|_| origin), command, &part.options);
     }
 
     #[inline]
-    fn write(&mut self, shard: u16, origin: Origin, command: Command<'t>, options: &RequestOptions) {
-        let database = options.database;
+    fn write(&mut self, shard: u16, waiter: Waiter<Origin>, command: Command<'t>, options: &RequestOptions) {
+        let (origin, database) = (waiter.token, options.database);
         if database != 0 && !self.has_atomic_format() {
             // A node that has just joined is in this state too, until it has the cluster's records.
             let message = "databases 1 to 15 start once every node runs this release";
@@ -517,14 +528,14 @@ impl<'t> Dispatcher<'_, 't> {
         };
         let Some(session) = options.session else {
             if database != 0 {
-                return self.batcher.add_operation(shard, origin, operation(None));
+                return self.batcher.add_operation(shard, waiter, operation(None));
             }
             return self
                 .batcher
-                .add_write(shard, self.shards.member(shard), origin, command);
+                .add_write(shard, self.shards.member(shard), waiter, command);
         };
         if let Some(session) = self.numbered(origin, session, options.idempotency) {
-            self.batcher.add_operation(shard, origin, operation(Some(session)));
+            self.batcher.add_operation(shard, waiter, operation(Some(session)));
         }
     }
 
@@ -543,7 +554,7 @@ impl<'t> Dispatcher<'_, 't> {
                 session: session.flatten(),
             };
             self.batcher
-                .add_operation(shard, origin, batch::Operation::Atomic(atomic));
+                .add_operation(shard, admitted.waiter(), batch::Operation::Atomic(atomic));
         }
     }
 
@@ -601,7 +612,7 @@ impl<'t> Dispatcher<'_, 't> {
             return self.replies.sessions_crowded(shard, origin);
         }
         self.batcher
-            .add_operation(shard, origin, batch::Operation::OpenSession { session });
+            .add_operation(shard, Waiter::new(origin), batch::Operation::OpenSession { session });
     }
 
     fn read(&mut self, admitted: &Admitted<'t>, shard: u16, origin: Origin, key: &'t [u8]) {
@@ -829,7 +840,7 @@ impl<'t> Dispatcher<'_, 't> {
             session_window: self.session_window,
         };
         if let Some(operation) = self.admin.backups().handle(cx, request) {
-            self.batcher.add_operation(shard, origin, operation);
+            self.batcher.add_operation(shard, Waiter::new(origin), operation);
         }
     }
 

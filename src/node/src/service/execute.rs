@@ -20,7 +20,7 @@ use bytes::BytesMut;
 use generation_engine::Version;
 use generation_proto::Limits;
 
-pub(super) use self::writes::BULK_BYTES;
+pub(super) use crate::shard::proposer::BULK_BYTES;
 use generation_env::types::config::NodeLimits;
 use generation_env::types::stats::NodeStats;
 use generation_env::types::time::ShardTime;
@@ -33,7 +33,7 @@ use super::replies::Replies;
 use crate::cluster::databases::KnownDatabases;
 use crate::shard::group::{Group, Token};
 use crate::shard::local::Member;
-use crate::shard::proposer::{Answer, Write};
+use crate::shard::proposer::Answer;
 
 /// The reason for refusing an operation that has met a collection.
 const NOT_A_STRING: &str = generation_proto::txn::Outcome::WrongType.message();
@@ -45,8 +45,7 @@ pub(super) struct Scratch {
     query: Vec<u8>,
     /// A paged string in one piece.
     joined: Vec<u8>,
-    /// Empty between uses: the writes for a proposer, its answers, and the lookups of confirmed reads.
-    writes: Vec<Write<'static, Token>>,
+    /// Empty between uses: a proposer's answers, and the lookups of confirmed reads.
     answers: Vec<(Token, Answer)>,
     keys: Vec<&'static [u8]>,
     readers: Vec<Reader>,

@@ -35,6 +35,7 @@ use generation_env::types::memory::Room;
 use generation_env::types::origin::{ChannelRef, Origin};
 use generation_env::types::stats::NodeStats;
 use generation_peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
+use generation_proto::overload::{self, REQUEST_BYTES, Sample, latest_start};
 use generation_proto::{Decoder, Frame, Limits, Opcode, OpcodeKind, Operation, Reply, Side, Status, reply};
 use generation_redis::procedure::parcel_bytes;
 use slab::Slab;
@@ -65,6 +66,9 @@ const MAX_ATTEMPTS: usize = 4;
 
 /// How long a ticket may wait for its call to start.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The shortest timeout that a link's window adapts to. A retry may come with any rest of its time.
+const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a call may take, if it is short: more than a leader takes to declare a write in doubt.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -141,7 +145,7 @@ struct Ticket {
     deadline: Option<Instant>,
     /// When it was submitted.
     since: Instant,
-    /// When its current attempt was queued.
+    /// When its current attempt was queued, or its call began.
     queued: Instant,
     /// Identifies the current attempt.
     serial: u32,
@@ -171,6 +175,18 @@ enum Sharing {
 impl Ticket {
     fn is_write(&self) -> bool {
         Opcode::from_code(self.frame.opcode).is_some_and(Opcode::is_write)
+    }
+
+    /// What the reply to its call says about the leader's load.
+    fn sample(&self, reply: &Frame, now: Instant) -> Sample {
+        Sample {
+            bytes: self.frame.payload.len() + REQUEST_BYTES,
+            delay: now - self.queued,
+            target: overload::target_of(self.deadline.map_or(QUEUE_TIMEOUT, |at| {
+                (at - self.since).clamp(LEAST_TIMEOUT, QUEUE_TIMEOUT)
+            })),
+            is_refused: reply.options_len > 0 && Reply::decode(reply).is_ok_and(|reply| overload::is_refusal(&reply)),
+        }
     }
 
     /// Whether it counts towards this core's limits.
@@ -506,7 +522,7 @@ impl Forwarder {
     }
 
     fn start_calls(&mut self, cx: &mut Context<'_>) {
-        let (mut departures, mut expired) = (Vec::<Departure>::new(), Vec::new());
+        let (mut departures, mut expired, mut shed) = (Vec::<Departure>::new(), Vec::new(), Vec::new());
         let limits = bundle::Limits::of(self.context.agreement.get().format);
         for (&node, link) in &mut self.links {
             for database in link.databases() {
@@ -517,6 +533,15 @@ impl Forwarder {
                     if ticket.queued + QUEUE_TIMEOUT <= cx.now || ticket.deadline.is_some_and(|at| at <= cx.now) {
                         expired.extend(link.waiting(database).pop_front());
                         continue;
+                    }
+                    let window = link.window(database);
+                    let is_late = |at| latest_start(ticket.since, at, window.delay()) <= cx.now;
+                    if window.limit_bytes().is_some() && ticket.deadline.is_some_and(is_late) {
+                        shed.extend(link.waiting(database).pop_front());
+                        continue;
+                    }
+                    if !link.admits(database, cx.now) {
+                        break;
                     }
                     let limits =
                         limits.filter(|limits| limits.accepts(&ticket.frame) && ticket.sharing != Sharing::Never);
@@ -541,6 +566,11 @@ impl Forwarder {
         for departure in departures {
             self.call(cx, departure);
         }
+        for key in shed {
+            self.end(cx, key, |replies, shard, origin| {
+                replies.not_executed(shard, origin, Refused::Overloaded)
+            });
+        }
         for key in expired {
             if self.tickets[key].deadline.is_some_and(|at| at <= cx.now) {
                 self.end(cx, key, |replies, _, origin| replies.late(origin));
@@ -558,6 +588,7 @@ impl Forwarder {
         for &key in &keys {
             let ticket = &mut self.tickets[key];
             (ticket.serial, ticket.is_calling, ticket.is_first) = (serial, true, key == keys[0]);
+            ticket.queued = cx.now;
             if keys.len() > 1 {
                 ticket.sharing = Sharing::Bundled;
             }
@@ -608,10 +639,18 @@ impl Forwarder {
     fn call_ended(&mut self, cx: &mut Context<'_>, key: usize, result: Result<Bytes, PeerError>) {
         let ticket = &mut self.tickets[key];
         (ticket.serial, ticket.is_calling) = (0, false);
+        let result = result.map(|payload| wire::read_reply(ticket.frame.opcode, payload));
         if let Some(link) = ticket.nodes.last().and_then(|node| self.links.get_mut(node)) {
             link.end(ticket.database.into(), ticket.is_first, ticket.frame.payload.len());
+            let window = link.window(ticket.database.into());
+            // The tickets of a call share their delay, and a refusal has options.
+            if let Ok(Some(frame)) = &result
+                && (ticket.is_first || frame.options_len > 0 || !window.is_idle())
+            {
+                window.observe(cx.now, ticket.sample(frame, cx.now));
+            }
         }
-        match result.map(|payload| wire::read_reply(ticket.frame.opcode, payload)) {
+        match result {
             Ok(Some(frame)) => self.replied(cx, key, &frame),
             Ok(None) => self.unanswered(cx, key),
             Err(PeerError::Busy) => self.end(cx, key, congested),

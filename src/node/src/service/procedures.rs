@@ -78,6 +78,8 @@ pub(super) struct Queued {
     pub(super) caller: Option<Caller>,
     pub(super) session: Option<SessionWrite>,
     pub(super) arrival: Instant,
+    /// It does not start after this, because its client would not get the answer.
+    pub(super) start_by: Option<Instant>,
     /// The room that it has lacked at its first run.
     pub(super) need: Option<Box<Need>>,
     /// Its first run has shown that it has to be long.
@@ -488,7 +490,7 @@ fn admit(shard: u16, queue: &mut Queue, member: &mut Member, executor: &mut Exec
         Member::Group(_) if queue.round.is_some() => return true,
         Member::Elsewhere => Refused::Busy,
         Member::Group(group) => match group.may_propose(now) {
-            Err(Refused::Busy) if group.proposer.is_full() => return true,
+            Err(Refused::Overloaded) => return true,
             Err(Refused::ReadOnly) if !active(Mutant::FullDiskRefusesReads) => {
                 queue.is_read_only = true;
                 return true;

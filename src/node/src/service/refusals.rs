@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use generation_env::types::origin::Origin;
 use generation_proto::diagnostics::NODE_REMOVED;
+use generation_proto::overload::OVERLOADED;
 use generation_proto::{ReplyOptions, Status};
 
 use super::replies::Replies;
@@ -17,6 +18,9 @@ const TRANSFER_RETRY: Duration = Duration::from_millis(2);
 
 /// How long a client waits for the log to free memory.
 const MEMORY_RETRY: Duration = Duration::from_millis(50);
+
+/// How long a client waits for an overloaded shard.
+const OVERLOAD_RETRY: Duration = Duration::from_millis(20);
 
 /// How long a client waits for its shard to borrow budget.
 const LOAN_RETRY: Duration = Duration::from_millis(20);
@@ -68,6 +72,10 @@ impl Replies {
                 return self.retry_after(shard, origin, MEMORY_RETRY, message);
             }
             Refused::Busy => return self.busy(origin),
+            Refused::Overloaded => {
+                self.count_shed();
+                return self.retry_after(shard, origin, OVERLOAD_RETRY, OVERLOADED);
+            }
             Refused::TooStale => return self.too_stale(shard, origin, None),
             Refused::NoQuorum => (
                 Status::NoQuorum,

@@ -121,6 +121,7 @@ pub(super) struct Replies {
     is_removed: bool,
     /// Counters: requests refused as `Busy`, and as `DeadlineExceeded`.
     busy: u64,
+    shed: u64,
     late: u64,
 }
 
@@ -173,6 +174,7 @@ impl Replies {
             is_removed: false,
             forward_limit: limits.forwarded,
             busy: 0,
+            shed: 0,
             late: 0,
         }
     }
@@ -197,6 +199,12 @@ impl Replies {
 
     pub(super) fn copy_counters(&self, stats: &mut NodeStats) {
         (stats.requests_busy, stats.requests_late) = (self.busy, self.late);
+        stats.requests_shed = self.shed;
+    }
+
+    /// Counts a refusal for overload.
+    pub(super) const fn count_shed(&mut self) {
+        self.shed += 1;
     }
 
     /// Answers `Ok`.

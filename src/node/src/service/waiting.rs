@@ -9,6 +9,7 @@ use generation_proto::Status;
 
 use crate::service::batcher::Batch;
 use crate::service::replies::Replies;
+use crate::shard::writer::Waiter;
 
 /// What writes add to a shard at most.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,7 +41,7 @@ pub(super) fn demand(batch: &Batch<'_>) -> Demand {
 /// Writes of one turn, encoded as a log entry.
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    origins: Vec<Origin>,
+    origins: Vec<Waiter<Origin>>,
     entry: Vec<u8>,
     pub(super) demand: Demand,
 }
@@ -85,7 +86,7 @@ impl Waiting {
         &mut self,
         shard: u16,
         now: Instant,
-        operations: &mut Vec<(Origin, Operation<'_>)>,
+        operations: &mut Vec<(Waiter<Origin>, Operation<'_>)>,
         replies: &mut Replies,
     ) {
         let (mut writer, mut held) = (BatchWriter::new(), Held::default());
@@ -100,7 +101,7 @@ impl Waiting {
                     held.origins.push(origin);
                     held.demand = held.demand.with(operation.max_cost());
                 }
-                Err(error) => replies.fail(shard, origin, Status::ValueTooLarge, &error.to_string()),
+                Err(error) => replies.fail(shard, origin.token, Status::ValueTooLarge, &error.to_string()),
             }
         }
         self.finish(now, writer, held);

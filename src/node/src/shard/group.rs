@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //! - Whatever happens to the group, a read is answered within the replica's timeout (twice its maximum election timeout), and a write within
-//!   [`WRITE_TIMEOUT`].
+//!   [`WRITE_TIMEOUT`], or two seconds more if it has waited for most of that.
 //! - Nothing is acknowledged until a majority of the group's intended replicas are voters.
 //! - While writers outrun snapshots, entries are held back briefly before they are proposed ([`generation_raft::shards::throttle`]).
 //! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` mean that nothing was proposed.
@@ -279,7 +279,7 @@ impl Group {
             });
         }
         if self.proposer.is_full() {
-            return Err(Refused::Busy);
+            return Err(Refused::Overloaded);
         }
         self.context.quiescer.asked(self.shard, now);
         Ok(replica)

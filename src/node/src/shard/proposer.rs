@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //! - **Every token comes back exactly once**, with its reply, as not proposed, or in doubt, and no later than its entry's timeout. That
-//!   counts from when its batch was opened, or from when a long append to a voter last made progress.
+//!   counts from when it was opened, less a long wait of its writes, or from when a long append to a voter last made progress.
 //! - **An entry is executed only on the state that it will follow.** The leader has applied an entry of its term, its log ends with the
 //!   last entry that it has executed, and openraft appends the proposal only in that term. If another entry comes between all the same,
 //!   the state is rewound, and the late entry is applied like any other. The effects of its procedures are void then.
@@ -15,6 +15,7 @@
 //!
 //! Not here: who sent a write, what a token means, and whether this replica should get writes at all.
 
+mod admission;
 mod flights;
 #[cfg(test)]
 mod tests;
@@ -33,12 +34,14 @@ use generation_raft::runtime::Runtime;
 use generation_raft::types::LeaderId;
 use openraft_rt::AsyncRuntime as _;
 
+use self::admission::Admission;
+pub(crate) use self::admission::BULK_BYTES;
 use self::flights::{Answers, Flights};
 pub use super::beat::PIPELINE;
 use super::beat::{Beat, Traffic};
 use super::entry::{self, expiry};
 use super::timing::Landed;
-use super::writer::{Control, IsBundled, Landing, Page, Writer};
+use super::writer::{Control, IsBundled, Landing, Page, Waiter, Writer};
 use crate::cluster::agreement::Agreement;
 
 /// The most entries in flight, and the bytes that those of procedures may have in the log and in undo logs, or more on a long path.
@@ -127,6 +130,7 @@ pub struct Proposer<K> {
     writer: Writer<K>,
     flights: Flights<K>,
     answers: Answers<K>,
+    admission: Admission,
     /// The leader of the open entry.
     leader: Option<LeaderId>,
     /// Has the format that its entries may use. Without it they use none but what their operations need.
@@ -156,6 +160,7 @@ impl<K> Proposer<K> {
             writer: Writer::new(timeout),
             flights: Flights::new(timeout),
             answers: Answers::default(),
+            admission: Admission::default(),
             leader: None,
             agreement: None,
             procedures: Procedures::None,
@@ -239,6 +244,29 @@ impl<K> Proposer<K> {
         self.writer.is_full()
     }
 
+    /// Whether its queue stands, so that it [admits](Self::admits) only some writes.
+    #[inline]
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.admission.limit_bytes().is_some()
+    }
+
+    /// Whether it takes another write of this length. It takes one for each entry, whatever procedures have in flight.
+    pub(crate) fn admits(&mut self, now: Instant, len_bytes: usize, deadline: Option<Instant>) -> bool {
+        if !self.is_overloaded() {
+            return true;
+        }
+        let uncommitted_bytes = self.writer.backlog_bytes() + self.flights.len_bytes();
+        let is_hopeless = uncommitted_bytes > 0 && deadline.is_some_and(|at| at < now + 2 * self.admission.commit_time);
+        !is_hopeless && (self.admission.admits(now, len_bytes, uncommitted_bytes) || !self.has_backlog())
+    }
+
+    /// Prepares for so many calls of [`Proposer::push`], which [`Proposer::send`] follows.
+    #[inline]
+    pub(crate) fn expect_writes(&mut self, replica: &Replica, now: Instant, count: usize) {
+        self.writer.entry_bytes = replica.entry_bytes();
+        self.beat.arrive(now, count);
+    }
+
     /// Proposes `writes` (drained). `wake` is called when there is something to [drain](Proposer::drain) later.
     pub fn propose(
         &mut self,
@@ -251,10 +279,9 @@ impl<K> Proposer<K> {
         if writes.is_empty() {
             return;
         }
-        self.writer.entry_bytes = replica.entry_bytes();
-        self.beat.arrive(now, writes.len());
+        self.expect_writes(replica, now, writes.len());
         for Write { token, operation } in writes.drain(..) {
-            self.push(now, Some(token), &operation);
+            self.push(now, Some(Waiter::new(token)), &operation);
         }
         self.send(&Context {
             replica,
@@ -275,7 +302,7 @@ impl<K> Proposer<K> {
     ) {
         self.writer.entry_bytes = replica.entry_bytes();
         for (token, (hash, version)) in expired {
-            self.push(now, Some(token), &expiry(hash, version));
+            self.push(now, Some(Waiter::new(token)), &expiry(hash, version));
         }
         self.writer.push_time(now);
         self.send(&Context {
@@ -325,7 +352,9 @@ impl<K> Proposer<K> {
         each: impl FnMut(K, Answer),
     ) {
         let mishaps = self.flights.mishaps;
-        if let Some((proposed, answered)) = self.flights.land(&mut self.answers) {
+        if let Some((proposed, answered)) = self.flights.land(now, &mut self.admission, &mut self.answers) {
+            self.writer
+                .follow_commit(now, self.admission.commit_time, self.admission.entry_bytes());
             self.beat.committed(proposed, now, answered);
             // A beat that it has missed for this entry's sake is over.
             self.waiting_since = self.waiting_since.map(|_| now);
@@ -344,6 +373,7 @@ impl<K> Proposer<K> {
         if has_failed {
             self.confirmation.set(Confirmation::None);
         }
+        self.expire(now);
         if self.writer.len() > 0 {
             let leads = replica.leads();
             if leads && has_failed {
@@ -361,8 +391,8 @@ impl<K> Proposer<K> {
     }
 
     /// Returns every token after the replica has gone. Proposals without an outcome are in doubt.
-    pub fn abandon(&mut self, _now: Instant, each: impl FnMut(K, Answer)) {
-        self.flights.land(&mut self.answers);
+    pub fn abandon(&mut self, now: Instant, each: impl FnMut(K, Answer)) {
+        self.flights.land(now, &mut self.admission, &mut self.answers);
         self.flights.give_up(None, &mut self.answers);
         self.refuse(None, || Answer::NotProposed(None));
         self.flights.mishaps += u64::from(self.writer.abandon());
@@ -433,6 +463,9 @@ impl<K> Proposer<K> {
     /// Adds the backlog to the open entry, in which these procedures have run, and proposes that.
     pub(crate) fn close(&mut self, cx: &Context<'_>, procedures: Vec<Landing<K>>) {
         self.writer.add_procedures(procedures);
+        if self.expire(cx.now) {
+            (cx.wake)();
+        }
         let closing = |machine: &mut _, history: Option<&mut _>| self.writer.close(machine, history, cx.now);
         let (Some(open), Some(leader)) = (cx.replica.machine().writing(closing), self.leader) else {
             return;
@@ -474,11 +507,23 @@ impl<K> Proposer<K> {
         }
     }
 
+    /// Adds a write to the backlog.
     #[inline]
-    fn push(&mut self, now: Instant, token: Option<K>, operation: &Operation<'_>) {
-        if let Err((Some(token), error)) = self.writer.push(now, token, operation) {
-            self.answers.push(token, Answer::Refused(error));
+    pub(crate) fn push(&mut self, now: Instant, waiter: Option<Waiter<K>>, operation: &Operation<'_>) {
+        if let Err((Some(waiter), error)) = self.writer.push(now, waiter, operation) {
+            self.answers.push(waiter.token, Answer::Refused(error));
         }
+    }
+
+    /// Answers the writes that would miss their deadlines. Returns whether there were any.
+    #[inline]
+    fn expire(&mut self, now: Instant) -> bool {
+        let mut has_answers = false;
+        self.writer.expire(now, |token| {
+            self.answers.push(token, Answer::NotProposed(None));
+            has_answers = true;
+        });
+        has_answers
     }
 
     /// Whether work is left that no outcome of an entry will bring up.
@@ -539,6 +584,10 @@ impl<K> Proposer<K> {
     /// Whether an entry that does not wait for the beat may be in flight.
     fn has_room_in_flight(&self, replica: &Replica) -> bool {
         let least_bytes = if self.is_behind() { WINDOW_BYTES } else { 0 };
+        let least_bytes = self
+            .admission
+            .limit_bytes()
+            .map_or(least_bytes, |limit| limit.min(least_bytes));
         self.flights.is_empty() || (self.flights.len() < WINDOW_ENTRIES && self.is_within(replica, least_bytes))
     }
 
@@ -581,6 +630,10 @@ impl<K> Proposer<K> {
 
     /// Proposes an entry without procedures.
     fn write_backlog(&mut self, cx: &Context<'_>, leader: LeaderId) {
+        // The first batch must stay the first until the entry is closed.
+        if self.expire(cx.now) {
+            (cx.wake)();
+        }
         let control = self.writer.backlog().front().and_then(|front| front.control);
         if let Some(Control { is_rule: true, .. }) = control {
             // They were screened by the rule that it replaces.

@@ -19,7 +19,7 @@ use super::allotment::Allotment;
 use super::entry::{self, Written, expiry};
 use super::group::Token;
 use super::group::withheld::Withheld;
-use super::writer::{LOCK_TIMEOUT, Landing, Page, Writer};
+use super::writer::{LOCK_TIMEOUT, Landing, Page, Waiter, Writer};
 
 /// See the module.
 #[derive(Debug)]
@@ -113,7 +113,12 @@ impl Standalone {
     }
 
     /// Executes and drains `batch`. `hashes` has the [`Shard::command_hash`] of each command.
-    pub(crate) fn propose(&mut self, times: (Instant, u64), batch: &mut Vec<(Origin, Command<'_>)>, hashes: &[u64]) {
+    pub(crate) fn propose(
+        &mut self,
+        times: (Instant, u64),
+        batch: &mut Vec<(Waiter<Origin>, Command<'_>)>,
+        hashes: &[u64],
+    ) {
         if !self.is_idle() {
             return self.write(times, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
         }
@@ -129,7 +134,7 @@ impl Standalone {
         self.machine
             .shard_mut()
             .apply_batch_hashed(commands, hashes, |place, outcome| {
-                replies.push((batch[place].0, Some(Reply::Outcome(outcome))));
+                replies.push((batch[place].0.token, Some(Reply::Outcome(outcome))));
             });
         batch.clear();
     }
@@ -138,7 +143,7 @@ impl Standalone {
     pub(crate) fn write<'o>(
         &mut self,
         (now, now_ms): (Instant, u64),
-        writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>,
+        writes: impl Iterator<Item = (Option<Waiter<Origin>>, Operation<'o>)>,
     ) {
         if self.is_idle() {
             self.begin(now_ms);
@@ -152,10 +157,15 @@ impl Standalone {
     }
 
     /// Adds writes to the backlog, and refuses those for which it has no room.
-    fn enqueue<'o>(&mut self, now: Instant, writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>) {
+    fn enqueue<'o>(&mut self, now: Instant, writes: impl Iterator<Item = (Option<Waiter<Origin>>, Operation<'o>)>) {
         for (origin, operation) in writes {
-            if self.writer.is_full() || self.writer.push(now, origin.map(Token::Write), &operation).is_err() {
-                self.replies.extend(origin.map(|origin| (origin, None)));
+            if self.writer.is_full()
+                || self
+                    .writer
+                    .push(now, origin.map(|waiter| waiter.map(Token::Write)), &operation)
+                    .is_err()
+            {
+                self.replies.extend(origin.map(|waiter| (waiter.token, None)));
             }
         }
     }
@@ -224,6 +234,7 @@ impl Standalone {
     /// Adds the writes that wait to the open entry, in which these procedures have run, and commits it.
     pub(crate) fn close(&mut self, now: Instant, procedures: Vec<Landing<Token>>) {
         self.writer.add_procedures(procedures);
+        self.expire(now);
         let Some(open) = self.writer.close(&mut self.machine, self.history.as_mut(), now) else {
             return;
         };
@@ -239,15 +250,22 @@ impl Standalone {
 
     /// Executes an entry of the writes that wait and may go on, and refuses those that are overdue.
     pub(crate) fn flush(&mut self, now: Instant, now_ms: u64) {
+        self.expire(now);
         while let Some(late) = self.writer.pop_parked_if(|front| front.arrival.deadline <= now) {
             let tokens = late.tokens.into_iter();
             self.replies
-                .extend(tokens.filter_map(|(token, _)| Some((token.origin()?, None))));
+                .extend(tokens.filter_map(|(waiter, _)| Some((waiter.token.origin()?, None))));
         }
         if !std::mem::take(&mut self.has_evicted) && self.has_work() {
             self.writer.open(&mut self.machine, now, now_ms);
             self.close(now, Vec::new());
         }
+    }
+
+    /// Refuses the writes that would miss their deadlines.
+    fn expire(&mut self, now: Instant) {
+        let refuse = |token: Token| self.replies.extend(token.origin().map(|origin| (origin, None)));
+        self.writer.expire(now, refuse);
     }
 
     /// Takes back the open entry, if there is one.
@@ -272,7 +290,7 @@ impl Standalone {
     fn execute<'o>(
         &mut self,
         (now, now_ms): (Instant, u64),
-        mut writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>,
+        mut writes: impl Iterator<Item = (Option<Waiter<Origin>>, Operation<'o>)>,
     ) {
         while let Some((origin, operation)) = writes.next() {
             let reply = loop {
@@ -293,7 +311,7 @@ impl Standalone {
                     Written::Full => self.begin(now_ms),
                 }
             };
-            self.replies.extend(origin.map(|origin| (origin, reply)));
+            self.replies.extend(origin.map(|waiter| (waiter.token, reply)));
         }
         self.show();
     }

@@ -8,11 +8,14 @@
 //! # Invariants
 //! - Writes are executed in the order of their arrival, except that those on a locked slot are parked until it is free.
 //!   One that would hold up others so is refused instead.
+//! - No write is executed after its client's deadline, or so shortly before it that the answer would be late ([`deadlines`]).
 //! - An operation that [changes the configuration](Operation::is_control) is a batch of its own, and is not executed here.
 //! - A batch holds half a megabyte, or one longer write. So does an entry, beside the effects of procedures.
 //! - The backlog holds writes as the log does, so a batch that needs no evictions between its writes becomes the entry without a copy.
 //!
 //! Not here: when an entry may be opened, and what becomes of it.
+
+mod deadlines;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -20,10 +23,13 @@ use std::time::{Duration, Instant};
 use generation_engine::Outcome;
 use generation_engine::batch::{Batch, BatchWriter, MAX_OPERATIONS, Operation, PushError, Spare};
 use generation_engine::machine::{Machine, Reply};
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::memory::Charge;
 use generation_env::types::queue::TakeFront as _;
+use generation_env::types::time::earlier;
 use generation_raft::history::History;
 
+use self::deadlines::Expiry;
 use super::entry::{Entry, Growth, Written, growth, has_orphan, sum};
 use super::evictions::Evictions;
 use super::timing::{Described, describe};
@@ -36,6 +42,9 @@ const BACKLOG_BYTES: usize = 32 << 20;
 
 /// The most bytes of writes that wait for a locked slot. The rest of the backlog is for the other slots.
 const PARKED_BYTES: usize = BACKLOG_BYTES / 2;
+
+/// The least time before an entry is in doubt.
+const MIN_FLIGHT_TIME: Duration = Duration::from_secs(2);
 
 /// Tells the tokens whose replies travel with those of other writes.
 pub(super) struct IsBundled<K>(pub(super) Box<dyn Fn(&K) -> bool>);
@@ -58,12 +67,49 @@ pub(super) struct Arrival {
     pub(super) first: Option<Described>,
 }
 
+/// Since when the writes of an entry have been in the backlog, and the first of their clients' deadlines.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Queueing {
+    pub(super) since: Instant,
+    pub(super) deadline: Option<Instant>,
+}
+
+impl Queueing {
+    pub(super) const fn new(since: Instant) -> Self {
+        Self { since, deadline: None }
+    }
+}
+
+/// Who waits for a write, and until when.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Waiter<K> {
+    pub(crate) token: K,
+    pub(crate) deadline: Option<Instant>,
+}
+
+impl<K> Waiter<K> {
+    /// One without a deadline.
+    pub(crate) const fn new(token: K) -> Self {
+        Self { token, deadline: None }
+    }
+
+    #[inline]
+    pub(crate) fn map<T>(self, convert: impl FnOnce(K) -> T) -> Waiter<T> {
+        Waiter {
+            token: convert(self.token),
+            deadline: self.deadline,
+        }
+    }
+}
+
 /// Writes that wait together.
 #[derive(Debug)]
 pub(super) struct Gathered<K> {
     pub(super) batch: BatchWriter,
     /// With the ordinal of each one's operation.
-    pub(super) tokens: Vec<(K, u32)>,
+    pub(super) tokens: Vec<(Waiter<K>, u32)>,
+    /// The first of their deadlines.
+    earliest: Option<Instant>,
     pub(super) arrival: Arrival,
     /// The most that they add to the shard.
     most: Growth,
@@ -94,6 +140,7 @@ pub(crate) struct Open<K> {
     pub(super) batch: BatchWriter,
     pub(super) time_ms: u64,
     pub(super) arrival: Arrival,
+    pub(super) queued: Queueing,
     pub(super) landings: Vec<Landing<K>>,
     /// Something depends on its time, so it is logged even without operations.
     is_timed: bool,
@@ -138,6 +185,11 @@ pub(crate) struct Writer<K> {
     /// The likely size of the next batch: a little more than the last.
     expected_bytes: usize,
     timeout: Duration,
+    /// How long an entry is likely to take.
+    commit_time: Duration,
+    /// The size at which an entry takes no further writes: [`ENTRY_BYTES`], or less on a slow path.
+    fill_bytes: usize,
+    expiry: Option<Expiry>,
     evictions: Evictions,
     spare: Spare,
 }
@@ -156,6 +208,9 @@ impl<K> Writer<K> {
             entry_bytes: usize::MAX,
             expected_bytes: 0,
             timeout,
+            commit_time: Duration::ZERO,
+            fill_bytes: ENTRY_BYTES,
+            expiry: None,
             evictions: Evictions::default(),
             spare: Spare::default(),
         }
@@ -186,6 +241,11 @@ impl<K> Writer<K> {
     /// Whether the backlog is too large to accept more writes.
     pub(super) fn is_full(&self) -> bool {
         self.len_bytes.get() >= BACKLOG_BYTES
+    }
+
+    /// The bytes of the writes that wait for an entry, and not for a lock.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.len_bytes.get() - self.parked.iter().map(|parked| parked.batch.len_bytes()).sum::<usize>()
     }
 
     /// Whether the next entry belongs to the backlog alone.
@@ -234,7 +294,8 @@ impl<K> Writer<K> {
     #[inline]
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let fronts = [self.backlog.front(), self.parked.front()];
-        fronts.into_iter().flatten().map(|front| front.arrival.deadline).min()
+        let first = fronts.into_iter().flatten().map(|front| front.arrival.deadline).min()?;
+        Some(self.expiry.map_or(first, |expiry| expiry.at.min(first)))
     }
 
     /// Adds a write to the backlog. The token of one that cannot be logged comes back.
@@ -242,9 +303,17 @@ impl<K> Writer<K> {
     pub(super) fn push(
         &mut self,
         now: Instant,
-        token: Option<K>,
+        token: Option<Waiter<K>>,
         operation: &Operation<'_>,
-    ) -> Result<(), (Option<K>, PushError)> {
+    ) -> Result<(), (Option<Waiter<K>>, PushError)> {
+        if let Some(deadline) = token.as_ref().and_then(|waiter| waiter.deadline)
+            && !active(Mutant::DeadlineForgotten)
+        {
+            self.note_deadline(now, deadline);
+        }
+        if self.fill_bytes < ENTRY_BYTES && !operation.is_control() {
+            self.end_long_batch(now);
+        }
         let sizes = (self.entry_bytes, self.expected_bytes);
         let added = gather(&mut self.backlog, (now, now + self.timeout), sizes, token, operation)?;
         self.len_bytes += added;
@@ -298,6 +367,7 @@ impl<K> Writer<K> {
                 deadline: now + self.timeout,
                 first: None,
             },
+            queued: Queueing::new(now),
             landings: Vec::new(),
             is_timed: false,
         });
@@ -366,9 +436,12 @@ impl<K> Writer<K> {
         self.is_starved = false;
         let procedures = self.open.as_ref()?.landings.len();
         let start_bytes = self.open.as_ref()?.batch.len_bytes();
-        while self.open.as_ref()?.batch.len_bytes() < start_bytes + ENTRY_BYTES
-            && let Some(gathered) = self.pop_if(|front| front.control.is_none())
+        while let room @ 1.. = (start_bytes + self.fill_bytes).saturating_sub(self.open.as_ref()?.batch.len_bytes())
+            && let Some(mut gathered) = self.pop_if(|front| front.control.is_none())
         {
+            if self.fill_bytes < ENTRY_BYTES && gathered.batch.len_bytes() > room && gathered.batch.operations() > 1 {
+                gathered = self.split_off(gathered, room);
+            }
             self.expected_bytes = gathered.batch.len_bytes().min(ENTRY_BYTES) * 9 / 8;
             if let Some(rest) = self.execute(machine, history.as_deref_mut(), gathered, now) {
                 self.len_bytes += rest.batch.len_bytes();
@@ -404,7 +477,10 @@ impl<K> Writer<K> {
             may_evict: self.may_evict,
         };
         open.arrival.since = open.arrival.since.min(gathered.arrival.since);
-        open.arrival.deadline = open.arrival.deadline.min(gathered.arrival.deadline);
+        open.queued.since = open.queued.since.min(gathered.arrival.since);
+        open.queued.deadline = earlier(open.queued.deadline, gathered.earliest);
+        // However long they have waited, their entry gets the time to commit.
+        open.arrival.deadline = open.arrival.deadline.min(gathered.arrival.deadline + MIN_FLIGHT_TIME);
         open.is_timed |= gathered.batch.is_empty();
         gathered.batch.stamp(0);
         let parsed = Batch::parse_in(gathered.batch.bytes(), std::mem::take(&mut self.spare));
@@ -434,7 +510,7 @@ impl<K> Writer<K> {
         if let Some(first) = first_ordinal {
             let each = |place, reply| {
                 let ordinal = Some((first + place) as u32);
-                landings.extend(token_of(place).map(|token| Landing { token, ordinal, reply }));
+                landings.extend(token_of(place).map(|Waiter { token, .. }| Landing { token, ordinal, reply }));
             };
             entry.telling(|machine, tell| machine.apply_operations(parsed.as_slice(), each, tell));
             self.spare = parsed.into_spare();
@@ -467,7 +543,7 @@ impl<K> Writer<K> {
                 }
             };
             open.is_timed = true;
-            landings.extend(token.map(|token| Landing { token, ordinal, reply }));
+            landings.extend(token.map(|Waiter { token, .. }| Landing { token, ordinal, reply }));
         }
         debug_assert!(rest.len() <= 1, "the rest of a batch is one batch");
         rest.pop_front()
@@ -479,6 +555,7 @@ impl<K> Gathered<K> {
         Self {
             batch: BatchWriter::within(entry_bytes),
             tokens: Vec::new(),
+            earliest: None,
             arrival: Arrival {
                 since,
                 deadline,
@@ -492,9 +569,9 @@ impl<K> Gathered<K> {
 
 /// Whether a write to a locked slot may wait with these.
 #[cold]
-fn may_park<K>(parked: &VecDeque<Gathered<K>>, token: Option<(&IsBundled<K>, &K)>) -> bool {
+fn may_park<K>(parked: &VecDeque<Gathered<K>>, token: Option<(&IsBundled<K>, &Waiter<K>)>) -> bool {
     let len_bytes: usize = parked.iter().map(|gathered| gathered.batch.len_bytes()).sum();
-    len_bytes < PARKED_BYTES && !token.is_some_and(|(is_bundled, token)| is_bundled.0(token))
+    len_bytes < PARKED_BYTES && !token.is_some_and(|(is_bundled, waiter)| is_bundled.0(&waiter.token))
 }
 
 /// Adds a write to the last of some batches, or to a new one with these times. Returns the bytes that they have grown by.
@@ -503,9 +580,9 @@ fn gather<K>(
     batches: &mut VecDeque<Gathered<K>>,
     times: (Instant, Instant),
     (entry_bytes, expected_bytes): (usize, usize),
-    token: Option<K>,
+    token: Option<Waiter<K>>,
     operation: &Operation<'_>,
-) -> Result<usize, (Option<K>, PushError)> {
+) -> Result<usize, (Option<Waiter<K>>, PushError)> {
     let control = operation.is_control().then_some(Control {
         budget_bytes: match operation {
             Operation::Configure(wanted) | Operation::Reconfigure(wanted) => Some(wanted.budget_bytes),
@@ -536,6 +613,7 @@ fn gather<K>(
     let Some(last) = batches.back_mut() else { return Ok(0) };
     last.most = sum(last.most, growth(operation));
     if let Some(token) = token {
+        last.earliest = earlier(last.earliest, token.deadline);
         last.tokens.push((token, ordinal));
         if last.arrival.first.is_none() {
             last.arrival.first = describe(operation);

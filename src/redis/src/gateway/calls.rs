@@ -11,10 +11,11 @@ use generation_proto::map::SlotRange;
 use generation_proto::procedure::Procedure;
 use generation_proto::retry::Attempt;
 use generation_proto::submission::{Chunks, Submission};
-use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status};
+use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status, overload};
 use slab::Slab;
 
 use super::frames::frame;
+use super::pacing::{Paced, Pacing};
 use super::sessions::{Sessions, Ticket, Write};
 use crate::config::Node;
 use crate::procedure::program::{Asks, ProgramWriter, as_retry};
@@ -94,6 +95,7 @@ pub(super) struct Calls {
     waiting: BinaryHeap<Reverse<(Instant, usize)>>,
     /// `None` on a standalone node, where no write is ever in doubt.
     sessions: Option<Sessions>,
+    pacing: Pacing,
     ranges: Vec<SlotRange>,
     chunks: Chunks,
     retries: u64,
@@ -106,6 +108,7 @@ impl Calls {
             requests: Vec::new(),
             waiting: BinaryHeap::new(),
             sessions: node.is_replicated.then(|| Sessions::new(node.shards, node.seed)),
+            pacing: Pacing::default(),
             ranges: Map::even_ranges(node.shards),
             chunks: Chunks::default(),
             retries: 0,
@@ -186,6 +189,12 @@ impl Calls {
         let key = reply.id as usize;
         let is_executed =
             Attempt::of_status(reply.meta.status) == Attempt::Executed || reply.meta.status == Status::WrongType.code();
+        if (!is_executed || !self.pacing.is_idle())
+            && let Some(shard) = self.slab[key].shard
+        {
+            self.pacing.ended(shard, key, overload::is_refusal(reply), now);
+            self.send_paced(now);
+        }
         let ending = if is_executed && reply.opcode == self.slab[key].request.opcode() {
             Ending::Executed
         } else {
@@ -255,6 +264,17 @@ impl Calls {
             self.waiting.pop();
             self.attempt(key, now);
         }
+        self.send_paced(now);
+    }
+
+    /// Attempts the writes for which their overloaded shards have room.
+    #[inline]
+    fn send_paced(&mut self, now: Instant) {
+        while !self.pacing.is_idle()
+            && let Some(key) = self.pacing.next(now)
+        {
+            self.attempt(key, now);
+        }
     }
 
     pub(super) fn next_retry(&self) -> Option<Instant> {
@@ -269,6 +289,20 @@ impl Calls {
                 .requests
                 .push((call.connection, call.request.attempt(id, None, chunks)));
         };
+        if !self.pacing.is_idle() {
+            let (len_bytes, deadline) = (call.request.payload().len(), call.deadline);
+            if !self.pacing.admits(
+                shard,
+                Paced {
+                    key,
+                    len_bytes,
+                    deadline,
+                },
+                now,
+            ) {
+                return;
+            }
+        }
         let known = call.ticket.and_then(|ticket| sessions.option(shard, ticket));
         let option = known.or_else(|| {
             let (slot, is_procedure) = (call.slot, call.request.opcode() == Opcode::Job.code());
@@ -291,7 +325,10 @@ impl Calls {
             }
             // Opening is idempotent, so each write that needs the session asks for it.
             Some((session, false)) => Operation::OpenSession(ShardSession { id: session.id, shard }),
-            None => return self.waiting.push(Reverse((now + LONGEST_PAUSE, key))),
+            None => {
+                self.pacing.unsent(shard, key);
+                return self.waiting.push(Reverse((now + LONGEST_PAUSE, key)));
+            }
         };
         let mut frame = frame(chunks, instead, RequestOptions::default());
         frame.request_id = id.into();

@@ -107,7 +107,7 @@ impl Account {
             self.waiting.push(shard, now, &mut batch.operations, replies);
         }
         for (origin, _) in batch.operations.drain(..) {
-            replies.awaiting_memory(shard, origin);
+            replies.awaiting_memory(shard, origin.token);
         }
         self.waiting.front().is_some()
     }
@@ -134,12 +134,12 @@ impl Account {
                     "the write is too large for the memory budget: it takes {cost} bytes, and a shard can get at most {limit_bytes}; \
                      store a smaller value, or raise `memory.budget`"
                 );
-                replies.fail(shard, *origin, Status::ValueTooLarge, &message);
+                replies.fail(shard, origin.token, Status::ValueTooLarge, &message);
                 return false;
             }
             let is_early = !may_wait && can_evict && cost > budget_bytes && cost + fixed_bytes <= limit_bytes;
             if is_early {
-                replies.awaiting_memory(shard, *origin);
+                replies.awaiting_memory(shard, origin.token);
             }
             !is_early
         });
@@ -326,7 +326,7 @@ pub(super) fn put_off_excess(shard: u16, member: &mut Member, batch: &mut Batch<
             if fits {
                 free_bytes -= bytes;
             } else {
-                replies.awaiting_memory(shard, *origin);
+                replies.awaiting_memory(shard, origin.token);
             }
             fits
         });

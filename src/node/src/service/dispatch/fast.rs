@@ -15,6 +15,7 @@ use super::Dispatcher;
 use crate::service::admission::{Admission, Pass};
 use crate::service::batcher::Reader;
 use crate::service::inbox::{Incoming, Source};
+use crate::shard::writer::Waiter;
 
 /// A request that may take the fast path.
 struct Simple<'t> {
@@ -45,9 +46,8 @@ impl<'t> Dispatcher<'_, 't> {
             return false;
         };
         let (database, is_unsharded) = (options.database & !UNSHARDED, options.database & UNSHARDED != 0);
-        if self.router.is_misplaced(database, is_unsharded)
-            || self.moment.is_past(incoming.deadline_after(options.deadline_ms))
-        {
+        let deadline = incoming.deadline_after(options.deadline_ms);
+        if self.router.is_misplaced(database, is_unsharded) || self.moment.is_past(deadline) {
             return false;
         }
         let shard = match slot {
@@ -95,7 +95,15 @@ impl<'t> Dispatcher<'_, 't> {
             database,
             ..RequestOptions::default()
         };
-        self.write(shard, origin, command, &options);
+        self.write(
+            shard,
+            Waiter {
+                token: origin,
+                deadline,
+            },
+            command,
+            &options,
+        );
         true
     }
 

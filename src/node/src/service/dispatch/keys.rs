@@ -8,6 +8,7 @@ use generation_env::types::origin::Origin;
 use generation_proto::{Idempotency, Operation, Request, ShardSession, Status};
 
 use super::Dispatcher;
+use crate::shard::writer::Waiter;
 
 const _: () = assert!(
     ShardSession::LOW_PRIORITY == generation_engine::session::KEY_SESSIONS,
@@ -45,7 +46,7 @@ impl Dispatcher<'_, '_> {
             share: self.key_share(option),
         };
         self.batcher
-            .add_operation(key.shard, origin, batch::Operation::ClaimKey(claim));
+            .add_operation(key.shard, Waiter::new(origin), batch::Operation::ClaimKey(claim));
     }
 
     pub(super) fn key_share(&self, option: Idempotency) -> KeyShare {

@@ -1,11 +1,14 @@
 //! Takes a procedure to its shard's leader. It is the one request that admission changes: its caller's identity and grants are appended.
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use generation_engine::Claimant;
 use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::origin::Origin;
 use generation_proto::collection::{Load, LoadPiece};
+use generation_proto::overload::latest_start;
 use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
 use generation_redis::libraries;
@@ -86,6 +89,7 @@ impl Dispatcher<'_, '_> {
                 caller,
                 session: session.flatten(),
                 arrival: self.moment.now,
+                start_by: self.start_by(admitted),
                 need: None,
                 is_long: false,
                 is_load: false,
@@ -126,12 +130,17 @@ impl Dispatcher<'_, '_> {
                 caller: None,
                 session: session.flatten(),
                 arrival: self.moment.now,
+                start_by: self.start_by(admitted),
                 need: None,
                 is_long: false,
                 is_load: true,
             };
             self.procedures.submit(Some(shard), queued, self.replies);
         }
+    }
+
+    fn start_by(&self, admitted: &Admitted<'_>) -> Option<Instant> {
+        Some(latest_start(self.moment.now, admitted.deadline?, Duration::ZERO))
     }
 
     pub(super) const fn lengths(&self) -> Lengths {

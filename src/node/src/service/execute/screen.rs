@@ -57,7 +57,7 @@ impl Executor<'_> {
                 };
                 let is_kept = first_key(operation).is_none_or(is_admitted) && (is_shown || !is_deletion());
                 if !is_kept {
-                    refuse(replies, (shard, state), *origin);
+                    refuse(replies, (shard, state), origin.token);
                 }
                 is_kept
             });

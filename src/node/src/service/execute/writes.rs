@@ -12,61 +12,86 @@ use generation_raft::replica::SnapshotError;
 
 use super::lookups::Freshness;
 use super::{Executor, NOT_A_STRING};
-use crate::service::batcher::{Batch, recycle};
+use crate::service::batcher::Batch;
 use crate::service::replies::Replies;
 use crate::shard::group::{Executed, Group, Refused, Token};
-use crate::shard::proposer::{Answer, Write};
-
-/// A turn's writes to one shard are bulk writes if their keys and values are longer than this: the smallest frame of the journal.
-pub(in crate::service) const BULK_BYTES: usize = 4 << 10;
+use crate::shard::proposer::{Answer, BULK_BYTES, Context};
+use crate::shard::writer::Waiter;
 
 impl Executor<'_> {
-    /// Proposes the writes of a batch, or refuses them all.
+    /// Proposes the writes of a batch, or refuses them.
     pub(super) fn propose(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>) {
-        let admitted = group.may_propose(self.moment.now).and_then(|replica| {
-            let refused = group.refuses_bulk(self.moment.now).filter(|_| is_bulk(batch));
-            refused.map_or(Ok(replica), Err)
-        });
-        let replica = match admitted {
+        let (now, now_ms) = (self.moment.now, self.time.now_ms);
+        let replica = &match group.may_propose(now) {
             Ok(replica) => replica,
             Err(refused) => {
-                let plain = batch.writes.drain(..).map(|(origin, _)| origin);
-                for origin in plain.chain(batch.operations.drain(..).map(|(origin, _)| origin)) {
-                    self.replies.not_executed(shard, origin, refused);
+                batch.merge_writes();
+                for (waiter, _) in batch.operations.drain(..) {
+                    self.replies.not_executed(shard, waiter.token, refused);
                 }
                 return;
             }
         };
-        self.stats.writes += (batch.writes.len() + batch.operations.len()) as u64;
-        let mut writes: Vec<Write<'_, Token>> = std::mem::take(&mut self.scratch.writes);
-        if let Some(adjustment) = group.adjustment(&replica, &self.moment.clock) {
-            writes.push(adjustment);
+        let count = batch.writes.len() + batch.operations.len();
+        let adjustment = group.adjustment(replica, &self.moment.clock);
+        group
+            .proposer
+            .expect_writes(replica, now, count + usize::from(adjustment.is_some()));
+        if let Some(write) = adjustment {
+            group
+                .proposer
+                .push(now, Some(Waiter::new(write.token)), &write.operation);
         }
-        let write = |origin, operation| Write {
-            token: Token::Write(origin),
-            operation,
-        };
-        writes.extend(
-            batch
-                .writes
-                .iter()
-                .map(|&(origin, command)| write(origin, command.into())),
-        );
-        writes.extend(
-            batch
-                .operations
-                .iter()
-                .map(|&(origin, operation)| write(origin, operation)),
-        );
+        let throttled = group.refuses_bulk(now);
+        if throttled.is_some() || group.proposer.is_overloaded() {
+            self.push_admitted(shard, group, batch, throttled);
+        } else {
+            self.stats.writes += count as u64;
+            for (waiter, command) in &batch.writes {
+                group
+                    .proposer
+                    .push(now, Some(waiter.map(Token::Write)), &(*command).into());
+            }
+            for (waiter, operation) in &batch.operations {
+                group.proposer.push(now, Some(waiter.map(Token::Write)), operation);
+            }
+        }
         batch.writes.clear();
         batch.operations.clear();
-        let wake = group.wake();
-        let (now, now_ms) = (self.moment.now, self.time.now_ms);
-        group.proposer.propose(&replica, now, now_ms, &mut writes, &wake);
-        self.scratch.writes = recycle(writes, |Write { token, .. }| Write {
-            token,
-            operation: Operation::ExpireKeys,
+        let wake = &group.wake();
+        group.proposer.send(&Context {
+            replica,
+            now,
+            now_ms,
+            wake,
         });
+    }
+
+    /// Gives the proposer the writes that it has room for. A `throttled` shard takes [`BULK_BYTES`] of each turn's.
+    #[cold]
+    fn push_admitted(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>, throttled: Option<Refused>) {
+        let (now, mut admitted_bytes, mut of_part) = (self.moment.now, 0, None);
+        batch.merge_writes();
+        for (waiter, operation) in &batch.operations {
+            let len_bytes = len_bytes(operation);
+            // A request may name a key twice, and the retry of the first write must not follow the second.
+            let is_part = matches!(waiter.token, Origin::Gather { .. } | Origin::MeshGather { .. });
+            let refused = of_part
+                .filter(|_| is_part)
+                .or(throttled.filter(|_| admitted_bytes + len_bytes > BULK_BYTES))
+                .or_else(|| {
+                    let is_admitted = len_bytes == 0 || group.proposer.admits(now, len_bytes, waiter.deadline);
+                    (!is_admitted).then_some(Refused::Overloaded)
+                });
+            if let Some(refused) = refused {
+                of_part = of_part.or(is_part.then_some(refused));
+                self.replies.not_executed(shard, waiter.token, refused);
+            } else {
+                admitted_bytes += len_bytes;
+                self.stats.writes += 1;
+                group.proposer.push(now, Some(waiter.map(Token::Write)), operation);
+            }
+        }
     }
 
     /// Answers the requests whose log entries have been applied or lost.
@@ -126,6 +151,7 @@ impl Executor<'_> {
                 let replica = group.replica();
                 let refused = match replica {
                     // The leader proposed nothing: its queue is full, or the writes in flight take up all the room.
+                    Some(replica) if replica.leads() && group.proposer.is_overloaded() => Refused::Overloaded,
                     Some(replica) if replica.leads() => Refused::Busy,
                     Some(replica) => group.not_leading(now, &replica),
                     None => group.not_here(now),
@@ -208,17 +234,13 @@ impl Executor<'_> {
     }
 }
 
-/// Whether a turn's writes to one shard are bulk writes.
-fn is_bulk(batch: &Batch<'_>) -> bool {
-    let plain = batch.writes.iter().map(|(_, command)| command);
-    let in_sessions = batch.operations.iter().filter_map(|(_, operation)| operation.command());
-    let lengths = plain.chain(in_sessions).map(|command| match command {
-        Command::Put { key, value, .. } => key.len() + value.len(),
-        Command::Delete { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => key.len(),
-        Command::Evict { .. } | Command::Expire { .. } => 0,
-    });
-    let atomics = batch.operations.iter().filter_map(|(_, operation)| operation.atomic());
-    lengths.chain(atomics.map(Atomic::len_bytes)).sum::<usize>() > BULK_BYTES
+/// The length of a write's keys and values. It is 0 for the operations of sessions and of the configuration.
+fn len_bytes(operation: &Operation<'_>) -> usize {
+    match operation.scoped_command().map(|(_, command)| command) {
+        Some(Command::Put { key, value, .. }) => key.len() + value.len(),
+        Some(command) => command.key().map_or(0, <[u8]>::len),
+        None => operation.atomic().map_or(0, Atomic::len_bytes),
+    }
 }
 
 /// Answers a write under an idempotency key, alike at every attempt.

@@ -1,9 +1,13 @@
 //! The forwarded requests to one node: how many may be in flight, and which wait.
 //!
 //! A request for a locked slot stays in flight until a long script has ended. So each database has a queue of its own,
-//! and a share of the limits that the others cannot take.
+//! and a share of the limits that the others cannot take. Each also has a [`Window`], so that under overload requests wait here, where they
+//! can be refused, instead of taking the link from replication.
 
 use std::collections::VecDeque;
+use std::time::Instant;
+
+use generation_proto::overload::{REQUEST_BYTES, Window};
 
 /// What may be in flight to one node: calls, the requests in them, and the bytes at which no more are added.
 pub(super) const LIMIT: InFlight = InFlight {
@@ -35,6 +39,7 @@ impl InFlight {
 struct Lane {
     in_flight: InFlight,
     waiting: VecDeque<usize>,
+    window: Window,
 }
 
 /// See the module. Requests are known by their tickets.
@@ -61,6 +66,18 @@ impl Link {
             self.lanes.resize_with(database + 1, Lane::default);
         }
         &mut self.lanes[database].waiting
+    }
+
+    /// The window of a database that has had requests.
+    pub(super) fn window(&mut self, database: usize) -> &mut Window {
+        &mut self.lanes[database].window
+    }
+
+    /// Whether that window has room.
+    #[inline]
+    pub(super) fn admits(&mut self, database: usize, now: Instant) -> bool {
+        let Lane { in_flight, window, .. } = &mut self.lanes[database];
+        window.admits(now, in_flight.bytes + in_flight.requests * REQUEST_BYTES)
     }
 
     /// Counts a request of `bytes` as in flight, and a call if it needs one. Returns `false` if there is no room.

@@ -27,6 +27,16 @@ struct Waiting {
     _claim: Option<Claim>,
 }
 
+impl Waiting {
+    fn is_overdue(&self, now: Instant) -> bool {
+        self.deadline <= now || self.is_abandoned(now)
+    }
+
+    fn is_abandoned(&self, now: Instant) -> bool {
+        self.procedure.start_by.is_some_and(|at| at < now)
+    }
+}
+
 /// See the module.
 pub(super) struct Lines {
     /// None is empty.
@@ -99,6 +109,11 @@ impl Lines {
         loop {
             let place = (0..self.ready.len()).min_by_key(|place| account(&self.ready[*place]).script_work.get())?;
             let mut next = self.pop_from(place)?;
+            if next.is_abandoned(now) {
+                // `pop_overdue` finds it there.
+                self.parked.push_front(next);
+                continue;
+            }
             if !is_locked(&next.procedure) {
                 return Some(self.dequeued(next));
             }
@@ -116,7 +131,7 @@ impl Lines {
 
     /// A procedure that is overdue at `now`; without that, any.
     pub(super) fn pop_overdue(&mut self, now: Option<Instant>) -> Option<Queued> {
-        let is_due = |waiting: &Waiting| now.is_none_or(|now| waiting.deadline <= now);
+        let is_due = |waiting: &Waiting| now.is_none_or(|now| waiting.is_overdue(now));
         let place = self.ready.iter().position(|line| is_due(&line[0]));
         let next = place.and_then(|place| self.pop_from(place));
         let next = next.or_else(|| self.parked.take_front_if(|parked| is_due(parked)))?;

@@ -22,6 +22,8 @@ pub(crate) enum Refused {
     /// The shard is the child of a split, and about to serve.
     Splitting,
     Busy,
+    /// Writes arrive faster than the shard commits them.
+    Overloaded,
     /// Writers have outrun the snapshots. The client should wait at least this long.
     Throttled(Duration),
     /// Logs or snapshots have reached their limit of memory.

@@ -14,10 +14,11 @@ use generation_raft::replica::Outcome;
 use generation_raft::runtime::pass;
 use generation_raft::types::{LeaderId, LogId, Replies};
 
+use super::admission::{Admission, Commit};
 use super::{Answer, Context};
 use crate::shard::beat::InFlight;
 use crate::shard::timing::Landed;
-use crate::shard::writer::{Arrival, Gathered, Landing, Open};
+use crate::shard::writer::{Arrival, Gathered, Landing, Open, Queueing};
 
 /// An entry that was proposed.
 #[derive(Debug)]
@@ -28,6 +29,8 @@ struct Flight<K> {
     len_bytes: usize,
     landings: Vec<Landing<K>>,
     arrival: Arrival,
+    ahead_bytes: usize,
+    queued: Queueing,
     proposed: Instant,
 }
 
@@ -63,7 +66,7 @@ impl<K> Answers<K> {
     pub(super) fn refuse(&mut self, never: Gathered<K>, answer: impl Fn() -> Answer) {
         self.note(never.tokens.len(), never.arrival, None);
         self.tokens
-            .extend(never.tokens.into_iter().map(|(token, _)| (token, answer())));
+            .extend(never.tokens.into_iter().map(|(waiter, _)| (waiter.token, answer())));
     }
 
     /// Answers the procedures of an entry that was not needed.
@@ -181,7 +184,13 @@ impl<K> Flights<K> {
         }
         let len_bytes = bytes.len();
         cx.replica.propose_executed(bytes, leader, self.done(cx));
-        self.add(cx.now, (Some(index), len_bytes), open.landings, open.arrival);
+        self.add(
+            cx.now,
+            (Some(index), len_bytes),
+            open.landings,
+            open.arrival,
+            open.queued,
+        );
     }
 
     /// Proposes a change of the configuration.
@@ -190,17 +199,28 @@ impl<K> Flights<K> {
         let bytes = Bytes::from(control.batch.finish(time_ms.max(cx.now_ms)));
         let len_bytes = bytes.len();
         cx.replica.propose(bytes, self.done(cx));
-        let landings = control.tokens.into_iter().map(|(token, ordinal)| Landing {
-            token,
+        let landings = control.tokens.into_iter().map(|(waiter, ordinal)| Landing {
+            token: waiter.token,
             ordinal: Some(ordinal),
             reply: Reply::Outdated,
         });
-        self.add(cx.now, (None, len_bytes), landings.collect(), control.arrival);
+        self.add(
+            cx.now,
+            (None, len_bytes),
+            landings.collect(),
+            control.arrival,
+            Queueing::new(cx.now),
+        );
     }
 
     /// Answers the entries whose outcome has arrived. Returns when the last one that was applied was proposed, and how many tokens all had.
     #[inline]
-    pub(super) fn land(&mut self, answers: &mut Answers<K>) -> Option<(Instant, usize)> {
+    pub(super) fn land(
+        &mut self,
+        now: Instant,
+        admission: &mut Admission,
+        answers: &mut Answers<K>,
+    ) -> Option<(Instant, usize)> {
         let mut applied = None;
         loop {
             let Some((number, outcome)) = self.outcomes.borrow_mut().pop_front() else {
@@ -216,6 +236,14 @@ impl<K> Flights<K> {
                     let answered = applied.map_or(0, |(_, answered)| answered) + flight.landings.len();
                     applied = Some((flight.proposed, answered));
                     self.mishaps += u64::from(flight.index.is_some_and(|index| index != log_id.index));
+                    let commit = Commit {
+                        len_bytes: flight.len_bytes,
+                        writes: flight.landings.len(),
+                        ahead_bytes: flight.ahead_bytes,
+                        queued: flight.queued,
+                        proposed: flight.proposed,
+                    };
+                    admission.observe(now, commit);
                     flight.land(log_id.index, &replies, answers);
                 }
                 Outcome::NotProposed(leader) => self.fail(flight, &Answer::NotProposed(leader), answers),
@@ -253,6 +281,7 @@ impl<K> Flights<K> {
         (index, len_bytes): (Option<u64>, usize),
         landings: Vec<Landing<K>>,
         arrival: Arrival,
+        queued: Queueing,
     ) {
         self.flying.push_back(Flight {
             number: self.next,
@@ -260,6 +289,8 @@ impl<K> Flights<K> {
             len_bytes,
             landings,
             arrival,
+            ahead_bytes: self.len_bytes(),
+            queued,
             proposed: now,
         });
         self.next += 1;

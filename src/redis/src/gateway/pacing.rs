@@ -1,0 +1,115 @@
+//! The writes that wait for an overloaded shard.
+//!
+//! Redis clients do not retry, so a refused write waits here, and later ones behind it, until the shard's [`Window`] has room. Their
+//! connections' pipelines fill meanwhile, and are not read.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use generation_proto::overload::{REQUEST_BYTES, Sample, Window};
+
+/// The shard's refusals set the limit long before its answers take this long.
+const TARGET: Duration = Duration::from_secs(2);
+
+/// A write, by the key of its call.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Paced {
+    pub(super) key: usize,
+    pub(super) len_bytes: usize,
+    pub(super) deadline: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Line {
+    window: Window,
+    /// By deadline, so a refused write keeps its place.
+    waiting: VecDeque<Paced>,
+    /// When each write in flight was released, and what it counts for.
+    released: BTreeMap<usize, (Instant, usize)>,
+    released_bytes: usize,
+}
+
+impl Line {
+    fn release(&mut self, write: Paced, now: Instant) {
+        self.released.insert(write.key, (now, write.len_bytes + REQUEST_BYTES));
+        self.released_bytes += write.len_bytes + REQUEST_BYTES;
+    }
+}
+
+/// A line for each shard that has lately refused a write for overload.
+#[derive(Debug, Default)]
+pub(super) struct Pacing(BTreeMap<u16, Line>);
+
+impl Pacing {
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether a write may be sent. If not, [`Pacing::next`] returns it later.
+    #[cold]
+    pub(super) fn admits(&mut self, shard: u16, write: Paced, now: Instant) -> bool {
+        let Some(line) = self
+            .0
+            .get_mut(&shard)
+            .filter(|line| !line.released.contains_key(&write.key))
+        else {
+            return true;
+        };
+        if line.waiting.is_empty() && line.window.admits(now, line.released_bytes) {
+            line.release(write, now);
+            return true;
+        }
+        let place = line.waiting.partition_point(|other| other.deadline <= write.deadline);
+        line.waiting.insert(place, write);
+        false
+    }
+
+    /// Notes the end of an attempt.
+    #[cold]
+    pub(super) fn ended(&mut self, shard: u16, key: usize, is_refused: bool, now: Instant) {
+        if is_refused {
+            self.0.entry(shard).or_default();
+        }
+        let Some(line) = self.0.get_mut(&shard) else { return };
+        let Some((since, bytes)) = line.released.remove(&key).or(is_refused.then_some((now, 0))) else {
+            return;
+        };
+        line.released_bytes -= bytes;
+        let (delay, target) = (now - since, TARGET);
+        line.window.observe(
+            now,
+            Sample {
+                bytes,
+                delay,
+                target,
+                is_refused,
+            },
+        );
+    }
+
+    /// Frees the room of a write that was admitted and could not be sent.
+    #[cold]
+    pub(super) fn unsent(&mut self, shard: u16, key: usize) {
+        if let Some(line) = self.0.get_mut(&shard) {
+            line.released_bytes -= line.released.remove(&key).map_or(0, |(_, bytes)| bytes);
+        }
+    }
+
+    /// The next write to send. One whose deadline has come gets a last attempt, whose answer ends it.
+    #[cold]
+    pub(super) fn next(&mut self, now: Instant) -> Option<usize> {
+        self.0.retain(|_, line| {
+            let is_empty = line.waiting.is_empty() && line.released.is_empty();
+            !(is_empty && line.window.admits(now, 0) && line.window.limit_bytes().is_none())
+        });
+        self.0.values_mut().find_map(|line| {
+            let first = *line.waiting.front()?;
+            (line.window.admits(now, line.released_bytes) || first.deadline <= now).then(|| {
+                line.waiting.pop_front();
+                line.release(first, now);
+                first.key
+            })
+        })
+    }
+}
