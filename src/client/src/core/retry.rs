@@ -76,6 +76,12 @@ impl Budget {
         }
     }
 
+    /// Adds a whole retry, for one that cannot add load because it waits for room in a window.
+    pub(crate) fn grant(&self) {
+        let add = |tokens: u32| Some(tokens.saturating_add(RETRY_COST).min(self.capacity));
+        let _ = self.tokens.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+    }
+
     /// Takes one retry from the budget. Returns `false` if none is left.
     pub fn withdraw(&self) -> bool {
         self.tokens

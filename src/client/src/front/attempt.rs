@@ -7,13 +7,17 @@ use std::time::Duration;
 use bytes::BytesMut;
 use generation_proto::backup::Backup;
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
+use generation_proto::reply::MultiResult;
 use generation_proto::trace::TraceContext;
-use generation_proto::{Class, Consistency as Kind, Frame, Operation, Reply, Request, RequestOptions, Status, forward};
+use generation_proto::{
+    Class, Consistency as Kind, Frame, Opcode, Operation, Reply, Request, RequestOptions, Status, forward, overload,
+};
 use tokio::time::Instant;
 
 use super::answer::{Answer, Failure, lost, protocol_error};
 use super::connection::{Connection, LARGE_REQUEST_BYTES};
 use super::detours::{BYPASS_AFTER, is_forwardable};
+use super::pacer::Pacer;
 use super::pool::Key;
 use super::state::Inner;
 use super::streams::Loss;
@@ -60,7 +64,7 @@ impl Inner {
         operation: Operation<'_>,
         len: usize,
         mut options: RequestOptions,
-        (deadline, until): (Instant, Instant),
+        (deadline, mut until): (Instant, Instant),
         allowed: Duration,
     ) -> Result<Answer, Failure> {
         let key = Key::of(target);
@@ -76,7 +80,14 @@ impl Inner {
             None => Box::pin(self.connection_for(shard, target, may_bypass, (until, allowed))).await?,
         };
         check_value(&operation, &connection)?;
-        let mut sent = Instant::now();
+        let (mut sent, is_write) = (Instant::now(), operation.opcode().is_write());
+        let (pacer, mut place) = (to.shard().map(|_| connection.pacer(is_write)), None);
+        if let Some(pacer) = pacer.filter(|pacer| pacer.is_active()) {
+            let entered = Box::pin(pacer.enter(len, deadline, allowed)).await;
+            place = Some(entered.ok_or_else(|| overloaded(&connection, deadline))?);
+            until = deadline.min(until + sent.elapsed());
+            sent = Instant::now();
+        }
         if connection.is(Hearing::Silent) && to.shard().is_some() && options.consistency == Kind::Linearizable {
             let held = self.unless_bypassed(target, may_bypass, self.hold(shard, target, &connection, until));
             if let Err(loss) = Box::pin(held).await.ok_or_else(|| self.bypassed(target))? {
@@ -110,7 +121,6 @@ impl Inner {
         );
         let alone = len >= LARGE_REQUEST_BYTES || has_long_reply;
         let underway = connection.health.load().begin();
-        let is_write = operation.opcode().is_write();
         let frame = if alone {
             // Sending a large write to the same leader again would only compete with the first copy for the link.
             let is_worth_waiting = || is_write && shard.is_some_and(|shard| !self.is_replaced(shard, target));
@@ -122,11 +132,14 @@ impl Inner {
         } else {
             connection.request(shard, len, (deadline, until), encode).await
         };
-        drop(underway);
+        drop((underway, place));
         match frame {
             Ok(frame) => {
                 // Only small reads measure latency: a write includes replication, and a page depends on its size.
-                connection.health.answered(sent, !is_write && !alone);
+                let delay = connection.health.answered(sent, !is_write && !alone);
+                if let Some(pacer) = pacer {
+                    self.pace(pacer, &frame, len, delay, allowed);
+                }
                 if is_detour && Reply::decode(&frame).is_ok_and(|reply| reply.meta.status() == Some(Status::Moved)) {
                     connection.health.did_not_forward();
                 }
@@ -134,6 +147,16 @@ impl Inner {
             }
             Err(loss) => Err(self.unanswered(to, target, &connection, &operation, (sent, allowed), loss)),
         }
+    }
+
+    /// Tells a pacer of the reply to a request of `len` bytes.
+    #[inline]
+    pub(super) fn pace(&self, pacer: &Pacer, reply: &Frame, len: usize, delay: Duration, allowed: Duration) {
+        let is_refused = is_refused_for_overload(reply);
+        if is_refused {
+            self.budget.grant();
+        }
+        pacer.observe(len, delay, allowed, is_refused);
     }
 
     /// Connects to the target of an attempt that has no open connection.
@@ -185,6 +208,12 @@ impl Inner {
             // It timed out queueing in the client, which says nothing about the node.
             Loss::TimedOut { queued: false } => {}
             Loss::TimedOut { queued: true } => {
+                // A node that says nothing at all is down, and not overloaded.
+                if to.shard().is_some() && !connection.is(Hearing::Silent) {
+                    connection
+                        .pacer(operation.opcode().is_write())
+                        .timed_out(sent.elapsed(), allowed);
+                }
                 if connection.health.unanswered(target.addr, sent, self.random()) {
                     self.unreachable(target);
                 } else {
@@ -367,6 +396,27 @@ impl Inner {
         self.write_routes().suspect_node(target.node);
         self.refresh_soon(Reason::Leader, None);
     }
+}
+
+/// Whether a reply refuses a write for overload. The result for one key of several has no message, so any `Busy` counts there.
+#[inline]
+fn is_refused_for_overload(frame: &Frame) -> bool {
+    if frame.opcode == Opcode::MultiPut.code() || frame.opcode == Opcode::MultiDelete.code() {
+        let is_busy = |result: MultiResult<'_>| result.status == Status::Busy.code();
+        return Reply::decode(frame)
+            .is_ok_and(|reply| MultiResult::decode_all(reply.body).map_while(Result::ok).any(is_busy));
+    }
+    usize::from(frame.options_len) > overload::OVERLOADED.len()
+        && Reply::decode(frame).is_ok_and(|reply| overload::is_refusal(&reply))
+}
+
+/// The error of a request that has waited in vain for an overloaded core. It is not retried.
+fn overloaded(connection: &Connection, deadline: Instant) -> Error {
+    NotSent::Busy {
+        peer: connection.peer.addr.clone(),
+        retry_after: deadline.saturating_duration_since(Instant::now()),
+    }
+    .into()
 }
 
 /// What a status of shard `answering` means for a request that was routed to shard `asked`. A shard that was split off has only the sessions

@@ -34,6 +34,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::health::NodeHealth;
 use super::idle::{CHECK_INTERVAL, IdleTimer, now_ms};
 use super::mailbox::Mailbox;
+use super::pacer::Pacer;
 use super::probe::is_port_closed;
 use super::streams::{CancelOnDrop, Loss, code_name, describe};
 use super::watch_table::WatchTable;
@@ -101,6 +102,8 @@ pub(crate) struct Connection {
     quic: quinn::Connection,
     state: Mutex<State>,
     permits: Semaphore,
+    /// For reads and for writes, because a slow log need not delay reads.
+    pacers: [Pacer; 2],
     /// Room for large requests on their way. A node keeps at most one longest frame's worth of unfinished ones for a connection
     /// and leaves what is beyond it unread, where it uses up the connection's flow control.
     uploads: Arc<Semaphore>,
@@ -209,6 +212,7 @@ impl Connection {
                 ended: false,
             }),
             permits: Semaphore::new(IN_FLIGHT),
+            pacers: Default::default(),
             sweeper: Notify::new(),
             open: AtomicBool::new(true),
             hearing: AtomicU8::new(Hearing::Heard as u8),
@@ -230,6 +234,12 @@ impl Connection {
     /// Whether the node owes answers and nothing was heard of it for at least as long as `hearing` means.
     pub(crate) fn is(&self, hearing: Hearing) -> bool {
         self.hearing.load(Ordering::Acquire) >= hearing as u8
+    }
+
+    /// What paces writes, or reads.
+    #[inline]
+    pub(super) fn pacer(&self, is_write: bool) -> &Pacer {
+        &self.pacers[usize::from(is_write)]
     }
 
     /// The smoothed round trip.

@@ -124,7 +124,9 @@ impl Inner {
         };
         drop(routes);
         let connection = self.pool.open_at(Key::of(target))?;
-        let is_healthy = !connection.is(Hearing::Silent) && !connection.health.is_in_trouble();
+        let is_healthy = !connection.is(Hearing::Silent)
+            && !connection.health.is_in_trouble()
+            && !connection.pacer(call.consistency.is_none()).is_active();
         (is_healthy && check_value(call.operation, &connection).is_ok()).then_some((target, connection))
     }
 
@@ -149,7 +151,12 @@ impl Inner {
         let to = To::Shard(call.route.shard);
         let frame = frame
             .map_err(|loss| self.unanswered(to, target, connection, call.operation, (start, call.allowed), loss))?;
-        connection.health.answered(start, call.consistency.is_some());
+        let delay = connection.health.answered(start, call.consistency.is_some());
+        let (pacer, len) = (
+            connection.pacer(call.consistency.is_none()),
+            request_len(call.operation),
+        );
+        self.pace(pacer, &frame, len, delay, call.allowed);
         self.read(
             to,
             target,

@@ -115,16 +115,19 @@ impl NodeHealth {
     }
 
     /// The node answered what was sent at `sent`. `is_measured`: the time it took says how quick it is.
-    pub(crate) fn answered(&self, sent: Instant, is_measured: bool) {
+    /// Returns how long that took.
+    pub(crate) fn answered(&self, sent: Instant, is_measured: bool) -> Duration {
         let now = Instant::now();
+        let delay = now.saturating_duration_since(sent);
         let at = now.saturating_duration_since(self.origin);
         self.answered_ns.store(at.as_nanos() as u64, Ordering::Relaxed);
         if is_measured {
-            self.load.measure(now.saturating_duration_since(sent), at);
+            self.load.measure(delay, at);
         }
         if self.in_trouble.load(Ordering::Relaxed) {
             self.is_well();
         }
+        delay
     }
 
     /// Whether its last answer is at most this old.

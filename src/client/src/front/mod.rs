@@ -45,6 +45,7 @@ mod near;
 mod once;
 mod ops;
 mod options;
+mod pacer;
 mod pieces;
 mod placement;
 mod pool;
