@@ -30,6 +30,8 @@ pub(crate) struct NodeClock {
     /// How often the wall clock was set.
     steps: u64,
     read_cost: Duration,
+    /// How fast the node receives and sends; 0: that takes no time.
+    pub(crate) bytes_per_second: u64,
     /// The world's time that the node has reached by reading its clock.
     busy_until: Instant,
 }
@@ -46,6 +48,7 @@ impl NodeClock {
             wall_offset_ms: 0,
             steps: 0,
             read_cost: Duration::ZERO,
+            bytes_per_second: 0,
             busy_until: start,
         }
     }
@@ -58,6 +61,13 @@ impl NodeClock {
     pub(crate) fn read(&mut self, world: Instant) -> Instant {
         self.busy_until = self.busy_until.max(world) + self.read_cost;
         self.now(world)
+    }
+
+    /// Has the node pay for handling so many bytes.
+    pub(crate) fn charge(&mut self, world: Instant, bytes: usize) {
+        if let Some(nanos) = (bytes as u64 * 1_000_000_000).checked_div(self.bytes_per_second) {
+            self.busy_until = self.busy_until.max(world) + Duration::from_nanos(nanos);
+        }
     }
 
     pub(crate) fn busy_until(&self) -> Instant {

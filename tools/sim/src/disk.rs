@@ -79,8 +79,8 @@ enum Speed {
     Read,
     Write,
     Sync,
-    /// A write that makes its file so many bytes longer.
-    Append(u64),
+    /// A write of so many bytes, which makes its file so many longer.
+    Append(u64, u64),
 }
 
 impl SimDisk {
@@ -123,12 +123,19 @@ impl SimDisk {
             let (kind, shortest, appended) = match speed {
                 Speed::Read => (0, weather.read, 0),
                 Speed::Write => (1, weather.write, 0),
-                Speed::Append(bytes) => (1, weather.write, bytes),
+                Speed::Append(_, bytes) => (1, weather.write, bytes),
                 Speed::Sync => (2, weather.sync, 0),
             };
             let transfer_micros = (appended * 1_000_000).checked_div(weather.append_bytes_per_second);
             let transfer = Duration::from_micros(transfer_micros.unwrap_or(0));
-            let latency = weather.latency(shortest, &mut world.dice) + transfer;
+            let mut latency = weather.latency(shortest, &mut world.dice) + transfer;
+            if let Speed::Append(bytes, _) = speed
+                && let Some(micros) = (bytes * 1_000_000).checked_div(weather.write_bytes_per_second)
+            {
+                let free_at = &mut world.nodes[self.node].disk_free_at;
+                let start = free_at.map_or(world.now, |at| at.max(world.now));
+                latency += *free_at.insert(start + Duration::from_micros(micros)) - world.now;
+            }
             world.note(&[self.node as u64, kind, latency.as_nanos() as u64]);
             world.now + latency.max(Duration::from_nanos(1))
         };
@@ -296,7 +303,7 @@ impl OpenFile for SimFile {
         };
         let len = self.disk.with(|storage, _, _| storage.len(self.inode));
         let appended = (offset + bytes.len() as u64).saturating_sub(len);
-        self.disk.takes(Speed::Append(appended)).await?;
+        self.disk.takes(Speed::Append(bytes.len() as u64, appended)).await?;
         flying.id = None;
         self.disk
             .with(|storage, weather, dice| storage.finish_write(weather, dice, self.inode, id))

@@ -144,7 +144,14 @@ impl Environment for SimEnv {
         let mut world = self.world.borrow_mut();
         let inbox = &mut world.nodes[self.node].cores[usize::from(self.core)];
         let count = limit.min(inbox.datagrams.len());
+        let bytes = inbox
+            .datagrams
+            .range(..count)
+            .map(|datagram| datagram.payload.len())
+            .sum();
         datagrams.extend(inbox.datagrams.drain(..count));
+        let now = world.now;
+        world.nodes[self.node].clock.charge(now, bytes);
         count
     }
 
@@ -154,6 +161,8 @@ impl Environment for SimEnv {
         if world.freezing.contains(&self.node) {
             return false;
         }
+        let now = world.now;
+        world.nodes[self.node].clock.charge(now, payload.len());
         let size = transmit.segment_size.unwrap_or(payload.len()).max(1);
         for datagram in payload.chunks(size) {
             world.send(Host::Node(self.node), transmit.remote, datagram);

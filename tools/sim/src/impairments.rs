@@ -92,6 +92,7 @@ fn impair(health: &mut Health, kind: &IncidentKind, nodes: usize) {
         // These can strike any node.
         IncidentKind::SlowLink(..)
         | IncidentKind::Congestion(_)
+| IncidentKind::Overload(..)
         | IncidentKind::Storm { .. }
         | IncidentKind::Ambushes { .. }
         | IncidentKind::Ambush { .. } => health.down.extend(0..nodes),

@@ -25,6 +25,7 @@ pub mod log;
 pub mod mutants;
 mod network;
 mod observer;
+pub mod overload;
 mod pki;
 mod points;
 mod ports;

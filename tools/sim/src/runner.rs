@@ -615,6 +615,7 @@ impl<'a> Course<'a> {
             }),
             IncidentKind::Clock { node, by_ms } => sim.step_clock(*node, *by_ms),
             IncidentKind::Drift { node, ppm } => sim.set_drift(*node, *ppm),
+            IncidentKind::Overload(resource, rate) => sim.set_capacity(self.plan.nodes, *resource, *rate),
             IncidentKind::SlowDisk { node, stall } => sim.set_disk_weather(*node, |weather| {
                 weather.stall_per_mille = 300;
                 weather.stall = *stall;
@@ -683,6 +684,7 @@ impl<'a> Course<'a> {
             }),
             IncidentKind::Clock { node, by_ms } => sim.step_clock(*node, -by_ms),
             IncidentKind::Drift { node, .. } => sim.set_drift(*node, 0),
+            IncidentKind::Overload(resource, _) => sim.set_capacity(self.plan.nodes, *resource, 0),
             IncidentKind::SlowDisk { node, .. }
             | IncidentKind::StalledDisk { node, .. }
             | IncidentKind::FullDisk { node } => {

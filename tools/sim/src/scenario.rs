@@ -14,6 +14,7 @@ mod links;
 mod long;
 mod managed;
 mod mistakes;
+mod overload;
 mod redis;
 mod shifting;
 mod single;
@@ -129,6 +130,7 @@ pub const SCENARIOS: &[Scenario] = &[
     leases::EVERYTHING,
     leases::SPLITS,
     leases::UPGRADE,
+    overload::OVERLOAD,
 ];
 
 impl Scenario {
@@ -222,6 +224,8 @@ pub enum IncidentKind {
         /// The node.
         node: usize,
     },
+    /// A resource of every node carries only so many bytes a second.
+    Overload(crate::overload::Resource, u64),
     /// A node is not polled; its clocks may stand still meanwhile.
     Freeze {
         /// The node.
@@ -334,6 +338,7 @@ impl IncidentKind {
             Self::Storm { .. } => "storm",
             Self::Clock { .. } => "clock jump",
             Self::Drift { .. } => "clock drift",
+            Self::Overload(..) => "overload",
             Self::SlowDisk { .. } => "slow disk",
             Self::StalledDisk { .. } => "stalled disk",
             Self::Stop { .. } => "graceful stop",

@@ -262,6 +262,7 @@ impl Sim {
             received: 0,
             sent: 0,
             sent_bytes: 0,
+            disk_free_at: None,
             dying: None,
         });
         self.setups.push(setup);

@@ -67,6 +67,8 @@ pub(crate) struct NodeState {
     pub(crate) secret: [u8; 32],
     pub(crate) clock: NodeClock,
     pub(crate) disk: DiskWeather,
+    /// When a disk of limited rate has done the writes that it was given.
+    pub(crate) disk_free_at: Option<Instant>,
     pub(crate) storage: Storage,
     /// Datagrams that reached its sockets, and that have left them.
     pub(crate) received: u64,

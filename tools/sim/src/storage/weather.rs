@@ -16,6 +16,8 @@ pub struct DiskWeather {
     /// Bytes a second of each write that makes its file longer; 0: no limit. Snapshots are written that way, and journal segments are
     /// allocated in advance, so a low value lets writers outrun snapshots.
     pub append_bytes_per_second: u64,
+    /// Bytes a second of all writes together; 0: no limit.
+    pub write_bytes_per_second: u64,
     /// At most this many times longer, in percent; 0 makes operations complete in the order they began.
     pub jitter_percent: u64,
     /// Operations that stall, of 1,000.
@@ -44,6 +46,7 @@ impl Default for DiskWeather {
             write: Duration::from_micros(20),
             sync: Duration::from_micros(100),
             append_bytes_per_second: 0,
+            write_bytes_per_second: 0,
             jitter_percent: 100,
             stall_per_mille: 0,
             stall: Duration::ZERO,

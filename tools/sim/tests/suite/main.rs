@@ -30,6 +30,7 @@ mod maintenance;
 mod managed;
 mod mistakes;
 mod moving;
+mod overload;
 mod peers;
 mod raft;
 mod redis;
