@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
-use generation_proto::overload::{MIN_WINDOW_BYTES, Sample, Window, target_of};
+use generation_proto::overload::{MIN_WINDOW_BYTES, Sample, Window};
 
 use crate::shard::writer::{ENTRY_BYTES, Queueing};
 
@@ -81,7 +81,7 @@ impl Admission {
         let bearable = commit
             .queued
             .deadline
-            .map_or(Duration::MAX, |deadline| target_of(deadline - commit.queued.since));
+            .map_or(Duration::MAX, |deadline| (deadline - commit.queued.since) / 2);
         let target = (TARGET + 2 * self.base).min(bearable).max(TARGET + 2 * least);
         let excess = self.commit_time.saturating_sub(least);
         if excess > NOISE {
