@@ -80,7 +80,6 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         | Mutant::LeftoversKept => &["splits-ambushes"],
         Mutant::WatchRepeats => WATCHING,
         Mutant::LeaseRead | Mutant::LeaseWithoutMargin | Mutant::LeaseClockEarly => SUSPENDING,
-        Mutant::LeaseKeptInSplit => &["leases-splits"],
         Mutant::SnapshotNotMonotonic | Mutant::ReceivedUnsynced => LAGGING,
         _ => SCENARIOS,
     }

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use generation_engine::databases::{LeaseUse, Retention};
+use generation_engine::slots::{Slots, slot_of};
+use generation_engine::split::Split;
 use generation_node::format;
 use generation_node::raft::replica::Replica;
 use generation_node::raft::runtime::{ambient, within};
@@ -242,6 +244,22 @@ fn only_a_new_cluster_has_leases_by_default_also_after_restarts_and_on_a_new_dis
         cluster.sim.start(1);
         check(&mut cluster);
     }
+}
+
+/// A node whose records are behind does not route by the split.
+#[test]
+fn a_lease_does_not_cover_the_keys_that_the_log_has_given_away() {
+    guards_against(Mutant::LeaseKeptInSplit, || {
+        let (mut cluster, leader, _) = leased();
+        let parent = replica(&cluster, leader);
+        spawn(&mut cluster, leader, async move {
+            assert!(parent.log_split(Split::Seal(1)).await);
+            let (seal, end) = (parent.ownership().seal.unwrap(), slot_of(b"key"));
+            assert!(parent.log_split(Split::Commit(seal, Slots { first: 0, end })).await);
+        });
+        cluster.sim.run_for(10 * MS);
+        assert_eq!(status(&cluster.call(leader, GET)), Status::Busy);
+    });
 }
 
 #[test]
