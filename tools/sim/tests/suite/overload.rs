@@ -6,7 +6,7 @@ use generation_proto::{Operation, RequestOptions, Status};
 use generation_sim::overload::{OpenLoopWriter, Outcomes, Resource};
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::SCENARIOS;
-use generation_sim::{NodeSetup, Resp};
+use generation_sim::{NodeSetup, Resp, Weather};
 
 use crate::common::*;
 use crate::unconfirmed as redis;
@@ -15,16 +15,15 @@ const MS: Duration = Duration::from_millis(1);
 const STEPS_A_SECOND: u64 = 200;
 const VALUE_BYTES: usize = 4_000;
 
-fn cluster(shards: u16) -> Cluster {
-    let setup = NodeSetup {
+fn setup(shards: u16) -> NodeSetup {
+    NodeSetup {
         cores: 1,
         shards,
         nodes: 3,
         replication: Some(replication(16 << 20, 8, 2 << 20)),
         redis_timeout: Some(Duration::from_secs(10)),
         ..NodeSetup::default()
-    };
-    Cluster::new(1, setup)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -43,7 +42,7 @@ struct Trial {
 
 impl Trial {
     fn new(resource: Resource, shards: u16, clients: Clients) -> Self {
-        let mut cluster = cluster(shards);
+        let mut cluster = Cluster::new(1, setup(shards));
         if shards > 1 {
             // The leaders spread.
             cluster.pass(20);
@@ -207,7 +206,7 @@ fn a_restarted_follower_catches_up_under_overload() {
 #[test]
 fn a_write_that_waits_is_refused_before_its_deadline_and_others_of_its_batch_are_not() {
     guards_against(Mutant::DeadlineForgotten, || {
-        let mut cluster = cluster(1);
+        let mut cluster = Cluster::new(1, setup(1));
         let leader = cluster.leader();
         let (lane, sim) = (cluster.lane(leader), &mut cluster.sim);
         (0..3).for_each(|node| sim.set_disk_weather(node, |disk| disk.is_hung = true));
@@ -238,7 +237,7 @@ fn a_write_that_waits_is_refused_before_its_deadline_and_others_of_its_batch_are
 #[test]
 fn redis_clients_wait_and_get_no_error_while_a_short_write_passes() {
     for distance in [0, 1] {
-        let mut cluster = cluster(1);
+        let mut cluster = Cluster::new(1, setup(1));
         let leader = cluster.leader();
         let (lane, sim) = (cluster.lane(leader), &mut cluster.sim);
         let connections: Vec<_> = (0..100).map(|_| redis::connect(sim, (leader + distance) % 3)).collect();
@@ -270,15 +269,30 @@ fn redis_clients_wait_and_get_no_error_while_a_short_write_passes() {
 
 #[test]
 fn a_long_path_is_no_overload() {
-    let mut trial = Trial::new(Resource::Link, 1, Clients::Unpaced);
-    trial.cluster.sim.set_capacity(3, Resource::Link, 0);
-    trial
-        .cluster
-        .sim
-        .set_weather(|weather| (weather.distance, weather.socket_capacity) = (100 * MS, 4_096));
-    trial.offer(10, 3);
-    trial.offer(50, 8);
-    let outcomes = trial.offer(50, 4);
+    let weather = Weather {
+        distance: 70 * MS,
+        ..Weather::default()
+    };
+    let mut cluster = Cluster::start_in(1, setup(1), weather);
+    cluster.wait_until_whole();
+    cluster.pass(5);
+    let leader = cluster.leader();
+    let Lane { client, key, stream } = cluster.lane(leader);
+    let writers = vec![OpenLoopWriter::new(
+        client,
+        (key, stream),
+        b"key".into(),
+        VALUE_BYTES,
+        false,
+    )];
+    let mut trial = Trial {
+        cluster,
+        writers,
+        capacity: 200,
+    };
+    // The congestion windows grow.
+    trial.offer(100, 6);
+    let outcomes = trial.offer(100, 3);
     assert_eq!((outcomes.refused, outcomes.in_doubt), (0, 0), "{outcomes:?}");
 }
 

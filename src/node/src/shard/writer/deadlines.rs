@@ -15,7 +15,9 @@ impl<K> Writer<K> {
     /// Learns what a commit takes and, if that is long, to what length entries should be kept.
     #[inline]
     pub(in crate::shard) fn follow_commit(&mut self, now: Instant, took: Duration, fill_bytes: Option<usize>) {
-        (self.commit_time, self.fill_bytes) = (took, fill_bytes.unwrap_or(ENTRY_BYTES));
+        // `latest_start` leaves twice its delay, and entries of limited length vary less than that.
+        self.commit_time = if fill_bytes.is_some() { took * 3 / 4 } else { took };
+        self.fill_bytes = fill_bytes.unwrap_or(ENTRY_BYTES);
         if let Some(expiry) = self.expiry.as_mut().filter(|_| fill_bytes.is_some()) {
             expiry.at = now;
         }
