@@ -122,6 +122,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-health",
             "generation-host",
             "generation-http",
+            "generation-launch",
             "generation-node",
             "generation-proto",
             "generation-quic",

@@ -207,3 +207,30 @@ fn the_chart_has_the_version_of_the_release_and_the_client_keeps_its_own() {
         );
     }
 }
+
+/// With two providers enabled, the default builders of rustls panic in every crate of a program.
+#[test]
+fn each_front_of_the_client_enables_one_provider_of_rustls() {
+    let providers = |selection: &[&str]| {
+        let output = std::process::Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+            .args(["tree", "--locked", "--prefix=none"])
+            .args(selection)
+            .current_dir(workspace_root())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let tree = String::from_utf8(output.stdout).unwrap();
+        ["\nring v", "\naws-lc-rs v"].map(|package| tree.contains(package))
+    };
+    let of_client = |features| {
+        providers(&[
+            "--package=generation-client",
+            "--edges=normal",
+            "--no-default-features",
+            features,
+        ])
+    };
+    assert_eq!(of_client("--features=tokio,json"), [true, false]);
+    assert_eq!(of_client("--features=tokio-aws-lc-rs,json"), [false, true]);
+    assert_eq!(providers(&["--workspace"]), [true, false]);
+}

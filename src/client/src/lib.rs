@@ -79,7 +79,7 @@
 #![forbid(unsafe_code)]
 
 pub mod core;
-#[cfg(feature = "tokio")]
+#[cfg(feature = "_front")]
 mod front;
 
 pub use self::core::breaker::BreakerState;
@@ -94,9 +94,9 @@ pub use self::core::retry::RetryPolicy;
 pub use self::core::session::{ParseTokenError, SessionToken};
 pub use self::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 pub use self::core::watch::WatchToken;
-#[cfg(feature = "tokio")]
+#[cfg(feature = "_front")]
 pub use self::front::blocking;
-#[cfg(feature = "tokio")]
+#[cfg(feature = "_front")]
 pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
     DeletePrefixError, Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost,

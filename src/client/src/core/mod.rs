@@ -25,7 +25,7 @@ pub mod retry;
 pub mod routing;
 pub mod session;
 pub mod silence;
-#[cfg(feature = "tokio")]
+#[cfg(feature = "_front")]
 pub(crate) mod succession;
 pub mod transaction;
 pub mod watch;
