@@ -11,10 +11,6 @@ use super::Failure;
 
 /// Environment variable that names the file.
 pub const VARIABLE: &str = "GENERATION_CONFIG";
-/// Where `generation dev` leaves it, below the current directory.
-pub const IN_DIRECTORY: &str = ".generation/client.toml";
-/// Where it is looked for last, below the home directory.
-pub const IN_HOME: &str = ".config/generation/client.toml";
 
 /// Options that say which cluster to talk to.
 #[derive(Debug, Clone, clap::Args)]
@@ -53,14 +49,10 @@ fn locate(
     if let Some(path) = named {
         return Ok(path.to_owned());
     }
-    if let Some(path) = variable.filter(|value| !value.is_empty()) {
-        return Ok(path.into());
-    }
-    let mut candidates = vec![current.join(IN_DIRECTORY)];
-    candidates.extend(home.map(|home| home.join(IN_HOME)));
-    if let Some(found) = candidates.iter().find(|path| path.symlink_metadata().is_ok()) {
-        return Ok(found.clone());
-    }
+    let candidates = match generation_client::ClientConfig::locate(variable, home, current) {
+        Ok(path) => return Ok(path),
+        Err(candidates) => candidates,
+    };
     let mut message = format!("no client configuration found; looked for --config, ${VARIABLE}");
     for path in &candidates {
         // Writing to a string cannot fail.
@@ -75,6 +67,9 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    const IN_DIRECTORY: &str = ".generation/client.toml";
+    const IN_HOME: &str = ".config/generation/client.toml";
 
     #[test]
     fn it_is_looked_for_in_the_documented_order() {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::announcements::listen;
+use super::lazy::fetch_first_map;
 use super::maps::refresh_periodically;
 use super::renewal;
 use super::state::Inner;
@@ -20,6 +21,7 @@ impl Inner {
                 renewal::follow(Arc::downgrade(&self.pool)),
                 self.pool.identity.has_files(),
             );
+            let connecting = fetch_first_map(Arc::downgrade(self));
             let closed = self.pool.closed.raised();
             async move {
                 let renewing = async {
@@ -28,7 +30,7 @@ impl Inner {
                     }
                 };
                 tokio::select! {
-                    _ = futures_util::future::join3(listening, refreshing, renewing) => {}
+                    _ = futures_util::future::join4(connecting, listening, refreshing, renewing) => {}
                     () = closed => {}
                 }
             }

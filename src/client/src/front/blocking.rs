@@ -114,6 +114,14 @@ impl ClientBuilder {
         let client = background.run(self.connect())??;
         Ok(Client { client, background })
     }
+
+    /// Returns a blocking client at once, like [`ClientBuilder::connect_lazy`].
+    pub fn connect_lazy_blocking(self) -> Result<Client, ConnectError> {
+        outside_of_async()?;
+        let background = Background::start()?;
+        let client = background.run(async { self.connect_lazy() })??;
+        Ok(Client { client, background })
+    }
 }
 
 /// A blocking client of one cluster; see [`crate::blocking`].
@@ -130,6 +138,11 @@ impl Client {
     /// Returns a builder. Finish it with [`ClientBuilder::connect_blocking`].
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
+    }
+
+    /// Connects like [`crate::Client::from_env`].
+    pub fn from_env() -> Result<Self, ConnectError> {
+        ClientBuilder::from_env()?.connect_blocking()
     }
 
     /// Returns a client of a numbered database; see [`crate::Client::in_database`].

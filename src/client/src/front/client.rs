@@ -52,6 +52,11 @@ impl Client {
         ClientBuilder::default()
     }
 
+    /// Connects with the default options to the cluster that [`ClientConfig::from_env`] finds.
+    pub async fn from_env() -> Result<Self, ConnectError> {
+        ClientBuilder::from_env()?.connect().await
+    }
+
     /// Returns a client whose writes are executed exactly once, even if they are retried. For example, an `incr` whose reply was lost
     /// counts once.
     ///
@@ -416,8 +421,10 @@ impl Client {
         self.inner.detours()
     }
 
-    /// Fetches the counters of every node, with one result per node in the order of the map.
+    /// Fetches the counters of every node, with one result per node in the order of the map. A lazy client that cannot get
+    /// a map returns none.
     pub async fn stats(&self) -> Vec<(u64, Result<NodeStats, Error>)> {
+        let _ = self.inner.wait_for_map(None).await;
         let nodes: Vec<u64> = self.inner.current_map().nodes.iter().map(|node| node.id).collect();
         let asked = nodes.iter().map(|&node| self.stats_of(node));
         let answers = futures_util::future::join_all(asked).await;
@@ -569,6 +576,7 @@ impl Client {
             program,
             caller: &[],
         };
+        self.inner.wait_for_map(None).await?;
         let shard = self.inner.read_routes().shard_of_slot(slot);
         let answer = self.ask_shard(shard, Operation::Job(procedure), RequestOptions::default());
         Ok(answer.await?.1)
@@ -677,6 +685,12 @@ impl Default for ClientBuilder {
 }
 
 impl ClientBuilder {
+    /// Returns a builder with the configuration that [`ClientConfig::from_env`] finds.
+    pub fn from_env() -> Result<Self, ConnectError> {
+        let config = ClientConfig::from_env().map_err(|error| ConnectError::Config(error.to_string()))?;
+        Ok(Self::default().config(config))
+    }
+
     /// Sets the cluster name, seeds and credentials from a configuration file.
     #[must_use]
     pub fn config(mut self, config: ClientConfig) -> Self {
@@ -842,6 +856,17 @@ impl ClientBuilder {
         self.open(false).await
     }
 
+    /// Returns a client at once, also while the cluster is down, and also outside a runtime. It fails only if the configuration or the
+    /// credentials are unusable.
+    ///
+    /// The client connects in the background. Until then, a request waits within its timeout, and fails with [`Error::NotSent`], and
+    /// [`Client::known_map`] has no nodes.
+    pub fn connect_lazy(mut self) -> Result<Client, ConnectError> {
+        let near = self.near.take();
+        let (identity, settings) = self.validate(false)?;
+        Ok(start(Inner::without_map(identity, settings)?, near))
+    }
+
     /// Connects to the node at the seed, even if it was removed from its cluster, and returns its id. It is for Generation's own tools,
     /// and is not part of the stable interface.
     #[doc(hidden)]
@@ -851,7 +876,13 @@ impl ClientBuilder {
         Ok((client, node))
     }
 
-    async fn open(self, is_direct: bool) -> Result<Client, ConnectError> {
+    async fn open(mut self, is_direct: bool) -> Result<Client, ConnectError> {
+        let near = self.near.take();
+        let (identity, settings) = self.validate(is_direct)?;
+        Ok(start(Box::pin(Inner::connect(identity, settings)).await?, near))
+    }
+
+    fn validate(self, is_direct: bool) -> Result<(Identity, Settings), ConnectError> {
         if self.cluster.is_empty() {
             return Err(ConnectError::Config(
                 "the cluster's name is missing (`cluster`)".to_owned(),
@@ -888,15 +919,19 @@ impl ClientBuilder {
             zone: self.zone.filter(|zone| !zone.is_empty()),
             is_direct,
         };
-        let inner = Inner::connect(identity, settings).await?;
-        inner.ensure_background();
-        let near = self.near.map(|(prefix, bytes)| Near::start(&inner, &prefix, bytes));
-        Ok(Client {
-            inner,
-            sessions: None,
-            near,
-            hints: Arc::default(),
-            database: 0,
-        })
+        Ok((identity, settings))
+    }
+}
+
+/// Starts the background tasks of a new client.
+fn start(inner: Inner, near: Option<(Vec<u8>, usize)>) -> Client {
+    let inner = Arc::new(inner);
+    inner.ensure_background();
+    Client {
+        near: near.map(|(prefix, bytes)| Near::start(&inner, &prefix, bytes)),
+        inner,
+        sessions: None,
+        hints: Arc::default(),
+        database: 0,
     }
 }

@@ -1,5 +1,6 @@
 //! Where the cluster is and who the client is: the configuration file and the pieces it names.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use generation_proto::text_file::without_byte_order_marks;
@@ -58,9 +59,39 @@ pub enum ConfigError {
         /// What is wrong, and where.
         reason: String,
     },
+    /// The environment names no file, and none is in the usual places.
+    #[error(
+        "no client configuration found at {}: set $GENERATION_CONFIG to a client.toml, or run `generation dev` in this directory",
+        .searched.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" or ")
+    )]
+    NotFound {
+        /// The paths that were tried.
+        searched: Vec<PathBuf>,
+    },
 }
 
 impl ClientConfig {
+    /// Reads the file that the command line would use: `$GENERATION_CONFIG`, or else `./.generation/client.toml`, or else
+    /// `~/.config/generation/client.toml`. If the variable names a missing file, that is an error.
+    pub fn from_env() -> Result<Self, ConfigError> {
+        let (variable, home) = (std::env::var_os("GENERATION_CONFIG"), std::env::home_dir());
+        let path = Self::locate(variable, home.as_deref(), Path::new(""));
+        Self::load(path.map_err(|searched| ConfigError::NotFound { searched })?)
+    }
+
+    /// The file for [`ClientConfig::from_env`], or the paths that were tried. It is for Generation's own tools, and is not part of the
+    /// stable interface.
+    #[doc(hidden)]
+    pub fn locate(variable: Option<OsString>, home: Option<&Path>, current: &Path) -> Result<PathBuf, Vec<PathBuf>> {
+        if let Some(path) = variable.filter(|value| !value.is_empty()) {
+            return Ok(path.into());
+        }
+        let mut candidates = vec![current.join(".generation/client.toml")];
+        candidates.extend(home.map(|home| home.join(".config/generation/client.toml")));
+        let found = candidates.iter().find(|path| path.symlink_metadata().is_ok());
+        found.cloned().ok_or(candidates)
+    }
+
     /// Reads the file at `path`. Relative paths in it are resolved against the file's directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();

@@ -36,8 +36,11 @@ impl Inner {
         operation: Operation<'_>,
         options: RequestOptions,
         consistency: Option<&Consistency>,
-        allowed: Option<Duration>,
+        mut allowed: Option<Duration>,
     ) -> Result<Answer, Error> {
+        if !self.first_map.is_known() {
+            allowed = Some(Box::pin(self.wait_for_map(allowed)).await?);
+        }
         let span = tracing::debug_span!("request", operation = ?operation.opcode(), ?to);
         self.attempts(to, operation, options, consistency, allowed, None)
             .instrument(span)

@@ -203,6 +203,7 @@ impl Inner {
         }
         self.shards.store(shards as u16, Ordering::Relaxed);
         drop(seen);
+        self.first_map.set_known();
         self.leaders_moved();
         if !nodes.is_empty() {
             self.pool.prune(|addr| nodes.iter().any(|node| node.1 == addr));

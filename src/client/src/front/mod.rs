@@ -6,7 +6,7 @@
 //! |---|---|
 //! | transport | [`lifetime`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`quic`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
-//! | cluster state | [`seeds`], [`sessions`], [`state`], [`leaders`], [`maps`], [`announcements`], [`background`] |
+//! | cluster state | [`seeds`], [`sessions`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`hints`] |
 //! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`collection`], [`lease`], [`lock`], [`client`], [`blocking`] |
@@ -27,12 +27,14 @@ mod direct;
 mod dispatch;
 mod events;
 mod feeds;
+mod first_map;
 mod get;
 mod handle;
 mod health;
 mod hedging;
 mod hints;
 mod idle;
+mod lazy;
 mod leaders;
 mod lease;
 mod lifetime;

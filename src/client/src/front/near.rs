@@ -123,6 +123,7 @@ fn lock(cache: &Mutex<NearCache>) -> MutexGuard<'_, NearCache> {
 
 /// Applies a watch to the cache. Whenever the watch ends, the cache is emptied.
 async fn invalidate(spec: &Spec, cache: &Mutex<NearCache>) {
+    spec.client.first_map.known().await;
     loop {
         let unwatched = OnDrop::new(|| lock(cache).clear());
         let mut updates = spec.clone().follow();

@@ -57,6 +57,9 @@ impl Inner {
         mut timeout: Option<Duration>,
         send: impl Fn(Route, Option<Duration>) -> F,
     ) -> Result<T, Error> {
+        if !self.first_map.is_known() {
+            timeout = Some(Box::pin(self.wait_for_map(timeout)).await?);
+        }
         let deadline = Instant::now() + self.allowed(timeout);
         loop {
             let route = self.route(database, key);

@@ -90,6 +90,7 @@ impl<'c> DeletePrefix<'c> {
             Some(prefix) if prefix.len() > MAX_KEY_LEN => return invalid("the prefix exceeds the maximum key length"),
             prefix => prefix.unwrap_or_default(),
         };
+        client.inner.wait_for_map(self.timeout).await?;
         // Then the shards that were split off meanwhile.
         let mut done = 0;
         loop {

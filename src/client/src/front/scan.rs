@@ -266,6 +266,7 @@ impl Scan {
             return Err(Rejected::InvalidArgument(error).into());
         }
         let inner = &self.client;
+        inner.wait_for_map(self.timeout).await?;
         let shard = cursor.shard;
         let known = inner.read_routes().shards();
         if self.only.is_none() && shard >= known {

@@ -162,7 +162,13 @@ impl<'s> Scatter<'s> {
     }
 
     /// Executes the request, and again for the keys that were routed by an outdated placement.
-    pub(super) async fn write(self, sessions: Option<&Sessions>) -> Vec<Outcome> {
+    pub(super) async fn write(mut self, sessions: Option<&Sessions>) -> Vec<Outcome> {
+        if !self.inner.first_map.is_known() {
+            if let Err(error) = Box::pin(self.inner.wait_for_map(Some(self.allowed))).await {
+                return (0..self.source.len()).map(|_| Err(error.clone())).collect();
+            }
+            self.placement = self.inner.placement();
+        }
         let mut results = self.pass(sessions).await;
         loop {
             let is_again = |n: &usize| results[*n].as_ref().is_err_and(is_misrouted);

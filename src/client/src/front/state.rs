@@ -11,6 +11,7 @@ use generation_proto::{Map, splitmix};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::first_map::FirstMap;
 use super::health::Health;
 use super::lifetime::{Cleanups, Restartable, Signal};
 use super::pool::Pool;
@@ -59,6 +60,7 @@ pub(crate) struct Inner {
     pub(super) seeds: Seeds,
     pub(super) health: Arc<Health>,
     pub(super) routes: RwLock<Routes>,
+    pub(super) first_map: FirstMap,
     /// The highest (epoch, index) observed in each shard.
     pub(super) seen: Mutex<Vec<(u32, u64)>>,
     /// A digest of a position of each shard that `seen` covers. Most replies repeat it, and need no lock.
@@ -114,7 +116,25 @@ impl Counters {
 }
 
 impl Inner {
-    pub(crate) async fn connect(identity: Identity, settings: Settings) -> Result<Arc<Self>, ConnectError> {
+    pub(crate) async fn connect(identity: Identity, settings: Settings) -> Result<Self, ConnectError> {
+        let mut inner = Self::without_map(identity, settings)?;
+        let (map, placement) = inner.seeds.map(&inner.pool).await?;
+        let mut routes = Routes::new(map).map_err(|error| ConnectError::Handshake {
+            peer: inner.settings.seeds.join(", "),
+            reason: error.to_string(),
+        })?;
+        routes.place(placement);
+        inner.seen = Mutex::new(vec![(0, 0); usize::from(routes.shards())]);
+        inner.last_seen = (0..routes.shards()).map(|_| AtomicU64::new(0)).collect();
+        inner.is_replicated = AtomicBool::new(routes.is_replicated());
+        inner.shards = AtomicU16::new(routes.shards());
+        inner.routes = RwLock::new(routes);
+        inner.first_map.set_known();
+        Ok(inner)
+    }
+
+    /// The state of a client that has contacted no node.
+    pub(crate) fn without_map(identity: Identity, settings: Settings) -> Result<Self, ConnectError> {
         let mut start = [0; 8];
         identity.random(&mut start)?;
         let random = Arc::new(AtomicU64::new(u64::from_le_bytes(start)));
@@ -137,33 +157,24 @@ impl Inner {
             settings.connect_timeout,
             settings.is_direct,
         );
-        let (map, placement) = match seeds.map(&pool).await {
-            Ok(map) => map,
-            Err(error) => {
-                pool.close();
-                return Err(error);
-            }
-        };
-        let mut routes = Routes::new(map).map_err(|error| ConnectError::Handshake {
-            peer: settings.seeds.join(", "),
-            reason: error.to_string(),
-        })?;
-        routes.place(placement);
-        let seen = Mutex::new(vec![(0, 0); usize::from(routes.shards())]);
-        let is_replicated = AtomicBool::new(routes.is_replicated());
-        Ok(Arc::new(Self {
+        let routes =
+            Routes::new(FirstMap::placeholder(&settings.cluster)).expect("invariant: the placeholder covers all slots");
+        Ok(Self {
             budget: Budget::new(&settings.retry),
             settings,
             pool,
             seeds,
             health,
-            last_seen: (0..routes.shards()).map(|_| AtomicU64::new(0)).collect(),
+            last_seen: (0..generation_proto::limits::MAX_SHARDS)
+                .map(|_| AtomicU64::new(0))
+                .collect(),
             shards: AtomicU16::new(routes.shards()),
             routes: RwLock::new(routes),
-            seen,
+            first_map: FirstMap::default(),
+            seen: Mutex::new(vec![(0, 0)]),
             latencies: Default::default(),
             counters: Counters::default(),
-            is_replicated,
+            is_replicated: AtomicBool::new(false),
             random,
             refresh: Mutex::default(),
             moved: Notify::new(),
@@ -172,7 +183,7 @@ impl Inner {
             closing: Signal::default(),
             cleanups: Cleanups::default(),
             origin,
-        }))
+        })
     }
 
     /// The time for [`crate::core`].
