@@ -168,7 +168,6 @@ impl Endpoint {
                 &[GenerationClient],
                 "--near-cache needs --target generation-client",
             )?;
-            refuse(database != 0, "the near cache holds only database 0: remove --database")?;
             refuse(
                 matches!(reads, None | Some(ReadLevel::Linearizable)),
                 "--near-cache needs --reads session or --reads stale:AGE",

@@ -262,13 +262,7 @@ impl NearCache {
         if cost > self.limit {
             return;
         }
-        while self.metrics.bytes + cost > self.limit {
-            let Some((_, oldest)) = self.recency.first_key_value() else {
-                break;
-            };
-            let oldest = oldest.clone();
-            self.forget(&oldest);
-        }
+        self.make_room(cost);
         self.metrics.bytes += cost;
         let key = Bytes::copy_from_slice(key);
         self.recency.insert(load.number, key.clone());
@@ -283,6 +277,22 @@ impl NearCache {
                 at: now,
             },
         );
+    }
+
+    fn make_room(&mut self, cost: usize) {
+        while self.metrics.bytes + cost > self.limit {
+            let Some((_, oldest)) = self.recency.first_key_value() else {
+                break;
+            };
+            let oldest = oldest.clone();
+            self.forget(&oldest);
+        }
+    }
+
+    /// Changes the byte limit, and evicts what exceeds it.
+    pub fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+        self.make_room(0);
     }
 
     /// Invalidates a key that has changed.

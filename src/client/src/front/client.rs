@@ -87,7 +87,7 @@ impl Client {
     /// Returns a client of a numbered database, from 0 to 15, as Redis clients choose one with `SELECT`. Its reads, writes,
     /// transactions, scans, watches and locks are about the keys of that database. A higher number makes every such request fail.
     ///
-    /// The new client shares connections and sessions with this one. The near cache holds database 0 only.
+    /// The new client shares connections, sessions and the near cache with this one.
     ///
     /// ```no_run
     /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
@@ -830,7 +830,8 @@ impl ClientBuilder {
     ///
     /// Linearizable reads, the default, always go to the cluster. A reply shows whether it came from the cache
     /// ([`crate::Meta::is_near`]) and how old it may be ([`crate::Meta::age_ms`]). The client receives every change of a key with this
-    /// prefix, so use the cache for keys that are read far more often than written.
+    /// prefix, so use the cache for keys that are read far more often than written. The databases that the client reads through the
+    /// cache get equal shares of `bytes`.
     ///
     /// ```
     /// # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }
@@ -928,7 +929,7 @@ fn start(inner: Inner, near: Option<(Vec<u8>, usize)>) -> Client {
     let inner = Arc::new(inner);
     inner.ensure_background();
     Client {
-        near: near.map(|(prefix, bytes)| Near::start(&inner, &prefix, bytes)),
+        near: near.map(|(prefix, bytes)| Near::start(&inner, 0, &prefix, bytes)),
         inner,
         sessions: None,
         hints: Arc::default(),

@@ -1,15 +1,17 @@
 //! The near cache of a client: the watch that keeps it true, and the reads that it answers. What it promises is the core's
 //! ([`crate::core::near`]).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use generation_proto::Consistency;
+use generation_proto::placement::UNSHARDED;
 use tokio::task::coop::consume_budget;
 
 use super::events::WatchEvent;
 use super::feeds::{Consumer, Spec, Update};
 use super::lifetime::{OnDrop, Restartable, Signal};
+use super::placement::Route;
 use super::state::{FOREVER, Inner};
 use crate::core::error::Error;
 use crate::core::near::{Load, NearCache, NearMetrics};
@@ -18,58 +20,99 @@ use crate::core::reply::GetReply;
 /// The delay before a watch that was refused is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// A near cache and the task that keeps it true, which ends with it.
+/// The number of databases.
+const DATABASES: usize = 16;
+
+/// A near cache of the keys with one prefix, in any database.
 pub(super) struct Near {
     prefix: Vec<u8>,
-    cache: Arc<Mutex<NearCache>>,
-    task: Restartable,
-    /// Ends the task by being dropped.
+    limit_bytes: usize,
+    partitions: [OnceLock<Partition>; DATABASES],
+    /// The caches of the databases that have been read. They have equal shares of the limit.
+    in_use: Mutex<Vec<Arc<Mutex<NearCache>>>>,
+    /// Ends the tasks by being dropped.
     dropped: Signal,
 }
 
+/// The cache of one database, and the task that invalidates it.
+struct Partition {
+    cache: Arc<Mutex<NearCache>>,
+    task: Restartable,
+    first_read: Once,
+}
+
 impl Near {
-    /// Keeps at most `bytes` of the keys that begin with `prefix`.
-    pub(super) fn start(inner: &Arc<Inner>, prefix: &[u8], bytes: usize) -> Arc<Self> {
-        let shards = inner.read_routes().shards();
+    /// Keeps at most `limit_bytes` of the keys that begin with `prefix`. It watches `database` at once, and others from their first read.
+    pub(super) fn start(inner: &Arc<Inner>, database: u8, prefix: &[u8], limit_bytes: usize) -> Arc<Self> {
         let near = Self {
             prefix: prefix.to_vec(),
-            cache: Arc::new(Mutex::new(NearCache::new(shards, bytes))),
-            task: Restartable::default(),
+            limit_bytes,
+            partitions: Default::default(),
+            in_use: Mutex::default(),
             dropped: Signal::default(),
         };
-        near.ensure_watched(inner);
+        near.watched(inner, database);
         Arc::new(near)
     }
 
-    fn ensure_watched(&self, inner: &Arc<Inner>) {
-        self.task.ensure(|| {
+    /// A database's partition, with its task running. `None`: there is no such database.
+    fn watched(&self, inner: &Arc<Inner>, database: u8) -> Option<&Partition> {
+        let partition = self.partitions.get(usize::from(database))?.get_or_init(|| Partition {
+            cache: Arc::new(Mutex::new(NearCache::new(inner.read_routes().shards(), 0))),
+            task: Restartable::default(),
+            first_read: Once::new(),
+        });
+        partition.task.ensure(|| {
             // Whoever cannot watch reads from nodes, for as long as it takes.
             let spec = Spec {
-                consumer: Consumer::NearCache,
+                database,
                 values: false,
                 patience: FOREVER,
                 ..Spec::new(Arc::clone(inner), &self.prefix, false)
             };
-            let (cache, dropped, closing) = (Arc::clone(&self.cache), self.dropped.raised(), inner.closing.raised());
+            let (cache, dropped, closing) = (
+                Arc::clone(&partition.cache),
+                self.dropped.raised(),
+                inner.closing.raised(),
+            );
             async move {
                 tokio::select! {
-                    () = invalidate(&spec, &cache) => {}
+                    () = invalidate(spec, &cache) => {}
                     () = dropped => {}
                     () = closing => {}
                 }
             }
         });
+        Some(partition)
+    }
+
+    /// Gives one more database its share of the limit.
+    fn share_with(&self, partition: &Partition) {
+        let mut in_use = lock(&self.in_use);
+        in_use.push(Arc::clone(&partition.cache));
+        for cache in in_use.iter() {
+            lock(cache).set_limit(self.limit_bytes / in_use.len());
+        }
     }
 
     pub(super) fn metrics(&self) -> NearMetrics {
-        lock(&self.cache).metrics()
+        let mut sum = NearMetrics::default();
+        for cache in lock(&self.in_use).iter() {
+            let metrics = lock(cache).metrics();
+            sum.hits += metrics.hits;
+            sum.misses += metrics.misses;
+            sum.invalidations += metrics.invalidations;
+            sum.entries += metrics.entries;
+            sum.bytes += metrics.bytes;
+        }
+        sum
     }
 
     /// Answers a read from here, or has it answered by `ask`.
     pub(super) async fn get(
         &self,
         inner: &Arc<Inner>,
-        (shard, key): (u16, &[u8]),
+        (route, key): (Route, &[u8]),
         consistency: Consistency,
         ask: impl Future<Output = Result<GetReply, Error>>,
     ) -> Result<GetReply, Error> {
@@ -78,15 +121,18 @@ impl Near {
         }
         // An answer from here waits for nothing. A task that reads in a loop must still let others run, above all the watch.
         consume_budget().await;
-        self.ensure_watched(inner);
+        let Some(partition) = self.watched(inner, route.database & !UNSHARDED) else {
+            return ask.await;
+        };
+        partition.first_read.call_once(|| self.share_with(partition));
         let now = inner.now();
-        let load = match lock(&self.cache).read(shard, key, consistency, now) {
+        let load = match lock(&partition.cache).read(route.shard, key, consistency, now) {
             Ok(reply) => return Ok(reply),
             Err(load) => load,
         };
         let Some(load) = load else { return ask.await };
         let mut loading = Loading {
-            near: self,
+            cache: &partition.cache,
             key,
             load: Some(load),
         };
@@ -98,7 +144,7 @@ impl Near {
 
 /// A read whose reply may be kept; it may be given up.
 struct Loading<'n> {
-    near: &'n Near,
+    cache: &'n Mutex<NearCache>,
     key: &'n [u8],
     load: Option<Load>,
 }
@@ -106,7 +152,7 @@ struct Loading<'n> {
 impl Loading<'_> {
     fn finish(&mut self, reply: Option<&GetReply>, now: Duration) {
         if let Some(load) = self.load.take() {
-            lock(&self.near.cache).loaded(load, self.key, reply, now);
+            lock(self.cache).loaded(load, self.key, reply, now);
         }
     }
 }
@@ -117,13 +163,17 @@ impl Drop for Loading<'_> {
     }
 }
 
-fn lock(cache: &Mutex<NearCache>) -> MutexGuard<'_, NearCache> {
-    cache.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Applies a watch to the cache. Whenever the watch ends, the cache is emptied.
-async fn invalidate(spec: &Spec, cache: &Mutex<NearCache>) {
+async fn invalidate(mut spec: Spec, cache: &Mutex<NearCache>) {
     spec.client.first_map.known().await;
+    let stream = spec.client.near_streams.try_acquire();
+    if stream.is_ok() {
+        spec.consumer = Consumer::NearCache;
+    }
     loop {
         let unwatched = OnDrop::new(|| lock(cache).clear());
         let mut updates = spec.clone().follow();

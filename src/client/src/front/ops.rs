@@ -52,7 +52,7 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
         let database = self.client.database;
         let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
         let near = self.client.near.as_ref();
-        let near = near.filter(|_| database == 0 && consistency.is_any_replicas());
+        let near = near.filter(|_| consistency.is_any_replicas());
         let get = |route: Route, timeout| async move {
             let Some(near) = near else {
                 return inner.get(route, key, consistency, timeout).await;
@@ -60,7 +60,7 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
             let wanted = inner.on_wire(consistency, route.shard);
             let read = inner.get(route, key, consistency, timeout);
             // Boxed, so that it does not make every read's future larger.
-            Box::pin(near.get(inner, (route.shard, key), wanted, read)).await
+            Box::pin(near.get(inner, (route, key), wanted, read)).await
         };
         inner.routed((database, key), self.timeout, get).await
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use generation_proto::{Map, splitmix};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::first_map::FirstMap;
@@ -33,6 +33,9 @@ pub(super) const FOREVER: Duration = Duration::from_hours(24 * 365 * 10);
 
 /// How long a closing client waits for the releases of locks.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many watches of near caches get a stream of their own, of a connection's 64. Further ones share a stream.
+const NEAR_STREAMS: usize = 8;
 
 /// A client's configuration.
 #[derive(Debug, Clone)]
@@ -79,6 +82,8 @@ pub(crate) struct Inner {
     pub(super) moved: Notify,
     /// The write sessions of all its exactly-once clients.
     pub(super) sessions: Arc<Sessions>,
+    /// Permits for [`NEAR_STREAMS`].
+    pub(super) near_streams: Semaphore,
     pub(super) background: Restartable,
     /// Raised when the client begins to close. Its connections stay open for the `cleanups`.
     pub(super) closing: Signal,
@@ -179,6 +184,7 @@ impl Inner {
             refresh: Mutex::default(),
             moved: Notify::new(),
             sessions: Arc::default(),
+            near_streams: Semaphore::new(NEAR_STREAMS),
             background: Restartable::default(),
             closing: Signal::default(),
             cleanups: Cleanups::default(),
