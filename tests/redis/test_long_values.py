@@ -289,7 +289,7 @@ class Outside(Base):
                 self.assertTrue(any(b'"short"' in line for line in lines))
             finally:
                 watch.kill()
-        self.assertIn(f"{len(LONG)} bytes", self.refusal(cluster, "kv", "get", "string"))
+        self.assertGreater(len(cluster.run("kv", "get", "string", "--json")), len(LONG))
         rows = {
             row["key"]: row
             for row in map(

@@ -70,10 +70,10 @@ pub struct Op {
     key: Vec<u8>,
     verb: Verb,
     pub(crate) expiry: Option<Expiry>,
-    pin: bool,
+    pub(crate) pin: bool,
     min: Option<i64>,
     max: Option<i64>,
-    conditions: Vec<Condition>,
+    pub(crate) conditions: Vec<Condition>,
     returns_value: bool,
 }
 

@@ -110,7 +110,7 @@ impl Client {
         self.database
     }
 
-    /// Reads an entry.
+    /// Reads an entry. A value above 8 MiB comes from the leader in pieces, each with the whole timeout.
     ///
     /// ```
     /// # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }
@@ -128,6 +128,8 @@ impl Client {
     }
 
     /// Writes an entry. Without [`Put::ttl`] it does not expire, even if the previous entry did.
+    ///
+    /// A value above 8 MiB is sent in pieces, each with the whole timeout, and appears at once.
     ///
     /// ```
     /// # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use generation_proto::collection::{ItemPage, Items, Kind, Load, Loaded, Query, QueryReply, Resume};
 use generation_proto::reply::ReplyError;
+use generation_proto::txn::Expiry;
 use generation_proto::{Operation, Status};
 use tokio::time::{Instant, sleep};
 
@@ -15,6 +16,7 @@ use super::dispatch::check_key;
 use super::handle::Client;
 use super::options::{Sending, common_options, in_database, read_options};
 use super::placement::Route;
+use super::staging::{self, Staging};
 use super::transaction::write;
 use super::{pieces, upload};
 use crate::core::collection::{Collection, CollectionItem, parts};
@@ -22,6 +24,7 @@ use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::reply::WriteReply;
 use crate::core::session::SessionToken;
+use crate::core::transaction::Condition;
 
 /// How often a read of a whole collection begins before it gives up.
 const READ_ATTEMPTS: u32 = 8;
@@ -232,6 +235,7 @@ pub struct LoadCollection<'c, K> {
     offset: u64,
     expires_at_ms: u64,
     if_absent: bool,
+    if_version: Option<u64>,
     is_string: bool,
     is_pinned: bool,
     timeout: Option<Duration>,
@@ -247,6 +251,7 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
             offset: 0,
             expires_at_ms: 0,
             if_absent: false,
+            if_version: None,
             is_string: false,
             is_pinned: false,
             timeout: None,
@@ -264,7 +269,16 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
 
     /// Writes only if the key is absent; else [`Rejected::Present`].
     pub const fn if_absent(mut self) -> Self {
-        self.if_absent = true;
+        (self.if_absent, self.if_version) = (true, None);
+        self
+    }
+
+    /// Writes only if the key has this version (0: only if it is absent); else [`Rejected::ConditionFailed`]. The version of a collection
+    /// that was read is in its `meta`.
+    ///
+    /// Such a write is atomic at any size. It takes two more requests, and goes through a temporary key that begins with this key.
+    pub const fn if_version(mut self, version: u64) -> Self {
+        (self.if_absent, self.if_version) = (false, Some(version));
         self
     }
 
@@ -306,6 +320,30 @@ impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
     /// Sends the parts one after the other, and returns the reply to the last. After an error the earlier parts stay written.
     pub async fn send(self) -> Result<WriteReply, Error> {
         check_key(self.key.as_ref())?;
+        match self.if_version {
+            Some(version) => Box::pin(self.send_staged(version)).await,
+            None => self.send_parts().await,
+        }
+    }
+
+    async fn send_staged(&self, version: u64) -> Result<WriteReply, Error> {
+        if self.offset != 0 {
+            let reason = "`if_version` replaces the whole collection, so it cannot be combined with `after`";
+            return Err(Rejected::InvalidArgument(reason.to_owned()).into());
+        }
+        let (key, conditions) = (self.key.as_ref(), [Condition::version(version)]);
+        let (_, now_ms) = staging::check(self.client, key, &conditions, self.timeout).await?;
+        let staging = Staging::new(self.client, key, now_ms);
+        let parts = LoadCollection {
+            timeout: self.timeout,
+            ..LoadCollection::new(&staging.client, &staging.key, self.kind, self.items)
+        };
+        parts.expires_at(staging.expires_at).send_parts().await?;
+        let expiry = (self.expires_at_ms != 0).then_some(Expiry::At(self.expires_at_ms));
+        staging.commit(&conditions, expiry, self.timeout).await
+    }
+
+    async fn send_parts(&self) -> Result<WriteReply, Error> {
         let (mut offset, mut last) = (self.offset, None);
         for part in parts(self.items) {
             last = Some(self.send_part(offset, part).await?);

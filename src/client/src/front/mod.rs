@@ -9,7 +9,8 @@
 //! | cluster state | [`seeds`], [`sessions`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`hints`] |
-//! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`collection`], [`lease`], [`lock`], [`client`], [`blocking`] |
+//! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
+//! | interface | [`lease`], [`lock`], [`client`], [`blocking`] |
 
 mod acknowledgements;
 mod announcements;
@@ -39,6 +40,7 @@ mod leaders;
 mod lease;
 mod lifetime;
 mod lock;
+mod long;
 mod mailbox;
 mod maps;
 mod mtu;
@@ -60,6 +62,7 @@ mod scatter;
 mod seed_routes;
 mod seeds;
 mod sessions;
+mod staging;
 mod state;
 mod streams;
 mod subscriptions;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use generation_proto::Consistency;
+use generation_proto::keyspace::DATABASES;
 use generation_proto::placement::UNSHARDED;
 use tokio::task::coop::consume_budget;
 
@@ -20,14 +21,11 @@ use crate::core::reply::GetReply;
 /// The delay before a watch that was refused is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// The number of databases.
-const DATABASES: usize = 16;
-
 /// A near cache of the keys with one prefix, in any database.
 pub(super) struct Near {
     prefix: Vec<u8>,
     limit_bytes: usize,
-    partitions: [OnceLock<Partition>; DATABASES],
+    partitions: [OnceLock<Partition>; DATABASES as usize],
     /// The caches of the databases that have been read. They have equal shares of the limit.
     in_use: Mutex<Vec<Arc<Mutex<NearCache>>>>,
     /// Ends the tasks by being dropped.

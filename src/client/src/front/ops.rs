@@ -3,13 +3,16 @@
 use std::future::IntoFuture;
 use std::time::{Duration, SystemTime};
 
+use generation_proto::limits::DEFAULT_MAX_VALUE_LEN;
 use generation_proto::txn::Expiry;
 use generation_proto::{Condition as Wire, Operation, RequestOptions};
 
 use super::answer::Answer;
 use super::dispatch::check_key;
 use super::handle::Client;
+use super::long::{self, LongPut};
 use super::options::{Sending, common_options, read_options, ttl_ms};
+use super::pieces::is_too_long;
 use super::placement::Route;
 use super::transaction::{self, execute_alone};
 use crate::core::consistency::Consistency;
@@ -62,7 +65,11 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
             // Boxed, so that it does not make every read's future larger.
             Box::pin(near.get(inner, (route, key), wanted, read)).await
         };
-        inner.routed((database, key), self.timeout, get).await
+        match inner.routed((database, key), self.timeout, get).await {
+            Err(error) if is_too_long(&error) => {}
+            result => return result,
+        }
+        read_long(self.client, key, self.timeout).await
     }
 }
 
@@ -149,10 +156,14 @@ impl<'c, K: AsRef<[u8]>, V: AsRef<[u8]>> Put<'c, K, V> {
 
     /// Sends the request.
     pub async fn send(self) -> Result<WriteReply, Error> {
-        if let Some(op) = self.extended {
-            return Ok(write_extended(self.client, op, self.options, self.timeout).await?.write);
-        }
         let (key, value) = (self.key.as_ref(), self.value.as_ref());
+        if self.extended.is_some() || value.len() > DEFAULT_MAX_VALUE_LEN {
+            return Ok(
+                put_any(self.client, (key, value), self.extended, self.options, self.timeout)
+                    .await?
+                    .write,
+            );
+        }
         write(
             self.client,
             &Operation::Put { key, value },
@@ -163,11 +174,17 @@ impl<'c, K: AsRef<[u8]>, V: AsRef<[u8]>> Put<'c, K, V> {
     }
 
     /// Sends the request, and returns the value that it replaced.
-    #[expect(clippy::missing_panics_doc, reason = "`extend` sets the operation")]
     pub async fn swap(self) -> Result<SwapReply, Error> {
         let request = self.extend(Op::returning_previous);
-        let op = request.extended.expect("invariant: the request was just extended");
-        write_extended(request.client, op, request.options, request.timeout).await
+        let entry = (request.key.as_ref(), request.value.as_ref());
+        put_any(
+            request.client,
+            entry,
+            request.extended,
+            request.options,
+            request.timeout,
+        )
+        .await
     }
 
     fn extend(mut self, option: impl FnOnce(Op) -> Op) -> Self {
@@ -453,27 +470,70 @@ fn write_extended(
     options: RequestOptions,
     timeout: Option<Duration>,
 ) -> Sending<'_, Result<SwapReply, Error>> {
+    Box::pin(async move { write_op(client, &with_options(*op, &options), timeout).await })
+}
+
+/// Reads a long value. The future is boxed, so that it does not make every read's future larger.
+fn read_long<'c>(client: &'c Client, key: &'c [u8], timeout: Option<Duration>) -> Sending<'c, Result<GetReply, Error>> {
+    Box::pin(long::get(client, key, timeout))
+}
+
+/// Sends a put with any options and of any length. A node's `max_value` may allow more than the default in one request, so that is
+/// tried first.
+fn put_any<'c>(
+    client: &'c Client,
+    (key, value): (&'c [u8], &'c [u8]),
+    extended: Extended,
+    options: RequestOptions,
+    timeout: Option<Duration>,
+) -> Sending<'c, Result<SwapReply, Error>> {
     Box::pin(async move {
-        let mut op = match options.condition {
-            Wire::None => *op,
-            Wire::IfAbsent => op.only_if(Condition::Absent),
-            Wire::IfVersion(version) => op.only_if(Condition::version(version)),
+        let is_plain = extended.is_none();
+        let op = with_options(extended.map_or_else(|| Op::put(key, []), |op| *op), &options);
+        let result = if is_plain {
+            let written = write(client, &Operation::Put { key, value }, Some(&options), timeout).await;
+            written.map(|write| SwapReply {
+                previous: None,
+                previous_version: 0,
+                write,
+            })
+        } else {
+            write_op(client, &op, timeout).await
         };
-        op.expiry = op.expiry.or(options.ttl_ms.map(Expiry::After));
-        let (result, mut meta) = execute_alone(client, &op, timeout).await?;
-        if result.version != 0 {
-            meta.version = result.version;
+        match result {
+            Err(refusal) if long::needs_pieces(value, &refusal) => {
+                LongPut::new(client, &op, value, timeout)?.send().await
+            }
+            result => result,
         }
-        Ok(SwapReply {
-            previous: result.value,
-            previous_version: result.previous_version,
-            write: WriteReply {
-                found: result.found,
-                counter: result.counter,
-                expires_at_ms: result.expires_at_ms,
-                meta,
-            },
-        })
+    })
+}
+
+/// Adds the options that a plain request has too.
+fn with_options(op: Op, options: &RequestOptions) -> Op {
+    let mut op = match options.condition {
+        Wire::None => op,
+        Wire::IfAbsent => op.only_if(Condition::Absent),
+        Wire::IfVersion(version) => op.only_if(Condition::version(version)),
+    };
+    op.expiry = op.expiry.or(options.ttl_ms.map(Expiry::After));
+    op
+}
+
+async fn write_op(client: &Client, op: &Op, timeout: Option<Duration>) -> Result<SwapReply, Error> {
+    let (result, mut meta) = execute_alone(client, op, timeout).await?;
+    if result.version != 0 {
+        meta.version = result.version;
+    }
+    Ok(SwapReply {
+        previous: result.value,
+        previous_version: result.previous_version,
+        write: WriteReply {
+            found: result.found,
+            counter: result.counter,
+            expires_at_ms: result.expires_at_ms,
+            meta,
+        },
     })
 }
 

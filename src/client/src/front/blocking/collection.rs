@@ -54,6 +54,7 @@ impl<K: AsRef<[u8]>> Request<'_, LoadCollection<'_, K>> {
         timeout(timeout: Duration);
         expires_at(time: SystemTime);
         if_absent();
+        if_version(version: u64);
         after(items: u64);
     }
     send!(WriteReply);

@@ -282,7 +282,7 @@ fn what_cannot_be_stored_is_rejected() {
     let key = &long_key[1..];
     assert_eq!(node.kv(&["put", key, "longest"]).code, 0);
     assert_eq!(node.kv(&["get", key]).text(), "longest");
-    let run = node.kv_with_input(&["put", "huge", "-", "--json"], &vec![b'x'; (8 << 20) + 1]);
+    let run = node.kv_with_input(&["put", "huge", "-", "--json"], &vec![b'x'; 16 << 20]);
     assert_eq!((run.code, run.error()["code"].as_str()), (1, Some("value_too_large")));
     assert_eq!(node.kv_with_input(&["put", "huge", "-"], &vec![b'x'; 8 << 20]).code, 0);
 }
