@@ -33,6 +33,7 @@
 //! # });
 //! ```
 //!
+//! [`Client::cache`] is a typed read-through cache, whose [`Cache::get_or_load`] loads a value once for all processes.
 //! [`Client::transaction`] and [`Client::update`] change several keys atomically, and [`Client::lock`] is a distributed lock.
 //! [`Client::collection`] and [`Client::load_collection`] carry the hashes, sets, sorted sets, lists and streams of Redis clients.
 //!
@@ -74,7 +75,8 @@
 //! # Features
 //!
 //! The default feature `tokio` provides [`Client`], on tokio and quinn. With `default-features = false` only the sans-IO [`core`] remains,
-//! for the simulator and for other runtimes.
+//! for the simulator and for other runtimes. `tokio-aws-lc-rs` replaces `tokio` in a program that uses rustls with aws-lc-rs instead of
+//! ring. `json` adds the codec `cache::Json`.
 
 #![forbid(unsafe_code)]
 
@@ -95,8 +97,6 @@ pub use self::core::session::{ParseTokenError, SessionToken};
 pub use self::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 pub use self::core::watch::WatchToken;
 #[cfg(feature = "_front")]
-pub use self::front::blocking;
-#[cfg(feature = "_front")]
 pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
     DeletePrefixError, Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost,
@@ -104,6 +104,8 @@ pub use self::front::{
     Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Update, Watch, WatchEvent, WatchStream, crypto_provider,
     probed_udp_payload,
 };
+#[cfg(feature = "_front")]
+pub use self::front::{blocking, cache, cache::Cache};
 pub use generation_proto::Map;
 pub use generation_proto::collection::{Kind as CollectionKind, stream};
 pub use generation_proto::trace::{ParseTraceError, TraceContext};

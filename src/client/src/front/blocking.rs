@@ -43,6 +43,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 pub use self::atomic::{Election, Lock, LockGuard, Observer};
+pub use self::cache::Cache;
 use super::client::ClientBuilder;
 use super::events::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
@@ -382,6 +383,7 @@ macro_rules! send {
 
 // Below the macros that it uses.
 mod atomic;
+mod cache;
 mod collection;
 
 /// What a request on several keys does when it is sent.

@@ -1,7 +1,7 @@
 //! The state that all of a client's holders and waiters of one lock share: a watch of its key, and the queue of its waiters.
 //!
 //! A watch only says when to look: a lock is acquired and renewed by conditional writes, so a late or missing hint costs time and never
-//! safety. A key that cannot be watched is polled.
+//! safety. A key that cannot be watched is polled. The placeholder of a cache's load is such a lock too.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::events::{ChangeKind, WatchEvent};
+use super::flight::Flight;
 use super::lifetime::{OnDrop, Restartable};
 use super::state::Inner;
 use super::watch::Watch;
@@ -47,6 +48,8 @@ pub(super) struct LockState {
     pub(super) turn: tokio::sync::Mutex<()>,
     /// Notified when a holder in this client has released the lock.
     pub(super) released: Notify,
+    /// The callers of a cache that wait for the key's value.
+    pub(super) flight: Flight,
     sender: watch::Sender<Hint>,
     hints: watch::Receiver<Hint>,
     watch: Restartable,
@@ -70,6 +73,7 @@ impl Hints {
                 name: name.clone(),
                 turn: tokio::sync::Mutex::default(),
                 released: Notify::new(),
+                flight: Flight::default(),
                 sender,
                 hints,
                 watch: Restartable::default(),

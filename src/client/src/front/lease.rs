@@ -131,6 +131,20 @@ impl LockGuard {
         }
     }
 
+    /// The value of its entry.
+    pub(super) fn value(&self) -> &[u8] {
+        &self
+            .lease
+            .as_ref()
+            .expect("invariant: a release consumes the guard")
+            .value
+    }
+
+    /// Ends the renewal without a release, because the entry is known to be gone.
+    pub(super) fn forget(mut self) {
+        self.lease = None;
+    }
+
     /// Releases the lock in a task, which goes on if nobody waits for it.
     fn start_release(&mut self) -> Option<JoinHandle<Result<bool, Error>>> {
         let lease = self.lease.take()?;

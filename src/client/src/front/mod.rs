@@ -8,9 +8,9 @@
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
 //! | cluster state | [`seeds`], [`sessions`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
-//! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`hints`] |
+//! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
-//! | interface | [`lease`], [`lock`], [`client`], [`blocking`] |
+//! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`blocking`] |
 
 mod acknowledgements;
 mod announcements;
@@ -18,6 +18,7 @@ mod answer;
 mod attempt;
 mod background;
 pub mod blocking;
+pub mod cache;
 mod client;
 mod collection;
 mod config;
@@ -29,6 +30,7 @@ mod dispatch;
 mod events;
 mod feeds;
 mod first_map;
+mod flight;
 mod get;
 mod handle;
 mod health;

@@ -82,6 +82,8 @@ pub(crate) struct Inner {
     pub(super) moved: Notify,
     /// The write sessions of all its exactly-once clients.
     pub(super) sessions: Arc<Sessions>,
+    /// The positions of what its typed caches have put and invalidated.
+    pub(super) cache_changes: Mutex<SessionToken>,
     /// Permits for [`NEAR_STREAMS`].
     pub(super) near_streams: Semaphore,
     pub(super) background: Restartable,
@@ -184,6 +186,7 @@ impl Inner {
             refresh: Mutex::default(),
             moved: Notify::new(),
             sessions: Arc::default(),
+            cache_changes: Mutex::default(),
             near_streams: Semaphore::new(NEAR_STREAMS),
             background: Restartable::default(),
             closing: Signal::default(),

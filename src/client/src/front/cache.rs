@@ -1,0 +1,31 @@
+//! A typed read-through cache; see [`Cache`].
+//!
+//! ```no_run
+//! # async fn query_name(id: u64) -> std::io::Result<String> { Ok(String::new()) }
+//! # async fn example(client: generation_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+//! use std::time::Duration;
+//! use generation_client::cache::Utf8;
+//!
+//! let names = client.cache::<Utf8>("name:").ttl(Duration::from_secs(300));
+//! let name = names.get_or_load("7", || query_name(7)).await?;
+//! // After the name has changed in the database:
+//! names.invalidate("7").await?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod codec;
+mod error;
+pub(super) mod load;
+mod metrics;
+mod store;
+mod stored;
+mod typed;
+
+#[cfg(feature = "json")]
+pub use codec::Json;
+pub use codec::{Codec, CodecError, Raw, Utf8};
+pub use error::{CacheError, LoadError};
+pub use metrics::CacheMetrics;
+pub use store::WhenUnavailable;
+pub use typed::Cache;

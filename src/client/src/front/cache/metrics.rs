@@ -1,0 +1,59 @@
+//! The counters of a typed cache.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The counters of a [`Cache`](crate::cache::Cache) and its clones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct CacheMetrics {
+    /// Calls of `get` and `get_or_load` that found a value at once.
+    pub hits: u64,
+    /// The other calls of those two.
+    pub misses: u64,
+    /// Calls of a loader.
+    pub loads: u64,
+    /// Loaded values that were not stored because their key was invalidated or written meanwhile.
+    pub discarded: u64,
+    /// Loaded values that were not stored because the cluster was unavailable or refused them.
+    pub unstored: u64,
+    /// Reads of a stored value that the codec could not decode.
+    pub undecodable: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Counter(AtomicU64);
+
+impl Counter {
+    /// Adds one, and returns the new count.
+    pub(super) fn increment(&self) -> u64 {
+        self.0.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The live form of [`CacheMetrics`].
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) hits: Counter,
+    pub(super) misses: Counter,
+    pub(super) loads: Counter,
+    pub(super) discarded: Counter,
+    pub(super) unstored: Counter,
+    pub(super) undecodable: Counter,
+}
+
+impl Counters {
+    pub(super) fn snapshot(&self) -> CacheMetrics {
+        CacheMetrics {
+            hits: self.hits.get(),
+            misses: self.misses.get(),
+            loads: self.loads.get(),
+            discarded: self.discarded.get(),
+            unstored: self.unstored.get(),
+            undecodable: self.undecodable.get(),
+        }
+    }
+}
