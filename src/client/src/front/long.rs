@@ -1,6 +1,9 @@
 //! `get` and `put` of a string that no frame holds. Both begin after the usual request was refused, so short values pay nothing.
+//!
+//! Every such put is [staged](super::staging). An upload straight to the key would take no condition and no relative expiry, and its reply
+//! has the version of its last log entry, which is not the key's.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use generation_proto::collection::{Kind, Resume};
@@ -14,7 +17,7 @@ use super::staging::{self, Staging};
 use crate::core::collection::CollectionItem;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
-use crate::core::reply::{Entry, GetReply, SwapReply, WriteReply};
+use crate::core::reply::{Entry, GetReply, SwapReply};
 use crate::core::transaction::{Condition, Op};
 
 /// Reads a string of any length from its leader. The timeout applies to each piece.
@@ -63,118 +66,64 @@ pub(super) fn needs_pieces(value: &[u8], refusal: &Error) -> bool {
             ))
 }
 
-/// The put of a long string.
-pub(super) struct LongPut<'a> {
-    client: &'a Client,
-    /// The key and the options.
-    op: &'a Op,
-    items: [CollectionItem; 1],
+/// Writes `value` with the key and the options of `op`, which has met `refusal`. A write that depends on the previous entry begins again
+/// if that has changed.
+pub(super) async fn put(
+    client: &Client,
+    op: &Op,
+    value: &[u8],
+    refusal: Error,
     timeout: Option<Duration>,
-}
-
-impl<'a> LongPut<'a> {
-    pub(super) fn new(
-        client: &'a Client,
-        op: &'a Op,
-        value: &[u8],
-        timeout: Option<Duration>,
-    ) -> Result<Self, Rejected> {
-        if value.len() > MAX_LONG_VALUE_LEN {
-            return Err(Rejected::ValueTooLarge {
-                len: value.len(),
-                limit: MAX_LONG_VALUE_LEN,
-            });
+) -> Result<SwapReply, Error> {
+    let too_large = |limit| {
+        Err(Rejected::ValueTooLarge {
+            len: value.len(),
+            limit,
         }
-        if op.pin && !matches!(op.expiry, Some(Expiry::After(_) | Expiry::At(_))) {
-            return Err(Rejected::InvalidArgument(
-                "a pinned entry needs an expiry: set `ttl` or `expires_at`".to_owned(),
-            ));
-        }
-        let items = [CollectionItem::new(Bytes::new(), Bytes::copy_from_slice(value))];
-        Ok(Self {
-            client,
-            op,
-            items,
-            timeout,
-        })
+        .into())
+    };
+    if value.len() > MAX_LONG_VALUE_LEN {
+        return too_large(MAX_LONG_VALUE_LEN);
     }
-
-    pub(super) async fn send(self) -> Result<SwapReply, Error> {
-        let result = if self.op.conditions.is_empty() && !self.needs_previous() {
-            let reply = |write| SwapReply {
-                previous: None,
-                previous_version: 0,
-                write,
-            };
-            Box::pin(self.replace()).await.map(reply)
-        } else {
-            Box::pin(self.stage()).await
+    if op.pin && !matches!(op.expiry, Some(Expiry::After(_) | Expiry::At(_))) {
+        return Err(refusal);
+    }
+    let items = [CollectionItem::new(Bytes::new(), Bytes::copy_from_slice(value))];
+    let (key, needs_previous) = (op.key(), op.returns_previous() || op.expiry == Some(Expiry::Keep));
+    for _ in 0..ATTEMPTS {
+        let (entry, now_ms) = staging::check(client, key, &op.conditions, timeout).await?;
+        let mut previous = None;
+        if op.returns_previous() && entry.found {
+            previous = Box::pin(get(client, key, timeout)).await?.into_value();
+        }
+        let (expiry, is_pinned) = match op.expiry {
+            Some(Expiry::Keep) => (entry.expires_at_ms.map(Expiry::At), entry.pinned),
+            expiry => (expiry, op.pin),
         };
-        result.map_err(|error| match error {
-            // The refusal counts the item's header too.
-            Error::Rejected(Rejected::ValueTooLarge { limit, .. }) => Rejected::ValueTooLarge {
-                len: self.items[0].value.len(),
-                limit,
-            }
-            .into(),
-            other => other,
-        })
-    }
-
-    fn needs_previous(&self) -> bool {
-        self.op.returns_previous() || self.op.expiry == Some(Expiry::Keep)
-    }
-
-    fn upload<'k>(&'k self, client: &'k Client, key: &'k [u8], is_pinned: bool) -> LoadCollection<'k, &'k [u8]> {
-        LoadCollection::new(client, key, Kind::List, &self.items)
-            .string(is_pinned)
-            .timeout(client.inner.allowed(self.timeout))
-    }
-
-    /// Writes straight to the key.
-    async fn replace(&self) -> Result<WriteReply, Error> {
-        let upload = self.upload(self.client, self.op.key(), self.op.pin);
-        let at_ms = match self.op.expiry {
-            Some(Expiry::At(at_ms)) => at_ms,
-            Some(Expiry::After(ttl_ms)) => {
-                let (_, now_ms) = staging::check(self.client, self.op.key(), &[], self.timeout).await?;
-                now_ms.saturating_add(ttl_ms)
-            }
-            _ => return upload.await,
+        let mut conditions = op.conditions.clone();
+        conditions.extend(needs_previous.then_some(Condition::version(entry.version)));
+        let staging = Staging::new(client, key, now_ms);
+        let upload = LoadCollection::new(&staging.client, &staging.key, Kind::List, &items).string(is_pinned);
+        match upload
+            .expires_at(staging.expires_at)
+            .timeout(client.inner.allowed(timeout))
+            .await
+        {
+            // In both cases the cluster stores no long values. In the second, this one still fits a frame.
+            Err(Error::Rejected(Rejected::ValueTooLarge { limit, .. })) => return too_large(limit),
+            Err(Error::Rejected(Rejected::InvalidArgument(_))) => return Err(refusal),
+            uploaded => uploaded?,
         };
-        upload.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms)).await
-    }
-
-    /// Writes through a staging key. A write that depends on the previous entry begins again if that has changed.
-    async fn stage(&self) -> Result<SwapReply, Error> {
-        let (client, op, key) = (self.client, self.op, self.op.key());
-        for _ in 0..ATTEMPTS {
-            let (entry, now_ms) = staging::check(client, key, &op.conditions, self.timeout).await?;
-            let mut previous = None;
-            if op.returns_previous() && entry.found {
-                previous = get(client, key, self.timeout).await?.into_value();
-            }
-            let (expiry, is_pinned) = match op.expiry {
-                Some(Expiry::Keep) => (entry.expires_at_ms.map(Expiry::At), entry.pinned),
-                expiry => (expiry, op.pin),
-            };
-            let mut conditions = op.conditions.clone();
-            conditions.extend(self.needs_previous().then_some(Condition::version(entry.version)));
-            let staging = Staging::new(client, key, now_ms);
-            self.upload(&staging.client, &staging.key, is_pinned)
-                .expires_at(staging.expires_at)
-                .await?;
-            match staging.commit(&conditions, expiry, self.timeout).await {
-                Err(Error::Rejected(Rejected::ConditionFailed { .. })) if self.needs_previous() => {}
-                result => {
-                    return result.map(|write| SwapReply {
-                        previous,
-                        previous_version: entry.version,
-                        write,
-                    });
-                }
+        match staging.commit(&conditions, expiry, timeout).await {
+            Err(Error::Rejected(Rejected::ConditionFailed { .. })) if needs_previous => {}
+            result => {
+                return result.map(|write| SwapReply {
+                    previous,
+                    previous_version: entry.version,
+                    write,
+                });
             }
         }
-        Err(NotSent::Conflict { attempts: ATTEMPTS }.into())
     }
+    Err(NotSent::Conflict { attempts: ATTEMPTS }.into())
 }

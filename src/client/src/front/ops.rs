@@ -10,7 +10,7 @@ use generation_proto::{Condition as Wire, Operation, RequestOptions};
 use super::answer::Answer;
 use super::dispatch::check_key;
 use super::handle::Client;
-use super::long::{self, LongPut};
+use super::long;
 use super::options::{Sending, common_options, read_options, ttl_ms};
 use super::pieces::is_too_long;
 use super::placement::Route;
@@ -502,7 +502,7 @@ fn put_any<'c>(
         };
         match result {
             Err(refusal) if long::needs_pieces(value, &refusal) => {
-                LongPut::new(client, &op, value, timeout)?.send().await
+                Box::pin(long::put(client, &op, value, refusal, timeout)).await
             }
             result => result,
         }

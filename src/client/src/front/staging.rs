@@ -1,4 +1,4 @@
-//! Conditional writes of what a transaction cannot carry: collections and long strings.
+//! Atomic writes of what a transaction cannot carry: collections and long strings.
 //!
 //! The value is written to a *staging key* in the slot of the real one. One transaction then checks the conditions and renames it, so the
 //! write is atomic at any size. A staging key is deleted when its write fails or is cancelled, and expires if its process dies.
