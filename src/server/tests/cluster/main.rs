@@ -6,6 +6,7 @@ use generation_testkit::{processes, site};
 mod access;
 mod addresses;
 mod affinity;
+mod applications;
 mod atomic;
 mod backups;
 mod budgets;

@@ -5,9 +5,6 @@ mod failover;
 mod locks;
 mod requests;
 
-#[path = "../../../../client/examples/cache_aside.rs"]
-#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
-mod cache_aside;
 #[path = "../../../../client/examples/fenced_lock.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod fenced_lock;
@@ -50,7 +47,6 @@ fn the_clients_and_the_examples_work() {
         requests::transactions(&client).await;
         requests::updates(&client).await;
         requests::prefixes(&client).await;
-        cache_aside::run(&client).await.unwrap();
         rate_limiter::run(&client).await.unwrap();
         fenced_lock::run(&client).await.unwrap();
         locks::exclusion(&client).await;

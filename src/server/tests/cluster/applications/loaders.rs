@@ -1,0 +1,105 @@
+//! Loaders that fail, panic, hang or are cancelled, and placeholders in a full cluster.
+
+use std::thread;
+use std::time::Duration;
+
+use generation_client::cache::{CacheError, LoadError, Utf8};
+use generation_testkit::{PATIENCE, wait_until};
+
+use super::{HOUR, Paused, builder, cache_of, connect, load, start, start_in_memory, until, waiter};
+
+#[tokio::test]
+async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled() {
+    let cluster = start_in_memory();
+    let (here, there) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+
+    let paused = Paused::start(&here, "fails").await;
+    let (local, remote) = (
+        waiter(&here, "fails", "local").await,
+        waiter(&there, "fails", "remote").await,
+    );
+    paused.result.send(Err("no database")).unwrap();
+    for call in [paused.call, local] {
+        assert!(matches!(call.await.unwrap(), Err(LoadError::Loader(error)) if *error == "no database"));
+    }
+    assert_eq!(remote.await.unwrap().unwrap(), "remote");
+
+    for key in ["panics", "is cancelled"] {
+        let paused = Paused::start(&here, key).await;
+        let loads = here.metrics().loads + there.metrics().loads;
+        let (local, remote) = (waiter(&here, key, "local").await, waiter(&there, key, "remote").await);
+        match key {
+            "panics" => drop(paused.result),
+            _ => paused.call.abort(),
+        }
+        assert_eq!(paused.call.await.unwrap_err().is_panic(), key == "panics");
+        assert_eq!(local.await.unwrap().unwrap(), remote.await.unwrap().unwrap());
+        assert_eq!(here.metrics().loads + there.metrics().loads, loads + 1);
+    }
+
+    // The shortest of these limits end a call while it writes its placeholder.
+    for limit_ms in [0, 1, 200] {
+        let hasty = here.clone().load_timeout(Duration::from_millis(limit_ms));
+        let hung = hasty
+            .get_or_load("hangs", std::future::pending::<Result<String, ()>>)
+            .await;
+        assert!(matches!(hung, Err(LoadError::Cache(CacheError::LoadTimeout(_)))));
+    }
+    assert_eq!(load(&there, "hangs", "next").await.unwrap(), "next");
+}
+
+#[tokio::test]
+async fn a_placeholder_is_renewed_while_its_loader_runs() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client).lease(Duration::from_secs(6));
+    let paused = Paused::start(&cache, "k").await;
+    let expiry = async || client.get("c:k").await.unwrap().entry.unwrap().expires_at_ms;
+    let first = expiry().await;
+    until(async || expiry().await > first).await;
+    paused.finish("v").await;
+    assert_eq!(cache.get("k").await.unwrap().unwrap(), "v");
+}
+
+#[tokio::test]
+async fn a_placeholder_is_evicted_only_without_room_for_its_pin_and_then_nothing_is_stored() {
+    let cluster = start(1, &["--durability", "memory", "--max-records", "200"]);
+    let client = connect(&cluster).await;
+    let cache = cache_of(&client);
+    let pinned = Paused::start(&cache, "{t}pinned").await;
+    for n in 0..200 {
+        let _ = client.put(format!("{{t}}pin{n}"), "").ttl(HOUR).pinned().await;
+    }
+    let unpinned = Paused::start(&cache, "{t}unpinned").await;
+    for n in 0..20 {
+        client.multi_put((0..50).map(|m| (format!("{{t}}{n}:{m}"), ""))).await;
+    }
+    pinned.finish("kept").await;
+    unpinned.finish("dropped").await;
+    assert_eq!(cache.get("{t}pinned").await.unwrap().unwrap(), "kept");
+    assert_eq!(cache.get("{t}unpinned").await.unwrap(), None);
+}
+
+#[test]
+fn threads_of_a_blocking_client_share_a_load_that_may_use_the_client() {
+    let cluster = start_in_memory();
+    let client = builder(&cluster).connect_lazy_blocking().unwrap();
+    let cache = client
+        .cache::<Utf8>("c:")
+        .lease(HOUR)
+        .load_timeout(PATIENCE)
+        .near(1 << 20, HOUR);
+    let loader = || {
+        wait_until("all threads to miss", || cache.metrics().misses > 8);
+        client.incr("loads", 1).send().map(|reply| reply.counter.to_string())
+    };
+    thread::scope(|scope| {
+        let panicking = scope.spawn(|| cache.get_or_load::<()>("k", || panic!("the test makes this loader panic")));
+        assert!(panicking.join().is_err());
+        for _ in 0..8 {
+            scope.spawn(|| assert_eq!(cache.get_or_load("k", loader).unwrap(), "1"));
+        }
+    });
+    cache.invalidate("k").unwrap();
+    assert_eq!(cache.get_or_load("k", loader).unwrap(), "2");
+}

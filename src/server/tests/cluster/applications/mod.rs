@@ -1,0 +1,99 @@
+//! The Rust client as applications use it: the typed cache, long values, a start without the cluster, and the fixture for tests.
+
+mod cache;
+mod loaders;
+mod outages;
+mod processes;
+mod service;
+mod values;
+
+use std::time::Duration;
+
+use generation_client::cache::{LoadError, Utf8};
+use generation_client::{Cache, Client, ClientBuilder, ClientConfig};
+use generation_launch::TestCluster;
+use generation_testkit::{PATIENCE, binary};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+/// A time that no test outlasts, so that no expiry can explain a result.
+const HOUR: Duration = Duration::from_hours(1);
+
+type Loaded = Result<String, LoadError<&'static str>>;
+
+fn start(nodes: u16, options: &[&str]) -> TestCluster {
+    let builder = TestCluster::builder()
+        .program(binary())
+        .parent_directory(env!("CARGO_TARGET_TMPDIR"));
+    builder
+        .nodes(nodes)
+        .args(["--shards", "2"])
+        .args(options)
+        .start()
+        .unwrap()
+}
+
+fn start_in_memory() -> TestCluster {
+    start(1, &["--durability", "memory"])
+}
+
+fn builder(cluster: &TestCluster) -> ClientBuilder {
+    Client::builder()
+        .config(ClientConfig::load(cluster.client_config()).unwrap())
+        .timeout(PATIENCE)
+}
+
+async fn connect(cluster: &TestCluster) -> Client {
+    builder(cluster).connect().await.unwrap()
+}
+
+fn cache_of(client: &Client) -> Cache<Utf8> {
+    client.cache("c:").lease(HOUR).load_timeout(PATIENCE)
+}
+
+async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, waiting).await.expect("waited in vain");
+}
+
+/// Calls `get_or_load` with a loader that returns `value`.
+async fn load(cache: &Cache<Utf8>, key: &str, value: &str) -> Loaded {
+    cache.get_or_load(key, || async { Ok(value.to_owned()) }).await
+}
+
+/// Starts a call in a task, and returns when it has missed.
+async fn waiter(cache: &Cache<Utf8>, key: &'static str, value: &'static str) -> JoinHandle<Loaded> {
+    let (misses, clone) = (cache.metrics().misses, cache.clone());
+    let call = tokio::spawn(async move { load(&clone, key, value).await });
+    until(async || cache.metrics().misses > misses).await;
+    call
+}
+
+/// A call whose loader has started, and waits for its result. The loader panics if `result` is dropped.
+struct Paused {
+    result: oneshot::Sender<Result<String, &'static str>>,
+    call: JoinHandle<Loaded>,
+}
+
+impl Paused {
+    async fn start(cache: &Cache<Utf8>, key: &'static str) -> Self {
+        let ((result, awaited), (started, has_started), cache) =
+            (oneshot::channel(), oneshot::channel(), cache.clone());
+        let loader = || async {
+            started.send(()).unwrap();
+            awaited.await.expect("the test makes this loader panic")
+        };
+        let call = tokio::spawn(async move { cache.get_or_load(key, loader).await });
+        has_started.await.expect("the loader is called");
+        Self { result, call }
+    }
+
+    async fn finish(self, value: &str) {
+        self.result.send(Ok(value.to_owned())).unwrap();
+        assert_eq!(self.call.await.unwrap().unwrap(), value);
+    }
+}

@@ -1,0 +1,99 @@
+//! A leader that dies, and a cluster that is down.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use futures_util::future::join_all;
+use generation_client::cache::{CacheError, LoadError, WhenUnavailable};
+use generation_client::{Client, ClientConfig, State};
+use generation_testkit::PATIENCE;
+use generation_testkit::processes::Cluster;
+
+use super::{Paused, builder, cache_of, connect, load, start, start_in_memory, until, waiter};
+
+#[tokio::test]
+async fn loads_and_invalidations_survive_a_failover() {
+    let mut cluster = start(3, &["--memory", "64MiB"]);
+    let client = connect(&cluster).await;
+    let (here, there) = (cache_of(&client), cache_of(&connect(&cluster).await));
+    let (kept, stale) = (
+        Paused::start(&here, "{t}kept").await,
+        Paused::start(&here, "{t}stale").await,
+    );
+    let remote = waiter(&there, "{t}kept", "a second load").await;
+    let leader = client.exactly_once().put("{t}", "").await.unwrap().meta.node;
+    cluster.kill_node(leader).unwrap();
+    let (invalidated, ()) = tokio::join!(there.invalidate("{t}stale"), kept.finish("kept"));
+    invalidated.unwrap();
+    stale.finish("old").await;
+    assert_eq!(remote.await.unwrap().unwrap(), "kept");
+    assert_eq!(load(&here, "{t}stale", "new").await.unwrap(), "new");
+
+    assert!(cluster.kill_node(leader).is_err() && cluster.restart_node(4).is_err());
+    cluster.restart_node(leader).unwrap();
+    until(async || client.ping_node(leader).await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn a_lazy_client_starts_without_its_cluster_and_its_cache_fails_or_loads() {
+    let mut cluster = Cluster::start(&["--shards", "2"]);
+    cluster.stop();
+    let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
+    let client = builder
+        .clone()
+        .timeout(Duration::from_millis(50))
+        .connect_lazy()
+        .unwrap();
+    assert_eq!(client.put("k", "v").await.unwrap_err().state(), State::NotSent);
+    let failed = load(&cache_of(&client), "k", "v").await;
+    assert!(matches!(failed, Err(LoadError::Cache(CacheError::Request(_)))));
+
+    let cache = cache_of(&client).when_unavailable(WhenUnavailable::Load);
+    let loader = async || {
+        until(async || cache.metrics().misses == 20).await;
+        Ok::<_, ()>("direct".to_owned())
+    };
+    let values = join_all((0..20).map(|_| cache.get_or_load("k", loader))).await;
+    assert!(values.into_iter().all(|value| value.unwrap() == "direct"));
+    assert_eq!((cache.metrics().loads, cache.metrics().unstored), (1, 1));
+    assert!(cache.invalidate("k").await.is_err());
+    assert!(
+        load(&cache, &"k".repeat(70_000), "a mistake is no outage")
+            .await
+            .is_err()
+    );
+
+    let closed = builder.timeout(PATIENCE).connect_lazy().unwrap();
+    let (read, ()) = tokio::join!(closed.get("k").send(), closed.close());
+    assert_eq!(read.unwrap_err().code(), "client_closed");
+
+    cluster.start_again();
+    let cache = cache.timeout(PATIENCE);
+    assert_eq!(load(&cache, "k", "stored").await.unwrap(), "stored");
+    assert_eq!(cache.get("k").await.unwrap().unwrap(), "stored");
+}
+
+#[tokio::test]
+async fn any_request_can_be_the_first_of_a_lazy_client() {
+    let cluster = start_in_memory();
+    let lazy = || builder(&cluster).connect_lazy().unwrap();
+    let mut watch = lazy().watch("k").start().await.unwrap();
+    for written in lazy()
+        .exactly_once()
+        .multi_put((0..20).map(|n| (format!("k{n}"), "")))
+        .await
+    {
+        written.unwrap();
+        watch.try_next().await.unwrap().unwrap();
+    }
+    assert_eq!(lazy().keys().stream().try_collect::<Vec<_>>().await.unwrap().len(), 20);
+    assert_eq!(lazy().delete_prefix("k").await.unwrap(), 20);
+    assert!(lazy().lock("lock").acquire().await.unwrap().release().await.unwrap());
+    assert_eq!(lazy().stats().await.len(), 1);
+    lazy().ping().await.unwrap();
+
+    let idle = lazy();
+    until(async || idle.known_map().shards.len() == 2).await;
+    let misconfigured = builder(&cluster).cluster("another").connect_lazy().unwrap();
+    assert_eq!(misconfigured.get("k").await.unwrap_err().code(), "server_certificate");
+}
