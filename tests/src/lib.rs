@@ -30,6 +30,10 @@ pub struct Readme;
 pub struct ClientGuide;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/cache.md")]
+pub struct CacheGuide;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/atomic.md")]
 pub struct AtomicGuide;
 
