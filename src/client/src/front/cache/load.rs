@@ -154,7 +154,7 @@ impl<C: Codec> Miss<'_, C> {
 
     /// Asks the cluster for all callers of this client, until there is a value or this one may load.
     async fn act(&self, known: &mut Known, turn: &mut Option<OwnedMutexGuard<()>>) -> Result<Lookup<C::Value>, Error> {
-        let (mut delays_ms, mut hints) = (POLL_DELAYS_MS.into_iter(), None);
+        let (mut polls, mut hints) = (POLL_DELAYS_MS.into_iter(), None);
         let placeholder = loop {
             match std::mem::replace(known, Known::Changed) {
                 Known::Unavailable(error) => break Err(error),
@@ -164,7 +164,7 @@ impl<C: Codec> Miss<'_, C> {
                     }
                 }
                 Known::Loading(ttl) => {
-                    if let Some(delay_ms) = delays_ms.next() {
+                    if let Some(delay_ms) = polls.next() {
                         sleep(Duration::from_millis(delay_ms)).await;
                     } else {
                         let hints = hints.get_or_insert_with(|| self.state.subscribe(&self.store.client.inner));

@@ -11,12 +11,12 @@ use super::{HOUR, Paused, builder, cache_of, connect, load, start, start_in_memo
 #[tokio::test]
 async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled() {
     let cluster = start_in_memory();
-    let (here, there) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+    let (here, elsewhere) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
 
     let paused = Paused::start(&here, "fails").await;
     let (local, remote) = (
         waiter(&here, "fails", "local").await,
-        waiter(&there, "fails", "remote").await,
+        waiter(&elsewhere, "fails", "remote").await,
     );
     paused.result.send(Err("no database")).unwrap();
     for call in [paused.call, local] {
@@ -26,15 +26,18 @@ async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled
 
     for key in ["panics", "is cancelled"] {
         let paused = Paused::start(&here, key).await;
-        let loads = here.metrics().loads + there.metrics().loads;
-        let (local, remote) = (waiter(&here, key, "local").await, waiter(&there, key, "remote").await);
+        let loads = here.metrics().loads + elsewhere.metrics().loads;
+        let (local, remote) = (
+            waiter(&here, key, "local").await,
+            waiter(&elsewhere, key, "remote").await,
+        );
         match key {
             "panics" => drop(paused.result),
             _ => paused.call.abort(),
         }
         assert_eq!(paused.call.await.unwrap_err().is_panic(), key == "panics");
         assert_eq!(local.await.unwrap().unwrap(), remote.await.unwrap().unwrap());
-        assert_eq!(here.metrics().loads + there.metrics().loads, loads + 1);
+        assert_eq!(here.metrics().loads + elsewhere.metrics().loads, loads + 1);
     }
 
     // The shortest of these limits end a call while it writes its placeholder.
@@ -45,7 +48,7 @@ async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled
             .await;
         assert!(matches!(hung, Err(LoadError::Cache(CacheError::LoadTimeout(_)))));
     }
-    assert_eq!(load(&there, "hangs", "next").await.unwrap(), "next");
+    assert_eq!(load(&elsewhere, "hangs", "next").await.unwrap(), "next");
 }
 
 #[tokio::test]

@@ -15,15 +15,15 @@ use super::{Paused, builder, cache_of, connect, load, start, start_in_memory, un
 async fn loads_and_invalidations_survive_a_failover() {
     let mut cluster = start(3, &["--memory", "64MiB"]);
     let client = connect(&cluster).await;
-    let (here, there) = (cache_of(&client), cache_of(&connect(&cluster).await));
+    let (here, elsewhere) = (cache_of(&client), cache_of(&connect(&cluster).await));
     let (kept, stale) = (
         Paused::start(&here, "{t}kept").await,
         Paused::start(&here, "{t}stale").await,
     );
-    let remote = waiter(&there, "{t}kept", "a second load").await;
+    let remote = waiter(&elsewhere, "{t}kept", "a second load").await;
     let leader = client.exactly_once().put("{t}", "").await.unwrap().meta.node;
     cluster.kill_node(leader).unwrap();
-    let (invalidated, ()) = tokio::join!(there.invalidate("{t}stale"), kept.finish("kept"));
+    let (invalidated, ()) = tokio::join!(elsewhere.invalidate("{t}stale"), kept.finish("kept"));
     invalidated.unwrap();
     stale.finish("old").await;
     assert_eq!(remote.await.unwrap().unwrap(), "kept");
