@@ -12,14 +12,19 @@ use serde_json::Value;
 const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ("generation-proto", &[]),
     // A log stores transactions, and a session their replies, as the protocol encodes them.
-    ("generation-engine", &["generation-proto"]),
+    ("generation-engine", &["generation-mutants", "generation-proto"]),
     ("generation-access", &[]),
     ("generation-quic", &[]),
     ("generation-lua", &[]),
     ("generation-rdb", &["generation-proto"]),
     (
         "generation-redis",
-        &["generation-lua", "generation-proto", "generation-rdb"],
+        &[
+            "generation-lua",
+            "generation-mutants",
+            "generation-proto",
+            "generation-rdb",
+        ],
     ),
     ("generation-placement", &["generation-engine"]),
     (

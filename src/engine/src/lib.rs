@@ -52,7 +52,6 @@ pub mod collection;
 pub mod databases;
 pub mod journal;
 pub mod machine;
-pub mod mutants;
 pub mod session;
 pub mod settings;
 pub mod slots;
@@ -67,6 +66,7 @@ pub use config::{
     DATABASES, MAX_KEY_BYTES, MAX_STRING_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost,
 };
 pub use databases::Rule;
+pub use generation_mutants::{mutants, planted};
 pub use memory::PlainChunk;
 pub use progress::Progress;
 pub use repack::{IsSparse, Repack};
