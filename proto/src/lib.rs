@@ -21,6 +21,7 @@ pub mod credit;
 pub mod diagnostics;
 mod error;
 mod extra_option;
+pub mod format;
 pub mod forward;
 pub mod frame;
 pub mod glob;

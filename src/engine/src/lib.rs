@@ -27,7 +27,6 @@ mod cpu;
 mod digest;
 mod entries;
 mod entry;
-pub mod format;
 mod ghost;
 pub mod hash;
 mod index;
@@ -67,6 +66,7 @@ pub use config::{
 };
 pub use databases::Rule;
 pub use generation_mutants::{mutants, planted};
+pub use generation_proto::format;
 pub use memory::PlainChunk;
 pub use progress::Progress;
 pub use repack::{IsSparse, Repack};
