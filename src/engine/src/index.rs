@@ -10,9 +10,12 @@
 //! *populated* has none.
 
 mod pool;
+mod scanned;
 mod table;
 
 use self::pool::Pool;
+pub(crate) use self::scanned::Group;
+use self::scanned::Scanned;
 pub(crate) use self::table::Entries;
 use self::table::Table;
 use crate::arena::Ref;
@@ -27,6 +30,7 @@ pub(crate) struct Index {
     tables: [Table; DATABASES as usize],
     /// The databases whose tables have segments, a bit for each.
     populated: u16,
+    scanned: Scanned,
 }
 
 /// The table that a database had.
@@ -44,6 +48,7 @@ impl Index {
             pool: Pool::new(budget_bytes),
             tables: std::array::from_fn(|database| Table::new(database as u8)),
             populated: 0,
+            scanned: Scanned::default(),
         }
     }
 
@@ -99,6 +104,7 @@ impl Index {
 
     #[inline]
     pub(crate) fn insert(&mut self, database: u8, hash: u64, entry: Ref, entries: &impl Entries) {
+        self.scanned.note_change(database, hash);
         let table = &mut self.tables[place(database)];
         if !table.try_insert(&mut self.pool, hash, entry) {
             self.populated |= 1 << database;
@@ -115,6 +121,7 @@ impl Index {
         accept: impl FnMut(Ref) -> bool,
         entries: &impl Entries,
     ) -> Option<Ref> {
+        self.scanned.note_change(database, hash);
         let table = &mut self.tables[place(database)];
         let (removed, is_sparse) = table.remove(&mut self.pool, hash, accept)?;
         if is_sparse && table.join(&mut self.pool, hash, entries) {
@@ -125,6 +132,7 @@ impl Index {
 
     /// The entry has moved.
     pub(crate) fn replace(&mut self, database: u8, hash: u64, old: Ref, new: Ref) {
+        self.scanned.note_change(database, hash);
         self.tables[place(database)].replace(&mut self.pool, hash, old, new);
     }
 
@@ -144,8 +152,15 @@ impl Index {
         (group, last)
     }
 
+    /// [`Index::group_from`] for a scan of one database. The group is cached, so it may begin before `hash`.
+    pub(crate) fn group_around(&self, database: u8, hash: u64, entries: &impl Entries) -> (Group, u64) {
+        self.scanned
+            .get_or(database, hash, || self.group_from(1 << database, hash, entries))
+    }
+
     /// Takes a database's table away, and leaves it an empty one.
     pub(crate) fn detach(&mut self, database: u8) -> Detached {
+        self.scanned.clear();
         self.populated &= !(1 << database);
         Detached {
             table: std::mem::replace(&mut self.tables[place(database)], Table::new(database)),

@@ -723,8 +723,9 @@ impl Shard {
         let mut last = None;
         let mut at = cursor.0;
         loop {
-            let (group, end) = self.store.group_from(1 << database, at);
-            for &(hash, entry) in &group {
+            let (group, end) = self.store.group_around(at);
+            let group = &group[group.partition_point(|(hash, _)| *hash < at)..];
+            for &(hash, entry) in group {
                 // Entries of equal position are visited together: a cursor cannot point between them.
                 let hash = position(hash);
                 if (entries >= max_entries.max(1) || bytes >= max_bytes.max(1)) && last != Some(hash) {

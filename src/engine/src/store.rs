@@ -38,7 +38,7 @@ use crate::entries::{Entries, View};
 use crate::entry::{self, EXPIRES, Form, Header, MAIN, OFFERED, PARITY, PINNED};
 use crate::ghost::Ghost;
 use crate::hash::KeyHasher;
-use crate::index::{Entries as _, Index};
+use crate::index::{Entries as _, Group, Index};
 use crate::list::List;
 use crate::memo::HashMemo;
 use crate::memory::PlainChunk;
@@ -903,6 +903,11 @@ impl Store {
     /// entry), and the last hash it covers.
     pub(crate) fn group_from(&self, databases: u16, hash: u64) -> (Vec<(u64, Ref)>, u64) {
         self.index.group_from(databases, hash, &self.entries)
+    }
+
+    /// [`Store::group_from`] for a scan of the selected database. The group may begin before `hash`.
+    pub(crate) fn group_around(&self, hash: u64) -> (Group, u64) {
+        self.index.group_around(self.database, hash, &self.entries)
     }
 
     /// Takes a chunk that is in use all over, and for which no huge page has been asked.

@@ -282,3 +282,27 @@ fn a_coarse_scan_advances_through_keys_that_share_a_position() {
     }
     assert!(keys[..2_000].iter().all(|key| seen.contains(key.as_bytes())));
 }
+
+#[test]
+fn a_scan_sees_the_changes_since_the_last_one() {
+    let mut shard = Shard::new(config(Policy::Lru, 1 << 20));
+    let lengths = |shard: &mut Shard| {
+        let mut found = BTreeSet::new();
+        shard.scan(Cursor::from(0), b"", 9, usize::MAX, 9, |_, entry| {
+            _ = found.insert(entry.len_bytes())
+        });
+        Vec::from_iter(found)
+    };
+    let (key, condition) = (b"a", Condition::None);
+    for (command, expected) in [
+        (put(key, b"1", 0), &[1][..]),
+        (put(b"b", b"22", 0), &[1, 2]),
+        (put(key, &[3; 300], 0), &[2, 300]),
+        (Command::Delete { key, condition }, &[2]),
+    ] {
+        apply(&mut shard, &command);
+        assert_eq!(lengths(&mut shard), expected);
+    }
+    shard.in_database(1, |shard| apply(shard, &put(key, b"4444", 0)));
+    assert_eq!(shard.in_database(1, lengths), [4]);
+}
