@@ -125,6 +125,8 @@ Reason {
 }
 
 /// The message with which a node that was removed refuses requests for keys.
+///
+/// Gateways of every release compare this text, so it never changes.
 pub const NODE_REMOVED: &str = "this node was removed from the cluster: connect to one of its members";
 
 /// The name of an operation in counters, metrics and JSON, such as `multi_get`.

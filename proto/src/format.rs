@@ -124,6 +124,12 @@ pub enum Feature {
     LongValues,
     /// The probes of blocking commands, and blocks that run only in the term in which their keys were watched.
     BlockGuards,
+    /// Blocks that abort if a watched key was created and removed again.
+    AbsenceWatches,
+    /// Units and replies that travel as parcels although the length of values is limited.
+    LargeUnits,
+    /// `MOVE` and `COPY` between two slots of a shard as one unit.
+    ShardMoves,
     /// The key patterns of a database's workers, and the connection in a procedure's caller.
     WorkerCredit,
     /// Fields of hashes that expire, and the Redis commands that `docs/compatibility.md` lists with them.
@@ -181,7 +187,7 @@ impl Feature {
             | Self::BlockGuards
             | Self::WorkerCredit
             | Self::FollowedDatabases => PAGES,
-            Self::Leases => LEASES,
+            Self::Leases | Self::AbsenceWatches | Self::LargeUnits | Self::ShardMoves => LEASES,
         }
     }
 }

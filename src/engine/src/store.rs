@@ -19,6 +19,7 @@ mod flushed;
 mod own;
 mod packing;
 mod recency;
+mod removals;
 mod sweep;
 
 pub(crate) use coldest::Coldest;
@@ -26,6 +27,7 @@ pub(crate) use coldest::Coldest;
 pub(crate) use self::collections::FIELDS_PER_STEP;
 use self::flushed::Flushed;
 use self::own::OwnLists;
+use self::removals::Removals;
 use self::sweep::Sweep;
 pub use self::sweep::SweepBudget;
 use crate::arena::{Cells, NIL, Ref};
@@ -124,6 +126,7 @@ pub(crate) struct Store {
     /// The database of the last victim. The log does not say which has the next, so this one is searched first.
     victims_database: u8,
     flushed: Flushed,
+    pub(crate) removals: Removals,
     census: Census,
     /// By database: whether this store has ever held one of its entries. It is not replicated.
     has_held: [bool; crate::config::DATABASES as usize],
@@ -162,6 +165,7 @@ impl Store {
             database: 0,
             victims_database: 0,
             flushed: Flushed::default(),
+            removals: Removals::default(),
             census: Census::default(),
             has_held: Default::default(),
             own: OwnLists::default(),
@@ -715,6 +719,7 @@ impl Store {
         let (database, entry) = (self.index.populated_from(self.victims_database))
             .find_map(|database| Some((database, self.index.remove(database, hash, is_it, entries)?)))?;
         self.victims_database = database;
+        self.removals.note_any(database, version);
         let view = self.entries.view(entry);
         last(&view);
         if self.policy == Policy::S3Fifo && view.flags & MAIN == 0 {

@@ -4,7 +4,7 @@
 //! ask [`active`]. In every other build `active` is the constant `false` and nothing of them is compiled, which a test below and
 //! one over the workspace's features (`tests/`) hold to.
 //!
-//! Planted in this crate, in the crates of the node and in the simulated client, one expression each. What each of them breaks is a promise of the module it is in.
+//! Planted in the engine, in the crates of the node and in the simulated client, one expression each. What each of them breaks is a promise of the module it is in.
 
 macro_rules! mutants {
     ($($(#[doc = $about:literal])+ $variant:ident = $name:literal,)+) => {
@@ -340,6 +340,14 @@ mutants! {
     WaiterAnsweredEarly = "waiter-answered-early",
     /// `EXEC` succeeds under another leader than the one that answered its `WATCH` unconfirmed.
     WatchOutlivesTerm = "watch-outlives-term",
+    /// A shard forgets the keys that it has removed, so `WATCH` misses one that was created and deleted.
+    RemovalForgotten = "removal-forgotten",
+    /// A command or block of one slot runs key by key if it is too large for a transaction.
+    LargeBlockGathered = "large-block-gathered",
+    /// A command or block that has to be atomic runs key by key across slots.
+    ConditionGathered = "condition-gathered",
+    /// A pipelined read is answered from an older state than the read before it.
+    OverlapUnchecked = "overlap-unchecked",
     /// A core answers `CLIENT LIST` and `CLIENT KILL` while a connection is on its way to it.
     VisitMissesMove = "visit-misses-move",
     /// A node goes on trusting a promise of silence that was withdrawn.

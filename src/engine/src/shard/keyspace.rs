@@ -34,6 +34,16 @@ impl Shard {
         self.store.hash_in(database, key)
     }
 
+    /// Whether a key may have been written by a log entry after `index`, also if it has gone since. `false` is certain.
+    pub fn may_be_written_after(&self, database: u8, key: &[u8], index: u64) -> bool {
+        let hash = self.hash_in(database, key);
+        let newest = match self.store.find_in(database, hash, key) {
+            Some(entry) => self.store.version(entry),
+            None => self.store.removals.newest(database, hash),
+        };
+        newest.index() > index
+    }
+
     /// The number of entries in each database.
     pub const fn key_counts(&self) -> &[KeyCount; DATABASES as usize] {
         &self.store.census().databases

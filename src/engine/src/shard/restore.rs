@@ -41,6 +41,7 @@ impl Shard {
     pub fn restore(config: ShardConfig, head: SnapshotHead) -> Restore {
         let mut shard = Self::new(config);
         shard.index = head.index;
+        shard.store.removals.start_at(head.index);
         // The head is of the end of a log entry: the next begins with its own `begin`.
         shard.position = u32::from(u16::MAX) + 1;
         shard.time_ms = head.time_ms;

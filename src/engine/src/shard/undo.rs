@@ -215,6 +215,7 @@ impl Shard {
     pub(super) fn remove_entry(&mut self, hash: u64, entry: Ref) {
         self.remember_removal(hash, entry);
         self.forget(hash, entry);
+        self.store.removals.note(hash, self.store.version(entry));
         self.store.remove(hash, entry);
     }
 

@@ -80,6 +80,7 @@ impl Store {
     /// not.
     pub(crate) fn flush(&mut self, version: Version) {
         self.forget_offers();
+        self.removals.note_any(self.database, version);
         let (database, flushed) = (self.database, &mut self.flushed);
         if flushed.flushes.is_empty() {
             flushed.level_bytes = self.bytes.iter().sum();

@@ -306,3 +306,15 @@ fn a_scan_sees_the_changes_since_the_last_one() {
     shard.in_database(1, |shard| apply(shard, &put(key, b"4444", 0)));
     assert_eq!(shard.in_database(1, lengths), [4]);
 }
+
+#[test]
+fn a_key_that_was_evicted_counts_as_written() {
+    let mut shard = Shard::new(config(Policy::Lru, 1 << 20));
+    apply(&mut shard, &put(b"key", b"", 0));
+    evict_all(&mut shard);
+    assert_eq!(
+        [0, 1].map(|index| shard.may_be_written_after(0, b"key", index)),
+        [true, false]
+    );
+    assert!(!shard.may_be_written_after(1, b"key", 0));
+}

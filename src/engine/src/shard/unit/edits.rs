@@ -135,7 +135,9 @@ impl Unit {
             (Some(_), Some((source, edits))) => self.replace(place, source.clone(), edits),
             (Some(_), None) => {}
         }
+        shard.store.removals.set_paused(true);
         shard.in_database(row.database, |shard| shard.commit_row(row, version, copy));
+        shard.store.removals.set_paused(false);
     }
 
     /// [`Unit::step`] while keys are open.
@@ -254,7 +256,9 @@ impl Unit {
         if let Some(entry) = key.live() {
             Self::check_positions(shard, 1)?;
             self.touch(shard, key.name(), key.hash, key.stored);
+            shard.store.removals.set_paused(true);
             shard.remove_entry(key.hash, entry);
+            shard.store.removals.set_paused(false);
             key.bookmark.take();
             (key.stored, key.is_live, self.has_removed) = (None, false, true);
         }

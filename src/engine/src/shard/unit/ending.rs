@@ -109,6 +109,9 @@ impl Unit {
             return fits;
         }
         self.settle_credit(shard, admission);
+        if self.has_removed {
+            self.note_removals(shard);
+        }
         if let Some(tell) = tell {
             let written = self.touched.iter().enumerate().map(|(place, touched)| Written {
                 database: touched.name.0,
@@ -154,6 +157,9 @@ impl Unit {
             self.saved = Some((Saved::default(), first.expect("invariant: a shard has one long unit")));
         }
         self.counts = *shard.key_counts();
+        if self.has_removed {
+            self.note_removals(shard);
+        }
         self.restart(shard);
     }
 
@@ -182,6 +188,19 @@ impl Unit {
             return Version::ABSENT;
         }
         Version::new(shard.index, (shard.position - 1) as u16)
+    }
+
+    /// Has the shard remember the keys that its unlogged writes have left absent.
+    fn note_removals(&self, shard: &mut Shard) {
+        for (place, touched) in self.touched.iter().enumerate() {
+            let (database, key) = (touched.name.0, &self.names[touched.name.1.clone()]);
+            if shard.store.find_in(database, touched.hash, key).is_none() {
+                let version = touched
+                    .before
+                    .map_or_else(|| self.version_of(shard, place), |before| before.0);
+                shard.store.removals.note(touched.hash, version);
+            }
+        }
     }
 
     /// Adds its unlogged writes to `out` as one unit, and to its growth.
