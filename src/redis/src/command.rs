@@ -11,6 +11,8 @@ mod tips;
 
 pub(crate) use self::describe::describe;
 pub(crate) use self::events::Change;
+use generation_proto::format::Feature;
+
 use self::keys::Keys;
 pub(crate) use self::spec::{Flags, Kind, Price, Spec};
 pub(crate) use self::table::Command;
@@ -114,10 +116,20 @@ impl Command {
         self.spec().kind == Kind::Write || self.has(Flags::FLUSHES) || self.publishes()
     }
 
-    /// Whether a leader of format 6 does not understand it with these arguments.
-    pub(crate) fn needs_format_7(self, args: Args<'_>) -> bool {
+    /// No command has a later [feature](Self::feature).
+    pub(crate) const NEWEST_FEATURE: Feature = Feature::ExpiringFields;
+
+    /// The feature with which leaders have learnt it.
+    #[cold]
+    pub(crate) fn feature(self, args: Args<'_>) -> Feature {
         let wants_last = |reading: Reading<'_>| args.from(reading.keys.end).any(|id| id == b"+");
-        self.has(Flags::FORMAT_7) || (self == Self::Xread && Reading::new(args).is_ok_and(wants_last))
+        if self.has(Flags::SINCE_FIELDS) {
+            Feature::ExpiringFields
+        } else if self.has(Flags::SINCE_QUEUES) || (self == Self::Xread && Reading::new(args).is_ok_and(wants_last)) {
+            Feature::QueueCommands
+        } else {
+            Feature::Transactions
+        }
     }
 
     /// The command of this name, in any case.

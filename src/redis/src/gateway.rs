@@ -72,6 +72,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use generation_proto::format::Feature;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Reply};
 use slab::Slab;
@@ -92,7 +93,7 @@ pub use self::pressure::Memory;
 use self::registry::Topic;
 use self::sequencer::Sequencer;
 use self::shared::Shared;
-pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, Leaders, NO_POLICY_YET, Wait, WaitedKey};
+pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, NO_POLICY_YET, Wait, WaitedKey};
 use generation_proto::submission::Submission;
 
 use crate::board::gauges::{Sample, Speedometer, UsedBytes};
@@ -120,8 +121,8 @@ pub struct Moment {
     pub limits: Limits,
     /// The unacknowledged writes that a session may have.
     pub session_window: u64,
-    /// What the leaders of all shards can do.
-    pub leaders: Leaders,
+    /// The cluster's [format](generation_proto::format). Procedures wait while that has no transactions.
+    pub format: u8,
     /// Where the databases are, and how they are read.
     pub routing: Routing,
 }
@@ -197,7 +198,8 @@ impl Gateway {
         self.commands = 0;
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
         self.shared.calls.set_session_window(moment.session_window);
-        self.shared.leaders = moment.leaders;
+        self.shared.context.format = moment.format;
+        self.shared.context.has_partial_reads = self.shared.supports(Feature::LongValues);
         (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
         self.shared.session_reads = moment.routing.session_reads;
         self.shared.gate.set_placing(moment.routing.changing != 0);
@@ -238,46 +240,10 @@ impl Gateway {
         self.connections[id].client.modes.set_port(port);
     }
 
-    /// Says whether all replicas can cut a part out of a string, as from format 8 on.
-    #[inline]
-    pub const fn allow_partial_reads(&mut self, has_partial_reads: bool) {
-        self.shared.context.has_partial_reads = has_partial_reads;
-    }
-
-    /// Says whether all leaders report the keys that a script reads, as from format 8 on.
-    #[inline]
-    pub const fn allow_read_reports(&mut self, has_read_reports: bool) {
-        self.shared.tracking.has_read_reports = has_read_reports;
-    }
-
-    /// Says whether all leaders take reads and plain requests into a procedure, as from format 8 on.
-    #[inline]
-    pub const fn allow_mixed_chains(&mut self, has_mixed_chains: bool) {
-        self.shared.has_mixed_chains = has_mixed_chains;
-    }
-
     /// Sets the databases that are read on leases, a bit for each.
     #[inline]
     pub const fn set_leased(&mut self, databases: u16) {
         self.shared.frames.leased = databases;
-    }
-
-    /// Says whether all leaders know the guards of blocks, as from format 8 on.
-    #[inline]
-    pub const fn allow_guards(&mut self, has_guards: bool) {
-        self.shared.has_guards = has_guards;
-    }
-
-    /// Says whether the cluster uses format 7.
-    #[inline]
-    pub const fn set_upgraded(&mut self, is_upgraded: bool) {
-        self.shared.is_upgraded = is_upgraded;
-    }
-
-    /// Says whether all leaders know the commands of format 8.
-    #[inline]
-    pub const fn allow_format_8(&mut self, has_format_8: bool) {
-        self.shared.has_format_8 = has_format_8;
     }
 
     /// Sets the longest string or element, if that is more than one message may have.

@@ -46,7 +46,7 @@ pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::WriteLayout;
 pub use config::{Config, Node};
 pub use gateway::{
-    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Memory, Moment, NO_POLICY_YET,
+    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Memory, Moment, NO_POLICY_YET,
     Preparation, Scope, State,
 };
 pub use gateway::{MovedClient, Wait, WaitedKey, Wake};

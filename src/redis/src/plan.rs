@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
+use generation_proto::format::Feature;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test, TxnReply};
 
 use crate::collections::bits::range;
@@ -64,11 +65,19 @@ pub(crate) struct Context {
     pub(crate) max_long_len: usize,
     /// As [`Setting::budget_bytes`].
     pub(crate) budget_bytes: u64,
+    /// The cluster's format.
+    pub(crate) format: u8,
     /// The replica that serves a read can cut a part out of a string.
     pub(crate) has_partial_reads: bool,
 }
 
 impl Context {
+    /// Whether every node has a feature.
+    #[inline]
+    pub(crate) const fn supports(&self, feature: Feature) -> bool {
+        generation_proto::format::supports(self.format, feature)
+    }
+
     /// Whether values may be longer than one message.
     #[inline]
     pub(crate) const fn has_long_values(self) -> bool {

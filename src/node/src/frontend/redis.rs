@@ -32,7 +32,7 @@ use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_proto::shares::Holder;
 use generation_redis::{
-    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Memory, Node, Port, Sharing, State,
+    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Memory, Node, Port, Sharing, State,
 };
 use rustls::{ServerConfig, ServerConnection};
 
@@ -143,7 +143,7 @@ impl RedisFrontend {
             unix_ms: env.unix_ms(),
             limits: config.limits,
             session_window: config.node_limits.session_window,
-            leaders: Leaders::Unknown,
+            format: format::FIRST,
             routing: generation_proto::placement::Routing::default(),
         };
         let connections = listener.config.max_connections.div_ceil(env.cores().into());
@@ -185,14 +185,7 @@ impl RedisFrontend {
         let (limits, session_window) = service.write_limits();
         let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
         let format = service.groups().map(|groups| groups.agreement.get().format);
-        let supports = |feature| format.is_none_or(|format| format::supports(format, feature));
-        gateway.allow_read_reports(supports(Feature::ReadReports) && !active(Mutant::ScriptReadsUnreported));
         gateway.allow_long_values(service.max_long_len());
-        gateway.set_upgraded(supports(Feature::QueueCommands));
-        gateway.allow_format_8(supports(Feature::ExpiringFields));
-        gateway.allow_mixed_chains(supports(Feature::MixedChains));
-        gateway.allow_partial_reads(supports(Feature::LongValues));
-        gateway.allow_guards(supports(Feature::BlockGuards));
         gateway.set_leased(service.groups().map_or(0, |groups| groups.agreement.leases.databases()));
         gateway.begin(generation_redis::Moment {
             now,
@@ -200,13 +193,7 @@ impl RedisFrontend {
             limits,
             session_window,
             routing: *service.routing(),
-            leaders: if supports(Feature::Procedures) {
-                Leaders::RunJobs
-            } else if supports(Feature::Transactions) {
-                Leaders::RunTransactions
-            } else {
-                Leaders::Unknown
-            },
+            format: format.unwrap_or(format::NEWEST),
         });
         gateway.set_ranges(service.ranges());
         self.cluster.now = now;
@@ -669,11 +656,6 @@ impl Host for NodeHost<'_> {
 
     fn admit_library_change(&mut self, connection: ConnectionId) -> Result<(), String> {
         self.service.admit_library_change(self.peers.client(connection))
-    }
-
-    fn has_monitors(&self) -> bool {
-        let groups = self.service.groups();
-        groups.is_none_or(|groups| groups.agreement.get().supports(Feature::Monitors))
     }
 
     fn audit(&mut self, connection: ConnectionId, operation: &str) {

@@ -245,6 +245,9 @@ impl Procedures {
         let (now, before) = (cx.executor.moment.now, (self.runner.has_room(), self.permit.is_free()));
         self.turn_work = (self.runner.work(), self.pace.begin(now, cx.executor.stats.operations()));
         self.permit.advance(now);
+        if let Some(groups) = cx.shards.context() {
+            self.runner.set_format(groups.agreement.get().format);
+        }
         let least_work = self.least_waiting_work();
         self.has_work = false;
         for shard in order {

@@ -56,10 +56,10 @@ impl Flags {
     pub(crate) const ENDS_BLOCK: Self = Self(1 << 9);
     /// Its arguments may have a password, so `MONITOR` does not show them.
     pub(crate) const SECRET: Self = Self(1 << 13);
-    /// Leaders of format 7 do not know it.
-    pub(crate) const FORMAT_8: Self = Self(1 << 14);
-    /// Leaders of format 6 do not know it.
-    pub(crate) const FORMAT_7: Self = Self(1 << 15);
+    /// It came with the feature `ExpiringFields`.
+    pub(crate) const SINCE_FIELDS: Self = Self(1 << 14);
+    /// It came with the feature `QueueCommands`.
+    pub(crate) const SINCE_QUEUES: Self = Self(1 << 15);
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -15,10 +15,12 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use generation_proto::format::Feature;
+
 use super::calls::ConnectionId;
 use super::pipeline::{Entry, Pipeline};
 use super::queries;
-use super::shared::{Leaders, Shared, Wait, WaitedKey};
+use super::shared::{Shared, Wait, WaitedKey};
 use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking;
 use crate::command::{Command, Kind};
@@ -189,7 +191,7 @@ impl Blocked {
         });
         let takes = command.spec().kind != Kind::Read;
         blocked.phase = match streak.backlog() {
-            _ if !takes || shared.leaders == Leaders::RunTransactions => blocked.first_phase(),
+            _ if !takes || shared.lacks(Feature::Procedures) => blocked.first_phase(),
             Some(backlog) => blocked.plan.search(|slot| slot == backlog),
             None => Phase::Probing(0..blocked.plan.attempts.len()),
         };
@@ -319,7 +321,11 @@ impl Blocked {
                 .keys(args.args())
                 .zip(self.blocking.conditions(args.args()));
             let absent: Vec<_> = awaited.map(|(key, _)| (key.to_vec(), 0)).collect();
-            let guard = if shared.has_guards { Guard::Probe } else { Guard::None };
+            let guard = if shared.supports(Feature::BlockGuards) {
+                Guard::Probe
+            } else {
+                Guard::None
+            };
             let mut unit = Unit::guarded_block(self.database, self.database, &absent, guard);
             unit.add_command(self.command, args.args());
             return Entry::of_procedure(unit, (*slot, self.database));

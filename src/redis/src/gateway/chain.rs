@@ -5,6 +5,8 @@
 //! Reads without a write make no chain. They overlap, need no session, and are served by any replica.
 
 use bytes::BytesMut;
+use generation_mutants::{Mutant, active};
+use generation_proto::format::Feature;
 use generation_proto::procedure::{Procedure, ProcedureReply};
 use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Program};
@@ -13,7 +15,7 @@ use generation_proto::{Consistency, Frame, Operation, Reply, RequestOptions};
 use super::calls::ConnectionId;
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
 use super::render::Render;
-use super::shared::{Leaders, Shared};
+use super::shared::Shared;
 use crate::plan::error_of;
 use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
 use crate::procedure::query;
@@ -38,10 +40,10 @@ pub(super) fn build(
         return None;
     }
     let (slot, is_procedure) = (head.slot, matches!(head.state, State::HeldProcedure(_)));
-    let most = match shared.leaders {
-        _ if matches!(&head.state, State::HeldProcedure(unit) if unit.is_parcel()) => 1,
-        Leaders::RunJobs if !head.is_alone => MAX_UNITS.min(head.reach.into()),
-        Leaders::RunTransactions if slot != NO_SLOT => return None,
+    let most = match &head.state {
+        State::HeldProcedure(unit) if unit.is_parcel() => 1,
+        _ if shared.supports(Feature::Procedures) && !head.is_alone => MAX_UNITS.min(head.reach.into()),
+        _ if shared.lacks(Feature::Procedures) && slot != NO_SLOT => return None,
         _ => 1,
     };
     let (mut program, mut buffer) = (ProgramWriter::default(), BytesMut::new());
@@ -71,8 +73,10 @@ pub(super) fn build(
     }
     let asks = Asks {
         wants_events: shared.is_labelling(),
-        wants_reads: shared.tracking.wants_reads(id, first),
-        needs_counts: needs_counts && shared.is_upgraded,
+        wants_reads: shared.tracking.wants_reads(id, first)
+            && shared.supports(Feature::ReadReports)
+            && !active(Mutant::ScriptReadsUnreported),
+        needs_counts: needs_counts && shared.supports(Feature::QueueCommands),
         counts: if let State::HeldProcedure(unit) = &head.state {
             &unit.counts
         } else {
@@ -103,7 +107,7 @@ pub(super) fn build(
 /// Whether the reads of a connection join its chains.
 fn takes_reads(id: ConnectionId, shared: &Shared) -> bool {
     // The replies of a chain cannot wait for memory, and do not tell tracking which of its writes each read has seen.
-    shared.has_mixed_chains && !shared.pressure.is_short() && shared.tracking.get(id).is_none()
+    shared.supports(Feature::MixedChains) && !shared.pressure.is_short() && shared.tracking.get(id).is_none()
 }
 
 /// Whether a read may lead a chain. It does not while it overlaps an earlier one, or if its own node answers it without a round trip.
@@ -127,7 +131,7 @@ fn add_request(
 ) -> Option<()> {
     let (database, limits) = (entry.database, &shared.context.limits);
     match (request, &entry.render) {
-        (Submission::Plain(plain), Render::Command(shape)) if shared.has_mixed_chains => {
+        (Submission::Plain(plain), Render::Command(shape)) if shared.supports(Feature::MixedChains) => {
             program.add_plain(database, plain, *shape);
         }
         // Leaders below format 8 take it as a transaction.

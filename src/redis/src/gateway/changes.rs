@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use generation_proto::format::Feature;
 use generation_proto::keyspace::databases_in;
 use generation_proto::procedure::ProcedureReply;
 use generation_proto::submission::Submission;
@@ -13,7 +14,7 @@ use generation_proto::{Opcode, Operation, Reply, Status};
 use super::Gateway;
 use super::calls::{Call, Owner};
 use super::coverage::Coverage;
-use super::shared::{Feed, Host, Leaders};
+use super::shared::{Feed, Host};
 use super::tracking::{Cause, Mode, Seen};
 use crate::notifications::{ChangeNote, KeyspaceEvents, Label};
 use crate::procedure::events;
@@ -37,7 +38,7 @@ impl Gateway {
     pub fn notify(&mut self, database: u8, notice: &Notice<'_>) {
         let shared = &mut self.shared;
         if shared.notified_databases() >> database & 1 == 1 {
-            let awaits = if shared.is_upgraded {
+            let awaits = if shared.supports(Feature::KeyspaceEvents) {
                 shared.events.current.awaited()
             } else {
                 KeyspaceEvents::default()
@@ -155,7 +156,7 @@ impl Gateway {
             Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
         };
         // The reads of a legacy round have no reply of their own, so those of other commands say nothing about them.
-        let index = if self.shared.leaders == Leaders::RunJobs {
+        let index = if self.shared.context.supports(Feature::Procedures) {
             meta.index
         } else {
             0

@@ -24,6 +24,7 @@ mod tools;
 mod tracking;
 mod transaction;
 
+use generation_proto::format::Feature;
 use generation_proto::placement::Placement;
 use generation_proto::txn::{Compare, Test};
 
@@ -38,7 +39,7 @@ use super::pipeline::{Entry, MAX_DEPTH, NO_SLOT, Pipeline};
 use super::pressure::LEAST_ARGUMENTS;
 use super::queries;
 use super::render::Render;
-use super::shared::{Host, Leaders, Shared};
+use super::shared::{Host, Shared};
 use super::tasks::Task;
 use super::transfer::Transfer;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
@@ -206,11 +207,7 @@ impl Dispatcher<'_> {
         if (self.shared.gate.is_narrowed() || self.client.held_since.is_some()) && self.is_held(command)? {
             return Ok(Progress::Postponed);
         }
-        // Procedures wait while the format is not known.
-        if !self.shared.has_format_8
-            && self.shared.leaders != Leaders::Unknown
-            && (command.has(Flags::FORMAT_8) || (!self.shared.is_upgraded && command.needs_format_7(args)))
-        {
+        if self.shared.lacks(Command::NEWEST_FEATURE) && self.shared.lacks(command.feature(args)) {
             return self.invalid(Error::new(NEEDS_UPGRADE), args);
         }
         if let Some(block) = self.client.transaction.block_mut()
@@ -400,7 +397,7 @@ impl Dispatcher<'_> {
         if !self.shared.config.cross_slot {
             return Err(Error::OTHER_PLACEMENT);
         }
-        if self.shared.leaders == Leaders::RunTransactions {
+        if self.shared.lacks(Feature::Procedures) {
             return Err(Error::new(NEEDS_UPGRADE));
         }
         if !self.is_idle {

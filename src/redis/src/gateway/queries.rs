@@ -2,11 +2,12 @@
 
 use generation_proto::Operation;
 use generation_proto::collection::Query;
+use generation_proto::format::Feature;
 use generation_proto::submission::Submission;
 
 use super::pipeline::{Entry, MAX_PROCEDURE_BYTES, Pipeline};
 use super::render::Render;
-use super::shared::{Leaders, Shared};
+use super::shared::Shared;
 use crate::command::{Command, Kind};
 use crate::parser::Args;
 use crate::procedure::program::Unit;
@@ -34,7 +35,7 @@ pub(super) fn entry(
     protocol: Protocol,
     shared: &mut Shared,
 ) -> Result<Entry, Error> {
-    if shared.leaders == Leaders::RunTransactions {
+    if shared.lacks(Feature::Procedures) {
         return Err(Error::new(NEEDS_UPGRADE));
     }
     if command.spec().kind == Kind::Read

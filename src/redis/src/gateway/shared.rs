@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Instant;
 
+use generation_proto::format::Feature;
+
 use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
@@ -100,11 +102,6 @@ pub trait Host {
         Ok(())
     }
 
-    /// Whether every node records commands for `MONITOR`.
-    fn has_monitors(&self) -> bool {
-        true
-    }
-
     /// Audits an administrator's command.
     fn audit(&mut self, _id: ConnectionId, _operation: &str) {}
 
@@ -155,17 +152,6 @@ pub enum Feed {
     Starting,
     /// This node cannot follow them.
     Unavailable,
-}
-
-/// What every node of the cluster can do when it leads a shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leaders {
-    /// It is not known yet, or less than transactions. Procedures wait.
-    Unknown,
-    /// Scripts run on the gateway, and commit through transactions.
-    RunTransactions,
-    /// Everything.
-    RunJobs,
 }
 
 /// A procedure on the way to the [legacy](super::legacy) queue of its slot.
@@ -250,7 +236,6 @@ pub struct Counters {
     pub missed: u64,
 }
 
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Shared {
     pub(super) config: Config,
     pub(super) node: Node,
@@ -265,7 +250,6 @@ pub(super) struct Shared {
     pub(super) calls: Calls,
     pub(super) frames: Frames,
     pub(super) discovery: Discovery,
-    pub(super) leaders: Leaders,
     pub(super) legacy_procedures: Vec<LegacyProcedure>,
     /// The blocking commands so far, what the node has yet to learn of them, and when they time out.
     pub(super) waiters: u64,
@@ -290,14 +274,6 @@ pub(super) struct Shared {
     pub(super) has_notices: bool,
     pub(super) tracking: Tracking,
     pub(super) events: Switches,
-    /// The cluster uses format 7.
-    pub(super) is_upgraded: bool,
-    /// The leaders know the commands of format 8.
-    pub(super) has_format_8: bool,
-    /// Reads and plain requests may be units of a chain.
-    pub(super) has_mixed_chains: bool,
-    /// All leaders know the [guards](crate::procedure::program::Guard) of blocks.
-    pub(super) has_guards: bool,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
     /// The interpreter's count at the start of this turn, and the turn's other work on procedures.
@@ -313,6 +289,7 @@ impl Shared {
     pub(super) fn new(config: Config, node: Node, clock: Clock, now: Instant, unix_ms: u64) -> Self {
         Self {
             context: Context {
+                format: generation_proto::format::FIRST,
                 has_partial_reads: false,
                 routing: generation_proto::placement::Routing::default(),
                 limits: generation_proto::Limits::default(),
@@ -328,7 +305,6 @@ impl Shared {
             calls: Calls::new(&node),
             frames: Frames::default(),
             discovery: Discovery::new(node.id, config.endpoints.clone()),
-            leaders: Leaders::Unknown,
             legacy_procedures: Vec::new(),
             waiters: 0,
             waits: Vec::new(),
@@ -347,10 +323,6 @@ impl Shared {
             has_notices: false,
             tracking: Tracking::default(),
             events: Switches::new(config.keyspace_events),
-            is_upgraded: false,
-            has_format_8: false,
-            has_mixed_chains: false,
-            has_guards: false,
             session_reads: 0,
             counters: Counters::default(),
             instructions: 0,
@@ -365,6 +337,18 @@ impl Shared {
     pub(super) fn begin(&mut self, now: Instant) {
         (self.now, self.deadline) = (now, now + self.config.request_timeout);
         self.renew_budget();
+    }
+
+    /// Whether every node has a feature.
+    #[inline]
+    pub(super) const fn supports(&self, feature: Feature) -> bool {
+        self.context.supports(feature)
+    }
+
+    /// Whether the cluster is known to lack a feature. A node that has just started may know of none yet.
+    #[inline]
+    pub(super) const fn lacks(&self, feature: Feature) -> bool {
+        !self.supports(feature) && self.supports(Feature::Transactions)
     }
 
     /// The longest command, in bytes.
@@ -468,7 +452,7 @@ impl Shared {
     /// Whether the writes of this core's clients get labels with their keyspace events.
     #[inline]
     pub(super) const fn is_labelling(&self) -> bool {
-        self.events.labelled.0 != 0 && self.is_upgraded
+        self.events.labelled.0 != 0 && self.supports(Feature::KeyspaceEvents)
     }
 
     /// The databases whose keyspace notifications are on and may have subscribers, a bit for each.

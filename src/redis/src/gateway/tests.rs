@@ -11,11 +11,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use generation_proto::format;
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
 use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
 
-use crate::{Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, Sharing, State, Submission};
+use crate::{Chunks, Config, ConnectionId, Gateway, Host, Moment, Node, Sharing, State, Submission};
 
 struct Anyone;
 
@@ -175,7 +176,7 @@ impl Core {
             unix_ms: 1,
             limits: Limits::default(),
             session_window: 3,
-            leaders: Leaders::RunTransactions,
+            format: format::ATOMIC,
         };
         let node = Node {
             id: 1,
@@ -553,7 +554,7 @@ fn a_node_that_missed_a_split_covers_the_new_shard() {
 }
 
 #[test]
-fn a_command_of_format_7_is_refused_until_the_cluster_has_that() {
+fn a_command_is_refused_until_the_cluster_has_its_feature() {
     for is_upgraded in [false, true] {
         let inputs = [
             "PFADD a b\n",
@@ -562,8 +563,7 @@ fn a_command_of_format_7_is_refused_until_the_cluster_has_that() {
             "MULTI\nGEOPOS a b\nEXEC\n",
         ];
         let mut core = Core::new(0, &inputs);
-        core.moment.leaders = Leaders::RunJobs;
-        core.gateway.set_upgraded(is_upgraded);
+        core.moment.format = if is_upgraded { format::QUEUES } else { format::JOBS };
         assert_eq!(core.turn().len(), if is_upgraded { inputs.len() } else { 0 });
         for output in &core.outputs {
             assert_eq!(output.contains("finish the upgrade first"), !is_upgraded, "{output}");

@@ -231,8 +231,6 @@ pub(super) struct Tracking {
     /// The connections that are owed more than when they were last settled.
     woken: BTreeSet<ConnectionId>,
     recent: Recent,
-    /// All leaders can report the keys that a script reads.
-    pub(super) has_read_reports: bool,
 }
 
 impl Tracking {
@@ -312,7 +310,7 @@ impl Tracking {
     #[inline]
     pub(super) fn wants_reads(&self, id: ConnectionId, first: u64) -> bool {
         let has_script = |tracker: &Tracker| tracker.reads.script_since(&(first..=u64::MAX)).is_some();
-        !self.is_empty() && self.has_read_reports && self.get(id).is_some_and(has_script)
+        !self.is_empty() && self.get(id).is_some_and(has_script)
     }
 
     /// Tracks a key that a script among some entries has read. The empty key stands for keys that are not known.

@@ -83,6 +83,7 @@ pub struct Runner {
     /// As in [`Context`].
     max_long_len: usize,
     budget_bytes: u64,
+    format: u8,
     /// The work between commands after which a procedure pauses.
     slice_work: usize,
 }
@@ -183,6 +184,7 @@ impl Runner {
             parcels: Rc::default(),
             max_long_len: 0,
             budget_bytes: u64::MAX,
+            format: generation_proto::format::NEWEST,
             slice_work: SLICE_WORK,
         }
     }
@@ -190,6 +192,11 @@ impl Runner {
     /// Sets [`Setting::max_long_len`](super::Setting::max_long_len) for later procedures.
     pub const fn allow_long_values(&mut self, max_long_len: usize) {
         self.max_long_len = max_long_len;
+    }
+
+    /// Sets the cluster's format for later procedures.
+    pub const fn set_format(&mut self, format: u8) {
+        self.format = format;
     }
 
     /// Drops the parcels that nobody has come for, and takes the memory budget of the node.
@@ -249,6 +256,7 @@ impl Runner {
             program,
             slot,
             context: Context {
+                format: self.format,
                 has_partial_reads: true,
                 routing,
                 limits,

@@ -7,8 +7,7 @@ use std::time::Instant;
 
 use generation_proto::{Limits, Request, Status, reply};
 use generation_redis::{
-    Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing,
-    State,
+    Chunks, Config, ConnectionId, Gateway, Host, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing, State,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -70,7 +69,7 @@ fn serve(data: &[u8]) {
         unix_ms: 1 << 40,
         limits,
         session_window: 4,
-        leaders: Leaders::RunJobs,
+        format: generation_proto::format::JOBS,
     };
     let node = Node {
         id: 1,

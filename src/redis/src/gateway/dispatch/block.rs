@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use generation_proto::format::Feature;
 use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::placement::Placement;
 use generation_proto::txn::{Action, Compare, Relation, Step, Test};
@@ -16,7 +17,7 @@ use crate::gateway::gather::{self, Gather};
 use crate::gateway::pipeline::{MAX_PROCEDURE_BYTES, NO_SLOT, State};
 use crate::gateway::queries;
 use crate::gateway::render::{Piece, Render, render_block};
-use crate::gateway::shared::{Leaders, Shared};
+use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::plan::{Plan, is_plain};
 use crate::procedure::program::{Guard, Unit, Watch};
@@ -240,7 +241,7 @@ impl Dispatcher<'_> {
             return Ok(self.reply(&Value::OK));
         }
         let frames = &mut self.shared.frames;
-        let frame = if self.shared.has_guards {
+        let frame = if self.shared.supports(Feature::BlockGuards) {
             frames.unconfirmed(client.database, &steps, &cx.limits)?
         } else {
             frames.transaction(client.database, &[], &steps, &cx.limits)?
@@ -328,7 +329,7 @@ impl Dispatcher<'_> {
         let (count, reads) = steps.fold((0, false), |(count, reads), step| {
             (count + 1, reads || step.returns_value)
         });
-        if self.shared.is_upgraded && !reads {
+        if self.shared.supports(Feature::QueueCommands) && !reads {
             return unit.len_bytes() > MAX_PROCEDURE_BYTES && !self.shared.context.has_long_values();
         }
         count > MAX_ATOMIC_STEPS || unit.len_bytes() + count * STEP_BYTES > self.shared.context.limits.max_txn_len()
@@ -394,7 +395,7 @@ impl Dispatcher<'_> {
         let unit = self.unit(&parts, watches);
         // What works key by key without a tag must not fail with one.
         let is_sharded = self.shared.context.routing.placement.home(database).is_none();
-        let may_fail = self.shared.leaders == Leaders::RunTransactions
+        let may_fail = self.shared.lacks(Feature::Procedures)
             || self.exceeds_procedure(&unit, steps())
             || (is_sharded && is_in_one_database && steps().any(|step| step.returns_value));
         let cx = self.shared.context;

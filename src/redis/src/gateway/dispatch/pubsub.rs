@@ -3,6 +3,7 @@
 //! A channel is authorized like a key of the publisher's database. So a subscription gets the messages of those databases in which its
 //! client may watch every channel that it can match.
 
+use generation_proto::format::Feature;
 use generation_proto::glob::Glob;
 use generation_proto::keyspace::databases_in;
 
@@ -12,7 +13,7 @@ use crate::gateway::coverage::Coverage;
 use crate::gateway::events::Masters;
 use crate::gateway::outbox::{LOOK_UP, MATCH, MATCH_WITHIN, Publication, Question, Scope, Waiting};
 use crate::gateway::registry::{Reach, Topic};
-use crate::gateway::shared::{Feed, Leaders};
+use crate::gateway::shared::Feed;
 use crate::gateway::tracking;
 use crate::message::{Message, check_channel, is_sentinel_channel, is_sentinel_pattern};
 use crate::notifications;
@@ -34,7 +35,7 @@ impl Dispatcher<'_> {
     pub(super) fn publish(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         let (id, database) = (self.client.id, self.client.database);
         let message = Message::new(command, args, database, self.shared.context.limits.max_value_len)?;
-        if self.shared.leaders != Leaders::RunJobs {
+        if !self.shared.supports(Feature::PubSub) {
             return Err(UPGRADING);
         }
         if self.host.is_cut_off() {
@@ -163,7 +164,7 @@ impl Dispatcher<'_> {
 
     /// The request for the names that match a pattern, among those that the client may see.
     fn match_request(&self, topic: Topic, pattern: &[u8]) -> Vec<u8> {
-        if !self.shared.is_upgraded {
+        if !self.shared.supports(Feature::QueueCommands) {
             return [&[MATCH, topic as u8], pattern].concat();
         }
         let mut request = vec![MATCH_WITHIN, topic as u8];

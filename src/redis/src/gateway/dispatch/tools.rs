@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use generation_proto::format::Feature;
+
 use super::{Client, Dispatcher, Progress};
 use crate::command::{Command, Word, integer};
 use crate::gateway::clients::Filter;
@@ -47,7 +49,7 @@ impl Dispatcher<'_> {
             let action = "see the commands of other clients: that needs the `admin` permission";
             return Err(format!("NOPERM {}", self.host.refuse(id, "Monitor", action)).into());
         }
-        if !self.host.has_monitors() {
+        if !self.shared.supports(Feature::Monitors) {
             return Err(Error::new(NEEDS_UPGRADE));
         }
         if self.client.modes.is_monitor() {

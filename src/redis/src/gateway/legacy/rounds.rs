@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use generation_proto::format::Feature;
 use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::txn::Step;
 use generation_proto::{Frame, Reply};
@@ -81,7 +82,8 @@ struct Round<'a> {
 }
 
 impl Rounds {
-    pub(in crate::gateway) fn new(runner: Runner) -> Self {
+    pub(in crate::gateway) fn new(mut runner: Runner) -> Self {
+        runner.set_format(Feature::Transactions.format());
         Self {
             runner,
             queues: BTreeMap::new(),

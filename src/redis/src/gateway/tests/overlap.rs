@@ -1,16 +1,13 @@
 //! Reads whose replies come out of order, and chains that are not executed.
 
-use generation_proto::{Frame, Opcode, Status};
+use generation_proto::{Frame, Opcode, Status, format};
 
 use super::{Core, Shard, answer};
-use crate::Leaders;
 
 /// A core at format 8 with one client.
 fn core(input: &str) -> Core {
     let mut core = Core::new(0, &[input]);
-    core.moment.leaders = Leaders::RunJobs;
-    core.gateway.set_upgraded(true);
-    core.gateway.allow_mixed_chains(true);
+    core.moment.format = format::PAGES;
     core
 }
 
@@ -106,8 +103,8 @@ fn the_reads_of_a_chain_are_answered_while_writes_are_not() {
 }
 
 #[test]
-fn reads_join_no_chain_below_format_8() {
+fn reads_join_no_chain_until_all_leaders_take_them() {
     let mut core = core("GET a\nINCR a\n");
-    core.gateway.allow_mixed_chains(false);
+    core.moment.format = format::QUEUES;
     assert_eq!(opcodes(&core.turn()), [Opcode::Get]);
 }

@@ -14,7 +14,7 @@ fn member(number: u64) -> String {
 #[test]
 fn every_reply_is_the_same_with_abridged_members() {
     let (mut old, mut new, mut seed) = (Bench::new(), Bench::new(), 7);
-    old.model.is_of_format_7 = true;
+    old.model.lacks_page_edits = true;
     for number in 0..1_500 {
         let mut draw = |bound| generation_proto::splitmix::next(&mut seed) % bound;
         let (key, member, score) = (["a", "b"][draw(2) as usize], member(draw(180)), draw(3));
@@ -30,7 +30,7 @@ fn every_reply_is_the_same_with_abridged_members() {
             _ => format!("zadd {key} ch {score} {member}"),
         };
         // A cluster changes its format while it holds members.
-        new.model.is_of_format_7 = number % 500 < 50;
+        new.model.lacks_page_edits = number % 500 < 50;
         for line in [line, format!("zscan {key} 0 count 999")] {
             let [old, new] = [&mut old, &mut new].map(|bench| bench.run(&words(&line)));
             assert!(old == new, "{number}: {line}: {} and {}", shown(&old), shown(&new));

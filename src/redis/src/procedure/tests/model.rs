@@ -31,7 +31,7 @@ pub(super) struct Model {
     /// The keys as a listing found them at its first page.
     listed: Vec<Vec<u8>>,
     reply: BytesMut,
-    pub(super) is_of_format_7: bool,
+    pub(super) lacks_page_edits: bool,
     /// In Lua instructions.
     pub(super) work: Cell<usize>,
 }
@@ -154,7 +154,7 @@ impl Keyspace for Model {
     }
 
     fn has_page_edits(&self) -> bool {
-        !self.is_of_format_7
+        !self.lacks_page_edits
     }
 
     fn footprint(&self, _: usize) -> (u64, bool) {
@@ -220,7 +220,7 @@ impl Keyspace for Model {
         let paged = string.len().min(4 << 10) + at.saturating_sub(string.len()) + bytes.len();
         string.resize(string.len().max(at + bytes.len()), 0);
         string[at..at + bytes.len()].copy_from_slice(bytes);
-        self.spend(100, if self.is_of_format_7 { string.len() } else { paged });
+        self.spend(100, if self.lacks_page_edits { string.len() } else { paged });
         self.entries
             .insert(self.open[key].clone(), Rc::new(Stored::String(string)));
         Ok(())
