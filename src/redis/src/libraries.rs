@@ -43,7 +43,7 @@ pub struct Refusal(pub(crate) Error);
 
 impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self(Error(text)) = self;
+        let text = &self.0.0;
         f.write_str(text.strip_prefix("ERR ").unwrap_or(text))
     }
 }

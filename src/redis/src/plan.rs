@@ -12,7 +12,7 @@ use crate::collections::{Handler, Setting};
 use crate::command::{Command, Word, integer};
 use crate::number::Decimal;
 use crate::parser::Args;
-use crate::value::{Error, PAGE, Value, shown};
+use crate::value::{Error, ErrorKind, PAGE, Value, shown};
 
 /// What a command does.
 #[derive(Debug)]
@@ -661,11 +661,11 @@ pub(crate) fn error_of(outcome: Outcome) -> Error {
         Outcome::OutOfMemory | Outcome::PinLimit => {
             Error::new("OOM command not allowed when used memory > 'maxmemory'.")
         }
-        Outcome::ValueTooLarge => Error::new("ERR string exceeds maximum allowed size"),
-        Outcome::TooLarge => format!(
+        Outcome::ValueTooLarge => Error::new("ERR string exceeds maximum allowed size").of_kind(ErrorKind::TooLong),
+        Outcome::TooLarge => Error::from(format!(
             "ERR the command or block reads or builds more than `limits.max_value` and has changed nothing: split it, see {PAGE}"
-        )
-        .into(),
+        ))
+        .of_kind(ErrorKind::NeedsPieces),
         _ => format!("ERR {}", outcome.message()).into(),
     }
 }

@@ -36,7 +36,20 @@ impl Protocol {
 
 /// The text of an error reply. Its first word is the code that clients match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Error(pub(crate) Cow<'static, str>);
+pub(crate) struct Error(pub(crate) Cow<'static, str>, ErrorKind);
+
+/// The errors that change how a command goes on. A kind does not travel between nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorKind {
+    /// It is only a reply.
+    Other,
+    /// A key or a value exceeds its limit.
+    TooLong,
+    /// A step reads or builds more than one message holds, and may succeed in pieces.
+    NeedsPieces,
+    /// A read takes more than one slice, and may succeed on a fiber.
+    NeedsSlices,
+}
 
 /// The error for a command that would give the empty key a value.
 pub const EMPTY_KEY: &str = "ERR the empty key cannot be written: it is always absent";
@@ -61,7 +74,16 @@ impl Error {
     pub(crate) const EMPTY_KEY: Self = Self::new(EMPTY_KEY);
 
     pub(crate) const fn new(text: &'static str) -> Self {
-        Self(Cow::Borrowed(text))
+        Self(Cow::Borrowed(text), ErrorKind::Other)
+    }
+
+    pub(crate) const fn of_kind(mut self, kind: ErrorKind) -> Self {
+        self.1 = kind;
+        self
+    }
+
+    pub(crate) fn is(&self, kind: ErrorKind) -> bool {
+        self.1 == kind
     }
 
     pub(crate) fn arity(command: &str) -> Self {
@@ -77,20 +99,15 @@ impl Error {
     }
 
     pub(crate) fn too_long(limit: usize) -> Self {
-        format!("ERR string exceeds maximum allowed size ({limit} bytes)").into()
+        Self::from(format!("ERR string exceeds maximum allowed size ({limit} bytes)")).of_kind(ErrorKind::TooLong)
     }
 
     pub(crate) fn key_too_long(limit: usize) -> Self {
-        format!("ERR a key may have {limit} bytes").into()
+        Self::from(format!("ERR a key may have {limit} bytes")).of_kind(ErrorKind::TooLong)
     }
 
     pub(crate) fn reply_too_long(limit: usize) -> Self {
         format!("ERR the reply would be longer than {limit} bytes; ask for fewer keys").into()
-    }
-
-    /// Whether it says that a key or a value is too long.
-    pub(crate) fn is_about_length(&self) -> bool {
-        self.0.starts_with("ERR string exceeds maximum allowed size") || self.0.starts_with("ERR a key may have")
     }
 
     /// The error of a command that met this one after it had taken effect on some keys. It no longer claims that nothing happened.
@@ -120,7 +137,7 @@ impl From<generation_proto::glob::GlobError> for Error {
 
 impl From<String> for Error {
     fn from(text: String) -> Self {
-        Self(Cow::Owned(text))
+        Self(Cow::Owned(text), ErrorKind::Other)
     }
 }
 

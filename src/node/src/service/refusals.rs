@@ -34,6 +34,10 @@ pub(super) const DISK_FULL: &str =
 
 /// Why a procedure, or a write that has met one, has to be sent again.
 pub(super) const OUTDATED: &str = "the shard changed while a script or block ran";
+const _: () = assert!(
+    matches!(OUTDATED.as_bytes(), b"the shard changed while a script or block ran"),
+    "the forwarders of released nodes compare this text"
+);
 
 impl Replies {
     /// Answers for a shard that cannot take the request.

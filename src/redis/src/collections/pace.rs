@@ -12,7 +12,7 @@ use generation_proto::collection::Kind;
 
 use super::fiber::{Lease, OwnedKey, Pause};
 use super::{Access, BYTES_PER_WORK, Call, Element, Keyspace};
-use crate::value::Error;
+use crate::value::{Error, ErrorKind};
 
 /// The work of a slice, in Lua instructions: about 2 ms.
 pub(crate) const SLICE_WORK: usize = 100_000;
@@ -24,8 +24,10 @@ const BATCH_ELEMENTS: usize = 1_024;
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// Ends a read that is too long for one piece. A client sees it only through a gateway of an earlier release.
+/// Later gateways compare its text, so that never changes.
 pub(crate) const LONG: Error =
-    Error::new("ERR this read is long, and needs every node to run this release: finish the upgrade first");
+    Error::new("ERR this read is long, and needs every node to run this release: finish the upgrade first")
+        .of_kind(ErrorKind::NeedsSlices);
 
 /// How a function reaches its keys.
 pub(crate) enum Keys<'a> {

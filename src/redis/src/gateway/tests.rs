@@ -613,6 +613,18 @@ fn one_connection_at_a_time_receives_a_command_above_the_ordinary_limit() {
     assert_eq!(core.gateway.state(1), super::State::Reading);
 }
 
+#[test]
+fn the_texts_that_released_gateways_compare_are_unchanged() {
+    assert_eq!(
+        crate::collections::pace::LONG.0,
+        "ERR this read is long, and needs every node to run this release: finish the upgrade first"
+    );
+    assert_eq!(
+        generation_proto::diagnostics::NODE_REMOVED,
+        "this node was removed from the cluster: connect to one of its members"
+    );
+}
+
 #[cfg(test)]
 mod clock {
     use std::time::Instant;

@@ -25,7 +25,7 @@ use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::{Context, Each, Plan, Shape, error_of, on_empty_key};
 use crate::script::Commands;
-use crate::value::{Error, PAGE, Protocol, Value, shown};
+use crate::value::{Error, ErrorKind, PAGE, Protocol, Value, shown};
 
 /// What a step counts as, in Lua instructions, and the bytes that count as one.
 const STEP_WORK: usize = 100;
@@ -162,7 +162,7 @@ impl Calls<'_> {
     pub(super) fn plain(&mut self, step: Step<'_>, shape: Shape) -> Result<Value<'static>, Halt> {
         self.check_slot(step.key)?;
         self.rendered(step, shape).map_err(|halt| match halt {
-            Halt::Failed(error) if self.is_brief && error == error_of(Outcome::TooLarge) => Halt::NotBrief,
+            Halt::Failed(error) if self.is_brief && error.is(ErrorKind::NeedsPieces) => Halt::NotBrief,
             halt => halt,
         })
     }
@@ -436,7 +436,7 @@ impl ScriptCalls<'_, '_> {
     fn settle(&mut self, started: Started) -> Result<Option<Value<'static>>, Error> {
         let halt = match started {
             // The script would end halfway, with its earlier writes in place.
-            Ok(Some(Value::Error(error))) if error.is_about_length() => {
+            Ok(Some(Value::Error(error))) if error.is(ErrorKind::TooLong) => {
                 stopped(&error.0.trim_start_matches("ERR ")).into()
             }
             Ok(value) => return Ok(value),

@@ -15,7 +15,7 @@ use crate::collections::pace::{Keys, LONG, SLICE_WORK};
 use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
 use crate::command::{Command, Kind};
 use crate::parser::Args;
-use crate::value::{Error, Protocol, Value};
+use crate::value::{Error, ErrorKind, Protocol, Value};
 
 /// Ends the program of a gateway that can send it again as a procedure.
 const MAY_BE_PROCEDURE: u8 = 1;
@@ -176,5 +176,12 @@ pub(crate) fn without_keys(command: Command, args: Args<'_>, setting: Setting, p
     reply
         .and_then(|reply| reply.into_value(&mut call))
         // Only a command that brings a value has much to do.
-        .unwrap_or_else(|error| if error == LONG { Error::EMPTY_KEY } else { error }.into())
+        .map_err(|error| {
+            if error.is(ErrorKind::NeedsSlices) {
+                Error::EMPTY_KEY
+            } else {
+                error
+            }
+        })
+        .unwrap_or_else(Value::Error)
 }

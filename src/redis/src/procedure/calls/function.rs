@@ -2,14 +2,14 @@
 
 use super::{Calls, Halt, Pending, Started};
 use crate::collections::fiber::{Fiber, OwnedKey};
-use crate::collections::pace::{Keys, LONG, SLICE_WORK, WINDOW, window};
+use crate::collections::pace::{Keys, SLICE_WORK, WINDOW, window};
 use crate::collections::{Access, Call, Handler, Keyspace, NoKeys};
 use crate::command::{Command, Flags, Kind, Price};
 use crate::parser::{Args, OwnedArgs};
 use crate::procedure::events::Edits;
 use crate::procedure::query::without_keys;
 use crate::procedure::stopped;
-use crate::value::{Error, Protocol, Value};
+use crate::value::{Error, ErrorKind, Protocol, Value};
 
 /// What a call and the opening of a key count as, in Lua instructions, and the bytes of keys that count as one.
 const CALL_WORK: usize = 100;
@@ -125,7 +125,14 @@ impl Calls<'_> {
                 ended = Some(function.run(&mut call));
             })?;
             match ended.ok_or_else(Halt::malformed)? {
-                ended if ended.result.as_ref().is_err_and(|error| *error == LONG) => self.work += ended.work,
+                ended
+                    if ended
+                        .result
+                        .as_ref()
+                        .is_err_and(|error| error.is(ErrorKind::NeedsSlices)) =>
+                {
+                    self.work += ended.work
+                }
                 ended => {
                     if let Some(edits) = &edits {
                         self.log_edits((function, args), edits, &ended);

@@ -13,7 +13,7 @@ use crate::plan::{Plan, Shape, error_of};
 use crate::procedure::stopped;
 use crate::rope::{Insert, PADDING_BYTES, PIECE_BYTES};
 use crate::script::MEMORY_BYTES;
-use crate::value::{Protocol, Value, put_length};
+use crate::value::{ErrorKind, Protocol, Value, put_length};
 
 /// Where the steps come from.
 pub(in crate::procedure) enum Origin {
@@ -46,7 +46,7 @@ const fn payload<'a>(step: &Step<'a>) -> &'a [u8] {
 impl Calls<'_> {
     /// Whether a command has stopped at a value that is too long for one step, and may go on in pieces.
     pub(super) fn is_long(&self, halt: &Halt) -> bool {
-        self.context.has_long_values() && matches!(halt, Halt::Failed(error) if *error == error_of(Outcome::TooLarge))
+        self.context.has_long_values() && matches!(halt, Halt::Failed(error) if error.is(ErrorKind::NeedsPieces))
     }
 
     #[cold]
