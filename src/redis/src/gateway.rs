@@ -51,6 +51,7 @@ mod queries;
 mod read_ahead;
 mod registry;
 mod render;
+mod route;
 mod sequencer;
 mod sessions;
 mod settings;
@@ -58,7 +59,6 @@ mod shared;
 mod silence;
 mod slot_stats;
 mod slowlog;
-mod split;
 mod subscriber;
 mod tasks;
 #[cfg(test)]

@@ -13,7 +13,7 @@ use generation_proto::submission::Submission;
 
 use super::parts::Parts;
 use super::render::Render;
-use super::split::Split;
+use super::route::legacy::Split;
 use crate::plan::Shape;
 use crate::procedure::program::Unit;
 use crate::value::{Error, Protocol, Value};

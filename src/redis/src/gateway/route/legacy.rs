@@ -6,14 +6,14 @@ use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Step, StepResult, TxnReply};
 use generation_proto::{Frame, Limits, Operation, Reply, Request};
 
-use super::render::Render;
-use super::shared::Shared;
+use crate::gateway::render::Render;
+use crate::gateway::shared::Shared;
 use crate::plan::{ABORT_LEN, error_of, is_plain};
 use crate::procedure::calls::without_value;
 use crate::value::{Error, Value};
 
 #[derive(Debug)]
-pub(super) struct Split {
+pub(in crate::gateway) struct Split {
     /// The transaction that was too large.
     whole: Frame,
     /// Steps in one request.
@@ -26,7 +26,7 @@ pub(super) struct Split {
 impl Split {
     /// A split of `request`, if `reply` says that it was too large and it may run in parts.
     #[inline]
-    pub(super) fn after(reply: &Reply<'_>, request: &Submission, shared: &Shared) -> Option<Box<Self>> {
+    pub(in crate::gateway) fn after(reply: &Reply<'_>, request: &Submission, shared: &Shared) -> Option<Box<Self>> {
         let frame = request.as_frame()?;
         if reply.body.len() != ABORT_LEN || !shared.config.cross_slot {
             return None;
@@ -43,7 +43,7 @@ impl Split {
     }
 
     /// The next request, unless all steps have run.
-    pub(super) fn request(&self, database: u8, shared: &mut Shared) -> Option<Result<Frame, Error>> {
+    pub(in crate::gateway) fn request(&self, database: u8, shared: &mut Shared) -> Option<Result<Frame, Error>> {
         let limits = shared.context.limits;
         let steps = plain_steps(&self.whole, &limits).unwrap_or_default();
         let next = steps.get(self.results.len()..)?.chunks(self.stride).next()?;
@@ -51,7 +51,7 @@ impl Split {
     }
 
     /// Takes the reply to the last request. Returns the bytes that it keeps of it.
-    pub(super) fn add(&mut self, txn: &TxnReply<'_>, max_bytes: usize) -> Result<usize, Error> {
+    pub(in crate::gateway) fn add(&mut self, txn: &TxnReply<'_>, max_bytes: usize) -> Result<usize, Error> {
         if is_too_large(txn) && self.stride > 1 {
             self.stride /= 2;
         } else if let Some(abort) = txn.abort {
@@ -70,7 +70,7 @@ impl Split {
     }
 
     /// The error of a split that has stopped at `error`.
-    pub(super) fn failure(&self, error: Error, limits: &Limits) -> Error {
+    pub(in crate::gateway) fn failure(&self, error: Error, limits: &Limits) -> Error {
         let steps = plain_steps(&self.whole, limits).unwrap_or_default();
         if steps.iter().take(self.results.len()).any(Step::writes) {
             error.after_partial_effect()
@@ -80,7 +80,7 @@ impl Split {
     }
 
     /// The reply, once all steps have run.
-    pub(super) fn reply(&self, render: &Render, unix_ms: u64) -> Value<'_> {
+    pub(in crate::gateway) fn reply(&self, render: &Render, unix_ms: u64) -> Value<'_> {
         let results = self.results.iter().map(|(result, value)| StepResult {
             value: value.as_deref(),
             ..*result

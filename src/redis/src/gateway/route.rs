@@ -1,0 +1,3 @@
+//! The routes of commands and blocks.
+
+pub(super) mod legacy;
