@@ -51,6 +51,21 @@ class Sizes(Base):
         self.assertEqual([wire("SET", "a", 1), wire("EXISTS", *["a"] * 2_000, *[""] * count, "a")], ["OK", 2_001])
         self.assertEqual(wire("EVAL", "return #ARGV", 0, *["x"] * count), count)
 
+    def test_no_reader_sees_half_of_a_large_block(self) -> None:
+        writer, reader, keys = self.select(UNSHARDED), self.select(UNSHARDED), range(10_000)
+        thread = threading.Thread(target=block, args=(writer, [["GET", "a"], *[["SET", key, 1] for key in keys]]))
+        thread.start()
+        while thread.is_alive():
+            self.assertIn(reader("EXISTS", keys[0], keys[-1]), (0, 2))
+        self.assertTrue(reader("MGET", *keys) == [b"1"] * len(keys))
+
+    def test_a_limit_on_values_does_not_limit_a_block(self) -> None:
+        alone, value = Cluster("--durability", "memory", env={"GENERATION_LIMITS_MAX_VALUE": "1MiB"}), b"v" * 900_000
+        self.addCleanup(alone.stop)
+        wire = alone.connect()
+        self.assertEqual([wire("SET", "a", value), wire("SET", "a", value * 2)[:3]], ["OK", "ERR"])
+        self.assertTrue(block(wire, [["INCR", "{a}n"], ["MGET", *["a"] * 40]]) == [1, [value] * 40])
+
 
 class Slots(Base):
     def test_a_block_of_reads_spans_slots(self) -> None:

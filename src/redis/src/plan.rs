@@ -84,6 +84,21 @@ impl Context {
         self.max_long_len > self.limits.max_value_len
     }
 
+    /// Whether a unit and its reply may be longer than one message.
+    #[inline]
+    pub(crate) const fn has_large_units(&self) -> bool {
+        self.supports(Feature::LargeUnits) || self.has_long_values()
+    }
+
+    /// The bytes by which a unit's reply may exceed one message. Gateways that know long values can fetch it.
+    pub(crate) const fn max_parcel_bytes(&self) -> usize {
+        if self.supports(Feature::LongValues) {
+            generation_proto::limits::MAX_LONG_VALUE_LEN
+        } else {
+            0
+        }
+    }
+
     /// The longest value of any kind.
     pub(crate) fn longest_value(self) -> usize {
         self.max_long_len.max(self.limits.max_value_len)

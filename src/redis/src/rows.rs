@@ -48,10 +48,6 @@ impl Rows {
         }
     }
 
-    pub(crate) const fn protocol(&self) -> Protocol {
-        self.protocol
-    }
-
     pub(crate) const fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -104,12 +100,6 @@ impl Rows {
         let work = self.push(first)? + self.push(second)?;
         self.count -= usize::from(is_nested);
         Ok(work)
-    }
-
-    /// Moves its values out.
-    pub(crate) const fn take(&mut self) -> Self {
-        let empty = Self::new(self.protocol, self.limits);
-        std::mem::replace(self, empty)
     }
 
     pub(crate) fn array(self) -> Value<'static> {

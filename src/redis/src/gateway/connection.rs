@@ -15,6 +15,7 @@ mod waits;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use generation_mutants::{Mutant, active};
 use generation_proto::Reply;
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::submission::Submission;
@@ -691,7 +692,11 @@ impl Connection {
         let Some(entry) = self.pipeline.get(seq) else { return };
         if entry.class == Class::Read {
             let has_room = self.has_room_for_read(seq, shared);
-            if !has_room || (ending == Ending::Executed && reply.meta.index < entry.min_index) {
+            if !has_room
+                || (ending == Ending::Executed
+                    && reply.meta.index < entry.min_index
+                    && !active(Mutant::OverlapUnchecked))
+            {
                 return self.repeat(seq, request, has_room, shared);
             }
             let len = reply.body.len();
@@ -714,7 +719,7 @@ impl Connection {
                 return self.begin_parts(seq, query, reply, shared);
             }
         }
-        if has_met_long_value(reply) && shared.context.has_long_values() {
+        if has_met_long_value(reply) && shared.context.has_large_units() {
             match self.repeat_as_procedure(seq, request, shared) {
                 Some(kept) => request = kept,
                 None => return,

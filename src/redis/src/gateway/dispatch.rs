@@ -35,16 +35,17 @@ use generation_proto::submission::Submission;
 use super::barrier::Barrier;
 use super::blocked::Blocked;
 use super::gather::{self, Gather};
-use super::pipeline::{Entry, MAX_DEPTH, NO_SLOT, Pipeline};
+use super::pipeline::{Entry, NO_SLOT, Pipeline};
 use super::pressure::LEAST_ARGUMENTS;
 use super::queries;
 use super::render::Render;
+use super::route::{self, Form, Outline, Route};
 use super::shared::{Host, Shared};
 use super::tasks::Task;
 use super::transfer::Transfer;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
 use crate::parser::Args;
-use crate::plan::{Each, Plan, Shape, without_request};
+use crate::plan::{Each, Plan, without_request};
 use crate::procedure::NEEDS_UPGRADE;
 use crate::procedure::program::Unit;
 use crate::procedure::query::without_keys;
@@ -153,28 +154,15 @@ impl Dispatcher<'_> {
         self.procedure(self.shared.unit(self.client.database, command, args), slot)
     }
 
-    /// Runs the plan of one command key by key.
-    fn gather_plan(&mut self, plan: Plan<'_>) -> Result<Progress, Error> {
-        let (database, steps) = (self.client.database, plan.steps().map(|(steps, _)| steps));
-        self.gather(gather::is_barrier(steps.into_iter()), |shared| {
-            let mut gather = Gather::new(None);
-            gather.add_plan(database, plan, shared);
-            gather
-        })
-    }
-
     /// Runs what `make` gives key by key.
-    fn gather(&mut self, is_barrier: bool, make: impl FnOnce(&mut Shared) -> Gather) -> Result<Progress, Error> {
-        if !self.shared.config.cross_slot {
-            return Err(Error::CROSS_SLOT);
-        }
+    fn gather(&mut self, is_barrier: bool, make: impl FnOnce(&mut Shared) -> Gather) -> Progress {
         if is_barrier && !self.is_idle {
-            return Ok(Progress::Postponed);
+            return Progress::Postponed;
         }
         self.client.awaits_idle |= is_barrier;
         let gather = make(self.shared);
         self.client.gathers.start(gather, self.pipeline, self.shared);
-        Ok(Progress::Taken)
+        Progress::Taken
     }
 
     #[cold]
@@ -264,70 +252,70 @@ impl Dispatcher<'_> {
 
     #[inline]
     fn data(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        let (database, limits) = (self.client.database, self.shared.context.limits);
-        let slot_of = |this: &Self, key| this.shared.context.routing.placement.slot_of(database, key);
         match Plan::new(command, args, self.shared.context)? {
-            plan if self.shared.context.has_long_argument(args) && !matches!(plan, Plan::Call(_) | Plan::Reply(_)) => {
-                match self.common_slot(command.keys(args)) {
-                    Some(slot) => self.command_procedure(command, args, slot),
-                    None if matches!(plan, Plan::Many(..)) => self.gather_plan(plan),
-                    None => Err(Error::CROSS_SLOT),
-                }
-            }
-            Plan::One(step, shape) => {
-                let slot = slot_of(self, step.key);
-                if matches!(command, Command::Rename | Command::RenameNx) && slot_of(self, args.at(2)) != slot {
+            Plan::One(step, shape) if !self.shared.context.has_long_argument(args) => {
+                let (database, placement) = (self.client.database, &self.shared.context.routing.placement);
+                let slot = placement.slot_of(database, step.key);
+                if matches!(command, Command::Rename | Command::RenameNx)
+                    && placement.slot_of(database, args.at(2)) != slot
+                {
                     return Err(Error::CROSS_SLOT);
                 }
                 // Only a procedure may use the reserve of a full database, and a worker that cannot take its lock exits.
-                if step.condition == Test::Absent && self.host.is_workers_key(database, step.key) {
-                    return self.command_procedure(command, args, slot);
-                }
-                let steps = std::slice::from_ref(&step);
-                match self.shared.frames.steps((slot, database), steps, &limits) {
-                    Ok(request) => Ok(self.request(request, Render::Command(shape), slot)),
-                    Err(error) => Ok(self.reply(&without_request(&step, shape, error))),
-                }
-            }
-            Plan::Many(steps, shape) => {
-                let slot = self.common_slot(steps.iter().map(|step| step.key));
-                match slot.map(|slot| (slot, self.shared.frames.steps((slot, database), &steps, &limits))) {
-                    Some((slot, Ok(request))) => Ok(self.request(request, Render::Command(shape), slot)),
-                    Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
-                        let unit = Unit::of(database, command, args);
-                        if self.exceeds_procedure(&unit, steps.iter()) && self.shared.config.cross_slot {
-                            return self.gather_plan(Plan::Many(steps, shape));
-                        }
-                        self.procedure(unit, slot)
-                    }
-                    Some((slot, Err(_)))
-                        if steps.len() <= MAX_DEPTH && steps.iter().any(|step| step.key.is_empty()) =>
-                    {
-                        self.command_procedure(command, args, slot)
-                    }
-                    Some((_, Err(error))) if !self.shared.config.cross_slot => Err(error),
-                    _ => self.gather_plan(Plan::Many(steps, shape)),
+                let is_workers = step.condition == Test::Absent && self.host.is_workers_key(database, step.key);
+                let outline = Outline {
+                    slot: Some(slot),
+                    database,
+                    form: if is_workers { Form::Unit } else { Form::Command },
+                    steps: std::slice::from_ref(&step),
+                    is_divisible: false,
+                };
+                match route::choose(outline, self.shared) {
+                    Some(Route::Request(request, _)) => Ok(self.request(request, Render::Command(shape), slot)),
+                    _ if step.key.is_empty() => Ok(self.reply(&without_request(&step, shape, Error::EMPTY_KEY))),
+                    _ => self.command_procedure(command, args, slot),
                 }
             }
-            Plan::IfAll(test, steps) => {
-                let slot = self
-                    .common_slot(steps.iter().map(|step| step.key))
-                    .ok_or(Error::CROSS_SLOT)?;
-                let compares: Vec<_> = steps
-                    .iter()
-                    .filter(|_| test != Test::Always)
-                    .map(|step| Compare { key: step.key, test })
-                    .collect();
-                if let Ok(frame) = self.shared.frames.transaction(database, &compares, &steps, &limits) {
-                    return Ok(self.request(frame.into(), Render::Succeeded, slot));
-                }
-                self.command_procedure(command, args, slot)
-            }
-            Plan::AddFloat(key, _) => self.command_procedure(command, args, slot_of(self, key)),
             Plan::Call(_) => self.call(command, args),
             // A load balancer checks its nodes with it.
             Plan::Reply(_) if command == Command::Ping && self.host.is_cut_off() => Err(CUT_OFF),
             Plan::Reply(value) => Ok(self.reply(&value)),
+            plan => self.compound(command, args, plan),
+        }
+    }
+
+    /// Starts a command on strings that is more than one short step.
+    fn compound(&mut self, command: Command, args: Args<'_>, plan: Plan<'_>) -> Result<Progress, Error> {
+        let database = self.client.database;
+        let compares: Vec<_>;
+        let (form, steps, render) = match plan {
+            Plan::Many(ref steps, shape) => (Form::Command, &steps[..], Render::Command(shape)),
+            Plan::IfAll(test, ref steps) => {
+                let tested = steps.iter().filter(|_| test != Test::Always);
+                compares = tested.map(|step| Compare { key: step.key, test }).collect();
+                (Form::Transaction(&compares), &steps[..], Render::Succeeded)
+            }
+            _ => (Form::Unit, &[][..], Render::Succeeded),
+        };
+        let outline = Outline {
+            slot: self.common_slot(command.keys(args)),
+            database,
+            form: if self.shared.context.has_long_argument(args) {
+                Form::Unit
+            } else {
+                form
+            },
+            steps,
+            is_divisible: matches!(plan, Plan::Many(..)),
+        };
+        match route::choose(outline, self.shared).ok_or(Error::CROSS_SLOT)? {
+            Route::Request(request, slot) => Ok(self.request(request, render, slot)),
+            Route::Procedure(slot) => self.command_procedure(command, args, slot),
+            Route::Gather => Ok(self.gather(gather::is_barrier(std::iter::once(steps)), |shared| {
+                let mut gather = Gather::new(None);
+                gather.add_plan(database, plan, shared);
+                gather
+            })),
         }
     }
 
@@ -335,7 +323,7 @@ impl Dispatcher<'_> {
     #[cold]
     fn wide(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         let (database, context) = (self.client.database, self.shared.context);
-        let is_usual = context.has_long_values() && !context.has_long_argument(args);
+        let is_usual = context.has_large_units() && !context.has_long_argument(args);
         let Some(each) = is_usual
             .then(|| Each::new(command, args, context))
             .flatten()
@@ -343,17 +331,21 @@ impl Dispatcher<'_> {
         else {
             return self.data(command, args);
         };
-        let is_unsharded = context.routing.placement.home(database).is_some();
-        if each.condition.is_some() || (is_unsharded && (each.shape != Shape::Values || !self.shared.config.cross_slot))
-        {
-            let slot = self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?;
+        let outline = Outline {
+            slot: self.common_slot(command.keys(args)),
+            database,
+            form: Form::Unit,
+            steps: &[],
+            is_divisible: each.condition.is_none(),
+        };
+        if let Route::Procedure(slot) = route::choose(outline, self.shared).ok_or(Error::CROSS_SLOT)? {
             return self.command_procedure(command, args, slot);
         }
-        self.gather(true, |_| {
+        Ok(self.gather(true, |_| {
             let mut gather = Gather::new(None);
             gather.add_keys(database, each, args);
             gather
-        })
+        }))
     }
 
     /// Starts a command that runs as a function on its keys. One that blocks is a barrier.

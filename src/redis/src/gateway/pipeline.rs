@@ -24,10 +24,6 @@ pub(super) const MAX_DEPTH: usize = 1_024;
 /// The slot of entries without keys.
 pub(super) const NO_SLOT: u16 = u16::MAX;
 
-/// The longest command, script call or block that runs as a procedure. With its sources and its caller's grants, it is one message between
-/// nodes.
-pub(super) const MAX_PROCEDURE_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
-
 /// Lists by which an entry finds its predecessor. Slots share them.
 const BUCKETS: usize = 128;
 
@@ -142,8 +138,12 @@ impl Entry {
     }
 
     pub(super) fn of_procedure(unit: Unit, place: (u16, u8)) -> Result<Self, Error> {
-        if unit.len_bytes() > MAX_PROCEDURE_BYTES && !unit.is_parcel() {
-            return Err(format!("ERR the arguments of a script, an atomic block or a command on a collection may have {MAX_PROCEDURE_BYTES} bytes").into());
+        if unit.len_bytes() > Unit::MAX_WHOLE_BYTES && !unit.is_parcel() {
+            let limit = Unit::MAX_WHOLE_BYTES;
+            return Err(format!(
+                "ERR the arguments of a script, an atomic block or a command on a collection may have {limit} bytes"
+            )
+            .into());
         }
         Ok(Self::new(
             State::HeldProcedure(Box::new(unit)),

@@ -1,21 +1,18 @@
 //! The request of a command that runs as a function on its keys: a query if it only reads, and otherwise a procedure.
 
 use generation_proto::Operation;
-use generation_proto::collection::Query;
 use generation_proto::format::Feature;
 use generation_proto::submission::Submission;
 
-use super::pipeline::{Entry, MAX_PROCEDURE_BYTES, Pipeline};
+use super::pipeline::{Entry, Pipeline};
 use super::render::Render;
+use super::route::{self, Form, Outline, Route};
 use super::shared::Shared;
-use crate::command::{Command, Kind};
+use crate::command::Command;
 use crate::parser::Args;
 use crate::procedure::program::Unit;
 use crate::procedure::{NEEDS_UPGRADE, query};
 use crate::value::{Error, Protocol};
-
-/// The arguments of a query. Its replica opens all keys in one piece.
-const MAX_ARGUMENTS: usize = 1_024;
 
 /// Makes a procedure of a query that was [too long](query::is_long) for one.
 #[cold]
@@ -38,19 +35,15 @@ pub(super) fn entry(
     if shared.lacks(Feature::Procedures) {
         return Err(Error::new(NEEDS_UPGRADE));
     }
-    if command.spec().kind == Kind::Read
-        && args.len() <= MAX_ARGUMENTS
-        && args.len_bytes() < shared.context.limits.max_txn_len()
-        && command.keys(args).all(|key| !key.is_empty())
-    {
-        let (program, mut keys) = (query::program(args, protocol), Vec::new());
-        // Its keys are in it twice.
-        if 2 * program.len() < shared.context.limits.max_txn_len() {
-            let frame = shared
-                .frames
-                .query(database, Query::new(command.keys(args), &program, &mut keys));
-            return Ok(Entry::of_request(frame.into(), Render::Query, (slot, database)));
-        }
+    let outline = Outline {
+        slot: Some(slot),
+        database,
+        form: Form::Function(command, args, protocol),
+        steps: &[],
+        is_divisible: false,
+    };
+    if let Some(Route::Request(query, _)) = route::choose(outline, shared) {
+        return Ok(Entry::of_request(query, Render::Query, (slot, database)));
     }
     procedure(shared.unit(database, command, args), (slot, database), shared)
 }
@@ -58,7 +51,7 @@ pub(super) fn entry(
 /// The entry for a unit in this slot of this database. A long one travels as a parcel.
 #[inline]
 pub(super) fn procedure(mut unit: Unit, place: (u16, u8), shared: &mut Shared) -> Result<Entry, Error> {
-    if unit.is_parcel() || (unit.len_bytes() > MAX_PROCEDURE_BYTES && shared.context.has_long_values()) {
+    if unit.is_parcel() || (unit.len_bytes() > Unit::MAX_WHOLE_BYTES && shared.context.has_large_units()) {
         shared.last_parcel = shared.last_parcel.wrapping_add(1);
         unit.make_parcel(shared.last_parcel);
     }

@@ -1,3 +1,111 @@
-//! The routes of commands and blocks.
+//! Chooses how a command or block travels to its keys.
+//!
+//! | request | route |
+//! |---|---|
+//! | one simple command | plain request |
+//! | a short read of collections, or steps on strings that fit one frame | query or transaction |
+//! | anything else in one slot | procedure |
+//! | several slots | [gather](super::gather) |
+//!
+//! Only a gather is not atomic, and no size selects it. A request whose reply turns out too long has changed nothing,
+//! and is [repeated](super::long) as a procedure.
 
 pub(super) mod legacy;
+
+use generation_mutants::{Mutant, active};
+use generation_proto::collection::Query;
+use generation_proto::submission::Submission;
+use generation_proto::txn::{Compare, Step};
+
+use super::shared::Shared;
+use crate::command::{Command, Kind};
+use crate::parser::Args;
+use crate::procedure::query;
+use crate::value::Protocol;
+
+/// The most arguments of a query. Its replica opens all keys in one piece.
+const MAX_QUERY_ARGUMENTS: usize = 1_024;
+
+/// The cheapest request that can express a command or block, if that is short.
+#[derive(Clone, Copy)]
+pub(super) enum Form<'a> {
+    /// The steps of one command.
+    Command,
+    /// Steps that run if these comparisons hold.
+    Transaction(&'a [Compare<'a>]),
+    /// A function on its keys.
+    Function(Command, Args<'a>, Protocol),
+    /// Only a procedure's unit expresses it.
+    Unit,
+}
+
+/// The properties of a command or block that decide its route.
+#[derive(Clone, Copy)]
+pub(super) struct Outline<'a> {
+    /// The slot of all its keys; `None` if they have several.
+    pub(super) slot: Option<u16>,
+    pub(super) database: u8,
+    pub(super) form: Form<'a>,
+    /// Its steps on strings, if it has nothing else and they have been planned.
+    pub(super) steps: &'a [Step<'a>],
+    /// It has only reads and unconditional writes, so it is useful key by key.
+    pub(super) is_divisible: bool,
+}
+
+/// A route, with its slot.
+pub(super) enum Route {
+    /// A plain request, a query or a transaction.
+    Request(Submission, u16),
+    Procedure(u16),
+    Gather,
+}
+
+/// Chooses the route. There is none for what has to be atomic across slots.
+#[expect(clippy::inline_always, reason = "most callers have one form, which leaves one arm")]
+#[inline(always)]
+pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route> {
+    let may_gather = (outline.is_divisible || active(Mutant::ConditionGathered)) && shared.config.cross_slot;
+    let Some(slot) = outline.slot else {
+        return may_gather.then_some(Route::Gather);
+    };
+    let Outline { database, steps, .. } = outline;
+    let (frames, limits) = (&mut shared.frames, &shared.context.limits);
+    let request = match outline.form {
+        Form::Command => frames.steps((slot, database), steps, limits).ok(),
+        Form::Transaction(compares) => frames
+            .transaction(database, compares, steps, limits)
+            .ok()
+            .map(Submission::Frame),
+        Form::Function(command, args, protocol) if command.spec().kind == Kind::Read => {
+            short_query(command, args, protocol, database, shared)
+        }
+        Form::Function(..) | Form::Unit => None,
+    };
+    Some(match request {
+        Some(request) => Route::Request(request, slot),
+        None if may_gather && (legacy::exceeds_unit(steps, database, shared) || active(Mutant::LargeBlockGathered)) => {
+            Route::Gather
+        }
+        None => Route::Procedure(slot),
+    })
+}
+
+/// The query for a function that only reads, unless its arguments are too long or name the empty key.
+fn short_query(
+    command: Command,
+    args: Args<'_>,
+    protocol: Protocol,
+    database: u8,
+    shared: &mut Shared,
+) -> Option<Submission> {
+    let max_bytes = shared.context.limits.max_txn_len();
+    if args.len() > MAX_QUERY_ARGUMENTS || args.len_bytes() >= max_bytes || command.keys(args).any(<[u8]>::is_empty) {
+        return None;
+    }
+    let (program, mut keys) = (query::program(args, protocol), Vec::new());
+    // Its keys are in it twice.
+    (2 * program.len() < max_bytes).then(|| {
+        let query = Query::new(command.keys(args), &program, &mut keys);
+        shared.frames.query(database, query).into()
+    })
+}

@@ -3,6 +3,7 @@
 
 mod overlap;
 mod pressure;
+mod routes;
 mod unread;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,10 @@ use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
 use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
 
 use crate::{Chunks, Config, ConnectionId, Gateway, Host, Moment, Node, Sharing, State, Submission};
+
+generation_mutants::planted! {
+    a_read_behind_one_that_fails_sees_no_older_state_than_those_before_that: OverlapUnchecked,
+}
 
 struct Anyone;
 

@@ -25,7 +25,7 @@ use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::{Context, Each, Plan, Shape, error_of, on_empty_key};
 use crate::script::Commands;
-use crate::value::{Error, ErrorKind, PAGE, Protocol, Value, shown};
+use crate::value::{Error, ErrorKind, PAGE, Protocol, Value, out_of_memory, shown};
 
 /// What a step counts as, in Lua instructions, and the bytes that count as one.
 const STEP_WORK: usize = 100;
@@ -33,6 +33,10 @@ const BYTES_PER_WORK: usize = 16;
 
 /// What an addition of decimals counts as, beside its digits.
 const DECIMAL_WORK: usize = 500;
+
+/// The longest reply of a unit with its messages that travels between nodes as one message. A longer one becomes a
+/// parcel.
+pub(super) const MAX_REPLY_BYTES: usize = 32 << 20;
 
 /// Why a unit ends without its writes.
 #[derive(Debug)]
@@ -87,6 +91,8 @@ pub(super) struct Calls<'a> {
     pub(super) asks: Asks<'a>,
     /// The program or the parcel that the units lie in.
     pub(super) source: &'a Bytes,
+    /// The node's free memory by its last reading.
+    pub(super) free_bytes: usize,
     pub(super) is_in_script: bool,
     /// The current unit is a [brief read](super::run).
     pub(super) is_brief: bool,
@@ -210,6 +216,18 @@ impl Calls<'_> {
     /// The work at which a command that starts or goes on now pauses. A short one ends also at the end of a slice.
     pub(super) fn end_of_slice(&self) -> usize {
         SLICE_WORK.max(self.work + SLICE_WORK / 8)
+    }
+
+    /// Checks that the node has the memory to copy a reply of this length, as happens when its buffer grows.
+    pub(super) fn check_reply_memory(&self, len: usize) -> Result<(), Halt> {
+        let free_bytes = self.free_bytes;
+        if len <= free_bytes {
+            return Ok(());
+        }
+        let reason = format!(
+            "the block has changed nothing: its reply exceeded {len} bytes, and the node has {free_bytes} free. Split it, or raise `memory.limit`"
+        );
+        Err(out_of_memory(&reason).into())
     }
 
     fn log(&mut self) -> Log<'_> {

@@ -145,6 +145,9 @@ struct Upload {
 }
 
 impl Unit {
+    /// The longest unit that needs no parcel. With its sources and its caller's grants, it is one message between nodes.
+    pub(crate) const MAX_WHOLE_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
+
     /// Takes the answer that its procedure was not full. Unless a script's source was missing, a script has selected
     /// another database, so it names all from now on. A long unit locks its slot in each that it names.
     pub(crate) fn widen(&mut self, was_full: bool) {

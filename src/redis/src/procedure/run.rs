@@ -19,7 +19,7 @@ use siphasher::sip128::SipHasher13;
 
 use self::following::Following;
 use super::calls::pieces::Origin;
-use super::calls::{Calls, Halt, Pending, ScriptCalls};
+use super::calls::{Calls, Halt, MAX_REPLY_BYTES, Pending, ScriptCalls};
 use super::parcels::{Parcels, Piece, Receipt};
 use super::program::{Guard, Item, Kind, Parsed, Program, UnitResult, Watches, take_string};
 use super::{Draft, follower, stopped};
@@ -33,7 +33,7 @@ use crate::script::{
     Clock, Digest, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
     ScriptCache, ScriptOwner, Tenure,
 };
-use crate::value::{Error, Protocol, Value, out_of_memory, put_length};
+use crate::value::{Error, Protocol, Value, put_length};
 
 /// Procedures of one core that may be under way at once. Each has an interpreter, so one slow script holds up no other shard's.
 const LANES: usize = 2;
@@ -49,10 +49,6 @@ const UNIT_ALLOWANCE: usize = 200;
 
 /// The work of a block after which it is stopped, unless the runner is [unbounded](Runner::unbounded).
 const BLOCK_WORK: usize = 20_000_000;
-
-/// The longest reply of a unit with its messages that travels between nodes as one message. A longer one becomes a
-/// parcel.
-const MAX_REPLY_BYTES: usize = 32 << 20;
 
 /// What a piece of a parcel counts as, in Lua instructions.
 const PIECE_WORK: usize = 30_000;
@@ -292,6 +288,7 @@ impl Runner {
             Some(None) => return Some(std::mem::take(&mut run.finished)),
         }
         let mut stack = std::mem::take(&mut self.stack);
+        let free_bytes = self.parcels.borrow().free_bytes();
         let mut slice = Slice {
             calls: Calls {
                 draft,
@@ -305,6 +302,7 @@ impl Runner {
                 messages: std::mem::take(&mut run.messages),
                 asks: program.asks,
                 source,
+                free_bytes,
                 is_in_script: false,
                 is_brief: false,
             },
@@ -485,7 +483,7 @@ impl<'a> Slice<'a> {
                     return Err(Halt::NotBrief);
                 }
                 // Its gateway may send it again in another form, which later units must not overtake.
-                self.run.has_paused |= self.run.context.has_long_values() && is_too_large(&body);
+                self.run.has_paused |= is_too_large(&body);
                 return self.end(UnitResult::Transaction(&body), body.len());
             }
             Kind::Load => {
@@ -613,26 +611,18 @@ impl<'a> Slice<'a> {
     #[cold]
     fn check_reply_room(&self, unit: &Underway) -> Result<(), Halt> {
         let (context, len) = (self.calls.context, unit.replies.len());
-        let may_be_parcel = context.has_long_values() && Message::decode_all(&self.calls.messages).next().is_none();
-        let limit = MAX_REPLY_BYTES + if may_be_parcel { context.max_long_len } else { 0 };
+        let may_be_parcel = Message::decode_all(&self.calls.messages).next().is_none();
+        let limit = MAX_REPLY_BYTES + if may_be_parcel { context.max_parcel_bytes() } else { 0 };
         if len + self.calls.messages.len() > limit + unit.long_bytes {
             return Err(stopped(&format_args!("its reply exceeded {limit} bytes")).into());
         }
-        // A buffer that grows is copied.
-        let free_bytes = self.runner.parcels.borrow().free_bytes();
-        if len > free_bytes {
-            let reason = format!(
-                "the block has changed nothing: its reply exceeded {len} bytes, and the node has {free_bytes} free. Split it, or raise `memory.limit`"
-            );
-            return Err(out_of_memory(&reason).into());
-        }
-        Ok(())
+        self.calls.check_reply_memory(len)
     }
 
     /// Takes note of the long values in the reply that starts at this position.
     #[cold]
     fn note_long_reply(&mut self, unit: &mut Underway, start: usize) -> Result<(), Halt> {
-        let most = self.calls.context.max_long_len;
+        let most = self.calls.context.max_parcel_bytes();
         if self.calls.context.has_long_values() && unit.replies.len() - start > self.calls.context.limits.max_value_len
         {
             unit.long_bytes = most.min(unit.long_bytes + unit.replies.len() - start);

@@ -71,7 +71,7 @@ impl Connection {
                 }
                 (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
                     if let (true, State::Held(request)) =
-                        (is_too_large(body) && shared.context.has_long_values(), &held)
+                        (is_too_large(body) && shared.context.has_large_units(), &held)
                         && let Some(unit) = unit_of(entry, request, (shared.context, protocol))
                     {
                         rest.add((this, entry), (place, count));

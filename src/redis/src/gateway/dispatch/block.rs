@@ -1,5 +1,4 @@
-//! `MULTI` blocks and `WATCH`. A block of one slot is one transaction whose comparisons are the watches, or a procedure if no transaction
-//! expresses it. A block of reads and plain writes that spans slots, or is too large to be atomic, runs key by key.
+//! Collects the commands of a `MULTI` block, and at `EXEC` sends them along their [route].
 
 use std::sync::Arc;
 
@@ -14,9 +13,10 @@ use super::handshake;
 use super::{Dispatcher, Progress, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
 use crate::gateway::gather::{self, Gather};
-use crate::gateway::pipeline::{MAX_PROCEDURE_BYTES, NO_SLOT, State};
+use crate::gateway::pipeline::{NO_SLOT, State};
 use crate::gateway::queries;
 use crate::gateway::render::{Piece, Render, render_block};
+use crate::gateway::route::{self, Form, Outline, Route};
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::plan::{Plan, is_plain};
@@ -27,10 +27,6 @@ use crate::value::{Error, Protocol, Value};
 
 /// Keys that one connection watches.
 const MAX_WATCHES: usize = MAX_TXN_STEPS / 2;
-
-/// Steps of a plain block that runs atomically if it reads values or has to fit one log entry, and what each takes in the log beside its arguments, at most.
-const MAX_ATOMIC_STEPS: usize = 8_192;
-const STEP_BYTES: usize = 32;
 
 /// Commands of a block after which its edits of collections are kept in [bulk](Bulk).
 const BULK_AFTER: usize = 256;
@@ -324,17 +320,6 @@ impl Dispatcher<'_> {
         only_slot(watched.chain(of_bulks).chain(of_commands.flatten()))
     }
 
-    /// Whether plain steps are too many, or too long, to run as one unit. The length of values that are read is not known beforehand.
-    pub(super) fn exceeds_procedure<'a>(&self, unit: &Unit, steps: impl Iterator<Item = &'a Step<'a>>) -> bool {
-        let (count, reads) = steps.fold((0, false), |(count, reads), step| {
-            (count + 1, reads || step.returns_value)
-        });
-        if self.shared.supports(Feature::QueueCommands) && !reads {
-            return unit.len_bytes() > MAX_PROCEDURE_BYTES && !self.shared.context.has_long_values();
-        }
-        count > MAX_ATOMIC_STEPS || unit.len_bytes() + count * STEP_BYTES > self.shared.context.limits.max_txn_len()
-    }
-
     fn part<'a>(&mut self, stored: &'a Stored, database: &mut u8) -> Part<'a> {
         let (command, args) = (stored.command, stored.args.args());
         let part = match command {
@@ -367,47 +352,50 @@ impl Dispatcher<'_> {
     fn run_parts(&mut self, parts: Vec<Part<'_>>, slot: Option<u16>, watches: &[Watch]) -> Result<Progress, Error> {
         let is_steps = parts.iter().all(Part::is_steps);
         let steps = || parts.iter().flat_map(Part::steps);
-        let is_loose = || watches.is_empty() && steps().all(is_plain);
-        let may_gather = is_steps && is_loose();
-        let Some(slot) = slot else {
-            let placement = &self.shared.context.routing.placement;
-            let is_apart = |part: &Part<'_>| part.is_steps() || part.slot_of_read(placement).is_some();
-            return if may_gather || (parts.iter().all(is_apart) && is_loose()) {
-                self.gather_parts(parts)
-            } else {
-                Err(Error::CROSS_SLOT)
-            };
-        };
+        let pieces = || parts.iter().map(Part::piece).collect::<Box<[_]>>();
+        if is_steps && watches.is_empty() && steps().next().is_none() {
+            return Ok(self.reply(&render_block(&pieces(), &[], 0)));
+        }
+        let placement = &self.shared.context.routing.placement;
+        let stands_alone =
+            |part: &Part<'_>| part.is_steps() || (slot.is_none() && part.slot_of_read(placement).is_some());
+        let is_divisible = watches.is_empty() && parts.iter().all(stands_alone) && steps().all(is_plain);
         let mut databases = parts.iter().filter_map(|part| match part {
             Part::Command(_, database, _) if !part.steps().is_empty() => Some(*database),
             _ => None,
         });
         let watched = watches.first().map(|_| self.client.transaction.watched_database());
         let database = watched.or_else(|| databases.next()).unwrap_or_default();
-        let is_in_one_database = databases.all(|other| other == database);
-        if is_steps
-            && is_in_one_database
-            && self.guard_of(watches) == Guard::None
-            && let Some(progress) = self.transaction((slot, database), &parts, watches)
-        {
-            return Ok(progress);
+        let is_transaction =
+            is_steps && databases.all(|other| other == database) && self.guard_of(watches) == Guard::None;
+        let unchanged = watches
+            .iter()
+            .take_while(|_| is_transaction)
+            .map(|(key, version)| Compare {
+                key,
+                test: Test::Version(Relation::Equal, *version),
+            });
+        let compares: Vec<_> = unchanged.collect();
+        let steps: Vec<_> = steps().take_while(|_| is_steps && slot.is_some()).copied().collect();
+        let outline = Outline {
+            slot,
+            database,
+            form: if is_transaction {
+                Form::Transaction(&compares)
+            } else {
+                Form::Unit
+            },
+            steps: &steps,
+            is_divisible,
+        };
+        match route::choose(outline, self.shared).ok_or(Error::CROSS_SLOT)? {
+            Route::Request(request, slot) => Ok(self.request_in(database, request, Render::Block(pieces()), slot)),
+            Route::Procedure(slot) => self.procedure(self.unit(&parts, watches), slot),
+            Route::Gather => Ok(self.gather_parts(parts)),
         }
-        let unit = self.unit(&parts, watches);
-        // What works key by key without a tag must not fail with one.
-        let is_sharded = self.shared.context.routing.placement.home(database).is_none();
-        let may_fail = self.shared.lacks(Feature::Procedures)
-            || self.exceeds_procedure(&unit, steps())
-            || (is_sharded && is_in_one_database && steps().any(|step| step.returns_value));
-        let cx = self.shared.context;
-        let is_long =
-            |part: &Part<'_>| matches!(part, Part::Command(stored, ..) if cx.has_long_argument(stored.args.args()));
-        if may_gather && may_fail && !parts.iter().any(is_long) && self.shared.config.cross_slot {
-            return self.gather_parts(parts);
-        }
-        self.procedure(unit, slot)
     }
 
-    fn gather_parts(&mut self, parts: Vec<Part<'_>>) -> Result<Progress, Error> {
+    fn gather_parts(&mut self, parts: Vec<Part<'_>>) -> Progress {
         let protocol = self.pipeline.protocol;
         self.gather(gather::is_barrier(parts.iter().map(Part::steps)), |shared| {
             let mut gather = Gather::new(Some(parts.len()));
@@ -450,25 +438,5 @@ impl Dispatcher<'_> {
             }
         }
         unit
-    }
-
-    /// Starts the block as a transaction, unless it is too large for one.
-    fn transaction(&mut self, (slot, database): (u16, u8), parts: &[Part<'_>], watches: &[Watch]) -> Option<Progress> {
-        let steps: Vec<_> = parts.iter().flat_map(Part::steps).copied().collect();
-        let pieces: Box<[Piece]> = parts.iter().map(Part::piece).collect();
-        if steps.is_empty() && watches.is_empty() {
-            return Some(self.reply(&render_block(&pieces, &[], 0)));
-        }
-        let unchanged = watches.iter().map(|(key, version)| Compare {
-            key,
-            test: Test::Version(Relation::Equal, *version),
-        });
-        let (compares, limits): (Vec<_>, _) = (unchanged.collect(), self.shared.context.limits);
-        let frame = self
-            .shared
-            .frames
-            .transaction(database, &compares, &steps, &limits)
-            .ok()?;
-        Some(self.request_in(database, frame.into(), Render::Block(pieces), slot))
     }
 }

@@ -1,16 +1,49 @@
-//! Runs plain steps of one slot in several requests, after their values have turned out too long for one.
+//! Runs plain steps of one slot in several requests, if they are too large for a unit. Only clusters below format 8
+//! need that, and those of format 8 that limit the length of values.
 //!
 //! The same keys in different slots would have run key by key, so a common tag must not make them fail. As there, it is not atomic.
 
+use generation_proto::format::Feature;
+use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::submission::Submission;
-use generation_proto::txn::{Outcome, Step, StepResult, TxnReply};
+use generation_proto::txn::{Action, Outcome, Step, StepResult, TxnReply};
 use generation_proto::{Frame, Limits, Operation, Reply, Request};
 
 use crate::gateway::render::Render;
 use crate::gateway::shared::Shared;
 use crate::plan::{ABORT_LEN, error_of, is_plain};
 use crate::procedure::calls::without_value;
+use crate::procedure::program::Unit;
 use crate::value::{Error, Value};
+
+/// The most steps of a unit that reads values or has to fit one log entry.
+const MAX_STEPS: usize = 8_192;
+
+/// Upper bound on what a step takes beside its key and its value, in bytes.
+const STEP_BYTES: usize = 96;
+
+/// Whether plain steps of one slot could fail as a unit because of their size.
+#[cold]
+pub(in crate::gateway) fn exceeds_unit(steps: &[Step<'_>], database: u8, shared: &Shared) -> bool {
+    if shared.context.has_large_units() || !shared.lacks(Feature::LargeUnits) {
+        return false;
+    }
+    let len_of = |step: &Step<'_>| match step.action {
+        Action::Put { value, .. } => STEP_BYTES + step.key.len() + value.len(),
+        _ => STEP_BYTES + step.key.len(),
+    };
+    let (len_bytes, reads) = (
+        steps.iter().map(len_of).sum::<usize>(),
+        steps.iter().any(|step| step.returns_value),
+    );
+    if shared.supports(Feature::LongUnits) && !reads {
+        return len_bytes > Unit::MAX_WHOLE_BYTES;
+    }
+    let is_sharded = shared.home_shard(database).is_none();
+    shared.lacks(Feature::Procedures)
+        || steps.len() > if is_sharded && reads { MAX_TXN_STEPS } else { MAX_STEPS }
+        || len_bytes > shared.context.limits.max_txn_len()
+}
 
 #[derive(Debug)]
 pub(in crate::gateway) struct Split {
@@ -28,7 +61,7 @@ impl Split {
     #[inline]
     pub(in crate::gateway) fn after(reply: &Reply<'_>, request: &Submission, shared: &Shared) -> Option<Box<Self>> {
         let frame = request.as_frame()?;
-        if reply.body.len() != ABORT_LEN || !shared.config.cross_slot {
+        if reply.body.len() != ABORT_LEN || !shared.config.cross_slot || shared.context.has_large_units() {
             return None;
         }
         let steps = plain_steps(frame, &shared.context.limits)?;

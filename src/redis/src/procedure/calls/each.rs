@@ -3,12 +3,12 @@
 use generation_proto::txn::{Outcome, Test};
 
 use super::pieces::Origin;
-use super::{Calls, Halt, Pending, Started};
+use super::{Calls, Halt, MAX_REPLY_BYTES, Pending, Started};
 use crate::command::Command;
 use crate::parser::Args;
 use crate::plan::{Each, Shape, error_of};
-use crate::rows::Rows;
-use crate::value::{Error, Protocol, Value};
+use crate::rows::ROOM_BYTES;
+use crate::value::{Error, Protocol, Value, put_length};
 
 /// How far such a command is.
 pub(in crate::procedure) struct Steps {
@@ -19,7 +19,8 @@ pub(in crate::procedure) struct Steps {
     /// The steps that were done, the first that failed, and the values.
     done: usize,
     error: Option<Error>,
-    values: Rows,
+    values: Vec<u8>,
+    protocol: Protocol,
 }
 
 impl Calls<'_> {
@@ -34,12 +35,33 @@ impl Calls<'_> {
             executed: 0,
             done: 0,
             error: None,
-            values: Rows::new(protocol, self.context.limits),
+            values: Vec::new(),
+            protocol,
         };
+        if each.shape == Shape::Values {
+            put_length(&mut steps.values, b'*', each.len);
+        }
         match self.run_steps(&mut steps, args)? {
             None if self.pending.is_none() => self.postpone(Pending::Steps(steps, args.owned())),
             reply => Ok(reply),
         }
+    }
+
+    /// Checks that a command may hold so many bytes of the values that it has read.
+    #[inline]
+    pub(super) fn check_values(&self, len_bytes: usize) -> Result<(), Halt> {
+        if len_bytes <= MAX_REPLY_BYTES {
+            return Ok(());
+        }
+        let limit = if self.is_in_script {
+            ROOM_BYTES
+        } else {
+            MAX_REPLY_BYTES + self.context.max_parcel_bytes()
+        };
+        if len_bytes > limit {
+            return Err(Halt::Failed(Error::reply_too_long(limit)));
+        }
+        self.check_reply_memory(len_bytes)
     }
 
     /// Returns the reply, unless the slice is over first.
@@ -63,20 +85,20 @@ impl Calls<'_> {
             steps.executed += 1;
             self.check_slot(step.key)?;
             let stepped = self.step(step, |result| {
-                let value = result.value.map_or(Value::Nil, |value| Value::Bulk(value.into()));
-                (
-                    result.outcome,
-                    (each.shape == Shape::Values).then(|| steps.values.push(&value)),
-                )
+                if each.shape == Shape::Values {
+                    let value = result.value.map_or(Value::Nil, |value| Value::Bulk(value.into()));
+                    value.encode(steps.protocol, &mut steps.values);
+                }
+                result.outcome
             });
-            let (outcome, added) = match stepped {
+            let outcome = match stepped {
                 // Only `MGET` returns values, and it can start again.
                 Err(halt) if each.shape == Shape::Values && self.is_long(&halt) => {
-                    return self.in_pieces(Origin::Command(Command::Mget, args.owned()), steps.values.protocol());
+                    return self.in_pieces(Origin::Command(Command::Mget, args.owned()), steps.protocol);
                 }
                 stepped => stepped?,
             };
-            self.work += added.transpose().map_err(Halt::Failed)?.unwrap_or(0);
+            self.check_values(steps.values.len())?;
             steps.done += usize::from(outcome == Outcome::Done);
             if outcome.is_error() && !(outcome == Outcome::WrongType && each.shape == Shape::Values) {
                 steps.error.get_or_insert_with(|| error_of(outcome));
@@ -85,7 +107,7 @@ impl Calls<'_> {
         Ok(Some(match (steps.error.take(), each.shape) {
             (Some(error), _) => error.into(),
             _ if each.condition.is_some() => Value::Integer(1),
-            (_, Shape::Values) => steps.values.take().array(),
+            (_, Shape::Values) => Value::Encoded(std::mem::take(&mut steps.values).into()),
             (_, Shape::Ok) => Value::OK,
             _ => Value::count(steps.done),
         }))

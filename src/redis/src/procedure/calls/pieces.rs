@@ -15,6 +15,9 @@ use crate::rope::{Insert, PADDING_BYTES, PIECE_BYTES};
 use crate::script::MEMORY_BYTES;
 use crate::value::{ErrorKind, Protocol, Value, put_length};
 
+/// The longest string that is copied into a reply, in bytes. Sharing one without pages would copy it too, uncounted.
+const COPIED_BYTES: usize = 64 << 10;
+
 /// Where the steps come from.
 pub(in crate::procedure) enum Origin {
     Command(Command, OwnedArgs),
@@ -138,7 +141,7 @@ impl Calls<'_> {
             Action::SetRange { offset, .. } => offset as usize,
             _ => held.unwrap_or(0),
         };
-        if start + bytes.len() > self.context.max_long_len {
+        if start + bytes.len() > self.context.longest_value() {
             pieces.results.push(StepResult {
                 outcome: Outcome::ValueTooLarge,
                 ..StepResult::default()
@@ -218,7 +221,8 @@ impl Calls<'_> {
             let len = range.len();
             return Err(stopped(&format_args!("a value of {len} bytes does not fit a script's memory")).into());
         }
-        if self.is_in_script {
+        if self.is_in_script || range.len() <= COPIED_BYTES {
+            self.check_values(pieces.values.len())?;
             self.work += range.len() / BYTES_PER_WORK;
             string.read(range, &mut pieces.values);
         } else {
@@ -232,7 +236,7 @@ impl Calls<'_> {
     /// Runs a step without a keyspace event. Its condition may have a long value.
     fn quiet_step<T>(&mut self, step: Step<'_>, take: impl FnOnce(StepResult<'_>) -> T) -> Result<T, Halt> {
         let limits = Limits {
-            max_value_len: self.context.max_long_len,
+            max_value_len: self.context.longest_value(),
             ..self.context.limits
         };
         if let Err(error) = step.check(&limits) {
