@@ -66,6 +66,12 @@ class Sizes(Base):
         self.assertEqual([wire("SET", "a", value), wire("SET", "a", value * 2)[:3]], ["OK", "ERR"])
         self.assertTrue(block(wire, [["INCR", "{a}n"], ["MGET", *["a"] * 40]]) == [1, [value] * 40])
 
+    def test_a_pipeline_goes_on_behind_a_reply_in_parts(self) -> None:
+        wire, value = self.select(UNSHARDED), b"v" * 100_000
+        wire.pipeline([["RPUSH", "list", value]] * 120)
+        replies = wire.pipeline([["LRANGE", "list", 0, -1], *[["ECHO", "a"]] * 1_100, *[["SET", "a", value]] * 200])
+        self.assertEqual([len(replies[0]), replies[-1]], [120, "OK"])
+
 
 class Slots(Base):
     def test_a_block_of_reads_spans_slots(self) -> None:

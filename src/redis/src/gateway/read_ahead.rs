@@ -5,7 +5,7 @@
 //! [turn](super::intake).
 //!
 //! ```text
-//! replies are at their limit, and not taken ─▶ the input may double at each tick ─▶ no memory: the rest is refused
+//! replies are not taken, and input waits ─▶ the input may double at each tick ─▶ no memory: the rest is refused
 //! ```
 //!
 //! A refused command is only counted. Its error follows the replies, so the client learns which commands were executed.

@@ -20,10 +20,7 @@ impl Connection {
 
     /// Adjusts how far it reads ahead. Returns whether it takes more input than before.
     pub(super) fn review_read_ahead(&mut self, shared: &mut Shared) -> bool {
-        let is_unread = self.phase == Phase::Open
-            && self.sending > 0
-            && self.sent_at + START_AFTER <= shared.now
-            && self.pipeline.reply_bytes() + self.outgoing() > shared.pressure.output_bytes;
+        let is_unread = self.phase == Phase::Open && self.sending > 0 && self.sent_at + START_AFTER <= shared.now;
         if !is_unread {
             // The end of a held connection's input comes behind its commands.
             let is_held = self.client.held_since.is_some() && shared.gate.hold.is_on();
