@@ -72,6 +72,14 @@ class Sizes(Base):
         replies = wire.pipeline([["LRANGE", "list", 0, -1], *[["ECHO", "a"]] * 1_100, *[["SET", "a", value]] * 200])
         self.assertEqual([len(replies[0]), replies[-1]], [120, "OK"])
 
+    def test_a_long_value_is_stored_and_published(self) -> None:
+        wire, value = self.select(UNSHARDED), b"v" * 9_000_000
+        subscriber = self.cluster.connect(2)
+        subscriber("SUBSCRIBE", "done")
+        self.assertEqual(block(wire, [["SET", "result", value], ["PUBLISH", "done", value]]), ["OK", 1])
+        self.assertEqual(wire("PUBLISH", "done", value), 1)
+        self.assertTrue([subscriber.read()[2] for _ in range(2)] == [value] * 2)
+
 
 class Slots(Base):
     def test_a_block_of_reads_spans_slots(self) -> None:

@@ -271,7 +271,7 @@ class Messages(unittest.TestCase):
         wire = self.cluster.connect()
         self.assertRegex(wire("SUBSCRIBE", "a", "x" * 1_025), "1 to 1024 bytes")
         self.assertRegex(wire("PUBLISH", "", "x"), "1 to 1024 bytes")
-        self.assertRegex(wire("PUBLISH", "a", "x" * ((8 << 20) + 1)), "maximum allowed size")
+        self.assertRegex(wire("PUBLISH", "a", "x" * ((32 << 20) + 1)), "maximum allowed size")
         self.assertRegex(wire("PSUBSCRIBE", *(f"{n}*" for n in range(4_097))), "4096 patterns")
         self.assertEqual(wire("PING"), "PONG")
 

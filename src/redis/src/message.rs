@@ -11,10 +11,14 @@ use generation_proto::keyspace::DATABASES;
 
 use crate::command::Command;
 use crate::parser::Args;
+use crate::plan::Context;
 use crate::value::{Error, shown};
 
 /// The longest name of a channel, in bytes.
 const MAX_CHANNEL_BYTES: usize = 1_024;
+
+/// The longest message where values may be long, in bytes. Redis by default closes a subscriber that gets more.
+const MAX_LONG_BYTES: usize = 32 << 20;
 
 /// The place of a count that is not part of a reply.
 const NOWHERE: u32 = u32::MAX;
@@ -81,7 +85,7 @@ pub(crate) struct Message<'a> {
 
 impl<'a> Message<'a> {
     /// The message of `PUBLISH` or `SPUBLISH`.
-    pub(crate) fn new(command: Command, args: Args<'a>, database: u8, max_bytes: usize) -> Result<Self, Error> {
+    pub(crate) fn new(command: Command, args: Args<'a>, database: u8, cx: &Context) -> Result<Self, Error> {
         let (channel, payload) = (check_channel(args.at(1))?, args.at(2));
         if is_sentinel_channel(channel) {
             return Err(format!(
@@ -90,6 +94,7 @@ impl<'a> Message<'a> {
             )
             .into());
         }
+        let max_bytes = cx.max_long_len.min(MAX_LONG_BYTES).max(cx.limits.max_value_len);
         if payload.len() > max_bytes {
             return Err(Error::too_long(max_bytes));
         }

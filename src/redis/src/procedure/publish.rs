@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::calls::{Calls, Halt};
+use super::calls::{Calls, Halt, MAX_REPLY_BYTES};
 use super::stopped;
 use crate::command::Command;
 use crate::message::Message;
@@ -26,16 +26,15 @@ impl Calls<'_> {
         args: Args<'_>,
         count_at: Option<u32>,
     ) -> Result<Value<'static>, Halt> {
-        let limits = self.context.limits;
-        let message = match Message::new(command, args, self.database, limits.max_value_len) {
+        let message = match Message::new(command, args, self.database, &self.context) {
             Ok(message) => Message { count_at, ..message },
             Err(error) => return Ok(error.into()),
         };
         self.draft.check_publish(self.database, message.channel)?;
         message.encode(&mut self.messages);
         self.work += MESSAGE_WORK;
-        if self.messages.len() > limits.max_txn_len() {
-            return Err(stopped(&format_args!("its messages exceeded {} bytes", limits.max_txn_len())).into());
+        if self.messages.len() > MAX_REPLY_BYTES {
+            return Err(stopped(&format_args!("its messages exceeded {MAX_REPLY_BYTES} bytes")).into());
         }
         Ok(Value::count(
             self.count_of(&message).filter(|_| count_at.is_none()).unwrap_or(0),

@@ -34,7 +34,7 @@ const UPGRADING: Error =
 impl Dispatcher<'_> {
     pub(super) fn publish(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         let (id, database) = (self.client.id, self.client.database);
-        let message = Message::new(command, args, database, self.shared.context.limits.max_value_len)?;
+        let message = Message::new(command, args, database, &self.shared.context)?;
         if !self.shared.supports(Feature::PubSub) {
             return Err(UPGRADING);
         }
