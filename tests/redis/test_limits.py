@@ -80,6 +80,14 @@ class Sizes(Base):
         self.assertEqual(wire("PUBLISH", "done", value), 1)
         self.assertTrue([subscriber.read()[2] for _ in range(2)] == [value] * 2)
 
+    def test_script_kill_spares_a_long_command(self) -> None:
+        writer, operator = self.select(UNSHARDED), self.select(UNSHARDED)
+        thread = threading.Thread(target=writer, args=("SET", "model", b"v" * 9_000_000))
+        thread.start()
+        while thread.is_alive():
+            self.assertRegex(operator("SCRIPT", "KILL"), "^NOTBUSY ")
+        self.assertEqual(writer("STRLEN", "model"), 9_000_000)
+
 
 class Slots(Base):
     def test_a_block_of_reads_spans_slots(self) -> None:

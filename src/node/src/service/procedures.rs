@@ -200,9 +200,10 @@ impl Procedures {
         &mut self.runner
     }
 
-    /// Stops the long procedures of an identity, or of all if that is empty. Returns how many there are.
+    /// Stops the long scripts of an identity, or of all if that is empty. Returns how many there are.
     pub(super) fn kill(&mut self, identity: &[u8]) -> usize {
         let long = self.queues.values_mut().filter_map(|queue| queue.long.as_mut());
+        let long = long.filter(|long| long.running.run.has_script());
         let meant =
             long.filter(|long| identity.is_empty() || long.running.procedure.account.name.as_bytes() == identity);
         meant.map(|long| long.is_killed = true).count()

@@ -374,6 +374,11 @@ impl Run {
         &self.program
     }
 
+    /// Whether it has started a script or a function, and has not ended.
+    pub const fn has_script(&self) -> bool {
+        self.interpreter.is_some()
+    }
+
     /// How many of its units have ended.
     pub const fn units(&self) -> u16 {
         self.finished.units
