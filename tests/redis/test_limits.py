@@ -1,5 +1,6 @@
 """What applications meet at the edges: long blocks, many arguments, the empty key, and commands across slots."""
 
+import itertools
 import threading
 import unittest
 from typing import Any, ClassVar
@@ -7,6 +8,7 @@ from typing import Any, ClassVar
 from harness import NIL, Cluster, Command, Valkey, Wire, wait_until
 
 SHARDED, UNSHARDED, OTHER = 0, 1, 2
+ABORTED = ("*", "-1")
 
 
 class Base(unittest.TestCase):
@@ -131,6 +133,33 @@ class Slots(Base):
             self.assertEqual(bool(taken), reply == 1, reply)
             moved += taken
         self.assertEqual(moved, [b"%d" % n for n in range(count)])
+
+
+class Watches(Base):
+    def test_the_limit_is_in_bytes(self) -> None:
+        wire, keys = self.select(UNSHARDED), range(2_001)
+        self.assertEqual([wire("WATCH", *keys), block(wire, [["SET", keys[0], 1]])], ["OK", ["OK"]])
+        wire.pipeline([["WATCH", *keys], ["SET", keys[-1], 1]])
+        self.assertEqual(block(wire, [["PING"]]), ABORTED)
+        self.assertRegex(wire("WATCH", *[f"{n:60000}" for n in range(80)]), "^ERR a connection may watch 4194304 bytes")
+
+    def test_a_key_that_came_and_went_aborts_the_block(self) -> None:
+        other = self.select(UNSHARDED)
+        histories = ["SET k 1|DEL k", "RPUSH k 1|LPOP k", "SET k 1|RENAME k j", "SET k 1 PX 1", "SET k 1|FLUSHDB"]
+        for node, history in itertools.product((1, 2), [*histories, "MULTI|SADD k 1|DEL k|EXEC"]):
+            wire = self.cluster.connect(node)
+            wire.pipeline([["SELECT", UNSHARDED], ["WATCH", "k"]])
+            for line in history.split("|"):
+                other(*line.split())
+            wait_until("its end", lambda: other("EXISTS", "k") == 0)
+            self.assertEqual(block(wire, [["SET", "a", 1]]), ABORTED, history)
+            wire.pipeline([["WATCH", "k"], ["SET", "unwatched", 1], ["DEL", "unwatched"]])
+            self.assertEqual(block(wire, [["SET", "a", 1]]), ["OK"], history)
+
+    def test_a_block_that_runs_again_does_not_abort_itself(self) -> None:
+        wire, script = self.select(UNSHARDED), "return redis.call('publish', 'nobody', 1) + 1"
+        wire("WATCH", "k")
+        self.assertEqual(block(wire, [["SET", "k", 1], ["DEL", "k"], ["EVAL", script, 0]]), ["OK", 1, 1])
 
 
 class EmptyKey(Base):

@@ -123,6 +123,11 @@ pub trait Draft {
         false
     }
 
+    /// Whether a key may have been written by a log entry after `index`, also if it has gone since.
+    fn may_be_written_after(&self, _database: u8, _key: &[u8], _index: u64) -> bool {
+        true
+    }
+
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.
     fn admit_to_reserve(&mut self) {}
 

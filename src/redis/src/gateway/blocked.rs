@@ -320,13 +320,13 @@ impl Blocked {
                 .command
                 .keys(args.args())
                 .zip(self.blocking.conditions(args.args()));
-            let absent: Vec<_> = awaited.map(|(key, _)| (key.to_vec(), 0)).collect();
+            let absent = awaited.map(|(key, _)| (key, 0));
             let guard = if shared.supports(Feature::BlockGuards) {
                 Guard::Probe
             } else {
                 Guard::None
             };
-            let mut unit = Unit::guarded_block(self.database, self.database, &absent, guard);
+            let mut unit = Unit::guarded_block(self.database, self.database, absent, guard);
             unit.add_command(self.command, args.args());
             return Entry::of_procedure(unit, (*slot, self.database));
         }

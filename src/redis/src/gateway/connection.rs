@@ -740,8 +740,12 @@ impl Connection {
         if let Render::Watch(keys) = &entry.render
             && let Ok(txn) = transaction(reply)
         {
-            let versions = keys.iter().zip(txn.results.iter().map(|result| result.version));
-            self.client.transaction.watch(versions, reply.meta.version);
+            for (key, result) in keys.iter().zip(&txn.results) {
+                self.client
+                    .transaction
+                    .watches_mut()
+                    .add(key, result.version, &reply.meta);
+            }
         }
         if let (Class::Read, next) = (entry.class, entry.next) {
             self.note_read_before(next, reply);

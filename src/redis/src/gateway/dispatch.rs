@@ -23,6 +23,7 @@ mod special;
 mod tools;
 mod tracking;
 mod transaction;
+mod watches;
 
 use generation_proto::format::Feature;
 use generation_proto::placement::Placement;

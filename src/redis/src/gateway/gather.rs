@@ -182,6 +182,14 @@ impl Gather {
         self.add_command(entry.map_or_else(|error| Part::Reply(error.into()), |entry| Part::Entry(Box::new(entry))));
     }
 
+    /// Adds a command that only reads, and is answered with `OK` if all these entries are.
+    pub(super) fn add_entries(&mut self, entries: Vec<Entry>) {
+        self.add_steps(Shape::Ok, entries.len(), false);
+        for entry in entries {
+            self.push(Part::Entry(Box::new(entry)));
+        }
+    }
+
     /// Adds a command with so many keys that their requests are made only as the pipeline takes them.
     pub(super) fn add_keys(&mut self, database: u8, each: Each, args: Args<'_>) {
         self.add_steps(each.shape, each.len, each.step(args, 0).writes());

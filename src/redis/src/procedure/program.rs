@@ -13,6 +13,8 @@
 //!          1 command      one item
 //!          2 block        u8 database of the watches, string of watches (key as a string, u64 version), items
 //!                         From format 8 on that byte may have a [`Guard`]: 64 a probe, or 128 a term, whose u64 follows it.
+//!                         From format 9 on it may have 32: the watches are followed by a string with a u64 for each
+//!                         whose version is 0, the log index at which its key was absent.
 //!          3 load         its body, as in the native protocol
 //!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
 //!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
@@ -75,6 +77,7 @@ const IS_FOLLOWERS: u8 = 128;
 /// What a follower's program begins with.
 const FOLLOWERS_HEAD: [u8; 5] = [Protocol::Resp2 as u8 | IS_FOLLOWERS, 0, 0, 0, 0];
 
+const HAS_ABSENCES: u8 = 32;
 const GUARD_PROBE: u8 = 64;
 const GUARD_TERM: u8 = 128;
 
@@ -220,10 +223,16 @@ impl Unit {
     }
 
     pub(crate) fn block(database: u8, watched_database: u8, watches: &[Watch]) -> Self {
+        let watches = watches.iter().map(|(key, version)| (&key[..], *version));
         Self::guarded_block(database, watched_database, watches, Guard::None)
     }
 
-    pub(crate) fn guarded_block(database: u8, watched_database: u8, watches: &[Watch], guard: Guard) -> Self {
+    pub(crate) fn guarded_block<'k>(
+        database: u8,
+        watched_database: u8,
+        watches: impl Iterator<Item = (&'k [u8], u64)>,
+        guard: Guard,
+    ) -> Self {
         let mut unit = Self::new(BLOCK, database, 256);
         match guard {
             Guard::None => unit.bytes.push(watched_database),
@@ -233,14 +242,22 @@ impl Unit {
                 unit.bytes.extend(term_id.to_le_bytes());
             }
         }
-        unit.databases |= u16::from(!watches.is_empty()) << watched_database;
         let start = begin_string(&mut unit.bytes);
         for (key, version) in watches {
+            unit.databases |= 1 << watched_database;
             put_string(&mut unit.bytes, key);
             unit.bytes.extend(version.to_le_bytes());
         }
         end_string(&mut unit.bytes, start);
         unit
+    }
+
+    /// Adds the log index at which each absent key was watched, to a block that has no items yet.
+    pub(crate) fn add_absences(&mut self, indexes: impl Iterator<Item = u64>) {
+        self.bytes[2] |= HAS_ABSENCES;
+        let start = begin_string(&mut self.bytes);
+        self.bytes.extend(indexes.flat_map(u64::to_le_bytes));
+        end_string(&mut self.bytes, start);
     }
 
     pub(crate) fn add_command(&mut self, command: Command, args: Args<'_>) {
@@ -605,6 +622,8 @@ pub(crate) enum Kind<'a> {
 pub(crate) struct Watches<'a> {
     pub(crate) database: u8,
     pub(crate) guard: Guard,
+    /// The log indexes at which the absent keys were read, if the block has them.
+    pub(crate) absences: &'a [[u8; 8]],
     rest: &'a [u8],
 }
 
@@ -612,14 +631,24 @@ impl<'a> Watches<'a> {
     fn take(rest: &mut &'a [u8]) -> Option<Self> {
         let head = *rest.split_off_first()?;
         let database = head % generation_proto::keyspace::DATABASES;
-        let guard = match head - database {
+        let guard = match (head - database) & !HAS_ABSENCES {
             0 => Guard::None,
             GUARD_PROBE => Guard::Probe,
             GUARD_TERM => Guard::Term(u64::from_le_bytes(generation_proto::wire::take_array(rest)?)),
             _ => return None,
         };
-        let rest = take_string(rest)?;
-        Some(Self { database, guard, rest })
+        let watches = take_string(rest)?;
+        let absences = if head & HAS_ABSENCES == 0 {
+            &[]
+        } else {
+            take_string(rest)?.as_chunks().0
+        };
+        Some(Self {
+            database,
+            guard,
+            absences,
+            rest: watches,
+        })
     }
 }
 

@@ -547,8 +547,12 @@ impl<'a> Slice<'a> {
             return Ok(false);
         }
         self.calls.database = watches.database;
+        let mut absences = watches.absences.iter().copied().map(u64::from_le_bytes);
         for (key, version) in watches {
-            if self.calls.version(key)? != version {
+            let absent_at = if version == 0 { absences.next() } else { None };
+            if self.calls.version(key)? != version
+                || absent_at.is_some_and(|index| self.calls.draft.may_be_written_after(self.calls.database, key, index))
+            {
                 return Ok(false);
             }
         }

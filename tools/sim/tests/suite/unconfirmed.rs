@@ -2,13 +2,19 @@
 
 use std::time::Duration;
 
-use generation_sim::{Host, NodeSetup, Resp, RespConnection, Sim};
+use generation_engine::format;
+use generation_sim::{Host, NodeSetup, OldRelease, Resp, RespConnection, Sim};
 
 use crate::common::{Cluster, Mutant, guards_against, replication};
 
 /// Three nodes with one shard, and the one that leads it.
 fn cluster() -> (Sim, usize) {
+    cluster_of(None)
+}
+
+fn cluster_of(old_release: Option<OldRelease>) -> (Sim, usize) {
     let setup = NodeSetup {
+        old_release,
         cores: 1,
         shards: 1,
         nodes: 3,
@@ -93,8 +99,8 @@ fn a_waiter_that_an_uncommitted_push_has_woken_gets_its_element_once_and_after_t
 
 #[test]
 fn a_block_is_aborted_if_a_deposed_leader_has_watched_its_key() {
-    guards_against(Mutant::WatchOutlivesTerm, || {
-        let (mut sim, leader) = cluster();
+    let script = |old_release| {
+        let (mut sim, leader) = cluster_of(old_release);
         let [watcher, other] = [leader, (leader + 1) % 3].map(|node| connect(&mut sim, node));
         assert_eq!(call(&mut sim, watcher, "WATCH key"), status("OK"));
         assert_eq!(execute(&mut sim, watcher), Resp::Array(vec![status("OK")]));
@@ -112,7 +118,11 @@ fn a_block_is_aborted_if_a_deposed_leader_has_watched_its_key() {
 
         assert_eq!(call(&mut sim, watcher, "WATCH key"), status("OK"));
         assert_eq!(execute(&mut sim, watcher), Resp::Array(vec![status("OK")]));
-    });
+    };
+    script(None);
+    // Later leaders also remember the key's removal.
+    let (format, until) = (format::PAGES, Duration::MAX);
+    guards_against(Mutant::WatchOutlivesTerm, || script(Some(OldRelease { format, until })));
 }
 
 #[test]

@@ -365,6 +365,11 @@ impl Draft for ProcedureDraft<'_, '_> {
         self.terms.term_id == term_id || active(Mutant::WatchOutlivesTerm)
     }
 
+    fn may_be_written_after(&self, database: u8, key: &[u8], index: u64) -> bool {
+        let entry = self.entry.as_ref();
+        entry.is_none_or(|entry| entry.machine.shard().may_be_written_after(database, key, index))
+    }
+
     fn admit_to_reserve(&mut self) {
         self.work.claim = Claim::Taking;
     }

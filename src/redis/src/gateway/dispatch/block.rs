@@ -10,31 +10,28 @@ use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 
 use super::bulk::Bulk;
 use super::handshake;
+use super::watches::Watches;
 use super::{Dispatcher, Progress, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
 use crate::gateway::gather::{self, Gather};
-use crate::gateway::pipeline::{NO_SLOT, State};
+use crate::gateway::pipeline::{Entry, NO_SLOT, State};
 use crate::gateway::queries;
 use crate::gateway::render::{Piece, Render, render_block};
 use crate::gateway::route::{self, Form, Outline, Route};
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::plan::{Plan, is_plain};
-use crate::procedure::program::{Guard, Unit, Watch};
+use crate::procedure::NEEDS_UPGRADE;
+use crate::procedure::program::{Guard, Unit};
 use crate::procedure::query::without_keys;
 use crate::script::Script;
 use crate::value::{Error, Protocol, Value};
-
-/// Keys that one connection watches.
-const MAX_WATCHES: usize = MAX_TXN_STEPS / 2;
 
 /// Commands of a block after which its edits of collections are kept in [bulk](Bulk).
 const BULK_AFTER: usize = 256;
 
 /// `INFO` commands of one block.
 const MAX_INFOS: usize = 16;
-
-const ONE_DATABASE: Error = Error::new("ERR the watched keys must be in one database");
 
 /// One command of a block that is being executed.
 enum Part<'a> {
@@ -220,31 +217,39 @@ impl Block {
 
 impl Dispatcher<'_> {
     pub(super) fn watch(&mut self, args: Args<'_>) -> Result<Progress, Error> {
-        let watched = self.client.transaction.watches().iter().map(|(key, _)| key.as_slice());
+        let watched = self.client.transaction.watches().versions().take(1).map(|(key, _)| key);
         let slot = self.common_slot(watched.chain(args.from(1))).ok_or(Error::CROSS_SLOT)?;
-        let (client, cx) = (&mut *self.client, self.shared.context);
-        if !client.transaction.watch_in(client.database) {
-            return Err(ONE_DATABASE);
-        }
-        if client.transaction.watches().len() + args.len() - 1 > MAX_WATCHES {
-            return Err(format!("ERR a connection may watch {MAX_WATCHES} keys").into());
-        }
+        let (database, cx, watches) = (
+            self.client.database,
+            self.shared.context,
+            self.client.transaction.watches_mut(),
+        );
         // The empty key never changes.
-        let keys = || args.from(1).filter(|key| !key.is_empty());
-        let steps = keys().map(|key| Ok(Step::new(cx.key(key)?, Action::Get)));
-        let steps = steps.collect::<Result<Vec<_>, Error>>()?;
-        if steps.is_empty() {
-            return Ok(self.reply(&Value::OK));
+        let keys = args.from(1).filter(|key| !key.is_empty()).map(|key| cx.key(key));
+        let keys = keys.collect::<Result<Vec<_>, _>>()?;
+        watches.admit(database, &keys)?;
+        if self.shared.lacks(Feature::Procedures) && watches.len() + keys.len() > MAX_TXN_STEPS / 2 {
+            return Err(Error::new(NEEDS_UPGRADE));
         }
-        let frames = &mut self.shared.frames;
-        let frame = if self.shared.supports(Feature::BlockGuards) {
-            frames.unconfirmed(client.database, &steps, &cx.limits)?
-        } else {
-            frames.transaction(client.database, &[], &steps, &cx.limits)?
+        let Some(longest) = keys.iter().map(|key| key.len()).max() else {
+            return Ok(self.reply(&Value::OK));
         };
+        let (frames, mut entries) = (&mut self.shared.frames, Vec::new());
+        for keys in keys.chunks(MAX_TXN_STEPS.min(cx.limits.max_txn_len() / 2 / longest)) {
+            let steps: Vec<_> = keys.iter().map(|key| Step::new(key, Action::Get)).collect();
+            let frame = if cx.supports(Feature::BlockGuards) {
+                frames.unconfirmed(database, &steps, &cx.limits)?
+            } else {
+                frames.transaction(database, &[], &steps, &cx.limits)?
+            };
+            let render = Render::Watch(keys.iter().map(|key| key.to_vec()).collect());
+            entries.push(Entry::of_request(frame.into(), render, (slot, database)));
+        }
         // The next command may be the one that needs the versions.
-        client.awaits_idle = true;
-        Ok(self.request(frame.into(), Render::Watch(keys().map(<[u8]>::to_vec).collect()), slot))
+        self.client.awaits_idle = true;
+        let mut gather = Gather::new(None);
+        gather.add_entries(entries);
+        Ok(self.gather(false, |_| gather))
     }
 
     pub(super) fn exec(&mut self) -> Result<Progress, Error> {
@@ -273,7 +278,7 @@ impl Dispatcher<'_> {
         Ok(progress)
     }
 
-    fn run_block(&mut self, block: &Block, watches: &[Watch]) -> Result<Progress, Error> {
+    fn run_block(&mut self, block: &Block, watches: &Watches) -> Result<Progress, Error> {
         let (commands, mut figures) = (&block.commands, block.figures.iter().cloned());
         let slot = self.slot_of_block(block, watches);
         let (mut database, entries) = (self.client.database, self.pipeline.seqs().end);
@@ -302,11 +307,12 @@ impl Dispatcher<'_> {
     }
 
     /// The slot of all keys of a block, if they have the same one.
-    fn slot_of_block(&self, block: &Block, watches: &[Watch]) -> Option<u16> {
+    fn slot_of_block(&self, block: &Block, watches: &Watches) -> Option<u16> {
         let (placement, mut database) = (&self.shared.context.routing.placement, self.client.database);
         let watched = watches
-            .iter()
-            .map(|(key, _)| placement.slot_of(self.client.transaction.watched_database(), key));
+            .versions()
+            .take(1)
+            .map(|(key, _)| placement.slot_of(watches.database(), key));
         let home = placement.home(database);
         let of_bulks = block.bulks.iter().flat_map(|(_, bulk)| bulk.slots());
         let of_bulks = of_bulks.map(|slot| home.unwrap_or(slot));
@@ -349,7 +355,7 @@ impl Dispatcher<'_> {
         part.unwrap_or_else(|error| Part::Reply(error.into()))
     }
 
-    fn run_parts(&mut self, parts: Vec<Part<'_>>, slot: Option<u16>, watches: &[Watch]) -> Result<Progress, Error> {
+    fn run_parts(&mut self, parts: Vec<Part<'_>>, slot: Option<u16>, watches: &Watches) -> Result<Progress, Error> {
         let is_steps = parts.iter().all(Part::is_steps);
         let steps = || parts.iter().flat_map(Part::steps);
         let pieces = || parts.iter().map(Part::piece).collect::<Box<[_]>>();
@@ -364,16 +370,18 @@ impl Dispatcher<'_> {
             Part::Command(_, database, _) if !part.steps().is_empty() => Some(*database),
             _ => None,
         });
-        let watched = watches.first().map(|_| self.client.transaction.watched_database());
+        let watched = (!watches.is_empty()).then(|| watches.database());
         let database = watched.or_else(|| databases.next()).unwrap_or_default();
-        let is_transaction =
-            is_steps && databases.all(|other| other == database) && self.guard_of(watches) == Guard::None;
+        let is_transaction = is_steps
+            && databases.all(|other| other == database)
+            && watches.guard() == Guard::None
+            && !self.checks_absences(watches);
         let unchanged = watches
-            .iter()
+            .versions()
             .take_while(|_| is_transaction)
             .map(|(key, version)| Compare {
                 key,
-                test: Test::Version(Relation::Equal, *version),
+                test: Test::Version(Relation::Equal, version),
             });
         let compares: Vec<_> = unchanged.collect();
         let steps: Vec<_> = steps().take_while(|_| is_steps && slot.is_some()).copied().collect();
@@ -406,18 +414,21 @@ impl Dispatcher<'_> {
         })
     }
 
-    /// The guard of the block that has these watches. Only a procedure checks one.
-    fn guard_of(&self, watches: &[Watch]) -> Guard {
-        watches.first().map_or(Guard::None, |_| self.client.transaction.guard())
+    /// Whether the leader is to check that no watched key has come and gone. Only a procedure does that.
+    fn checks_absences(&self, watches: &Watches) -> bool {
+        self.shared.supports(Feature::AbsenceWatches) && watches.absences().next().is_some()
     }
 
-    fn unit(&self, parts: &[Part<'_>], watches: &[Watch]) -> Unit {
+    fn unit(&self, parts: &[Part<'_>], watches: &Watches) -> Unit {
         let mut unit = Unit::guarded_block(
             self.client.database,
-            self.client.transaction.watched_database(),
-            watches,
-            self.guard_of(watches),
+            watches.database(),
+            watches.versions(),
+            watches.guard(),
         );
+        if self.checks_absences(watches) {
+            unit.add_absences(watches.absences());
+        }
         for part in parts {
             match part {
                 Part::Command(stored, ..) if stored.args.shared().is_some() => {

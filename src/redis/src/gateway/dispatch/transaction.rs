@@ -1,25 +1,15 @@
 //! What `WATCH` and `MULTI` build up until `EXEC`.
-//!
-//! A leader answers `WATCH` without confirming that it still leads. A stale version of a key that is present can only abort the block,
-//! because versions never return. Absence does return, so a block that relies on it is guarded by the term of that leader.
 
 use super::block::Block;
+use super::watches::Watches;
 use crate::command::Command;
-use crate::procedure::program::{Guard, Watch};
 use crate::value::Value;
 
-/// No leader is in this term.
-const NO_TERM: u64 = u64::MAX;
-
-/// See the module.
+/// A connection's block and watches.
 #[derive(Debug, Default)]
 pub(in crate::gateway) struct Transaction {
     block: Option<Block>,
-    /// The watched keys, which are all in one slot of one database.
-    watches: Vec<Watch>,
-    watched_database: u8,
-    /// The guard of those watches.
-    guard: Guard,
+    watches: Watches,
     /// The entry of a block, and the database that it selects if it is executed.
     selecting: Option<(u64, u8)>,
 }
@@ -65,12 +55,12 @@ impl Transaction {
     }
 
     /// Takes the block and the watches for `EXEC`. Without a block, the watches stay.
-    pub(super) fn take(&mut self) -> Option<(Block, Vec<Watch>)> {
+    pub(super) fn take(&mut self) -> Option<(Block, Watches)> {
         Some((self.block.take()?, std::mem::take(&mut self.watches)))
     }
 
     /// Undoes [`Transaction::take`] for an `EXEC` that is offered again.
-    pub(super) fn restore(&mut self, block: Block, watches: Vec<Watch>) {
+    pub(super) fn restore(&mut self, block: Block, watches: Watches) {
         (self.block, self.watches) = (Some(block), watches);
     }
 
@@ -79,38 +69,12 @@ impl Transaction {
         (self.block, self.watches) = Default::default();
     }
 
-    pub(in crate::gateway) fn watches(&self) -> &[Watch] {
+    pub(in crate::gateway) fn watches(&self) -> &Watches {
         &self.watches
     }
 
-    pub(super) const fn watched_database(&self) -> u8 {
-        self.watched_database
-    }
-
-    pub(super) const fn guard(&self) -> Guard {
-        self.guard
-    }
-
-    /// Chooses the database of the next watches. Returns `false` if keys of another one are watched.
-    pub(super) const fn watch_in(&mut self, database: u8) -> bool {
-        if self.watches.is_empty() {
-            (self.watched_database, self.guard) = (database, Guard::None);
-        }
-        self.watched_database == database
-    }
-
-    /// Notes the versions of watched keys. The first `WATCH` of a key counts. `term_id` is 0 if they were confirmed.
-    pub(in crate::gateway) fn watch<'k>(&mut self, versions: impl Iterator<Item = (&'k Vec<u8>, u64)>, term_id: u64) {
-        for (key, version) in versions {
-            if self.watches.iter().all(|(watched, _)| watched != key) {
-                self.watches.push((key.clone(), version));
-                if version == 0 && term_id != 0 {
-                    // One of two leaders was deposed when it answered, or has been since.
-                    let is_same = [Guard::None, Guard::Term(term_id)].contains(&self.guard);
-                    self.guard = Guard::Term(if is_same { term_id } else { NO_TERM });
-                }
-            }
-        }
+    pub(in crate::gateway) const fn watches_mut(&mut self) -> &mut Watches {
+        &mut self.watches
     }
 
     /// Notes that the block which has just started selects a database.
@@ -132,26 +96,6 @@ impl Transaction {
     /// The memory that it holds, in bytes.
     #[inline]
     pub(super) fn size(&self) -> usize {
-        self.block.as_ref().map_or(0, Block::size) + self.watches.iter().map(|(key, _)| key.len()).sum::<usize>()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_that_two_leaders_have_called_absent_abort_the_block() {
-        let mut transaction = Transaction::default();
-        for (key, term_id, guard) in [
-            ("a", 2, 2),
-            ("b", 0, 2),
-            ("c", 2, 2),
-            ("d", 1, NO_TERM),
-            ("e", 2, NO_TERM),
-        ] {
-            transaction.watch([(&key.as_bytes().to_vec(), 0)].into_iter(), term_id);
-            assert_eq!(transaction.guard(), Guard::Term(guard), "{key}");
-        }
+        self.block.as_ref().map_or(0, Block::size) + self.watches.size()
     }
 }
