@@ -5,7 +5,7 @@ import threading
 import unittest
 from typing import Any, ClassVar
 
-from harness import NIL, Cluster, Command, Valkey, Wire, wait_until
+from harness import NIL, SLICED, Cluster, Command, Valkey, Wire, wait_until
 
 SHARDED, UNSHARDED, OTHER = 0, 1, 2
 ABORTED = ("*", "-1")
@@ -133,6 +133,28 @@ class Slots(Base):
             self.assertEqual(bool(taken), reply == 1, reply)
             moved += taken
         self.assertEqual(moved, [b"%d" % n for n in range(count)])
+
+
+class OneShard(unittest.TestCase):
+    def test_a_move_is_one_unit_and_waits_for_a_script_in_its_target(self) -> None:
+        cluster = Cluster("--as-redis", "--nodes", "2", "--cores", "1", "--shards", "1", env=SLICED)
+        self.addCleanup(cluster.stop)
+        here, there, pusher, count = cluster.connect(1), cluster.connect(2), cluster.connect(2), 100
+        there("SELECT", 1)
+        thread = threading.Thread(target=lambda: [pusher("RPUSH", "jobs", n) for n in range(count)])
+        thread.start()
+        take = "local jobs = redis.call('lrange', 'jobs', 0, -1) for _ = 1, 9 do redis.call('incr', 'n') end "
+        take += "redis.call('del', 'jobs') return jobs"
+        taken: list[bytes] = []
+        while thread.is_alive() or here("EXISTS", "jobs") or there("EXISTS", "jobs"):
+            there.send([["EVAL", take, 0]])
+            self.assertIn(here("MOVE", "jobs", 1), (0, 1))
+            taken += there.read()
+        self.assertEqual(taken, [b"%d" % n for n in range(count)])
+
+        text = b"v" * 9_000_000
+        self.assertEqual(here.pipeline([["SET", "a", text], ["COPY", "a", "b", "DB", 1]]), ["OK", 1])
+        self.assertTrue(there("GET", "b") == text)
 
 
 class Watches(Base):

@@ -25,7 +25,9 @@ use generation_proto::{Limits, Status};
 
 pub use self::element::ElementChange;
 use self::program::UnitResult;
-pub use self::program::{commands_in, is_followers, is_retry, parcel_bytes, program_of_load, program_of_load_piece};
+pub use self::program::{
+    commands_in, is_followers, is_retry, parcel_bytes, program_of_load, program_of_load_piece, spans_slots,
+};
 pub use self::query::{Answered, Unanswered, answer};
 pub(crate) use self::run::BRIEF_REPLY_BYTES;
 pub use self::run::{Finished, Run, Runner};

@@ -373,8 +373,8 @@ impl Dispatcher<'_> {
             let (setting, protocol) = (context.setting(database, 0), self.pipeline.protocol);
             return Ok(self.reply(&without_keys(command, args, setting, protocol)));
         };
-        if slots.any(|other| other != slot) {
-            return self.transfer(command, args);
+        if let Some(other) = slots.find(|other| *other != slot) {
+            return self.transfer(command, args, slot, other);
         }
         let entry = queries::entry((command, args), (slot, database), self.pipeline.protocol, self.shared)?;
         self.pipeline.push(entry);
@@ -383,7 +383,7 @@ impl Dispatcher<'_> {
 
     /// Starts a command whose keys are in several slots, if it takes a key to another database.
     #[cold]
-    fn transfer(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+    fn transfer(&mut self, command: Command, args: Args<'_>, from_slot: u16, to_slot: u16) -> Result<Progress, Error> {
         let database = self.client.database;
         let target = command.target(args).filter(|target| *target != database);
         let target = target.ok_or(Error::CROSS_SLOT)?;
@@ -395,6 +395,11 @@ impl Dispatcher<'_> {
         }
         if !self.is_idle {
             return Ok(Progress::Postponed);
+        }
+        let calls = &self.shared.calls;
+        if self.shared.supports(Feature::ShardMoves) && calls.shard_of(from_slot) == calls.shard_of(to_slot) {
+            self.client.awaits_idle = true;
+            return self.procedure(Unit::of_move(database, command, args), from_slot);
         }
         self.client.barrier = Barrier::Transfer(Transfer::new(command, args, (database, target))?);
         Ok(Progress::Taken)

@@ -1,4 +1,4 @@
-//! `MOVE` and `COPY` to a database in which the key has another slot. No unit spans two slots, so the value travels
+//! `MOVE` and `COPY` to a database in which the key has another shard. No unit spans two shards, so the value travels
 //! through the gateway.
 //!
 //! ```text
@@ -173,7 +173,8 @@ impl Transfer {
     fn restore(&self, mut reply: &[u8], shared: &mut Shared) -> Option<Next> {
         number(&mut reply, b'*')?;
         let expires_at_ms = number(&mut reply, b':')?;
-        if expires_at_ms == -2 {
+        // A hash whose fields have all expired has no payload either.
+        if matches!(reply, b"$-1\r\n" | b"_\r\n") {
             return Some(Next::Done(Value::Integer(0)));
         }
         if let Some(error) = error_in(reply) {

@@ -89,6 +89,8 @@ pub(super) struct Calls<'a> {
     /// What the current unit has published, and its keyspace events.
     pub(super) messages: Vec<u8>,
     pub(super) asks: Asks<'a>,
+    /// The procedure's program.
+    pub(super) program: &'a [u8],
     /// The program or the parcel that the units lie in.
     pub(super) source: &'a Bytes,
     /// The node's free memory by its last reading.

@@ -18,6 +18,7 @@
 //!          3 load         its body, as in the native protocol
 //!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
 //!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
+//!          5 move         from format 9 on, and alone in its program: one item, whose target is in another slot of the shard
 //! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1,
 //!                and from format 8 on a function by the SHA-1 of its library and its own name, as one word
 //!          u8 1, u8 database: SELECT
@@ -64,6 +65,7 @@ const COMMAND: u8 = 1;
 const BLOCK: u8 = 2;
 const LOAD: u8 = 3;
 const PIECE: u8 = 4;
+const MOVE: u8 = 5;
 
 /// Added to the kind of a brief read.
 const BRIEF: u8 = 128;
@@ -169,6 +171,13 @@ impl Unit {
     pub(crate) fn of(database: u8, command: Command, args: Args<'_>) -> Self {
         let mut unit = Self::new(COMMAND, database, args.len_bytes() + 16);
         unit.add_command(command, args);
+        unit
+    }
+
+    /// The unit of a `MOVE` or `COPY` whose target is in another slot of the same shard. It must not join a chain.
+    pub(crate) fn of_move(database: u8, command: Command, args: Args<'_>) -> Self {
+        let mut unit = Self::of(database, command, args);
+        unit.bytes[0] = MOVE;
         unit
     }
 
@@ -560,6 +569,11 @@ pub fn is_followers(program: &[u8]) -> bool {
     program.starts_with(&FOLLOWERS_HEAD)
 }
 
+/// Whether a program writes to a second slot of its shard. It never pauses, and must not start while a slot is locked.
+pub fn spans_slots(program: &[u8]) -> bool {
+    Program::parse(program).is_some_and(|program| program.units.get(4) == Some(&MOVE))
+}
+
 /// Whether an earlier attempt of a procedure may have been executed, or may be yet.
 pub fn is_retry(program: &[u8]) -> bool {
     Program::parse(program).is_some_and(|program| program.sources.starts_with(RETRY))
@@ -658,7 +672,7 @@ impl<'a> Parsed<'a> {
         let is_brief = kind & BRIEF != 0;
         let kind = match kind & !BRIEF {
             TRANSACTION => Kind::Transaction,
-            COMMAND => Kind::Command,
+            COMMAND | MOVE => Kind::Command,
             LOAD => Kind::Load,
             BLOCK => Kind::Block(Watches::take(&mut rest)?),
             _ => return None,

@@ -301,6 +301,7 @@ impl Runner {
                 work: 0,
                 messages: std::mem::take(&mut run.messages),
                 asks: program.asks,
+                program: &bytes,
                 source,
                 free_bytes,
                 is_in_script: false,

@@ -18,7 +18,7 @@ use generation_env::types::origin::Origin;
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
 use generation_redis::libraries;
-use generation_redis::procedure::{Finished, is_retry, statuses, stopped, visit_uses};
+use generation_redis::procedure::{Finished, is_retry, spans_slots, statuses, stopped, visit_uses};
 
 use super::draft::{FULL_KEYS, Fate, Work};
 use super::fairness::Permit;
@@ -95,7 +95,7 @@ impl Round {
         while !is_starved && self.has_room(&page.entry, turn) && had_long == turn.long.is_some() {
             let is_locked = |procedure: &Queued| {
                 let shard = page.entry.machine.shard();
-                (shard.has_lock() && shard.is_scope_locked(procedure.scope()))
+                (shard.has_lock() && (shard.is_scope_locked(procedure.scope()) || spans_slots(&procedure.program)))
                     || (procedure.is_long && !may_be_long(&page.entry, turn.permit))
             };
             let Some(procedure) = turn.lines.pop(turn.tools.executor.moment.now, is_locked) else {

@@ -7,6 +7,7 @@ use crate::collections::{Access, Call, Handler, Keyspace, NoKeys};
 use crate::command::{Command, Flags, Kind, Price};
 use crate::parser::{Args, OwnedArgs};
 use crate::procedure::events::Edits;
+use crate::procedure::program::spans_slots;
 use crate::procedure::query::without_keys;
 use crate::procedure::stopped;
 use crate::value::{Error, ErrorKind, Protocol, Value};
@@ -105,7 +106,9 @@ impl Calls<'_> {
         for &(database, key, _) in keys.iter().take(1 + WINDOW) {
             if database == self.database {
                 self.check_slot(key)?;
-            } else if self.slot != Some(self.context.routing.placement.slot_of(database, key)) {
+            } else if self.slot != Some(self.context.routing.placement.slot_of(database, key))
+                && !spans_slots(self.program)
+            {
                 return Ok(Some(Error::OTHER_PLACEMENT.into()));
             } else if !self.draft.covers(database)? {
                 return Err(Halt::NeedsFullProcedure);
