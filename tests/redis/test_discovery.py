@@ -193,7 +193,9 @@ class Replies(Base):
                 self.assertEqual(wire("HELLO", 2)[11], b"master" if node == master else b"replica")
                 self.assertIn(wire("INFO", "replication"), wire("INFO"))
                 self.assertIn(b"role:%s" % role[0], wire("INFO"))
-                self.assertEqual([wire("INCR", "n"), self.cluster.connect(node)("ROLE")[0]], [node, b"master"])
+                self.assertEqual(wire("INCR", "n"), node)
+                # No replica names the Redis port as its master.
+                self.assertEqual(self.cluster.connect(node)("ROLE"), [b"master", 0, []])
             listed = re.findall(rb"slave\d:ip=(.*),port=(\d+),state=online,offset=(0)", wires[master]("INFO"))
             self.assertEqual([list(fields) for fields in listed], replicas)
 

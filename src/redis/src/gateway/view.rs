@@ -6,7 +6,7 @@
 //!
 //! | port | it says that it is | other nodes are named at their |
 //! |---|---|---|
-//! | Redis | the master, so that any single URL works | role port |
+//! | Redis | the master, so that any single URL works | none: they would name another address as their master |
 //! | role | what it is in the view | role port |
 //! | Redis Cluster | what `CLUSTER NODES` lists it as | Redis Cluster port |
 //!
@@ -18,7 +18,7 @@ use generation_proto::keyspace::DATABASES;
 
 use super::discovery::{Listed, Member};
 use super::shared::Shared;
-use crate::topology::{Endpoint, Endpoints, Port};
+use crate::topology::{Endpoint, Port};
 use crate::value::Value;
 
 /// See the module.
@@ -94,11 +94,6 @@ impl<'a> View<'a> {
         groups
     }
 
-    /// Whether a node's role on a port cannot be told before the other nodes are known.
-    pub(super) const fn needs_topology(port: Port, own: &Endpoints) -> bool {
-        matches!(port, Port::Cluster | Port::Role) || own.role.is_some()
-    }
-
     /// The role of a node on one of the ports that serve data.
     pub(super) fn role(self, node: u64, port: Port) -> Role {
         match port {
@@ -106,10 +101,12 @@ impl<'a> View<'a> {
             // The majority has a master of its own.
             Port::Role if self.shared.discovery.is_cut_off() => Role::Replica(None),
             Port::Role if self.master().0 != node => Role::Replica(Some(self.master().1.role_or_standalone().clone())),
-            Port::Role | Port::Standalone | Port::Sentinel => {
-                let others = self.replicas().filter(|(other, _)| *other != node);
-                Role::Master(others.filter_map(|(_, endpoints)| endpoints.role.clone()).collect())
-            }
+            Port::Standalone | Port::Sentinel => Role::Master(Vec::new()),
+            Port::Role => Role::Master(
+                self.replicas()
+                    .filter_map(|(_, endpoints)| endpoints.role.clone())
+                    .collect(),
+            ),
         }
     }
 

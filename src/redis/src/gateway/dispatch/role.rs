@@ -1,5 +1,6 @@
 //! `ROLE`, and the role in `HELLO` and `INFO`.
 
+use super::legacy::AskedRole;
 use super::{Dispatcher, Progress};
 use crate::gateway::info::sections;
 use crate::gateway::view::{Role, View, master_names};
@@ -37,7 +38,7 @@ impl Dispatcher<'_> {
         (has_role || self.asks_for_primary(args)) && self.awaits_topology()
     }
 
-    const fn role_needs_topology(&self) -> bool {
-        View::needs_topology(self.client.modes.port(), &self.shared.config.endpoints)
+    fn role_needs_topology(&self) -> bool {
+        matches!(self.client.modes.port(), Port::Cluster | Port::Role) || self.client.asked_role == AskedRole::Replica
     }
 }
