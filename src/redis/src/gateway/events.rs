@@ -11,7 +11,7 @@ use generation_proto::keyspace::DATABASES;
 
 use super::shared::Shared;
 use super::view::{View, database_of, master_names};
-use crate::topology::Endpoint;
+use crate::topology::{Endpoint, Endpoints};
 
 /// For how long a replica is down before its clients are sent on. A node that is cut off takes about so long to notice
 /// that.
@@ -24,7 +24,7 @@ type Event = (&'static str, String);
 #[derive(Debug)]
 pub(super) struct Masters {
     /// The master of each database.
-    by_database: [(u64, Endpoint); DATABASES as usize],
+    by_database: [(u64, Endpoints); DATABASES as usize],
     /// The other nodes, each with its address as a replica and since when it is down.
     nodes: BTreeMap<u64, (Endpoint, Option<Instant>)>,
     /// The names that clients had asked for when it subscribed.
@@ -36,7 +36,7 @@ impl Masters {
         let mut masters = Self {
             by_database: std::array::from_fn(|database| {
                 let (node, endpoints) = View::of(database as u8, shared).master();
-                (node, endpoints.standalone.clone())
+                (node, endpoints.clone())
             }),
             nodes: BTreeMap::new(),
             names: shared.config.board.master_names(),
@@ -54,13 +54,9 @@ impl Masters {
         let mut events = self.follow_masters(shared);
         for (channel, node, replica) in self.follow_nodes(shared) {
             for name in self.names(shared) {
-                let (master, Endpoint { host, port }) = &self.by_database[usize::from(database_of(name.as_bytes()))];
+                let (master, endpoints) = &self.by_database[usize::from(database_of(name.as_bytes()))];
                 if *master != node {
-                    let text = format!(
-                        "slave {replica} {} {} @ {name} {host} {port}",
-                        replica.host, replica.port
-                    );
-                    events.push((channel, text));
+                    events.push((channel, describe_replica(&replica, &name, &endpoints.standalone)));
                 }
             }
         }
@@ -72,17 +68,22 @@ impl Masters {
         for database in 0..DATABASES {
             let (node, endpoints) = View::of(database, shared).master();
             let (told, new) = (&mut self.by_database[usize::from(database)], &endpoints.standalone);
-            if told.1 == *new {
+            if told.1.standalone == *new {
                 continue;
             }
-            let (former, old) = std::mem::replace(told, (node, new.clone()));
+            let (former, ports) = std::mem::replace(told, (node, endpoints.clone()));
+            let (old, is_down) = (&ports.standalone, shared.discovery.member(former).is_none());
             let names = self.names(shared).into_iter();
             for name in names.filter(|name| database_of(name.as_bytes()) == database) {
-                if shared.discovery.member(former).is_none() {
+                if is_down {
                     events.push(("+sdown", format!("master {name} {} {}", old.host, old.port)));
                 }
                 let text = format!("{name} {} {} {} {}", old.host, old.port, new.host, new.port);
                 events.push(("+switch-master", text));
+                // Clients may read from it since it was a replica, and it had no such event while it was the master.
+                if is_down && !self.nodes.contains_key(&former) {
+                    events.push(("+sdown", describe_replica(ports.role_or_standalone(), &name, new)));
+                }
             }
         }
         events
@@ -112,4 +113,10 @@ impl Masters {
         let asked = self.names.iter().cloned().chain(shared.config.board.master_names());
         asked.chain(master_names(shared).map(Arc::from)).collect()
     }
+}
+
+/// The text of an event about a replica of the master with this name.
+fn describe_replica(replica: &Endpoint, name: &str, master: &Endpoint) -> String {
+    let Endpoint { host, port } = replica;
+    format!("slave {replica} {host} {port} @ {name} {} {}", master.host, master.port)
 }

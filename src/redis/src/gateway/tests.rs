@@ -17,7 +17,11 @@ use generation_proto::keyspace::KeyCounts;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
 use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
 
-use crate::{Chunks, Config, ConnectionId, Gateway, Host, Moment, Node, Sharing, State, Submission};
+use super::events::Masters;
+use crate::{
+    Chunks, Config, ConnectionId, Endpoint, Endpoints, Gateway, Host, Moment, Node, Sharing, State, Submission,
+    Topology,
+};
 
 generation_mutants::planted! {
     a_read_behind_one_that_fails_sees_no_older_state_than_those_before_that: OverlapUnchecked,
@@ -628,6 +632,30 @@ fn the_texts_that_released_gateways_compare_are_unchanged() {
         generation_proto::diagnostics::NODE_REMOVED,
         "this node was removed from the cluster: connect to one of its members"
     );
+}
+
+#[test]
+fn a_lost_master_is_reported_down_as_a_replica_however_long_the_election_takes() {
+    for election_ticks in 1..15 {
+        let shared = &mut Core::new(0, &[]).gateway.shared;
+        let (host, mut masters, mut events) = ("lost".to_owned(), None, Vec::new());
+        let mut lost = Some(Endpoints {
+            standalone: Endpoint { host, port: 2 },
+            ..Endpoints::default()
+        });
+        for tick in 0..20 {
+            let topology = Topology {
+                others: lost.take().into_iter().map(|endpoints| (2, endpoints)).collect(),
+                leaders: vec![if tick < election_ticks { 2 } else { 1 }],
+                is_cut_off: false,
+            };
+            shared.now += Duration::from_millis(100);
+            shared.discovery.update(topology, shared.now);
+            events.extend(masters.get_or_insert_with(|| Masters::new(shared)).catch_up(shared));
+        }
+        events.retain(|(channel, text)| *channel == "+sdown" && text.starts_with("slave lost:2 lost 2 @ db0 "));
+        assert_eq!(events.len(), 1, "{election_ticks}");
+    }
 }
 
 #[cfg(test)]
