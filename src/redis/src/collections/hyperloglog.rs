@@ -8,6 +8,8 @@
 //!
 //! `PFCOUNT` is a read here: it uses a cached count, and stores none.
 
+use std::collections::BTreeMap;
+
 use super::{Call, Outcome, count, reply};
 use crate::value::{Error, Value};
 
@@ -30,6 +32,15 @@ const SPARSE_MAX: u8 = 32;
 /// What a pass over all registers and the hash of an element count as, in Lua instructions.
 const PASS_WORK: usize = 1_000;
 const ELEMENT_WORK: usize = 4;
+
+/// The most elements that are added to a sparse string without unpacking it. Each takes a pass over its runs.
+const FEW_ELEMENTS: usize = 16;
+
+/// The most elements that are added to a dense string without unpacking it.
+const MANY_ELEMENTS: usize = 512;
+
+/// The one run of an empty sparse string.
+const ALL_ZEROS: [u8; 2] = [0x7f, 0xff];
 
 const INVALID: Error = Error::new("WRONGTYPE Key is not a valid HyperLogLog string value.");
 const CORRUPTED: Error = Error::new("INVALIDOBJ Corrupted HLL object detected");
@@ -74,6 +85,127 @@ const fn place_of(index: usize) -> (usize, usize) {
 
 fn group_at(string: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([string[at], string[at + 1], string[at + 2], 0])
+}
+
+/// The registers of a dense string, in fours.
+fn unpacked(string: &[u8]) -> impl Iterator<Item = [u8; 4]> {
+    let (groups, _) = string[HEAD_LEN..].as_chunks();
+    groups.iter().map(|&[low, middle, high]| {
+        let group = u32::from_le_bytes([low, middle, high, 0]);
+        [group, group >> 6, group >> 12, group >> 18].map(|bits| bits as u8 & 0x3f)
+    })
+}
+
+/// Adjacent registers of one value.
+#[derive(Clone, Copy)]
+struct Run {
+    value: u8,
+    len: usize,
+}
+
+impl Run {
+    /// Takes the first run of a sparse string's registers.
+    #[inline]
+    fn take(rest: &mut &[u8]) -> Option<Self> {
+        let first = *rest.split_off_first()?;
+        let (value, more) = match first >> 6 {
+            0 => (0, first.into()),
+            1 => (0, u16::from_be_bytes([first & 0x3f, *rest.split_off_first()?])),
+            _ => ((first >> 2 & 0x1f) + 1, (first & 3).into()),
+        };
+        let len = usize::from(more) + 1;
+        Some(Self { value, len })
+    }
+
+    fn put(self, out: &mut Vec<u8>) {
+        match (self.value, self.len) {
+            (_, 0) => {}
+            (0, len @ ..=64) => out.push(len as u8 - 1),
+            (0, len) => out.extend((0x4000 | (len as u16 - 1)).to_be_bytes()),
+            (value, len) => out.extend(
+                (0..len)
+                    .rev()
+                    .step_by(4)
+                    .map(|more| 0x80 | (value - 1) << 2 | more.min(3) as u8),
+            ),
+        }
+    }
+}
+
+/// Raises a register of a sparse string. Returns whether it was lower, or `None` if the string cannot hold the rank.
+fn raise_sparse(string: &mut Vec<u8>, mut index: usize, rank: u8) -> Option<bool> {
+    let mut rest = &string[HEAD_LEN..];
+    let (mut before, mut from_before) = (Run { value: 0, len: 0 }, rest.len());
+    let Run { value, len } = loop {
+        let (from_run, run) = (rest.len(), Run::take(&mut rest)?);
+        if index < run.len {
+            break run;
+        }
+        (before, from_before, index) = (run, from_run, index - run.len);
+    };
+    if value >= rank || rank > SPARSE_MAX {
+        return (value >= rank).then_some(false);
+    }
+    // Its neighbours are encoded again, because they may join it.
+    let parts = [(value, index), (rank, 1), (value, len - index - 1)].map(|(value, len)| Run { value, len });
+    let (mut open, mut encoded) = (before, Vec::new());
+    for run in parts.into_iter().chain(Run::take(&mut rest)).filter(|run| run.len > 0) {
+        if run.value == open.value && run.value > 0 {
+            open.len += run.len;
+        } else {
+            std::mem::replace(&mut open, run).put(&mut encoded);
+        }
+    }
+    open.put(&mut encoded);
+    let replaced = string.len() - from_before..string.len() - rest.len();
+    string.splice(replaced, encoded);
+    Some(true)
+}
+
+/// How many registers have each value.
+struct Histogram([u32; 64]);
+
+impl Histogram {
+    fn of_registers(registers: &[u8]) -> Self {
+        let mut counts = [0; 64];
+        for register in registers {
+            counts[usize::from(register & 0x3f)] += 1;
+        }
+        Self(counts)
+    }
+
+    /// Counts a string's registers without unpacking it. `None` if it is corrupted.
+    fn of_string(string: &[u8]) -> Option<Self> {
+        let mut counts = [0; 64];
+        if is_dense(string) {
+            for four in unpacked(string) {
+                for register in four {
+                    counts[usize::from(register)] += 1;
+                }
+            }
+            return Some(Self(counts));
+        }
+        let (mut rest, mut left) = (&string[HEAD_LEN..], REGISTERS);
+        while !rest.is_empty() {
+            let run = Run::take(&mut rest)?;
+            left = left.checked_sub(run.len)?;
+            counts[usize::from(run.value)] += run.len as u32;
+        }
+        (left == 0).then_some(Self(counts))
+    }
+
+    /// The estimator of Ertl, "New cardinality estimation algorithms for `HyperLogLog` sketches" (2017), algorithm 6.
+    #[expect(clippy::cast_sign_loss, reason = "an estimate is not negative")]
+    fn estimate(&self) -> u64 {
+        let counts = self.0.map(f64::from);
+        let all = REGISTERS as f64;
+        let full = all * tau(1.0 - counts[RANK_BITS + 1] / all);
+        let sum = counts[1..=RANK_BITS]
+            .iter()
+            .rev()
+            .fold(full, |sum, count| (sum + count) * 0.5);
+        (0.5 / std::f64::consts::LN_2 * all * all / (sum + all * sigma(counts[0] / all))).round() as u64
+    }
 }
 
 /// `MurmurHash64A` (Austin Appleby) with Redis's seed.
@@ -132,23 +264,15 @@ impl Sketch {
     fn merge(&mut self, string: &[u8]) -> Option<()> {
         if is_dense(string) {
             self.has_dense_source = true;
-            for (index, register) in self.registers.iter_mut().enumerate() {
-                let (at, shift) = place_of(index);
-                *register = (*register).max((group_at(string, at) >> shift) as u8 & 0x3f);
+            for (own, four) in self.registers.as_chunks_mut::<4>().0.iter_mut().zip(unpacked(string)) {
+                *own = std::array::from_fn(|place| own[place].max(four[place]));
             }
             return Some(());
         }
         let (mut rest, mut registers) = (&string[HEAD_LEN..], &mut self.registers[..]);
-        while let Some(&first) = rest.split_off_first() {
-            let (value, len) = match first >> 6 {
-                0 => (0, usize::from(first)),
-                1 => (
-                    0,
-                    usize::from(u16::from_be_bytes([first & 0x3f, *rest.split_off_first()?])),
-                ),
-                _ => ((first >> 2 & 0x1f) + 1, usize::from(first & 3)),
-            };
-            let run = registers.split_off_mut(..=len)?;
+        while !rest.is_empty() {
+            let Run { value, len } = Run::take(&mut rest)?;
+            let run = registers.split_off_mut(..len)?;
             for register in run.iter_mut().take_while(|_| value > 0) {
                 *register = value.max(*register);
             }
@@ -160,14 +284,8 @@ impl Sketch {
     fn sparse(&self, single: usize) -> Vec<u8> {
         let (mut out, (first, rest)) = (HEAD.to_vec(), self.registers.split_at(single));
         for run in first.chunks(1).chain(rest.chunk_by(|register, next| register == next)) {
-            match (run[0], run.len() - 1) {
-                (0, more @ ..64) => out.push(more as u8),
-                (0, more) => out.extend((0x4000 | more as u16).to_be_bytes()),
-                (value, _) => out.extend(
-                    run.chunks(4)
-                        .map(|part| 0x80 | (value - 1) << 2 | (part.len() - 1) as u8),
-                ),
-            }
+            let (value, len) = (run[0], run.len());
+            Run { value, len }.put(&mut out);
         }
         out
     }
@@ -203,22 +321,6 @@ impl Sketch {
         call.check_len(new.len())?;
         call.spend(PASS_WORK);
         call.edit(|keys| keys.write(0, (new.len() >= old_len).then_some(0), &new))
-    }
-
-    /// The estimator of Ertl, "New cardinality estimation algorithms for `HyperLogLog` sketches" (2017), algorithm 6.
-    #[expect(clippy::cast_sign_loss, reason = "an estimate is not negative")]
-    fn estimate(&self) -> u64 {
-        let mut counts = [0.0; 64];
-        for register in &self.registers {
-            counts[usize::from(*register)] += 1.0;
-        }
-        let all = REGISTERS as f64;
-        let full = all * tau(1.0 - counts[RANK_BITS + 1] / all);
-        let sum = counts[1..=RANK_BITS]
-            .iter()
-            .rev()
-            .fold(full, |sum, count| (sum + count) * 0.5);
-        (0.5 / std::f64::consts::LN_2 * all * all / (sum + all * sigma(counts[0] / all))).round() as u64
     }
 }
 
@@ -257,23 +359,66 @@ fn tau(mut share: f64) -> f64 {
     sum / 3.0
 }
 
+/// Adds the elements to a dense string, with one write from the first register that changes to the last.
+fn add_to_dense(call: &mut Call<'_>, head: [u8; HEAD_LEN]) -> Outcome {
+    let mut raised = BTreeMap::new();
+    for element in call.args.from(2) {
+        call.pace()?;
+        let (index, rank) = observe(call, element);
+        let (at, shift) = place_of(index);
+        let group = raised
+            .get(&at)
+            .copied()
+            .unwrap_or_else(|| group_at(&call.read(0, at..at + 3), 0));
+        if group >> shift & 0x3f < rank.into() {
+            raised.insert(at, group & !(0x3f << shift) | u32::from(rank) << shift);
+        }
+    }
+    let Some((&first, &last)) = raised.keys().next().zip(raised.keys().next_back()) else {
+        return count(0);
+    };
+    let mut bytes = call.read(0, first..last + 3).into_owned();
+    for (at, group) in raised {
+        bytes[at - first..][..3].copy_from_slice(&group.to_le_bytes()[..3]);
+    }
+    call.spend_bytes(DENSE_LEN);
+    call.edit(|keys| keys.write(0, Some(first as u32), &bytes))?;
+    let stale = head[HEAD_LEN - 1] | HEAD[HEAD_LEN - 1];
+    if stale != head[HEAD_LEN - 1] {
+        call.edit(|keys| keys.write(0, Some(HEAD_LEN as u32 - 1), &[stale]))?;
+    }
+    count(1)
+}
+
+/// Adds the elements to a sparse string. Returns whether it has changed, or `None` if it has to be [stored](Sketch::store) anew.
+fn add_to_sparse(call: &Call<'_>, string: &mut Vec<u8>) -> Option<bool> {
+    let (old_len, mut has_changed) = (string.len(), false);
+    for element in call.args.from(2) {
+        let (index, rank) = observe(call, element);
+        call.spend_bytes(string.len());
+        has_changed |= raise_sparse(string, index, rank)?;
+    }
+    string[..HEAD_LEN].copy_from_slice(&HEAD);
+    (old_len..=SPARSE_LEN).contains(&string.len()).then_some(has_changed)
+}
+
 /// `PFADD`.
 pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
-    let old = head(call, 0)?.map(|(head, _)| head);
-    // The usual call writes three bytes, or none.
-    if let Some(old) = old.filter(|old| is_dense(old) && call.args.len() == 3) {
-        let (index, rank) = observe(call, call.args.at(2));
-        let ((at, shift), stale) = (place_of(index), old[HEAD_LEN - 1] | HEAD[HEAD_LEN - 1]);
-        let (group, is_cached) = (group_at(&call.read(0, at..at + 3), 0), stale != old[HEAD_LEN - 1]);
-        if group >> shift & 0x3f >= rank.into() {
+    let old = head(call, 0)?;
+    let sparse = match old {
+        Some((head, _)) if is_dense(&head) && call.args.len() <= 2 + MANY_ELEMENTS => return add_to_dense(call, head),
+        _ if call.args.len() > 2 + FEW_ELEMENTS => None,
+        Some((_, len)) => (len <= SPARSE_LEN).then(|| call.read(0, 0..len).into_owned()),
+        None => Some([&HEAD[..], &ALL_ZEROS].concat()),
+    };
+    if let Some(mut string) = sparse
+        && let Some(has_changed) = add_to_sparse(call, &mut string)
+    {
+        if !has_changed && old.is_some() {
             return count(0);
         }
-        let group = group & !(0x3f << shift) | u32::from(rank) << shift;
-        call.spend_bytes(DENSE_LEN);
-        call.edit(|keys| keys.write(0, Some(at as u32), &group.to_le_bytes()[..3]))?;
-        if is_cached {
-            call.edit(|keys| keys.write(0, Some(HEAD_LEN as u32 - 1), &[stale]))?;
-        }
+        call.check_len(string.len())?;
+        call.edit(|keys| keys.write(0, Some(0), &string))?;
         return count(1);
     }
     let (mut has_changed, mut sketch) = (old.is_none(), Sketch::of(call, 1)?);
@@ -291,13 +436,18 @@ pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
 
 /// `PFCOUNT`.
 pub(crate) fn estimate(call: &mut Call<'_>) -> Outcome {
-    match head(call, 0)?
-        .and_then(|(head, _)| head.last_chunk().copied())
-        .map(i64::from_le_bytes)
-    {
-        Some(cached @ 0..) if call.args.len() == 2 => count(cached),
-        _ => count(Sketch::of(call, call.args.len() - 1)?.estimate()),
+    if call.args.len() > 2 {
+        let union = Sketch::of(call, call.args.len() - 1)?;
+        return count(Histogram::of_registers(&union.registers).estimate());
     }
+    let Some((head, len)) = head(call, 0)? else {
+        return count(0);
+    };
+    if let Some(cached @ 0..) = head.last_chunk().copied().map(i64::from_le_bytes) {
+        return count(cached);
+    }
+    call.spend(PASS_WORK);
+    count(Histogram::of_string(&call.read(0, 0..len)).ok_or(CORRUPTED)?.estimate())
 }
 
 /// `PFMERGE`.
@@ -309,6 +459,32 @@ pub(crate) fn merge(call: &mut Call<'_>) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn packed_registers_are_raised_and_counted_as_unpacked_ones() {
+        let (mut sketch, mut string, mut seed) = (Sketch::empty(), [&HEAD[..], &ALL_ZEROS].concat(), 1);
+        for spread in [40, 400, REGISTERS].repeat(200) {
+            let bits = generation_proto::splitmix::next(&mut seed);
+            let (index, rank) = (
+                (bits as usize % spread + REGISTERS - 20) % REGISTERS,
+                (bits >> 62) as u8 + 1,
+            );
+            assert_eq!(
+                raise_sparse(&mut string, index, rank),
+                Some(sketch.registers[index] < rank)
+            );
+            sketch.registers[index] = sketch.registers[index].max(rank);
+        }
+        assert_eq!(raise_sparse(&mut string, 0, SPARSE_MAX + 1), None);
+        assert!(is_same_hyperloglog(&string, &sketch.dense()));
+        assert!(Histogram::of_string(&string[..string.len() - 1]).is_none());
+        for string in [string, sketch.dense()] {
+            assert_eq!(
+                Histogram::of_string(&string).unwrap().0,
+                Histogram::of_registers(&sketch.registers).0
+            );
+        }
+    }
 
     #[test]
     fn every_encoding_holds_the_same_registers() {
