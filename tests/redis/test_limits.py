@@ -1,12 +1,14 @@
 """What applications meet at the edges: long blocks, many arguments, the empty key, and commands across slots."""
 
+import itertools
 import threading
 import unittest
 from typing import Any, ClassVar
 
-from harness import NIL, Cluster, Command, Valkey, Wire, wait_until
+from harness import NIL, SLICED, Cluster, Command, Valkey, Wire, wait_until
 
 SHARDED, UNSHARDED, OTHER = 0, 1, 2
+ABORTED = ("*", "-1")
 
 
 class Base(unittest.TestCase):
@@ -51,6 +53,43 @@ class Sizes(Base):
         self.assertEqual([wire("SET", "a", 1), wire("EXISTS", *["a"] * 2_000, *[""] * count, "a")], ["OK", 2_001])
         self.assertEqual(wire("EVAL", "return #ARGV", 0, *["x"] * count), count)
 
+    def test_no_reader_sees_half_of_a_large_block(self) -> None:
+        writer, reader, keys = self.select(UNSHARDED), self.select(UNSHARDED), range(10_000)
+        thread = threading.Thread(target=block, args=(writer, [["GET", "a"], *[["SET", key, 1] for key in keys]]))
+        thread.start()
+        while thread.is_alive():
+            self.assertIn(reader("EXISTS", keys[0], keys[-1]), (0, 2))
+        self.assertTrue(reader("MGET", *keys) == [b"1"] * len(keys))
+
+    def test_a_limit_on_values_does_not_limit_a_block(self) -> None:
+        alone, value = Cluster("--durability", "memory", env={"GENERATION_LIMITS_MAX_VALUE": "1MiB"}), b"v" * 900_000
+        self.addCleanup(alone.stop)
+        wire = alone.connect()
+        self.assertEqual([wire("SET", "a", value), wire("SET", "a", value * 2)[:3]], ["OK", "ERR"])
+        self.assertTrue(block(wire, [["INCR", "{a}n"], ["MGET", *["a"] * 40]]) == [1, [value] * 40])
+
+    def test_a_pipeline_goes_on_behind_a_reply_in_parts(self) -> None:
+        wire, value = self.select(UNSHARDED), b"v" * 100_000
+        wire.pipeline([["RPUSH", "list", value]] * 120)
+        replies = wire.pipeline([["LRANGE", "list", 0, -1], *[["ECHO", "a"]] * 1_100, *[["SET", "a", value]] * 200])
+        self.assertEqual([len(replies[0]), replies[-1]], [120, "OK"])
+
+    def test_a_long_value_is_stored_and_published(self) -> None:
+        wire, value = self.select(UNSHARDED), b"v" * 9_000_000
+        subscriber = self.cluster.connect(2)
+        subscriber("SUBSCRIBE", "done")
+        self.assertEqual(block(wire, [["SET", "result", value], ["PUBLISH", "done", value]]), ["OK", 1])
+        self.assertEqual(wire("PUBLISH", "done", value), 1)
+        self.assertTrue([subscriber.read()[2] for _ in range(2)] == [value] * 2)
+
+    def test_script_kill_spares_a_long_command(self) -> None:
+        writer, operator = self.select(UNSHARDED), self.select(UNSHARDED)
+        thread = threading.Thread(target=writer, args=("SET", "model", b"v" * 9_000_000))
+        thread.start()
+        while thread.is_alive():
+            self.assertRegex(operator("SCRIPT", "KILL"), "^NOTBUSY ")
+        self.assertEqual(writer("STRLEN", "model"), 9_000_000)
+
 
 class Slots(Base):
     def test_a_block_of_reads_spans_slots(self) -> None:
@@ -94,6 +133,55 @@ class Slots(Base):
             self.assertEqual(bool(taken), reply == 1, reply)
             moved += taken
         self.assertEqual(moved, [b"%d" % n for n in range(count)])
+
+
+class OneShard(unittest.TestCase):
+    def test_a_move_is_one_unit_and_waits_for_a_script_in_its_target(self) -> None:
+        cluster = Cluster("--as-redis", "--nodes", "2", "--cores", "1", "--shards", "1", env=SLICED)
+        self.addCleanup(cluster.stop)
+        here, there, pusher, count = cluster.connect(1), cluster.connect(2), cluster.connect(2), 100
+        there("SELECT", 1)
+        thread = threading.Thread(target=lambda: [pusher("RPUSH", "jobs", n) for n in range(count)])
+        thread.start()
+        take = "local jobs = redis.call('lrange', 'jobs', 0, -1) for _ = 1, 9 do redis.call('incr', 'n') end "
+        take += "redis.call('del', 'jobs') return jobs"
+        taken: list[bytes] = []
+        while thread.is_alive() or here("EXISTS", "jobs") or there("EXISTS", "jobs"):
+            there.send([["EVAL", take, 0]])
+            self.assertIn(here("MOVE", "jobs", 1), (0, 1))
+            taken += there.read()
+        self.assertEqual(taken, [b"%d" % n for n in range(count)])
+
+        text = b"v" * 9_000_000
+        self.assertEqual(here.pipeline([["SET", "a", text], ["COPY", "a", "b", "DB", 1]]), ["OK", 1])
+        self.assertTrue(there("GET", "b") == text)
+
+
+class Watches(Base):
+    def test_the_limit_is_in_bytes(self) -> None:
+        wire, keys = self.select(UNSHARDED), range(2_001)
+        self.assertEqual([wire("WATCH", *keys), block(wire, [["SET", keys[0], 1]])], ["OK", ["OK"]])
+        wire.pipeline([["WATCH", *keys], ["SET", keys[-1], 1]])
+        self.assertEqual(block(wire, [["PING"]]), ABORTED)
+        self.assertRegex(wire("WATCH", *[f"{n:60000}" for n in range(80)]), "^ERR a connection may watch 4194304 bytes")
+
+    def test_a_key_that_came_and_went_aborts_the_block(self) -> None:
+        other = self.select(UNSHARDED)
+        histories = ["SET k 1|DEL k", "RPUSH k 1|LPOP k", "SET k 1|RENAME k j", "SET k 1 PX 1", "SET k 1|FLUSHDB"]
+        for node, history in itertools.product((1, 2), [*histories, "MULTI|SADD k 1|DEL k|EXEC"]):
+            wire = self.cluster.connect(node)
+            wire.pipeline([["SELECT", UNSHARDED], ["WATCH", "k"]])
+            for line in history.split("|"):
+                other(*line.split())
+            wait_until("its end", lambda: other("EXISTS", "k") == 0)
+            self.assertEqual(block(wire, [["SET", "a", 1]]), ABORTED, history)
+            wire.pipeline([["WATCH", "k"], ["SET", "unwatched", 1], ["DEL", "unwatched"]])
+            self.assertEqual(block(wire, [["SET", "a", 1]]), ["OK"], history)
+
+    def test_a_block_that_runs_again_does_not_abort_itself(self) -> None:
+        wire, script = self.select(UNSHARDED), "return redis.call('publish', 'nobody', 1) + 1"
+        wire("WATCH", "k")
+        self.assertEqual(block(wire, [["SET", "k", 1], ["DEL", "k"], ["EVAL", script, 0]]), ["OK", 1, 1])
 
 
 class EmptyKey(Base):

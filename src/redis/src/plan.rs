@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
+use generation_proto::format::Feature;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test, TxnReply};
 
 use crate::collections::bits::range;
@@ -11,7 +12,7 @@ use crate::collections::{Handler, Setting};
 use crate::command::{Command, Word, integer};
 use crate::number::Decimal;
 use crate::parser::Args;
-use crate::value::{Error, PAGE, Value, shown};
+use crate::value::{Error, ErrorKind, PAGE, Value, shown};
 
 /// What a command does.
 #[derive(Debug)]
@@ -64,15 +65,38 @@ pub(crate) struct Context {
     pub(crate) max_long_len: usize,
     /// As [`Setting::budget_bytes`].
     pub(crate) budget_bytes: u64,
+    /// The cluster's format.
+    pub(crate) format: u8,
     /// The replica that serves a read can cut a part out of a string.
     pub(crate) has_partial_reads: bool,
 }
 
 impl Context {
+    /// Whether every node has a feature.
+    #[inline]
+    pub(crate) const fn supports(&self, feature: Feature) -> bool {
+        generation_proto::format::supports(self.format, feature)
+    }
+
     /// Whether values may be longer than one message.
     #[inline]
     pub(crate) const fn has_long_values(self) -> bool {
         self.max_long_len > self.limits.max_value_len
+    }
+
+    /// Whether a unit and its reply may be longer than one message.
+    #[inline]
+    pub(crate) const fn has_large_units(&self) -> bool {
+        self.supports(Feature::LargeUnits) || self.has_long_values()
+    }
+
+    /// The bytes by which a unit's reply may exceed one message. Gateways that know long values can fetch it.
+    pub(crate) const fn max_parcel_bytes(&self) -> usize {
+        if self.supports(Feature::LongValues) {
+            generation_proto::limits::MAX_LONG_VALUE_LEN
+        } else {
+            0
+        }
     }
 
     /// The longest value of any kind.
@@ -652,11 +676,11 @@ pub(crate) fn error_of(outcome: Outcome) -> Error {
         Outcome::OutOfMemory | Outcome::PinLimit => {
             Error::new("OOM command not allowed when used memory > 'maxmemory'.")
         }
-        Outcome::ValueTooLarge => Error::new("ERR string exceeds maximum allowed size"),
-        Outcome::TooLarge => format!(
+        Outcome::ValueTooLarge => Error::new("ERR string exceeds maximum allowed size").of_kind(ErrorKind::TooLong),
+        Outcome::TooLarge => Error::from(format!(
             "ERR the command or block reads or builds more than `limits.max_value` and has changed nothing: split it, see {PAGE}"
-        )
-        .into(),
+        ))
+        .of_kind(ErrorKind::NeedsPieces),
         _ => format!("ERR {}", outcome.message()).into(),
     }
 }

@@ -25,7 +25,9 @@ use generation_proto::{Limits, Status};
 
 pub use self::element::ElementChange;
 use self::program::UnitResult;
-pub use self::program::{commands_in, is_followers, is_retry, parcel_bytes, program_of_load, program_of_load_piece};
+pub use self::program::{
+    commands_in, is_followers, is_retry, parcel_bytes, program_of_load, program_of_load_piece, spans_slots,
+};
 pub use self::query::{Answered, Unanswered, answer};
 pub(crate) use self::run::BRIEF_REPLY_BYTES;
 pub use self::run::{Finished, Run, Runner};
@@ -121,6 +123,11 @@ pub trait Draft {
     /// Whether the procedure runs in the term that a reply to `WATCH` has named.
     fn is_in_term(&self, _term_id: u64) -> bool {
         false
+    }
+
+    /// Whether a key may have been written by a log entry after `index`, also if it has gone since.
+    fn may_be_written_after(&self, _database: u8, _key: &[u8], _index: u64) -> bool {
+        true
     }
 
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.

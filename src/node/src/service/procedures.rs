@@ -202,9 +202,10 @@ impl Procedures {
         &mut self.runner
     }
 
-    /// Stops the long procedures of an identity, or of all if that is empty. Returns how many there are.
+    /// Stops the long scripts of an identity, or of all if that is empty. Returns how many there are.
     pub(super) fn kill(&mut self, identity: &[u8]) -> usize {
         let long = self.queues.values_mut().filter_map(|queue| queue.long.as_mut());
+        let long = long.filter(|long| long.running.run.has_script());
         let meant =
             long.filter(|long| identity.is_empty() || long.running.procedure.account.name.as_bytes() == identity);
         meant.map(|long| long.is_killed = true).count()
@@ -247,6 +248,9 @@ impl Procedures {
         let (now, before) = (cx.executor.moment.now, (self.runner.has_room(), self.permit.is_free()));
         self.turn_work = (self.runner.work(), self.pace.begin(now, cx.executor.stats.operations()));
         self.permit.advance(now);
+        if let Some(groups) = cx.shards.context() {
+            self.runner.set_format(groups.agreement.get().format);
+        }
         let least_work = self.least_waiting_work();
         self.has_work = false;
         for shard in order {

@@ -15,6 +15,7 @@ mod waits;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use generation_mutants::{Mutant, active};
 use generation_proto::Reply;
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::submission::Submission;
@@ -36,8 +37,8 @@ use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::pressure::LONG_REPLY_BYTES;
 use super::queries;
 use super::render::{Render, transaction};
+use super::route::legacy::Split;
 use super::shared::{Host, LegacyProcedure, Shared};
-use super::split::Split;
 use super::tasks::Advance;
 use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::query::is_long;
@@ -691,7 +692,11 @@ impl Connection {
         let Some(entry) = self.pipeline.get(seq) else { return };
         if entry.class == Class::Read {
             let has_room = self.has_room_for_read(seq, shared);
-            if !has_room || (ending == Ending::Executed && reply.meta.index < entry.min_index) {
+            if !has_room
+                || (ending == Ending::Executed
+                    && reply.meta.index < entry.min_index
+                    && !active(Mutant::OverlapUnchecked))
+            {
                 return self.repeat(seq, request, has_room, shared);
             }
             let len = reply.body.len();
@@ -714,7 +719,7 @@ impl Connection {
                 return self.begin_parts(seq, query, reply, shared);
             }
         }
-        if has_met_long_value(reply) && shared.context.has_long_values() {
+        if has_met_long_value(reply) && shared.context.has_large_units() {
             match self.repeat_as_procedure(seq, request, shared) {
                 Some(kept) => request = kept,
                 None => return,
@@ -735,8 +740,12 @@ impl Connection {
         if let Render::Watch(keys) = &entry.render
             && let Ok(txn) = transaction(reply)
         {
-            let versions = keys.iter().zip(txn.results.iter().map(|result| result.version));
-            self.client.transaction.watch(versions, reply.meta.version);
+            for (key, result) in keys.iter().zip(&txn.results) {
+                self.client
+                    .transaction
+                    .watches_mut()
+                    .add(key, result.version, &reply.meta);
+            }
         }
         if let (Class::Read, next) = (entry.class, entry.next) {
             self.note_read_before(next, reply);

@@ -3,6 +3,7 @@
 
 mod overlap;
 mod pressure;
+mod routes;
 mod unread;
 
 use std::collections::BTreeMap;
@@ -11,11 +12,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use generation_proto::format;
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
 use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
 
-use crate::{Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, Sharing, State, Submission};
+use super::events::Masters;
+use crate::{
+    Chunks, Config, ConnectionId, Endpoint, Endpoints, Gateway, Host, Moment, Node, Sharing, State, Submission,
+    Topology,
+};
+
+generation_mutants::planted! {
+    a_read_behind_one_that_fails_sees_no_older_state_than_those_before_that: OverlapUnchecked,
+}
 
 struct Anyone;
 
@@ -175,7 +185,7 @@ impl Core {
             unix_ms: 1,
             limits: Limits::default(),
             session_window: 3,
-            leaders: Leaders::RunTransactions,
+            format: format::ATOMIC,
         };
         let node = Node {
             id: 1,
@@ -553,7 +563,7 @@ fn a_node_that_missed_a_split_covers_the_new_shard() {
 }
 
 #[test]
-fn a_command_of_format_7_is_refused_until_the_cluster_has_that() {
+fn a_command_is_refused_until_the_cluster_has_its_feature() {
     for is_upgraded in [false, true] {
         let inputs = [
             "PFADD a b\n",
@@ -562,8 +572,7 @@ fn a_command_of_format_7_is_refused_until_the_cluster_has_that() {
             "MULTI\nGEOPOS a b\nEXEC\n",
         ];
         let mut core = Core::new(0, &inputs);
-        core.moment.leaders = Leaders::RunJobs;
-        core.gateway.set_upgraded(is_upgraded);
+        core.moment.format = if is_upgraded { format::QUEUES } else { format::JOBS };
         assert_eq!(core.turn().len(), if is_upgraded { inputs.len() } else { 0 });
         for output in &core.outputs {
             assert_eq!(output.contains("finish the upgrade first"), !is_upgraded, "{output}");
@@ -611,6 +620,42 @@ fn one_connection_at_a_time_receives_a_command_above_the_ordinary_limit() {
     core.gateway.release(0);
     core.gateway.tick();
     assert_eq!(core.gateway.state(1), super::State::Reading);
+}
+
+#[test]
+fn the_texts_that_released_gateways_compare_are_unchanged() {
+    assert_eq!(
+        crate::collections::pace::LONG.0,
+        "ERR this read is long, and needs every node to run this release: finish the upgrade first"
+    );
+    assert_eq!(
+        generation_proto::diagnostics::NODE_REMOVED,
+        "this node was removed from the cluster: connect to one of its members"
+    );
+}
+
+#[test]
+fn a_lost_master_is_reported_down_as_a_replica_however_long_the_election_takes() {
+    for election_ticks in 1..15 {
+        let shared = &mut Core::new(0, &[]).gateway.shared;
+        let (host, mut masters, mut events) = ("lost".to_owned(), None, Vec::new());
+        let mut lost = Some(Endpoints {
+            standalone: Endpoint { host, port: 2 },
+            ..Endpoints::default()
+        });
+        for tick in 0..20 {
+            let topology = Topology {
+                others: lost.take().into_iter().map(|endpoints| (2, endpoints)).collect(),
+                leaders: vec![if tick < election_ticks { 2 } else { 1 }],
+                is_cut_off: false,
+            };
+            shared.now += Duration::from_millis(100);
+            shared.discovery.update(topology, shared.now);
+            events.extend(masters.get_or_insert_with(|| Masters::new(shared)).catch_up(shared));
+        }
+        events.retain(|(channel, text)| *channel == "+sdown" && text.starts_with("slave lost:2 lost 2 @ db0 "));
+        assert_eq!(events.len(), 1, "{election_ticks}");
+    }
 }
 
 #[cfg(test)]
