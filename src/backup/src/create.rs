@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::num::NonZeroU64;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt as _, stream};
@@ -25,7 +26,7 @@ use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
 use crate::restore::settings;
 use crate::survey::Survey;
-use crate::{BackupId, Entry, Error, access, libraries};
+use crate::{BackupId, Error, Item, access, libraries};
 
 /// Shards whose snapshots are written while an earlier one is copied, unless the rate is limited.
 const LOOK_AHEAD: u16 = 3;
@@ -62,6 +63,7 @@ pub async fn create(
         shards: &shards,
         survey: &survey,
         is_scheduled: false,
+        spool_directory: None,
     };
     take(client, destination, &subject, options, observer).await
 }
@@ -72,6 +74,8 @@ pub(crate) struct Subject<'a> {
     pub(crate) shards: &'a [Shard],
     pub(crate) survey: &'a Survey,
     pub(crate) is_scheduled: bool,
+    /// The directory for long values. `None`: they stay in memory.
+    pub(crate) spool_directory: Option<&'a Path>,
 }
 
 /// [`create`], once the cluster has been described.
@@ -89,6 +93,7 @@ pub(crate) async fn take(
         survey,
         options,
         observer,
+        spool_directory: subject.spool_directory,
         limiter: Limiter::new(options.rate),
         progress: Progress {
             stage: Stage::Copying,
@@ -122,6 +127,7 @@ struct Copier<'a> {
     survey: &'a Survey,
     options: CreateOptions,
     observer: Observer<'a>,
+    spool_directory: Option<&'a Path>,
     limiter: Limiter,
     progress: Progress,
     /// Images that were started ahead of their turn.
@@ -270,20 +276,20 @@ impl Copier<'_> {
         if shard >= self.founding {
             download.leave_out(self.copied.clone());
         }
+        download.spool_in(self.spool_directory);
         let (sender, mut receiver) = mpsc::channel(PIECES_AHEAD);
-        let batches = stream::poll_fn(|context| receiver.poll_recv(context)).inspect(|batch| match batch {
-            Ok(entries) => {
-                contents.add(Vec::as_slice(entries));
-                for entry in entries.iter().filter(|entry| entry.begins_key()) {
-                    keys[usize::from(entry.database_number())] += 1;
-                }
-                progress.entries += count_keys(entries);
-                (self.observer)(progress);
+        let items = stream::poll_fn(|context| receiver.poll_recv(context)).map(|item: Result<Item, Error>| {
+            let item = item.inspect_err(|_| has_failed = true)?;
+            contents.add_item(&item)?;
+            for entry in item.heads().iter().filter(|entry| entry.begins_key()) {
+                keys[usize::from(entry.database_number())] += 1;
             }
-            Err(_) => has_failed = true,
+            progress.entries += count_keys(item.heads());
+            (self.observer)(progress);
+            Ok(item)
         });
         let written = tokio::select! {
-            written = upload.write(shard, batches.boxed()) => written,
+            written = upload.write_items(shard, items.boxed()) => written,
             never = pump(&mut download, &mut self.limiter, timeout, sender) => match never {},
         };
         let (index, node, progressed_at) = (download.index(), download.node, download.progressed_at);
@@ -312,15 +318,18 @@ async fn pump(
     download: &mut Download,
     limiter: &mut Limiter,
     timeout: Duration,
-    sender: mpsc::Sender<Result<Vec<Entry>, Error>>,
+    sender: mpsc::Sender<Result<Item, Error>>,
 ) -> Infallible {
-    while let Some(batch) = download.next(limiter, timeout).await.transpose() {
-        let is_last = batch.is_err();
-        while tokio::time::timeout(KEEP_ALIVE, sender.reserve()).await.is_err() {
-            download.keep_alive().await;
-        }
-        if sender.send(batch).await.is_err() || is_last {
-            break;
+    'image: while let Some(next) = download.next(limiter, timeout).await.transpose() {
+        let items: Vec<_> = next.map_or_else(|error| vec![Err(error)], |items| items.into_iter().map(Ok).collect());
+        for item in items {
+            let is_last = item.is_err();
+            while tokio::time::timeout(KEEP_ALIVE, sender.reserve()).await.is_err() {
+                download.keep_alive().await;
+            }
+            if sender.send(item).await.is_err() || is_last {
+                break 'image;
+            }
         }
     }
     drop(sender);

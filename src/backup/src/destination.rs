@@ -17,12 +17,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use self::address::Address;
-use crate::{BackupId, Entry, Error};
+use crate::{BackupId, Entry, Error, Item};
 
 /// A shard's entries, in batches of up to about a mebibyte, or of one longer entry.
 pub type Batches<'a> = BoxStream<'a, Result<Vec<Entry>, Error>>;
+
+/// A shard's entries, of which the long ones need not be in memory.
+pub type Items<'a> = BoxStream<'a, Result<Item, Error>>;
 
 /// A backup that a destination has, whole or in part.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +76,12 @@ pub trait Destination: Display + Send + Sync {
 pub trait Upload: Send {
     /// Stores a shard's entries. If `entries` yields an error, that error is returned, nothing of this attempt counts, and the shard
     /// can be written again.
-    async fn write(&mut self, shard: u16, entries: Batches<'_>) -> Result<(), Error>;
+    async fn write_items(&mut self, shard: u16, entries: Items<'_>) -> Result<(), Error>;
+
+    /// [`Upload::write_items`] for entries that are all in memory.
+    async fn write(&mut self, shard: u16, entries: Batches<'_>) -> Result<(), Error> {
+        self.write_items(shard, entries.map_ok(Item::Batch).boxed()).await
+    }
 
     /// Stores the manifest, which is UTF-8 JSON, and so completes the backup. It fails if the backup was removed meanwhile.
     async fn commit(self: Box<Self>, manifest: Vec<u8>) -> Result<(), Error>;

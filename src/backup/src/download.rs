@@ -1,5 +1,6 @@
 //! Reads one shard's image from one node.
 
+use std::path::Path;
 use std::time::Duration;
 
 use generation_client::Client;
@@ -10,7 +11,7 @@ use tokio::time::Instant;
 use crate::cluster::{REQUEST_TIMEOUT, malformed};
 use crate::progress::{Limiter, wait_for};
 use crate::snapshot::Parser;
-use crate::{Entry, Error};
+use crate::{Error, Item};
 
 /// How long a node may take to write its snapshot, if its release does not report progress.
 const PREPARATION: Duration = Duration::from_mins(30);
@@ -58,7 +59,7 @@ impl Download {
     }
 
     /// The next entries; `None` after the last. It fails once the node has made no progress for `timeout`.
-    pub(crate) async fn next(&mut self, limiter: &mut Limiter, timeout: Duration) -> Result<Option<Vec<Entry>>, Error> {
+    pub(crate) async fn next(&mut self, limiter: &mut Limiter, timeout: Duration) -> Result<Option<Vec<Item>>, Error> {
         if self.parser.is_complete() {
             return Ok(None);
         }
@@ -75,7 +76,7 @@ impl Download {
                 self.offset += bytes.len() as u64;
                 let next_len = if sent.elapsed() < QUICK { len * 2 } else { len / 2 };
                 self.piece_len = next_len.clamp(MIN_PIECE_LEN, MAX_PIECE_LEN.into());
-                let entries = self.parser.feed(bytes, Some(piece.lead_ms))?;
+                let entries = self.parser.feed_items(bytes, Some(piece.lead_ms))?;
                 if self.parser.ownership.following.is_some() {
                     return Err(Error::Unavailable(
                         "its replica has not finished a split yet".to_owned(),
@@ -102,6 +103,11 @@ impl Download {
     /// Keeps the image open, by reading its last byte again. A failure shows in [`Download::next`].
     pub(crate) async fn keep_alive(&self) {
         let _ = self.ask(self.offset.saturating_sub(1), 1, REQUEST_TIMEOUT).await;
+    }
+
+    /// Keeps long values in files of this directory.
+    pub(crate) fn spool_in(&mut self, directory: Option<&Path>) {
+        self.parser.spool_directory = directory.map(Path::to_owned);
     }
 
     /// Leaves out the entries of these slots.

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use generation_engine::collection::element;
 use generation_proto::collection::Kind;
 
+use crate::{Error, Spool};
+
 const PART_HEAD_LEN: usize = 6;
 
 /// One key and what was stored under it, or a part of that.
@@ -26,6 +28,53 @@ pub struct Entry {
     pub database: u8,
     /// Whether it is exempt from eviction. Only a string with an expiry is.
     pub is_pinned: bool,
+}
+
+/// An entry with a long string, or with a part that is one long element.
+#[derive(Debug)]
+pub struct LongEntry {
+    /// The entry without the string's bytes, or without the part's element.
+    pub head: Entry,
+    /// The rest of its value.
+    pub rest: Spool,
+}
+
+impl LongEntry {
+    pub(crate) fn value_len(&self) -> usize {
+        self.head.value.len() + self.rest.len_bytes()
+    }
+
+    /// The entry with its value in one piece.
+    pub(crate) fn into_entry(self) -> Result<Entry, Error> {
+        let mut value = Vec::with_capacity(self.value_len());
+        value.extend_from_slice(&self.head.value);
+        for piece in self.rest.into_pieces() {
+            value.extend_from_slice(&piece?);
+        }
+        Ok(Entry {
+            value: value.into(),
+            ..self.head
+        })
+    }
+}
+
+/// The next entries of a shard that is being backed up.
+#[derive(Debug)]
+pub enum Item {
+    /// Entries that are in memory.
+    Batch(Vec<Entry>),
+    /// One entry whose value is in a spool.
+    Long(LongEntry),
+}
+
+impl Item {
+    /// Its entries, of which a long one lacks the rest of its value.
+    pub(crate) fn heads(&self) -> &[Entry] {
+        match self {
+            Self::Batch(entries) => entries,
+            Self::Long(long) => std::slice::from_ref(&long.head),
+        }
+    }
 }
 
 /// A part of a collection.

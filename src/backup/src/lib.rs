@@ -6,7 +6,8 @@
 //! ```
 //! [`catalog`] lists and prunes backups, and [`schedule`] takes them at an interval.
 //!
-//! Memory does not grow with the data: entries pass through in batches of about a mebibyte.
+//! Memory does not grow with the data: entries pass through in batches of about a mebibyte. A longer value passes through
+//! a [`Spool`].
 
 #![forbid(unsafe_code)]
 
@@ -32,14 +33,16 @@ mod retention;
 pub mod schedule;
 mod snapshot;
 mod source;
+mod spool;
 mod staging;
 mod survey;
+mod unfinished;
 
 pub use access::{PolicyChoice, PolicyOutcome};
 pub use cluster::{malformed, persist};
 pub use create::{CreateOptions, create};
 pub use data_directory::DataDirectory;
-pub use entry::Entry;
+pub use entry::{Entry, Item, LongEntry};
 pub use error::Error;
 pub use generation_health::BackupId;
 pub use incarnation::Incarnation;
@@ -48,4 +51,5 @@ pub use manifest::Manifest;
 pub use progress::{Observer, Progress, Stage};
 pub use restore::{Existing, OneDatabase, RestoreError, RestoreOptions, Restored, occupied_databases, restore};
 pub use source::Source;
+pub use spool::Spool;
 pub use staging::Staging;

@@ -18,7 +18,7 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use crate::destination::Destination;
 use crate::entry::count_keys;
 use crate::origin::{self, Origin};
-use crate::{BackupId, Entry, Error};
+use crate::{BackupId, Entry, Error, Item};
 
 /// The name of the section that holds the access policy.
 pub(crate) const ACCESS_SECTION: &str = "access";
@@ -240,19 +240,43 @@ impl Manifest {
 impl Contents {
     pub(crate) fn add(&mut self, entries: &[Entry]) {
         for entry in entries {
-            let mut hasher = SipHasher13::new();
-            let head = entry.key.len() as u64 | u64::from(entry.database) << 32 | u64::from(entry.is_pinned) << 48;
-            for word in [head, entry.version, entry.expires_at_ms.unwrap_or(0)] {
-                hasher.write(&word.to_le_bytes());
-            }
-            hasher.write(&entry.key);
-            hasher.write(&entry.value);
-            self.checksum = self.checksum.wrapping_add(hasher.finish128().as_u128());
-            self.bytes += entry.len_bytes();
-            self.extended += u64::from(entry.is_extended());
+            self.count(entry, &hasher_of(entry));
         }
         self.entries += count_keys(entries);
     }
+
+    pub(crate) fn add_item(&mut self, item: &Item) -> Result<(), Error> {
+        let Item::Long(long) = item else {
+            self.add(item.heads());
+            return Ok(());
+        };
+        let mut hasher = hasher_of(&long.head);
+        for piece in long.rest.pieces() {
+            hasher.write(&piece?);
+        }
+        self.count(&long.head, &hasher);
+        self.bytes += long.rest.len_bytes() as u64;
+        self.entries += count_keys(item.heads());
+        Ok(())
+    }
+
+    fn count(&mut self, entry: &Entry, hasher: &SipHasher13) {
+        self.checksum = self.checksum.wrapping_add(hasher.finish128().as_u128());
+        self.bytes += entry.len_bytes();
+        self.extended += u64::from(entry.is_extended());
+    }
+}
+
+/// The hash of an entry, which more bytes of its value may follow.
+fn hasher_of(entry: &Entry) -> SipHasher13 {
+    let mut hasher = SipHasher13::new();
+    let head = entry.key.len() as u64 | u64::from(entry.database) << 32 | u64::from(entry.is_pinned) << 48;
+    for word in [head, entry.version, entry.expires_at_ms.unwrap_or(0)] {
+        hasher.write(&word.to_le_bytes());
+    }
+    hasher.write(&entry.key);
+    hasher.write(&entry.value);
+    hasher
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -9,6 +9,7 @@
 //!
 //! Nothing here runs on a core, and no request waits for it.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ pub struct Schedule {
     pub retention: Retention,
     /// How they are taken.
     pub options: CreateOptions,
+    /// The directory in which long values wait for the destination.
+    pub spool_directory: PathBuf,
     /// Where the node reads what it reports.
     pub state: State,
 }
@@ -222,6 +225,7 @@ impl Schedule {
             shards: &cluster.shards,
             survey: &cluster.survey,
             is_scheduled: true,
+            spool_directory: Some(&self.spool_directory),
         };
         let manifest = create::take(client, &*self.destination, &subject, self.options, &|_| ()).await?;
         let id = subject.id;

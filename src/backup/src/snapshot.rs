@@ -1,21 +1,22 @@
 //! Turns the bytes of a snapshot, from a node or from a file, into entries. Every chunk is checked before it is used.
 //! A script or block that was under way when it began is left out as a whole.
 
+use std::path::PathBuf;
+
 use bytes::{Bytes, BytesMut};
 use generation_engine::collection::{STRING, element};
 use generation_engine::databases::Databases;
 use generation_engine::machine::Head;
 use generation_engine::slots::{Slots, slot_of};
-use generation_engine::snapshot_file::payload::Fragments;
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Contents, ReadFault, Reader, SnapshotHeader, chunk_len};
 use generation_engine::split::Ownership;
 use generation_engine::{Catalog, SnapshotEntry};
 use generation_proto::collection::Kind;
 use generation_proto::collection::expiry::Indexed;
-use generation_proto::limits::MAX_LONG_VALUE_LEN;
 
 use crate::entry::{Part, Sequence};
-use crate::{Entry, Error};
+use crate::unfinished::{Unfinished, wall_time};
+use crate::{Entry, Error, Item, LongEntry, Spool};
 
 /// A snapshot that is being read. It holds at most one incomplete chunk, and one long value.
 #[derive(Debug)]
@@ -34,9 +35,9 @@ pub(crate) struct Parser {
     /// The slots whose entries come from other snapshots, on the other side of a split.
     pub(crate) taken: Vec<Slots>,
     sequence: Sequence,
-    /// What has come of a long element, and of a long string.
-    fragments: Fragments,
-    string: Vec<u8>,
+    unfinished: Option<Unfinished>,
+    /// The directory for long values. `None`: they stay in memory.
+    pub(crate) spool_directory: Option<PathBuf>,
     /// The collections that were returned.
     pub(crate) collections: u64,
     /// Whether any collection was a marked hash, and whether the last one is.
@@ -57,8 +58,8 @@ impl Parser {
             ownership: Ownership::default(),
             taken: Vec::new(),
             sequence: Sequence::default(),
-            fragments: Fragments::default(),
-            string: Vec::new(),
+            unfinished: None,
+            spool_directory: None,
             collections: 0,
             has_expiring_fields: false,
             is_marked: false,
@@ -79,12 +80,12 @@ impl Parser {
     /// Takes the next bytes, and returns the entries that they complete, without those that had expired. Empty `bytes` are the end.
     ///
     /// Expiry times are `lead_ms` ahead of the wall clock; `None` takes that from the snapshot.
-    pub(crate) fn feed(&mut self, bytes: &[u8], lead_ms: Option<i64>) -> Result<Vec<Entry>, Error> {
+    pub(crate) fn feed_items(&mut self, bytes: &[u8], lead_ms: Option<i64>) -> Result<Vec<Item>, Error> {
         if bytes.is_empty() && !self.is_complete {
             return Err(self.corrupt("it is truncated"));
         }
         self.buffer.extend_from_slice(bytes);
-        let mut entries = Vec::new();
+        let (mut items, mut entries) = (Vec::new(), Vec::new());
         while self.buffer.len() >= CHUNK_HEADER_BYTES {
             let offset = self.reader.decoder().resume().map_or(0, |resume| resume.offset);
             let len = chunk_len(&self.buffer).map_err(|fault| self.fault(fault.into(), offset))?;
@@ -104,21 +105,26 @@ impl Parser {
                     let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms.cast_signed());
                     for entry in found {
                         let entry = entry.plain();
-                        if self.fragments.absorb(&entry) || self.absorb_string(&entry) {
+                        if self.absorb(&entry, lead_ms)? {
                             continue;
                         }
+                        let rest = self.finish_long()?;
+                        let value = if rest.is_some() { &[] } else { entry.value };
                         let mut taken = self
-                            .take(&entry, &chunk, lead_ms)
-                            .ok_or_else(|| self.corrupt("its entries are malformed"))?;
+                            .take(&SnapshotEntry { value, ..entry }, &chunk, lead_ms)
+                            .ok_or_else(|| self.malformed())?;
                         if taken.expires_at_ms.is_none_or(|at_ms| at_ms > head.time_ms)
                             && self.is_wanted(entry.database, entry.key)
                         {
-                            taken.expires_at_ms = taken
-                                .expires_at_ms
-                                .map(|at_ms| at_ms.saturating_sub_signed(lead_ms).max(1));
+                            taken.expires_at_ms = taken.expires_at_ms.map(|at_ms| wall_time(at_ms, lead_ms));
                             self.collections +=
                                 u64::from(entry.part.is_some_and(|part| part.is_first && part.kind != STRING));
-                            entries.push(taken);
+                            if let Some(rest) = rest {
+                                items.push(Item::Batch(std::mem::take(&mut entries)));
+                                items.push(Item::Long(LongEntry { head: taken, rest }));
+                            } else {
+                                entries.push(taken);
+                            }
                         }
                     }
                 }
@@ -129,21 +135,58 @@ impl Parser {
                 }
             }
         }
+        items.push(Item::Batch(entries));
+        Ok(items)
+    }
+
+    /// [`Parser::feed_items`] with each long value in one piece.
+    pub(crate) fn feed(&mut self, bytes: &[u8], lead_ms: Option<i64>) -> Result<Vec<Entry>, Error> {
+        let mut entries = Vec::new();
+        for item in self.feed_items(bytes, lead_ms)? {
+            match item {
+                Item::Batch(batch) => entries.extend(batch),
+                Item::Long(long) => entries.push(long.into_entry()?),
+            }
+        }
         Ok(entries)
     }
 
-    /// Keeps the bytes of a long string's part, if it is one. Returns whether more follow.
-    fn absorb_string(&mut self, entry: &SnapshotEntry<'_>) -> bool {
-        let Some(part) = entry.part.filter(|part| part.kind == STRING) else {
-            return false;
-        };
-        let is_due = part.is_first == self.string.is_empty() && self.string.len() < MAX_LONG_VALUE_LEN;
-        if is_due {
-            self.string.extend_from_slice(entry.value);
-        } else {
-            self.string.clear();
+    /// Keeps the bytes of an entry, if they are of a long string or element. Returns whether more of that follow.
+    fn absorb(&mut self, entry: &SnapshotEntry<'_>, lead_ms: i64) -> Result<bool, Error> {
+        let (string, directory) = (
+            entry.part.filter(|part| part.kind == STRING),
+            self.spool_directory.as_deref(),
+        );
+        let begins_string = string.is_some_and(|part| part.is_first);
+        match &mut self.unfinished {
+            None if begins_string => self
+                .unfinished
+                .insert(Unfinished::string(directory)?)
+                .push(entry.value)?,
+            None if entry.is_fragment() => {
+                let lead_ms = (self.is_marked && self.sequence.next_number() > 0).then_some(lead_ms);
+                let element = Unfinished::element(entry.value, lead_ms, directory)?;
+                self.unfinished = Some(element.ok_or_else(|| self.malformed())?);
+            }
+            None if string.is_none() => {}
+            Some(long) if entry.part.is_some() && !begins_string && long.continues(string.is_some()) => {
+                long.push(entry.value)?
+            }
+            _ => return Err(self.malformed()),
         }
-        is_due && !part.is_last
+        Ok(entry.is_fragment() || string.is_some_and(|part| !part.is_last))
+    }
+
+    /// The long string or element that the last entry has ended, if it has.
+    fn finish_long(&mut self) -> Result<Option<Spool>, Error> {
+        let Some(long) = self.unfinished.take() else {
+            return Ok(None);
+        };
+        long.finish()?.map(Some).ok_or_else(|| self.malformed())
+    }
+
+    fn malformed(&self) -> Error {
+        self.corrupt("its entries are malformed")
     }
 
     /// Converts an entry of `chunk`, but for its own expiry. `None`: it is a part that is damaged or out of its place.
@@ -156,16 +199,12 @@ impl Parser {
             database: entry.database,
             is_pinned: entry.is_pinned,
         };
-        if entry.part.is_some_and(|part| part.kind == STRING) {
-            taken.value = Some(std::mem::take(&mut self.string))
-                .filter(|string| !string.is_empty())?
-                .into();
-        } else if let Some(part) = entry.part {
+        if let Some(part) = entry.part.filter(|part| part.kind != STRING) {
             let mut part = Part {
                 kind: Kind::from_code(part.kind)?,
                 number: Some(self.sequence.next_number()).filter(|number| part.is_first == (*number == 0))?,
                 is_last: part.is_last,
-                elements: &self.fragments.complete(entry.value),
+                elements: entry.value,
             };
             self.is_marked = part.begins_marked_hash() || (self.is_marked && part.number > 0);
             self.has_expiring_fields |= self.is_marked;
@@ -203,7 +242,7 @@ impl Parser {
 
 /// The elements of a marked hash with their times on the wall clock, which shard time is `lead_ms` ahead of.
 fn on_wall_clock(run: &[u8], lead_ms: i64) -> Vec<u8> {
-    let (mut shifted, shift) = (Vec::new(), |at_ms: u64| at_ms.saturating_sub_signed(lead_ms).max(1));
+    let (mut shifted, shift) = (Vec::new(), |at_ms: u64| wall_time(at_ms, lead_ms));
     for (name, value) in element::each(run) {
         let (name, value) = match Indexed::decode(name, value) {
             Some(Indexed::ByTime(at_ms, field)) => Indexed::ByTime(shift(at_ms), field).encode(),

@@ -1,6 +1,7 @@
 //! The thread that runs a node's backup schedule. It is a client of the node, and shares only its report with the cores.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ const PATIENCE: Duration = Duration::from_mins(1);
 pub(crate) struct Backups {
     node: u64,
     client: ClientBuilder,
+    data_dir: PathBuf,
     /// The report of the running schedule.
     state: Arc<Mutex<Option<State>>>,
     /// Ends the schedule's thread when it is dropped.
@@ -34,6 +36,7 @@ impl Backups {
         Self {
             node: core.node,
             client: own_client(config, core, address).name("generation-backup"),
+            data_dir: config.data_dir.clone(),
             state: Arc::default(),
             stop: None,
         }
@@ -64,6 +67,7 @@ impl Backups {
                 rate: backup.bytes_per_s(),
                 patience: PATIENCE,
             },
+            spool_directory: self.data_dir.clone(),
             state: State::default(),
         });
         let state = schedule.as_ref().map(|schedule| schedule.state.clone());

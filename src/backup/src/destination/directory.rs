@@ -22,7 +22,7 @@ use super::common::{
     manifest_too_long, no_such_backup, removed_meanwhile,
 };
 use super::shard_file::{self, Chunks};
-use super::{Batches, Destination, Stored, Upload};
+use super::{Batches, Destination, Items, Stored, Upload};
 use crate::{BackupId, Error};
 
 /// How long one step on the file system may take. A network file system can hang for ever.
@@ -294,7 +294,7 @@ impl DirectoryUpload {
 
 #[async_trait]
 impl Upload for DirectoryUpload {
-    async fn write(&mut self, shard: u16, entries: Batches<'_>) -> Result<(), Error> {
+    async fn write_items(&mut self, shard: u16, entries: Items<'_>) -> Result<(), Error> {
         let path = self.directory.partial(&self.id).join(file_name(Some(shard)));
         let temporary = path.with_file_name(file_name(Some(shard)) + TEMPORARY_SUFFIX);
         let mut source_failed = false;

@@ -29,7 +29,7 @@ use super::common::{
     Env, MAX_MANIFEST_LEN, already_exists, check_manifest, corrupt, manifest_too_long, no_such_backup,
     removed_meanwhile,
 };
-use super::{Batches, Destination, Stored, Upload};
+use super::{Batches, Destination, Items, Stored, Upload};
 use crate::{BackupId, Error};
 
 /// A schema in a database.
@@ -250,7 +250,7 @@ impl PostgresUpload {
 
 #[async_trait]
 impl Upload for PostgresUpload {
-    async fn write(&mut self, shard: u16, entries: Batches<'_>) -> Result<(), Error> {
+    async fn write_items(&mut self, shard: u16, entries: Items<'_>) -> Result<(), Error> {
         let session = self.transaction().await?;
         let (id, schema) = (&self.id, &self.place.schema);
         let table = schema.partition(id);

@@ -25,7 +25,7 @@ use super::common::{
     no_such_backup, removed_meanwhile,
 };
 use super::shard_file::{self, Chunks};
-use super::{Batches, Destination, Stored, Upload};
+use super::{Batches, Destination, Items, Stored, Upload};
 use crate::{BackupId, Error};
 
 /// The empty object that exists from a backup's start to its removal.
@@ -247,7 +247,7 @@ impl S3Upload {
 
 #[async_trait]
 impl Upload for S3Upload {
-    async fn write(&mut self, shard: u16, entries: Batches<'_>) -> Result<(), Error> {
+    async fn write_items(&mut self, shard: u16, entries: Items<'_>) -> Result<(), Error> {
         let name = file_name(Some(shard));
         let chunks = shard_file::encode(&self.id, shard, entries);
         let len = writer::write(&self.place, &self.place.path(&self.id, &name), chunks).await?;

@@ -16,15 +16,16 @@
 //! formats keep the header, which lets a reader tell a newer file from a damaged one.
 
 use std::future::ready;
+use std::io::Write as _;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
 
-use super::Batches;
 use super::common::{BATCH_LEN, blocking, check_entry, corrupt, is_consistent};
-use crate::{BackupId, Entry, Error};
+use super::{Batches, Items};
+use crate::{BackupId, Entry, Error, Item, LongEntry};
 
 /// A file's bytes, in pieces of any length.
 pub(super) type Chunks<'a> = BoxStream<'a, Result<Bytes, Error>>;
@@ -49,7 +50,7 @@ const BLOCKS_IN_FLIGHT: usize = 2;
 const _: () = assert!(MAX_RAW_LEN < u32::MAX as usize / 2 && MAX_KEY_LEN <= u16::MAX as usize);
 
 /// Turns entries into a file. After an error, the stream must not be polled again.
-pub(super) fn encode<'a>(id: &BackupId, shard: u16, entries: Batches<'a>) -> Chunks<'a> {
+pub(super) fn encode<'a>(id: &BackupId, shard: u16, entries: Items<'a>) -> Chunks<'a> {
     let mut totals = Totals::default();
     let header = totals.seal(
         [
@@ -62,15 +63,14 @@ pub(super) fn encode<'a>(id: &BackupId, shard: u16, entries: Batches<'a>) -> Chu
     );
     assert_eq!(header.len(), HEADER_LEN, "ids have a fixed length");
     let body = regroup(entries)
-        .map_ok(|entries| blocking(move || Block::compress(&entries).map(Some)))
+        .map_ok(|item| blocking(move || Compressed::of(&item).map(Some)))
         .try_buffered(BLOCKS_IN_FLIGHT)
         .chain(stream::once(ready(Ok(None))))
-        .map_ok(move |block| {
-            let chunks = match block {
-                Some(block) => vec![totals.block_fields(&block), block.stored],
-                None => vec![totals.trailer()],
-            };
-            stream::iter(chunks.into_iter().map(Ok))
+        .map_ok(move |block| match block {
+            Some(block) => stream::once(ready(Ok(totals.block_fields(&block))))
+                .chain(block.stored)
+                .boxed(),
+            None => stream::once(ready(Ok(totals.trailer()))).boxed(),
         })
         .try_flatten();
     stream::once(ready(Ok(header))).chain(body).boxed()
@@ -103,11 +103,11 @@ pub(super) async fn decode(
 }
 
 /// Regroups batches into the contents of blocks: at most [`BATCH_LEN`] bytes, or one longer entry.
-fn regroup(batches: Batches<'_>) -> Batches<'_> {
-    let start = (batches.fuse(), Vec::<Entry>::new().into_iter());
-    stream::try_unfold(start, |(mut batches, mut rest)| async move {
+fn regroup(items: Items<'_>) -> Items<'_> {
+    let start = (items.fuse(), Vec::<Entry>::new().into_iter(), None::<LongEntry>);
+    stream::try_unfold(start, |(mut items, mut rest, mut long)| async move {
         let (mut block, mut len) = (Vec::new(), 0);
-        loop {
+        while long.is_none() {
             if let Some(entry) = rest.as_slice().first() {
                 check_entry(entry)?;
                 len += encoded_len(entry);
@@ -115,13 +115,20 @@ fn regroup(batches: Batches<'_>) -> Batches<'_> {
                     break;
                 }
                 block.extend(rest.next());
-            } else if let Some(batch) = batches.try_next().await? {
-                rest = batch.into_iter();
             } else {
-                break;
+                match items.try_next().await? {
+                    Some(Item::Batch(batch)) => rest = batch.into_iter(),
+                    Some(Item::Long(entry)) => long = Some(entry),
+                    None => break,
+                }
             }
         }
-        Ok((!block.is_empty()).then_some((block, (batches, rest))))
+        let item = if block.is_empty() {
+            long.take().map(Item::Long)
+        } else {
+            Some(Item::Batch(block))
+        };
+        Ok(item.map(|item| (item, (items, rest, long))))
     })
     .boxed()
 }
@@ -130,7 +137,83 @@ fn encoded_len(entry: &Entry) -> usize {
     ENTRY_OVERHEAD + usize::from(entry.is_extended()) * EXTENSION_LEN + entry.key.len() + entry.value.len()
 }
 
-/// Compressed entries.
+/// Appends an entry whose value has `value_len` bytes, with as many of them as it holds.
+fn put_entry(raw: &mut Vec<u8>, entry: &Entry, value_len: usize) {
+    raw.put_u16_le(entry.key.len() as u16);
+    raw.put_u32_le(value_len as u32 | if entry.is_extended() { EXTENDED } else { 0 });
+    raw.put_u64_le(entry.version);
+    raw.put_u64_le(entry.expires_at_ms.unwrap_or(0));
+    if entry.is_extended() {
+        raw.extend([entry.database, entry.is_pinned.into()]);
+    }
+    raw.extend_from_slice(&entry.key);
+    raw.extend_from_slice(&entry.value);
+}
+
+/// A block that is to be written.
+struct Compressed {
+    raw_len: u32,
+    stored_len: u32,
+    entries: u32,
+    crc: u32,
+    stored: Chunks<'static>,
+}
+
+impl Compressed {
+    fn of(item: &Item) -> Result<Self, Error> {
+        let entries = match item {
+            Item::Batch(entries) => entries,
+            Item::Long(long) => return Self::of_long(long),
+        };
+        let mut raw = Vec::with_capacity(entries.iter().map(encoded_len).sum());
+        for entry in entries {
+            put_entry(&mut raw, entry, entry.value.len());
+        }
+        let mut stored = zstd::bulk::compress(&raw, ZSTD_LEVEL).map_err(|error| uncompressed(raw.len(), &error))?;
+        stored.shrink_to_fit();
+        Ok(Self {
+            raw_len: raw.len() as u32,
+            stored_len: stored.len() as u32,
+            entries: entries.len() as u32,
+            crc: crc32c::crc32c(&stored),
+            stored: stream::once(ready(Ok(stored.into()))).boxed(),
+        })
+    }
+
+    /// Compresses piece by piece into another spool, because the frame's length and checksum precede it.
+    fn of_long(long: &LongEntry) -> Result<Self, Error> {
+        check_entry(&long.head)?;
+        let (mut head, mut stored, mut crc) = (Vec::new(), long.rest.sibling()?, 0);
+        put_entry(&mut head, &long.head, long.value_len());
+        let raw_len = head.len() + long.rest.len_bytes();
+        let failed = |error| uncompressed(raw_len, &error);
+        let mut store = |bytes: Vec<u8>| {
+            crc = crc32c::crc32c_append(crc, &bytes);
+            stored.push(&bytes)
+        };
+        let mut encoder = zstd::Encoder::new(Vec::new(), ZSTD_LEVEL).map_err(failed)?;
+        encoder.set_pledged_src_size(Some(raw_len as u64)).map_err(failed)?;
+        encoder.write_all(&head).map_err(failed)?;
+        for piece in long.rest.pieces() {
+            encoder.write_all(&piece?).map_err(failed)?;
+            store(std::mem::take(encoder.get_mut()))?;
+        }
+        store(encoder.finish().map_err(failed)?)?;
+        Ok(Self {
+            raw_len: raw_len as u32,
+            stored_len: stored.len_bytes() as u32,
+            entries: 1,
+            crc,
+            stored: stream::iter(stored.into_pieces()).boxed(),
+        })
+    }
+}
+
+fn uncompressed(raw_len: usize, error: &std::io::Error) -> Error {
+    Error::Unavailable(format!("cannot compress {raw_len} bytes: {error}"))
+}
+
+/// A block that has been read.
 struct Block {
     raw_len: u32,
     entries: u32,
@@ -139,30 +222,6 @@ struct Block {
 }
 
 impl Block {
-    fn compress(entries: &[Entry]) -> Result<Self, Error> {
-        let mut raw = Vec::with_capacity(entries.iter().map(encoded_len).sum());
-        for entry in entries {
-            raw.put_u16_le(entry.key.len() as u16);
-            raw.put_u32_le(entry.value.len() as u32 | if entry.is_extended() { EXTENDED } else { 0 });
-            raw.put_u64_le(entry.version);
-            raw.put_u64_le(entry.expires_at_ms.unwrap_or(0));
-            if entry.is_extended() {
-                raw.extend([entry.database, entry.is_pinned.into()]);
-            }
-            raw.extend_from_slice(&entry.key);
-            raw.extend_from_slice(&entry.value);
-        }
-        let mut stored = zstd::bulk::compress(&raw, ZSTD_LEVEL)
-            .map_err(|error| Error::Unavailable(format!("cannot compress {} bytes: {error}", raw.len())))?;
-        stored.shrink_to_fit();
-        Ok(Self {
-            raw_len: raw.len() as u32,
-            entries: entries.len() as u32,
-            crc: crc32c::crc32c(&stored),
-            stored: stored.into(),
-        })
-    }
-
     fn decompress(self, part: &str) -> Result<Vec<Entry>, Error> {
         if crc32c::crc32c(&self.stored) != self.crc {
             return Err(corrupt(part, "a block does not match its checksum"));
@@ -220,9 +279,9 @@ struct Totals {
 }
 
 impl Totals {
-    fn block_fields(&mut self, block: &Block) -> Bytes {
+    fn block_fields(&mut self, block: &Compressed) -> Bytes {
         self.count(block.entries);
-        let fields = [block.raw_len, block.stored.len() as u32, block.entries, block.crc];
+        let fields = [block.raw_len, block.stored_len, block.entries, block.crc];
         self.seal(fields.map(u32::to_le_bytes).concat())
     }
 

@@ -2,7 +2,7 @@
 
 use futures_util::{StreamExt, stream};
 use generation_backup::destination::Destination;
-use generation_backup::{Entry, Error, catalog};
+use generation_backup::{Entry, Error, Item, LongEntry, Spool, catalog};
 
 use crate::support::{
     MANIFEST, assert_fails, assert_holds, batches, entries, entry, id, is_complete, noise, read, store,
@@ -12,6 +12,7 @@ use crate::support::{
 pub(crate) async fn check(place: &dyn Destination) {
     an_unused_place_has_nothing(place).await;
     entries_come_back_as_written(place).await;
+    spooled_values_come_back_whole_and_in_their_place(place).await;
     a_failed_shard_can_be_written_again(place).await;
     a_cancelled_shard_can_be_written_again(place).await;
     a_dropped_upload_is_never_complete(place).await;
@@ -38,6 +39,27 @@ async fn only_a_complete_backup_is_protected_until_it_is_released(place: &dyn De
         place.set_protected(&id, false).await.unwrap();
     }
     assert!(catalog::remove(place, &id).await.unwrap());
+}
+
+async fn spooled_values_come_back_whole_and_in_their_place(place: &dyn Destination) {
+    let (id, directory) = (id(0), tempfile::tempdir().unwrap());
+    let (mut items, mut wanted) = (Vec::new(), Vec::new());
+    let value = [&noise(1)[0].value[..], &vec![7; 1_500_000]].concat();
+    for (directory, others) in [(Some(directory.path()), 0), (None, 3), (Some(directory.path()), 0)] {
+        let (head, mut rest) = (entry("long", ""), Spool::new(directory).unwrap());
+        value.chunks(100_000).try_for_each(|piece| rest.push(piece)).unwrap();
+        items.extend([Item::Long(LongEntry { head, rest }), Item::Batch(entries(others))]);
+        wanted.push(entry("long", value.clone()));
+        wanted.extend(entries(others));
+    }
+    let mut upload = place.begin(&id).await.unwrap();
+    upload
+        .write_items(0, stream::iter(items).map(Ok).boxed())
+        .await
+        .unwrap();
+    upload.commit(MANIFEST.to_vec()).await.unwrap();
+    assert_holds(place, &id, 0, &wanted).await;
+    place.remove(&id).await.unwrap();
 }
 
 async fn an_unused_place_has_nothing(place: &dyn Destination) {

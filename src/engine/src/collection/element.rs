@@ -62,6 +62,11 @@ pub(super) fn take<'a>(run: &mut &'a [u8]) -> Option<Element<'a>> {
     Some((name, value))
 }
 
+/// The lengths of the name and the value of the element that begins with these bytes, and the bytes after those lengths.
+pub fn lengths(start: &[u8]) -> Option<(usize, usize, &[u8])> {
+    long_lengths(start)
+}
+
 /// The two lengths at the start of a run, and what follows them.
 #[inline(never)]
 fn long_lengths(mut run: &[u8]) -> Option<(usize, usize, &[u8])> {

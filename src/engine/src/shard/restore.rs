@@ -3,7 +3,7 @@
 use super::{GROUP, MAX_EXPIRY_MS, Shard, valid_key};
 use crate::arena::Ref;
 use crate::collection::pages::{FLAT_BYTES, Pages, StringLoader, Text};
-use crate::collection::{Collection, LAST_KIND, STRING, element};
+use crate::collection::{Collection, LAST_KIND, STRING};
 use crate::config::{DATABASES, ShardConfig};
 use crate::digest;
 use crate::entry::Form;
@@ -122,12 +122,14 @@ impl Restore {
     }
 
     fn push_part(&mut self, hash: u64, entry: &SnapshotEntry<'_>, part: Part) -> Result<(), RestoreError> {
-        let run = self.fragments.complete(entry.value);
-        if !(1..=LAST_KIND).contains(&part.kind) || element::count(&run).is_none() {
+        if !(1..=LAST_KIND).contains(&part.kind) {
             return Err(RestoreError::Entry);
         }
         let mut collection = self.partial.take().unwrap_or_else(|| Collection::new(part.kind));
-        collection.append(&run, self.shard.store.scrap());
+        let appended = self
+            .fragments
+            .complete(entry.value, &mut collection, self.shard.store.scrap());
+        appended.ok_or(RestoreError::Entry)?;
         if part.is_last {
             let (form, mut description) = (Form::of_collection(collection.tree().is_some()), [0; _]);
             let added = self.add(hash, entry, (form, Text::Flat(collection.stored(&mut description))));

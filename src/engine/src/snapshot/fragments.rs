@@ -1,10 +1,8 @@
 //! An element that no entry of a snapshot holds comes in *fragments*, from format 8 on. They precede the part that has its last bytes.
 
-use std::borrow::Cow;
-
 use super::{Part, SLICE_BYTES, SnapshotEntry};
-use crate::collection::Elements;
-use crate::collection::element::{MAX_ELEMENT_BYTES, MAX_WHOLE_BYTES};
+use crate::collection::element::{self, MAX_WHOLE_BYTES};
+use crate::collection::{Arriving, Collection, Elements, PACKED_BYTES, Scrap};
 
 /// What the entry of a fragment says of it.
 const FRAGMENT: Part = Part {
@@ -52,27 +50,75 @@ impl Part {
     }
 }
 
-/// The fragments that a reader of a snapshot has got since the last part.
+impl SnapshotEntry<'_> {
+    /// Whether it holds bytes of a long element, which the next part ends.
+    #[inline]
+    pub fn is_fragment(&self) -> bool {
+        self.part == Some(FRAGMENT)
+    }
+}
+
+/// The element whose fragments have come since the last part. They are written straight into the leaf that will hold it.
 #[derive(Debug, Default)]
-pub struct Fragments(Vec<u8>);
+pub(crate) struct Fragments(Option<Arriving>);
 
 impl Fragments {
-    /// Keeps an entry if it is a fragment, and returns whether it has.
+    /// Keeps an entry if it is a fragment that fits its element, and returns whether it has.
     #[inline]
-    pub fn absorb(&mut self, entry: &SnapshotEntry<'_>) -> bool {
-        let is_fragment = entry.part == Some(FRAGMENT) && self.0.len() <= MAX_ELEMENT_BYTES;
-        if is_fragment {
-            self.0.extend_from_slice(entry.value);
-        }
-        is_fragment
+    pub(crate) fn absorb(&mut self, entry: &SnapshotEntry<'_>) -> bool {
+        entry.is_fragment() && self.push(entry.value).is_some()
     }
 
-    /// The run of a part, with the fragments before it.
-    pub fn complete<'a>(&mut self, rest: &'a [u8]) -> Cow<'a, [u8]> {
-        if self.0.is_empty() {
-            return rest.into();
+    #[cold]
+    fn push(&mut self, bytes: &[u8]) -> Option<()> {
+        let element = self.0.take().or_else(|| Arriving::of(bytes))?;
+        self.0.insert(element).push(bytes)
+    }
+
+    /// Appends the run of a part to its collection, with the fragments before it. `None`: it is malformed.
+    pub(crate) fn complete(&mut self, rest: &[u8], collection: &mut Collection, scrap: &mut Scrap) -> Option<()> {
+        if let Some(mut element) = self.0.take() {
+            element.push(rest)?;
+            let element = element
+                .finish()
+                .filter(|element| element.len_bytes() as u64 > PACKED_BYTES)?;
+            collection.splice_long(u64::MAX..u64::MAX, element, scrap);
+        } else {
+            element::count(rest)?;
+            collection.append(rest, scrap);
         }
-        self.0.extend_from_slice(rest);
-        std::mem::take(&mut self.0).into()
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::collection::LIST;
+
+    #[test]
+    fn long_elements_are_loaded_into_their_leaves_wherever_they_are() {
+        let (long, scrap, mut run) = (vec![7; MAX_RUN_BYTES + 1], &mut Scrap::default(), Vec::new());
+        for value in [&long[..], b"short", &long] {
+            element::put(&mut run, (&[], value));
+        }
+        let [mut list, mut loaded] = [LIST; 2].map(Collection::new);
+        list.append(&run, scrap);
+        let (mut fragments, mut cursor) = (Fragments::default(), 0);
+        while cursor != 3 {
+            run.clear();
+            let part;
+            (part, cursor) = Part::of_collection(list.elements(), cursor, SLICE_BYTES, &mut run);
+            if part == FRAGMENT {
+                fragments.push(&run).unwrap();
+            } else {
+                fragments.complete(&run, &mut loaded, scrap).unwrap();
+            }
+        }
+        loaded.elements().check();
+        assert_eq!(loaded.stored(&mut [0; _]), list.stored(&mut [0; _]));
+
+        fragments.push(&[0, 9, 1]).unwrap();
+        assert_eq!(fragments.complete(&[2], &mut loaded, scrap), None);
     }
 }

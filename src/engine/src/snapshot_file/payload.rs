@@ -31,7 +31,6 @@ use crate::codec::Reader;
 use crate::codec::u64_at;
 use crate::machine::{Head, HeadError};
 use crate::mutants::{Mutant, active};
-pub use crate::snapshot::fragments::Fragments;
 pub use crate::snapshot::record::{ENTRY_BYTES, decode_entry, encode_entry};
 use crate::split::Ownership;
 use crate::{Catalog, DATABASES, Rule, SnapshotHead, Tolerated};

@@ -1,31 +1,26 @@
 //! Entries as the rows of a binary `COPY`.
 //!
 //! A row's `position` counts from 0 within its shard. It keeps the order, and shows rows that were deleted or added.
+//!
+//! Rows are encoded here, because the driver's encoder needs each value in one piece.
 
 use std::pin::pin;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::{Stream, TryStreamExt, stream};
+use futures_util::{SinkExt as _, Stream, TryStreamExt, stream};
 use tokio_postgres::CopyOutStream;
-use tokio_postgres::binary_copy::{BinaryCopyInWriter, BinaryCopyOutRow, BinaryCopyOutStream};
-use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::binary_copy::{BinaryCopyOutRow, BinaryCopyOutStream};
+use tokio_postgres::types::Type;
 
 use super::session::Session;
-use crate::destination::Batches;
+use crate::destination::Items;
 use crate::destination::common::{BATCH_LEN, check_entry, corrupt};
-use crate::{Entry, Error};
+use crate::{Entry, Error, Item};
 
 const WRITE_COLUMNS: &str = "shard, position, version, expires_at_ms, key, value, database, pinned";
-const WRITE_TYPES: &[Type] = &[
-    Type::INT4,
-    Type::INT8,
-    Type::INT8,
-    Type::NUMERIC,
-    Type::BYTEA,
-    Type::BYTEA,
-    Type::INT2,
-    Type::BOOL,
-];
+const WRITE_FIELDS: i16 = 8;
+/// The start of a binary `COPY`: its signature, no flags and no extension.
+const COPY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 const READ_TYPES: &[Type] = &[
     Type::INT8,
     Type::INT8,
@@ -48,34 +43,54 @@ const MAX_ENTRY_LEN: u64 = 1_000_000_000;
 const ROW_OVERHEAD: usize = 80;
 
 /// Copies a shard's entries into `table`, and returns their number.
-pub(super) async fn write(session: &Session, table: &str, shard: u16, mut entries: Batches<'_>) -> Result<i64, Error> {
+pub(super) async fn write(session: &Session, table: &str, shard: u16, mut entries: Items<'_>) -> Result<i64, Error> {
     let copy = format!("COPY {table} ({WRITE_COLUMNS}) FROM STDIN (FORMAT binary)");
-    let sink = session.wait(session.client().copy_in(&copy)).await?;
-    let mut writer = pin!(BinaryCopyInWriter::new(sink, WRITE_TYPES));
-    let mut position = 0_i64;
-    while let Some(batch) = entries.try_next().await? {
-        batch.iter().try_for_each(check)?;
-        let rows = async {
-            for entry in &batch {
-                let row: [&(dyn ToSql + Sync); 8] = [
-                    &i32::from(shard),
-                    &position,
-                    &entry.version.cast_signed(),
-                    &entry.expires_at_ms.map(Numeric),
-                    &&entry.key[..],
-                    &&entry.value[..],
-                    &i16::from(entry.database),
-                    &entry.is_pinned,
-                ];
-                writer.as_mut().write(&row).await?;
-                position += 1;
+    let mut sink = pin!(session.wait(session.client().copy_in::<_, Bytes>(&copy)).await?);
+    let (mut out, mut position) = (BytesMut::from(COPY_HEADER), 0_i64);
+    while let Some(item) = entries.try_next().await? {
+        for entry in item.heads() {
+            check(entry)?;
+            if let Item::Long(long) = &item {
+                begin_row(&mut out, shard, position, entry, long.value_len());
+                for piece in long.rest.pieces() {
+                    out.extend_from_slice(&piece?);
+                    session.wait(sink.send(out.split().freeze())).await?;
+                }
+            } else {
+                begin_row(&mut out, shard, position, entry, entry.value.len());
             }
-            Ok(())
-        };
-        session.wait(rows).await?;
+            put_field(&mut out, &i16::from(entry.database).to_be_bytes());
+            put_field(&mut out, &[entry.is_pinned.into()]);
+            position += 1;
+        }
+        if !out.is_empty() {
+            session.wait(sink.send(out.split().freeze())).await?;
+        }
     }
-    session.wait(writer.finish()).await?;
+    out.put_i16(-1);
+    session.wait(sink.send(out.freeze())).await?;
+    session.wait(sink.finish()).await?;
     Ok(position)
+}
+
+/// Appends a row up to its value of `value_len` bytes, with as many of them as the entry holds.
+fn begin_row(out: &mut BytesMut, shard: u16, position: i64, entry: &Entry, value_len: usize) {
+    out.put_i16(WRITE_FIELDS);
+    put_field(out, &i32::from(shard).to_be_bytes());
+    put_field(out, &position.to_be_bytes());
+    put_field(out, &entry.version.to_be_bytes());
+    match entry.expires_at_ms {
+        Some(at_ms) => put_numeric(out, at_ms),
+        None => out.put_i32(-1),
+    }
+    put_field(out, &entry.key);
+    out.put_u32(value_len as u32);
+    out.extend_from_slice(&entry.value);
+}
+
+fn put_field(out: &mut BytesMut, bytes: &[u8]) {
+    out.put_u32(bytes.len() as u32);
+    out.extend_from_slice(bytes);
 }
 
 /// The entries in the output of a `COPY`, which ends the session's transaction. `expected` rows were written to what messages call `part`.
@@ -145,27 +160,16 @@ fn parse(row: &BinaryCopyOutRow) -> Option<(i64, Entry)> {
     Some((row.try_get(0).ok()?, entry))
 }
 
-/// A number as a `numeric`, for which the driver has no type.
-#[derive(Debug)]
-struct Numeric(u64);
-
-impl ToSql for Numeric {
-    /// Writes the digit count, the weight of the first digit, the sign, the scale, and the digits. The server strips leading zeros.
-    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
-        const BASE: u64 = 10_000;
-        const DIGITS: u16 = 5;
-        for word in [DIGITS, DIGITS - 1, 0, 0] {
-            out.put_u16(word);
-        }
-        for weight in (0..DIGITS).rev() {
-            out.put_u16((self.0 / BASE.pow(weight.into()) % BASE) as u16);
-        }
-        Ok(IsNull::No)
+/// Appends a `numeric`: the digit count, the weight of the first digit, the sign, the scale, and the digits. The server strips
+/// leading zeros.
+fn put_numeric(out: &mut BytesMut, number: u64) {
+    const BASE: u64 = 10_000;
+    const DIGITS: u16 = 5;
+    out.put_u32(2 * (4 + u32::from(DIGITS)));
+    for word in [DIGITS, DIGITS - 1, 0, 0] {
+        out.put_u16(word);
     }
-
-    fn accepts(kind: &Type) -> bool {
-        *kind == Type::NUMERIC
+    for weight in (0..DIGITS).rev() {
+        out.put_u16((number / BASE.pow(weight.into()) % BASE) as u16);
     }
-
-    to_sql_checked!();
 }

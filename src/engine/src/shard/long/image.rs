@@ -13,7 +13,7 @@ use super::{Added, Long, Saved};
 use crate::atomic::Scope;
 use crate::codec::Reader;
 use crate::collection::pages::{FLAT_BYTES, Pages, StringLoader};
-use crate::collection::{Collection, Elements, LAST_KIND, STRING, Scrap, element};
+use crate::collection::{Collection, Elements, LAST_KIND, STRING, Scrap};
 use crate::entry::Form;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
@@ -250,11 +250,11 @@ impl LongLoader {
                 let bytes = saved.undo.push(name, Old::Whole(Form::String, None), stamp);
                 bytes.extend_from_slice(entry.value);
             }
+            Some(part) if !(1..=LAST_KIND).contains(&part.kind) => return None,
             Some(part) => {
-                let run = self.fragments.complete(entry.value);
-                element::count(&run).filter(|_| (1..=LAST_KIND).contains(&part.kind))?;
                 let mut collection = self.partial.take().unwrap_or_else(|| Collection::new(part.kind));
-                collection.append(&run, &mut Scrap::default());
+                self.fragments
+                    .complete(entry.value, &mut collection, &mut Scrap::default())?;
                 if !part.is_last {
                     self.partial = Some(collection);
                     return Some(());
