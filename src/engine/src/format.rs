@@ -130,6 +130,8 @@ pub enum Feature {
     ExpiringFields,
     /// Databases that follow another server.
     FollowedDatabases,
+    /// The largest budget that a node's memory limit allows, in its reports to the controller.
+    BudgetCeilings,
     /// The peer message that earns leases, the setting `lease` of a database, and the cluster's [`Provenance`].
     Leases,
 }
@@ -181,7 +183,7 @@ impl Feature {
             | Self::BlockGuards
             | Self::WorkerCredit
             | Self::FollowedDatabases => PAGES,
-            Self::Leases => LEASES,
+            Self::BudgetCeilings | Self::Leases => LEASES,
         }
     }
 }

@@ -5,7 +5,7 @@
 //! ```text
 //!  0  u64  node
 //!  8  u64  its budget in bytes
-//! 16  u64  the largest budget that its configuration file has had; 0: not known yet
+//! 16  u64  the largest budget that its configuration file has had since its limit last lowered the budget; 0: not known yet
 //! ```
 
 use std::collections::BTreeMap;
@@ -103,7 +103,8 @@ pub(super) fn set(cluster: &Cluster, nodes: impl Iterator<Item = u64>, bytes: u6
     step(cluster, &next, text)
 }
 
-/// Records the budgets of new nodes, and raises those whose file has a larger one than ever before. A file never lowers a budget.
+/// Records the budgets of new nodes, and raises those whose file has a larger one than ever before. A file with a smaller one
+/// lowers a budget only as far as its memory limit requires.
 pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
     let config = cluster.config().filter(|_| is_recorded(cluster))?;
     let mut next = rows(cluster);
@@ -113,7 +114,13 @@ pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
             .nodes
             .get(&node.id)
             .map_or((0, 0), |seen| (seen.file_budget_bytes, seen.used_bytes));
+        let ceiling = seen
+            .nodes
+            .get(&node.id)
+            .and_then(|seen| seen.ceiling_bytes)
+            .unwrap_or(u64::MAX);
         let budget = match next.get(&node.id) {
+            Some(&(budget, largest)) if file < largest && ceiling < budget => ceiling,
             Some(&(_, largest)) if file <= largest => continue,
             Some(&(budget, 0)) => budget,
             Some(&(budget, _)) => budget.max(file),

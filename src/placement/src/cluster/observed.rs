@@ -36,6 +36,8 @@ pub struct NodeSeen {
     pub limit_bytes: u64,
     /// The memory budget in its configuration file; 0 where that is not known.
     pub file_budget_bytes: u64,
+    /// The largest budget that its memory limit allows, if it has reported one.
+    pub ceiling_bytes: Option<u64>,
     /// Version of the newest record that it has said it keeps; 0 where it has said nothing lately.
     pub records: u64,
     /// Whether it has been behind on the records for seconds without progress, as happens when its disk is full.

@@ -81,6 +81,12 @@ impl MemoryBound {
         limit.min(self.machine_bytes.unwrap_or(u64::MAX))
     }
 
+    /// The largest budget that `memory.limit` has room for, or the configured budget if that is larger. `None`: no limit is set.
+    pub fn budget_ceiling_bytes(&self) -> Option<u64> {
+        let fitting = self.footprint.budget_bytes(self.configured_bytes?);
+        Some(fitting.max(self.budget_bytes))
+    }
+
     /// The cap of each part within a limit. That of the entries follows the budget in force.
     pub fn caps(&self, budget_bytes: u64) -> impl Iterator<Item = (&'static str, u64)> {
         let (limit, entries) = (self.limit_bytes(budget_bytes), Self::entries_bytes(budget_bytes));

@@ -66,6 +66,8 @@ pub(super) struct LocalNode {
     pub(super) epoch: u32,
     /// The memory limit of its replicas' entries.
     pub(super) limit_bytes: u64,
+    /// The largest budget that its `memory.limit` allows.
+    pub(super) ceiling_bytes: Option<u64>,
 }
 
 impl LocalNode {
@@ -87,6 +89,7 @@ impl LocalNode {
             epoch: config.epoch,
             // The budget is split over all shards, wherever they are: a node that has them all is full when each of them is.
             limit_bytes: config.shard.most_bytes().saturating_mul(config.shards.into()),
+            ceiling_bytes: config.node_limits.memory_bound.budget_ceiling_bytes(),
         }
     }
 }

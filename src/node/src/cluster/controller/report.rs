@@ -14,6 +14,7 @@
 //!     u64  for each shard above: version of its record that its core goes by
 //!     u64  the memory budget in its configuration file; 0: not known
 //!          votes on changes of placement, each: u8 0xdb, u16 shard, u8 database, u64 revision, u8 1 if closed
+//!          from format 9, if it has a memory limit: u8 0xce, u64 the largest budget that this allows
 //! ```
 //! The fields after the shards are optional, and further ones are ignored, so that releases can be mixed.
 
@@ -26,6 +27,9 @@ pub(crate) use generation_env::types::mesh::Led;
 
 /// What a vote begins with.
 const VOTE: u8 = 0xdb;
+
+/// The byte before the budget's ceiling.
+const CEILING: u8 = 0xce;
 
 /// A load that is not known.
 const UNKNOWN: u64 = u64::MAX;
@@ -40,6 +44,8 @@ pub(crate) struct Report {
     pub(crate) limit_bytes: u64,
     /// The memory budget in its configuration file; 0: not known.
     pub(crate) file_budget_bytes: u64,
+    /// The largest budget that its memory limit allows.
+    pub(crate) ceiling_bytes: Option<u64>,
     pub(crate) led: Vec<Led>,
 }
 
@@ -94,6 +100,10 @@ impl Report {
                 out.put_u8(vote.is_closed.into());
             }
         }
+        if let Some(bytes) = self.ceiling_bytes {
+            out.put_u8(CEILING);
+            out.put_u64_le(bytes);
+        }
         out.freeze()
     }
 
@@ -130,7 +140,8 @@ impl Report {
             led.record = bytes.try_get_u64_le().unwrap_or(records);
         }
         let file_budget_bytes = bytes.try_get_u64_le().unwrap_or(0);
-        while bytes.try_get_u8() == Ok(VOTE) {
+        while bytes.first() == Some(&VOTE) {
+            bytes.advance(1);
             let shard = bytes.try_get_u16_le().ok()?;
             led.iter_mut().find(|led| led.shard == shard)?.votes.push(Vote {
                 number: bytes.try_get_u8().ok()?,
@@ -138,12 +149,14 @@ impl Report {
                 is_closed: bytes.try_get_u8().ok()? == 1,
             });
         }
+        let has_ceiling = bytes.try_get_u8() == Ok(CEILING);
         Some(Self {
             records,
             silent,
             has_failed,
             limit_bytes,
             file_budget_bytes,
+            ceiling_bytes: bytes.try_get_u64_le().ok().filter(|_| has_ceiling),
             led,
         })
     }
@@ -163,6 +176,7 @@ mod tests {
             has_failed: true,
             limit_bytes: 3 << 30,
             file_budget_bytes: 2 << 30,
+            ceiling_bytes: Some(5 << 29),
             led: vec![
                 Led {
                     shard: 3,
@@ -203,11 +217,11 @@ mod tests {
         );
         // Older releases end with the shards, with the failure, with the limit, or with the lags.
         let mut of_older = report;
-        of_older.file_budget_bytes = 0;
+        (of_older.file_budget_bytes, of_older.ceiling_bytes) = (0, None);
         for led in &mut of_older.led {
             led.record = of_older.records;
         }
-        let len = bytes.len() - 3 * 8;
+        let len = bytes.len() - 9 - 3 * 8;
         assert_eq!(Report::decode(bytes.slice(..len)), Some(of_older.clone()));
         for lag in of_older.led.iter_mut().flat_map(|led| led.learners.values_mut()) {
             *lag = 0;

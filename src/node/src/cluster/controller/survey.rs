@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_engine::format::Feature;
 use generation_env::types::clocks::Clocks;
 use generation_env::types::gossip::{Gossip, LeaderHint};
 use generation_env::types::view::CONTROLLER;
@@ -103,12 +104,14 @@ impl Survey {
         }
         // The planner needs a leader's view of its own voters only.
         let voters = led.iter().flat_map(|led| &led.voters);
+        let has_ceilings = self.group.agreement.get().supports(Feature::BudgetCeilings);
         Report {
             records: self.group.records.persisted_version(),
             silent: voters.filter(|node| self.silence.is_silent(**node)).copied().collect(),
             has_failed: self.reporter.has_failed.get(),
             limit_bytes: self.group.agreement.memory_limit(self.group.own.limit_bytes),
             file_budget_bytes: self.group.agreement.file_budget(),
+            ceiling_bytes: self.group.own.ceiling_bytes.filter(|_| has_ceilings),
             led,
         }
     }
@@ -217,6 +220,7 @@ impl Survey {
                 seen.has_failed = report.has_failed;
                 seen.limit_bytes = report.limit_bytes;
                 seen.file_budget_bytes = report.file_budget_bytes;
+                seen.ceiling_bytes = report.ceiling_bytes;
                 seen.records = report.records;
             }
             for led in &report.led {

@@ -3,10 +3,10 @@
 use generation_engine::format;
 
 use super::world::World;
-use crate::cluster::memory::budget_of;
+use crate::cluster::memory::{budget_of, record};
 use crate::cluster::preflight::{Refusal, Removal, decommission, node_budget_setting, removal, set_config};
 use crate::cluster::records::{NodeState, RecordKey};
-use crate::cluster::{Step, planner::plan};
+use crate::cluster::{Observed, Step, planner::plan};
 
 const MIB: u64 = 1 << 20;
 
@@ -75,6 +75,22 @@ fn a_file_raises_a_budget_and_never_lowers_it() {
         set_config(&world.cluster, &node_budget_setting(1), "1B"),
         Err(Refusal::Value { .. })
     ));
+}
+
+#[test]
+fn a_lowered_limit_lowers_a_budget_as_far_as_it_must_and_the_old_file_restores_it() {
+    let mut world = world(&[64, 64, 64], "lru");
+    let mut restart = |file_mib, ceiling_mib| {
+        let mut seen = Observed::default();
+        let node = seen.nodes.entry(1).or_default();
+        (node.file_budget_bytes, node.ceiling_bytes) = (file_mib * MIB, Some(ceiling_mib * MIB));
+        let steps = Vec::from_iter(record(&world.cluster, &seen));
+        apply(&mut world, steps);
+        [1, 2].map(|node| budget_of(&world.cluster, node).unwrap() / MIB)
+    };
+    assert_eq!(restart(6, 64), [64, 64]);
+    assert_eq!(restart(16, 32), [32, 64]);
+    assert_eq!(restart(64, 64), [64, 64]);
 }
 
 #[test]

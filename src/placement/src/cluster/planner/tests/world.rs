@@ -194,6 +194,7 @@ impl World {
                 used_bytes: self.used(*id),
                 limit_bytes: memory::budget_of(&self.cluster, *id).unwrap_or(self.limit_bytes),
                 file_budget_bytes: self.files.get(id).copied().unwrap_or(0),
+                ceiling_bytes: None,
                 records: self.cluster.version(),
                 records_stalled: false,
             };
