@@ -178,6 +178,12 @@ impl Arena {
         }
     }
 
+    /// Returns a chunk to the system with all its cells, after which no cell may be used. Returns its length, if there was one.
+    pub(crate) fn drop_last_chunk(&mut self) -> Option<u64> {
+        self.cells.truncate(self.cells.chunks().checked_sub(1)?);
+        Some(CHUNK_BYTES as u64)
+    }
+
     /// Says whether nobody waits for what is written now.
     pub(crate) fn set_eager(&mut self, eager: bool) {
         self.eager = eager;

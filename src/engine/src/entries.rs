@@ -464,6 +464,34 @@ impl Entries {
         self.has_freed = true;
     }
 
+    /// Frees about `most` blocks or pages of 4 KiB, after which no entry may be used. Returns whether it has found any.
+    pub(crate) fn dismantle(&mut self, most: usize) -> bool {
+        if !self.scrap.is_empty() {
+            self.scrap.free(most);
+            return true;
+        }
+        let mut work = 0;
+        while work < most {
+            let len_bytes = if let Some(tree) = self.trees.pop() {
+                let len_bytes = tree.as_ref().map_or(0, |tree| Size::of_tree(tree).bytes);
+                tree.into_iter().for_each(|tree| self.scrap.free_later(tree));
+                len_bytes
+            } else if let Some(extent) = self.extents.pop() {
+                let len_bytes = extent.as_ref().map_or(0, Extent::len_bytes);
+                if let Some(pages) = extent.and_then(|extent| extent.pages) {
+                    pages.free(len_bytes, &mut self.scrap);
+                }
+                len_bytes
+            } else if let Some(len_bytes) = self.arena.drop_last_chunk() {
+                len_bytes
+            } else {
+                break;
+            };
+            work += 1 + (len_bytes >> 12) as usize;
+        }
+        work > 0
+    }
+
     /// Goes on with a [round](crate::repack).
     pub(crate) fn repack(&mut self, step: &mut Repack) -> Progress {
         if self.vacant_extents.len() == self.extents.len() {

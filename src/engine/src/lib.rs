@@ -77,7 +77,7 @@ pub use shard::{
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};
-pub use store::SweepBudget;
+pub use store::{DroppedEntries, SweepBudget};
 pub use version::Version;
 
 #[cfg(test)]

@@ -246,6 +246,11 @@ impl Machine {
         Self { follower_index, ..self }
     }
 
+    /// The shard's time on the wall clock, in milliseconds since the Unix epoch.
+    pub fn wall_time_ms(&self) -> u64 {
+        self.shard.shard_time_ms().saturating_sub(self.clock_offset_ms)
+    }
+
     /// By how much the shard's index is ahead of the log's.
     pub const fn index_offset(&self) -> u64 {
         self.index_offset

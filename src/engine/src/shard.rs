@@ -48,7 +48,7 @@ use crate::repack::Repack;
 use crate::snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 use crate::split::Ownership;
 use crate::stats::{DatabaseStats, ShardStats};
-use crate::store::{BATCH, Lifetime, PROMOTE_AT, Store, SweepBudget};
+use crate::store::{BATCH, DroppedEntries, Lifetime, PROMOTE_AT, Store, SweepBudget};
 use crate::version::Version;
 
 pub(crate) use ahead::Before;
@@ -183,6 +183,9 @@ impl Shard {
     /// of its work where a budget was cut.
     pub const MAX_VICTIMS_PER_CALL: usize = 4_096;
 
+    /// The cost of those victims at which a call offers no more, under a lowered limit or an exceeded quota.
+    pub const MAX_VICTIM_BYTES_PER_CALL: u64 = 8 << 20;
+
     /// An empty shard, before the first log entry.
     ///
     /// # Panics
@@ -255,7 +258,8 @@ impl Shard {
         self.tolerated.bytes = self.tolerated.bytes.min(self.store.used_bytes());
         self.tolerated.records = self.tolerated.records.min(self.store.len());
         if !self.store.scrap().is_empty() {
-            self.store.scrap().free(FREED_PER_ENTRY);
+            let used_bytes = self.store.used_bytes();
+            self.store.scrap().keep_pace(used_bytes, FREED_PER_ENTRY);
         }
         if self.store.has_flushed() {
             self.store.keep_pace(self.applied_index(), FREED_PER_ENTRY);
@@ -439,10 +443,11 @@ impl Shard {
         self.store.recent_uses(most)
     }
 
-    /// Frees all entries of a shard that a snapshot is about to replace. Index, time and state hash stay, so until it is replaced
-    /// the shard must not be read, applied to or snapshotted.
-    pub fn drop_entries(&mut self) {
-        (self.store, self.readers) = (Self::new(self.config).store, Readers::default());
+    /// Takes all entries out of a shard that is dropped, or that a snapshot is about to replace. Index, time and state hash stay, so
+    /// until it is replaced the shard must not be read, applied to or snapshotted.
+    pub fn drop_entries(&mut self) -> DroppedEntries {
+        self.readers = Readers::default();
+        DroppedEntries::new(std::mem::replace(&mut self.store, Self::new(self.config).store))
     }
 
     /// Looks a key up and leaves no trace.
@@ -543,7 +548,9 @@ impl Shard {
             if !self.over_budget(incoming_bytes, incoming_records) {
                 return;
             }
-            if count >= Self::MAX_VICTIMS_PER_CALL {
+            if count >= Self::MAX_VICTIMS_PER_CALL
+                || (count > 0 && self.is_eviction_step(self.store.offered().0.saturating_sub(bytes)))
+            {
                 let (now_bytes, now_records) = self.store.offered();
                 if now_bytes - bytes >= incoming_bytes && now_records - records >= incoming_records {
                     return;

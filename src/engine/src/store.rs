@@ -15,6 +15,7 @@
 
 mod coldest;
 mod collections;
+mod dropped;
 mod flushed;
 mod own;
 mod packing;
@@ -24,6 +25,7 @@ mod sweep;
 pub(crate) use coldest::Coldest;
 
 pub(crate) use self::collections::FIELDS_PER_STEP;
+pub use self::dropped::DroppedEntries;
 use self::flushed::Flushed;
 use self::own::OwnLists;
 use self::sweep::Sweep;

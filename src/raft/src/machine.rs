@@ -16,6 +16,7 @@ mod cost;
 mod elided;
 mod executed;
 mod image;
+pub(crate) mod memory;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +29,7 @@ use futures_util::{Stream, StreamExt as _};
 use generation_engine::batch::{Batch, Spare};
 use generation_engine::machine::{Head, Machine};
 pub use generation_engine::session::SessionLimits;
-use generation_engine::{Change, Progress, SnapshotHead};
+use generation_engine::{Change, DroppedEntries, Progress, SnapshotHead};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
@@ -36,6 +37,7 @@ use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 use self::cost::Meter;
 pub(crate) use self::cost::ReplayCost;
 use self::image::Image;
+use self::memory::{CoreClaims, Reservation, holding_of};
 use super::integrity::{Sample, Samples};
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, defer_wakes, yield_now};
 use super::snapshot::{self, Pacing, SnapshotFile};
@@ -73,12 +75,21 @@ struct Shared {
     /// Says whether room in the journal is wanted so urgently that a snapshot takes the core for itself.
     hurries: OnceCell<Hurry>,
     pacing: OnceCell<Rc<Pacing>>,
+    reservation: OnceCell<Reservation>,
     /// Counts what is loaded while the node starts.
     progress: OnceCell<StartProgress>,
     elided: elided::Reader,
     /// Whether a transfer that a restart interrupted may still have a file.
     may_have_interrupted: Cell<bool>,
     state: RefCell<State>,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        if let Some(reservation) = self.reservation.take() {
+            reservation.release(&mut self.state.get_mut().machine);
+        }
+    }
 }
 
 /// How large a shard and its snapshots are. All but `data_bytes` and `budget_bytes` are estimates.
@@ -235,6 +246,7 @@ impl StateMachine {
             config,
             hurries: OnceCell::new(),
             pacing: OnceCell::new(),
+            reservation: OnceCell::new(),
             progress: OnceCell::new(),
             elided: elided::Reader::default(),
             may_have_interrupted: Cell::new(true),
@@ -296,6 +308,25 @@ impl StateMachine {
         self.0.state.borrow_mut().copied = pacing.copied.charge();
         // The first stays.
         let _ = self.0.pacing.set(pacing);
+    }
+
+    /// Has its entries counted against the node's budget, unless they are.
+    pub(crate) fn claim_from(&self, core: &Rc<CoreClaims>) {
+        let reservation = || Reservation::new(core, self.with(|machine| holding_of(machine)));
+        self.0.reservation.get_or_init(reservation);
+    }
+
+    /// Publishes what it holds, and says whether it must go on even if the node has no room.
+    pub(crate) fn review_claim(&self, is_exempt: bool) {
+        if let Some(reservation) = self.0.reservation.get() {
+            reservation.publish(self.with(|machine| holding_of(machine)));
+            reservation.exempt(is_exempt || self.0.has_ended());
+        }
+    }
+
+    /// Notes that a snapshot is arriving, so that replicas which wait for its memory keep waiting.
+    pub(crate) fn note_transfer(&self) {
+        self.0.note_progress();
     }
 
     /// Has the commands of elided entries read from this log. Once a state machine.
@@ -488,6 +519,9 @@ impl StateMachine {
         );
         drop(state);
         drop(waiting);
+        if let Some(reservation) = self.0.reservation.get() {
+            reservation.exempt(true);
+        }
     }
 
     /// Takes the state out, for another state machine to go on with. This one has [ended](Self::end).
@@ -501,6 +535,7 @@ impl StateMachine {
         // Whoever takes an image of it finds another state here, and gives up.
         state.generation += 1;
         state.life = Life::CarriedAway;
+        self.0.reservation.get().inspect(|reservation| reservation.clear());
         machine.shard_mut().snapshot_abandon();
         machine.sessions_mut().image_abandon();
         if state.is_emptied {
@@ -734,23 +769,39 @@ impl Shared {
     }
 
     /// Makes room for a snapshot that is to replace the state. A small state stays, and serves until then; the charge counts it. A
-    /// large one is freed at once.
-    fn make_room(&self) -> Option<Charge> {
-        let (pacing, mut state) = (self.pacing.get()?, self.state.borrow_mut());
-        let bytes = state.machine.shard().stats().used_bytes as usize;
+    /// large one is freed first.
+    async fn make_room(&self) -> Option<Charge> {
+        let pacing = self.pacing.get()?;
+        let bytes = {
+            let state = self.state.borrow();
+            (state.machine.shard().used_bytes() + state.machine.shard().deleted_bytes()) as usize
+        };
         if pacing.replaced.get() + bytes <= pacing.limit_bytes.get() {
             let mut charge = pacing.replaced.charge();
             charge.set(bytes);
             return Some(charge);
         }
+        memory::free(self.empty(), || self.note_progress()).await;
+        None
+    }
+
+    fn note_progress(&self) {
+        if let Some(reservation) = self.reservation.get() {
+            reservation.note_progress(self.ambient.now());
+        }
+    }
+
+    /// Takes the entries out of the state.
+    fn empty(&self) -> DroppedEntries {
+        let mut state = self.state.borrow_mut();
         state.rewind();
-        state.machine.shard_mut().drop_entries();
+        let entries = state.machine.shard_mut().drop_entries();
         state.machine.sessions_mut().image_abandon();
         // Whoever takes an image of it gives up.
         state.generation += 1;
         state.is_emptied = true;
         state.count_copies();
-        None
+        entries
     }
 
     /// Puts a durable snapshot in the place of an older one; a newer one stays, and is returned.
@@ -899,6 +950,10 @@ impl RaftStateMachine<Types> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(replies);
                 pass(failpoints::ENTRY_ANSWERED);
+            } else if let Some(reservation) = self.0.reservation.get()
+                && reservation.is_outgrown(self.with(|machine| machine.shard().used_bytes()))
+            {
+                Box::pin(reservation.grow(self.with(|machine| holding_of(machine)))).await;
             }
         }
         self.0.elided.forget(self.applied().map(|applied| applied.index));
@@ -915,11 +970,28 @@ impl RaftStateMachine<Types> for StateMachine {
         let shared = &self.0;
         let newer = shared.state.borrow().applied < meta.last_log_id || active(Mutant::SnapshotInstalledLate);
         let mut loaded = None;
-        let _replaced = newer.then(|| shared.make_room());
+        let loading = shared
+            .reservation
+            .get()
+            .filter(|_| newer)
+            .map(Reservation::begin_loading);
+        let _replaced = if newer {
+            Box::pin(shared.make_room()).await
+        } else {
+            None
+        };
+        if let Some(loading) = &loading
+            && let Some(holding) = Box::pin(snapshot::holding(&snapshot)).await
+        {
+            Box::pin(loading.reserve(holding)).await;
+        }
         if newer || meta.last_log_id.is_none() {
             let starting = shared.state.borrow().starting;
             let progress = shared.progress.get().filter(|_| starting);
-            let count = |bytes| progress.into_iter().for_each(|all| all.advance(Work::Snapshots, bytes));
+            let count = |bytes| match progress {
+                Some(all) => all.advance(Work::Snapshots, bytes),
+                None => shared.note_progress(),
+            };
             let read = Box::pin(snapshot::load_counting(
                 &shared.config,
                 &snapshot,

@@ -196,6 +196,7 @@ pub(crate) struct Inner {
     throttle: RefCell<Throttle>,
     /// Bytes of the entries that leaders are batching.
     batched: Gauge,
+    claims: memory::SharedClaims,
     /// The replicas that have yet to fetch their eviction order, with the attempts left, and whether one is doing so.
     unordered: RefCell<BTreeMap<u16, u8>>,
     is_fetching_order: Cell<bool>,
@@ -290,6 +291,7 @@ impl Shards {
             pacing: Rc::default(),
             throttle: RefCell::default(),
             batched: Gauge::default(),
+            claims: memory::SharedClaims::default(),
             unordered: RefCell::default(),
             is_fetching_order: Cell::new(false),
             deferring: Cell::new(false),
@@ -328,6 +330,7 @@ impl Shards {
         let starting = Replica::start_with(ambient, &inner.journal, disk, transport, config, prepared);
         let replica = starting.await?;
         replica.machine().pace_with(Rc::clone(&inner.pacing));
+        self.add_claim(replica.machine());
         inner.replicas.borrow_mut().insert(shard, replica.clone());
         inner.dormancy.disturb();
         Ok(replica)

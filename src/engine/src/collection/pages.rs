@@ -157,6 +157,8 @@ impl Pages {
         let own_bytes = next.map_or(self.len as u64, |next| self.apart_from(next));
         if self.tree.is_shared() {
             scrap.shared_bytes += own_bytes;
+        } else {
+            scrap.note_discarded(own_bytes);
         }
         self.free(own_bytes, scrap);
     }

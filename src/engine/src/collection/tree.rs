@@ -12,6 +12,7 @@ mod block;
 mod difference;
 mod long;
 mod repack;
+mod scrap;
 mod sum;
 
 use std::ops::Range;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use self::block::{Block, MOVED_BYTES};
 pub use self::long::SharedBytes;
 pub(crate) use self::long::{Arriving, LongElement};
+pub(crate) use self::scrap::Scrap;
 pub(super) use self::sum::Order;
 use self::sum::{Exchange, Sum};
 use super::element::{self, Bookmark};
@@ -48,16 +50,6 @@ pub(crate) struct Tree {
     node: Node,
 }
 
-/// Nodes that were detached, and are freed a few at a time.
-#[derive(Debug, Default)]
-pub(crate) struct Scrap {
-    nodes: Vec<Node>,
-    /// Bytes that changes have left to other clones of their trees, in all.
-    pub(crate) shared_bytes: u64,
-    /// The memory of the last packed collection that was edited.
-    pub(crate) buffer: Vec<u8>,
-}
-
 /// What a splice works with.
 pub(super) struct Cut<'a> {
     pub(super) order: Order,
@@ -66,41 +58,6 @@ pub(super) struct Cut<'a> {
     pub(super) removed: Option<&'a mut Vec<u8>>,
     /// At its first rank, or the default.
     pub(super) bookmark: Bookmark,
-}
-
-impl Scrap {
-    pub(crate) fn add(&mut self, tree: Tree) {
-        if tree.is_shared() {
-            self.shared_bytes += tree.sum.bytes;
-        }
-        self.free_later(tree);
-    }
-
-    /// [`Scrap::add`] for a clone, whose end leaves nothing to another.
-    pub(crate) fn free_later(&mut self, tree: Tree) {
-        if let branch @ Node::Branch(_) = tree.node {
-            self.nodes.push(branch);
-        }
-    }
-
-    #[inline]
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.nodes.is_empty()
-    }
-
-    /// Frees about so many nodes.
-    pub(crate) fn free(&mut self, most: usize) {
-        for _ in 0..most {
-            match self.nodes.pop() {
-                Some(Node::Branch(children)) => {
-                    let children = Arc::into_inner(children).into_iter().flatten();
-                    self.nodes.extend(children.map(|child| child.node));
-                }
-                Some(Node::Leaf(_)) => {}
-                None => return self.nodes.shrink_to_fit(),
-            }
-        }
-    }
 }
 
 impl Tree {

@@ -41,6 +41,12 @@ impl Shard {
             && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.bounded).any(is_crowded)))
     }
 
+    /// Whether victims of this cost are enough for one step under a lowered limit.
+    #[inline]
+    pub(super) fn is_eviction_step(&self, freed_bytes: u64) -> bool {
+        freed_bytes >= Self::MAX_VICTIM_BYTES_PER_CALL && self.exceeds_lowered_limit()
+    }
+
     /// Whether a database that evicts nothing is above its quota.
     pub fn exceeds_fixed_quota(&self, database: u8) -> bool {
         let used = self.store.census().usage[usize::from(database)].bytes;
@@ -128,6 +134,7 @@ impl Shard {
             }
             while held + added - (choice.freed.0 - before) > self.quota(number)
                 && choice.goes_on(choice.freed.0 - before < added)
+                && choice.freed.0 - before < added.max(Self::MAX_VICTIM_BYTES_PER_CALL)
                 && let Some((hash, version, _)) = self.store.give_up_in(number, |_| false)
             {
                 choice.take(self, Victim { hash, version });
@@ -136,6 +143,7 @@ impl Shard {
         let (bytes, records) = (self.store.used_bytes() + need.bytes, self.store.len() + need.records);
         while (bytes - choice.freed.0 > most_bytes || records - choice.freed.1 > most_records)
             && choice.goes_on(choice.freed.0 < need.bytes || choice.freed.1 < need.records)
+            && (choice.freed.0 < need.bytes || choice.freed.1 < need.records || !self.is_eviction_step(choice.freed.0))
             && !active(Mutant::BudgetIgnored)
             && let Some((hash, version)) = self.store.give_up()
         {

@@ -77,7 +77,7 @@ impl Shard {
             let (mut freed, mut count) = (0, 0);
             while kept - freed + incoming > quota
                 && victims.len() < max_victims
-                && (count < Self::MAX_VICTIMS_PER_CALL || freed < incoming)
+                && (freed < incoming || (count < Self::MAX_VICTIMS_PER_CALL && freed < Self::MAX_VICTIM_BYTES_PER_CALL))
                 && let Some((hash, version, cost)) =
                     self.store.give_up_in(number, |hash| named.binary_search(&hash).is_ok())
             {

@@ -114,6 +114,12 @@ impl Shard {
         freed > 0 || self.store.has_scrap()
     }
 
+    /// The bytes that [`Shard::free_deleted`] has yet to free, at most.
+    #[inline]
+    pub const fn deleted_bytes(&self) -> u64 {
+        self.store.deleted_bytes()
+    }
+
     /// Whether [`Shard::reclaim`] has anything left to free.
     pub fn has_leftovers(&self) -> bool {
         !self.readers.retained.is_empty() || self.store.has_scrap() || self.store.has_flushed()

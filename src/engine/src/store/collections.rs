@@ -90,6 +90,11 @@ impl Store {
         &mut self.entries.scrap
     }
 
+    #[inline]
+    pub(crate) const fn deleted_bytes(&self) -> u64 {
+        self.entries.scrap.len_bytes() + self.flushed.bytes
+    }
+
     pub(crate) const fn has_scrap(&self) -> bool {
         !self.entries.scrap.is_empty()
     }

@@ -598,3 +598,35 @@ fn extreme_sizes() {
 crate::planted! {
     a_snapshot_is_a_point_in_time: ImageTorn,
 }
+
+/// A shard with 32 MiB of values of this length.
+fn filled(len: usize) -> Shard {
+    let mut leader = Leader::new(ShardConfig {
+        budget_bytes: 64 << 20,
+        ..ShardConfig::default()
+    });
+    for key in 0..(32 << 20) / len {
+        leader.put(&key.to_le_bytes(), &vec![7; len], 0);
+    }
+    leader.shard
+}
+
+#[test]
+fn a_lowered_limit_evicts_large_values_a_few_at_a_time() {
+    let (mut shard, mut victims) = (filled(512 << 10), Vec::new());
+    shard.set_budget(1 << 20, None);
+    shard.propose_victims(0, 0, &mut victims);
+    assert_eq!(std::mem::take(&mut victims).len(), 16);
+    shard.forget_proposals();
+    assert!(shard.offer_room(&mut crate::Need::default(), &mut victims));
+    assert_eq!(victims.len(), 16);
+}
+
+#[test]
+fn dropped_entries_are_freed_in_steps_of_a_few_megabytes() {
+    for len in [1 << 10, 512 << 10] {
+        let mut entries = filled(len).drop_entries();
+        let steps = (0..100).take_while(|_| entries.free(1_024) == Progress::More).count();
+        assert!((8..20).contains(&steps), "{steps} steps for values of {len} bytes");
+    }
+}

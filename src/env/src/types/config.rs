@@ -16,7 +16,7 @@ use crate::types::databases::DatabasesConfig;
 use crate::types::gossip::Gossip;
 use crate::types::host::Restarter;
 use crate::types::identity::Authorize;
-use crate::types::memory::{MemoryBound, MemoryProbe, PoolSignals};
+use crate::types::memory::{Claims, MemoryBound, MemoryProbe, PoolSignals};
 use crate::types::peers::PeersConfig;
 
 /// Returns the state of the node's backup schedule, as the reply to [`generation_proto::backup::Backup::Schedule`]. It must not block.
@@ -61,6 +61,8 @@ pub struct NodeLimits {
     pub memory_bound: MemoryBound,
     /// Measures the process. Without it there is no pool, and only the caps apply.
     pub memory_probe: Option<MemoryProbe>,
+    /// The claims of the replicas of all cores on the node's budget. They are used only with a probe.
+    pub claims: Claims,
     /// What the cores tell each other of their memory.
     pub pool_signals: PoolSignals,
     /// Reads the CPU time and the age of the process, for status.
@@ -145,6 +147,7 @@ impl Default for NodeLimits {
             session_bytes: SessionLimits::default().max_bytes,
             key_bytes: 90 << 20,
             memory_bound: MemoryBound::default(),
+            claims: Claims::default(),
             memory_probe: None,
             pool_signals: PoolSignals::default(),
             process_times: None,

@@ -1,11 +1,13 @@
 //! Memory accounting: byte counters that the parts of a core share, the limit of a node's process, and the pool within it.
 
+mod claims;
 mod limit;
 mod pool;
 
 use std::cell::Cell;
 use std::rc::Rc;
 
+pub use self::claims::{Claim, Claims, Holding};
 pub use self::limit::{Footprint, MemoryBound};
 pub use self::pool::{Holdings, MemoryProbe, Pool, PoolSignals, Room};
 

@@ -155,6 +155,11 @@ pub(super) async fn open_groups(
     shards
         .legacy_leases()
         .configure(&replication.timing, agreement.get().format);
+    if config.node_limits.memory_probe.is_some() {
+        let (claims, budget_bytes) = (&config.node_limits.claims, agreement.node_budget(&views.get()));
+        claims.set_budget(budget_bytes.unwrap_or_else(|| agreement.file_budget()));
+        shards.share_budget(claims);
+    }
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
     let mesh = env.clone();
     let made_with = (config.clone(), replication.clone());

@@ -25,7 +25,9 @@ impl Service {
         let (logs, copies) = context.map_or((0, 0), |context| context.shards.memory_bytes());
         let history = self.watches.histories().used();
         let passing = frontend_bytes + self.replies.buffered_bytes() + logs + copies + history;
-        let room = pool.read(now, self.shards.node_budget(), || {
+        let budget_bytes = self.shards.node_budget();
+        let room = pool.read(now, budget_bytes, || {
+            caps.claims.set_budget(budget_bytes);
             let members = self.shards.members_mut().iter_mut();
             let stats = members.filter_map(|member| member.with(|shard| shard.stats()));
             Holdings {

@@ -100,6 +100,7 @@ fn lowest_step(shard: &Shard) -> u64 {
     if !shard.evicts() || stats.records == 0 {
         return 0;
     }
-    let freed = stats.used_bytes.div_ceil(stats.records) * Shard::MAX_VICTIMS_PER_CALL as u64;
+    let mean_bytes = stats.used_bytes.div_ceil(stats.records);
+    let freed = (mean_bytes * Shard::MAX_VICTIMS_PER_CALL as u64).min(Shard::MAX_VICTIM_BYTES_PER_CALL.max(mean_bytes));
     stats.used_bytes.min(stats.budget_bytes).saturating_sub(freed)
 }

@@ -82,7 +82,10 @@ impl Replica {
                 Err(_) => wire::reply(None::<&()>),
             },
             Kind::Snapshot => match wire::read(payload) {
-                Ok(chunks) => wire::reply(Box::pin(self.receive_snapshot(chunks)).await.as_ref()),
+                Ok(chunks) => {
+                    self.0.machine.note_transfer();
+                    wire::reply(Box::pin(self.receive_snapshot(chunks)).await.as_ref())
+                }
                 Err(_) => wire::reply(None::<&()>),
             },
             Kind::ReadIndex => wire::reply(Some(&Box::pin(self.read_index()).await)),

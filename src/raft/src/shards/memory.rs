@@ -11,14 +11,18 @@
 //!
 //! Not here: the journal's space on the disk ([`super::compaction`]).
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_env::types::memory::Charge;
+use generation_env::types::memory::{Charge, Claims};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Shards;
 use crate::journal::URGENT_FILL;
+use crate::machine::StateMachine;
+use crate::machine::memory::CoreClaims;
 use crate::replica::Replica;
 use crate::runtime::{CoreInstant, Runtime};
 use crate::snapshot::Pacing;
@@ -41,7 +45,35 @@ const MAX_RUNNING: usize = 4;
 /// How long a purge may be overdue before another snapshot asks for it again.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The claims of a core's replicas, if they count against a budget.
+pub(super) type SharedClaims = OnceCell<Rc<CoreClaims>>;
+
 impl Shards {
+    /// Has the replicas that start from here on share a node's budget with those of its other cores.
+    pub fn share_budget(&self, claims: &Claims) {
+        self.0.claims.get_or_init(|| Rc::new(CoreClaims::new(claims.clone())));
+    }
+
+    pub(super) fn add_claim(&self, machine: &StateMachine) {
+        if let Some(core) = self.0.claims.get() {
+            machine.claim_from(core);
+        }
+    }
+
+    /// Publishes what these replicas hold, and has those freed that were dropped.
+    fn review_claims(&self, replicas: &[(u16, Replica)]) {
+        let Some(core) = self.0.claims.get() else { return };
+        // A log is shortened only as far as it is applied.
+        let journal = &self.0.journal;
+        let needs_purge = journal.is_short() || (!journal.is_durable() && journal.memory_fill(0) >= BULK_FILL);
+        for (_, replica) in replicas {
+            replica.machine().review_claim(needs_purge || replica.leads());
+        }
+        if let Some(freeing) = core.take_dropped() {
+            self.spawn(freeing);
+        }
+    }
+
     /// Sets the limits. See [`NodeLimits::log_bytes`](generation_env::types::config::NodeLimits::log_bytes) and [`NodeLimits::snapshot_copy_bytes`](generation_env::types::config::NodeLimits::snapshot_copy_bytes).
     pub fn limit_memory(&self, log_bytes: usize, snapshot_copy_bytes: usize) {
         self.0.journal.limit_memory(log_bytes);
@@ -109,6 +141,7 @@ pub(super) struct Reclaimer {
 impl Reclaimer {
     /// One step for the replicas that have not ended. Returns whether the next step should come soon.
     pub(super) async fn step(&mut self, shards: &Shards, replicas: &[(u16, Replica)]) -> bool {
+        shards.review_claims(replicas);
         let journal = shards.journal();
         if journal.is_durable() {
             for (shard, replica) in replicas {

@@ -9,6 +9,7 @@ use generation_engine::session::SessionTable;
 use generation_engine::snapshot_file::{Contents, Reader, chunk_len};
 use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
 use generation_env::disk::{File, ReadBytes};
+use generation_env::types::memory::Holding;
 
 use super::{Pace, SnapshotFile, damaged, meta};
 use crate::types::MachineConfig;
@@ -73,6 +74,21 @@ pub(crate) async fn load_counting(
         machine,
         meta: meta(&summary.header, config.cluster, config.shard)?,
     })
+}
+
+/// The memory that a snapshot's entries will take. `None`: its head cannot be read, which loading it reports.
+pub(crate) async fn holding(snapshot: &SnapshotFile) -> Option<Holding> {
+    let file = snapshot.open().await.ok()?;
+    let (mut chunks, mut reader) = (chunks(&file, file.len().await.ok()?, SPARING), Reader::exact());
+    loop {
+        if let Contents::State(state) = reader.chunk(chunks.next().await.ok()??).ok()? {
+            let (entries, head) = *state;
+            return Some(Holding {
+                bytes: entries.used_bytes.min(head.configuration.budget_bytes),
+                time_ms: entries.time_ms.saturating_sub(head.clock_offset_ms),
+            });
+        }
+    }
 }
 
 /// Builds a state from a snapshot that arrives in pieces, and is not stored.

@@ -1,15 +1,19 @@
 //! What a start reads and holds, and the snapshots that keep it cheap.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use generation_engine::batch::{BatchWriter, Configuration, Operation};
 use generation_engine::{Command, Condition};
+use generation_env::types::memory::{Claims, Holding};
 use generation_env::types::progress::{StartProgress, Work};
-use openraft::storage::RaftLogStorageExt as _;
+use openraft::storage::{RaftLogStorageExt as _, RaftStateMachine as _};
 use openraft_rt::AsyncRuntime as _;
 
 use super::write;
 use crate::journal::JournalConfig;
+use crate::machine::StateMachine;
+use crate::machine::memory::CoreClaims;
 use crate::replica::{Beginning, Replica, ReplicaConfig};
 use crate::runtime::Runtime;
 use crate::shards::{Durability, Shards, ShardsConfig};
@@ -144,20 +148,95 @@ fn a_snapshot_is_loaded_only_when_the_shard_that_had_its_memory_before_is_replay
     });
 }
 
+#[test]
+fn a_replay_and_its_snapshot_wait_for_the_memory_that_an_earlier_core_holds() {
+    for has_snapshot in [false, true] {
+        let bench = Bench::new();
+        let disk = MemoryDisk::on(&bench);
+        bench.run(async {
+            let shards = open(&bench, &disk).await;
+            let replica = leader(&shards, 0, Beginning::Form).await;
+            fill(&replica, 100).await;
+            if has_snapshot {
+                replica.take_snapshot().await.unwrap();
+                fill(&replica, 3).await;
+            }
+            stop(&shards).await;
+
+            let (shards, claims) = (open(&bench, &disk).await, Claims::default());
+            claims.set_budget(16 << 20);
+            shards.share_budget(&claims);
+            let earlier = claims.claim(Holding {
+                bytes: 32 << 20,
+                time_ms: 1,
+            });
+            let progress = &shards.0.progress;
+            let other_core = async {
+                Runtime::sleep(Duration::from_secs(2)).await;
+                assert!(progress.of(Work::Replay).0 < 40 && progress.of(Work::Snapshots).0 == 0);
+                drop(earlier);
+            };
+            futures_util::future::join(shards.replay([config(0, Beginning::Resume).machine]), other_core).await;
+            assert_eq!(claims.total_bytes(), replica.machine().sizes().data_bytes);
+            shards.stop().await;
+        });
+    }
+}
+
+#[test]
+fn a_follower_waits_for_the_memory_of_an_earlier_replica_and_is_freed_later_than_it_is_dropped() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    bench.run(async {
+        let claims = Claims::default();
+        claims.set_budget(16 << 20);
+        let core = Rc::new(CoreClaims::new(claims.clone()));
+        let shards = open(&bench, &disk).await;
+        let first = leader(&shards, 0, Beginning::Form).await.machine().applied().unwrap();
+        let machine = StateMachine::open(bench.ambient(), disk.handle(), config(1, Beginning::Resume).machine);
+        let machine = machine.await.unwrap();
+        machine.claim_from(&core);
+        let earlier = claims.claim(Holding {
+            bytes: 32 << 20,
+            time_ms: 1,
+        });
+        let entries = futures_util::stream::iter((1..=100).map(|key| Ok((entry_after(first, key), None))));
+        let other_replica = async {
+            Runtime::sleep(Duration::from_secs(2)).await;
+            assert!(machine.entries() < 40);
+            drop(earlier);
+        };
+        futures_util::future::join(machine.clone().apply(entries), other_replica)
+            .await
+            .0
+            .unwrap();
+        assert_eq!(machine.entries(), 100);
+
+        drop(machine);
+        assert!(claims.total_bytes() > 1_000_000);
+        core.take_dropped().unwrap().await;
+        assert_eq!(claims.total_bytes(), 0);
+        shards.stop().await;
+    });
+}
+
+/// The entry that writes a key, as many places after `last` as the key says.
+fn entry_after(last: LogId, key: u32) -> Entry {
+    let mut batch = BatchWriter::new();
+    batch.push(&put(&key.to_le_bytes(), VALUE, 0).into()).unwrap();
+    Entry {
+        log_id: LogId::new(last.leader_id, last.index + u64::from(key)),
+        payload: Payload::Normal(Commands(batch.finish(1_000).into())),
+    }
+}
+
 /// Leaves a log whose last `count` entries are not marked as committed.
 async fn leave_uncommitted(shards: &Shards, count: u32) {
     let replica = leader(shards, 0, Beginning::Form).await;
     fill(&replica, 1).await;
     let last = replica.machine().applied().unwrap();
     shards.take(0).unwrap().stop().await;
-    let entries = (1..=count).map(|key| {
-        let mut batch = BatchWriter::new();
-        batch.push(&put(&key.to_le_bytes(), VALUE, 0).into()).unwrap();
-        Entry {
-            log_id: LogId::new(last.leader_id, last.index + u64::from(key)),
-            payload: Payload::Normal(Commands(batch.finish(1_000).into())),
-        }
-    });
+    let entries = (1..=count).map(|key| entry_after(last, key));
     shards.journal().shard(0, 1).blocking_append(entries).await.unwrap();
 }
 

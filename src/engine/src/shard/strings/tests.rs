@@ -393,3 +393,18 @@ fn a_long_element_is_staged_through_an_image_and_comes_in_fragments() {
     assert!(pair.follower.shard().used_bytes() > element.len() as u64);
     pair.during_a_snapshot(|_| ());
 }
+
+#[test]
+fn deleted_strings_are_freed_as_fast_as_a_short_log_makes_new_ones() {
+    const STEP: usize = 6 << 20;
+    let mut pair = Pair::new();
+    for _ in 0..6 {
+        for edit in (1..=3).map(|step| Edit::Write(step * STEP, 1)).chain([Edit::Delete]) {
+            pair.short(true, &[(0, edit)]);
+            pair.commit();
+            let shard = pair.follower.shard();
+            let held_bytes = shard.used_bytes() + shard.deleted_bytes();
+            assert!(held_bytes < 5 * STEP as u64, "{held_bytes}");
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! A replica's [claim](Claims) on its node's budget, and the freeing of its entries when it is dropped.
+//!
+//! A replica claims a snapshot before it loads it. The growth by a log entry is known only once that is applied, so the wait comes
+//! before the next one. A leader never waits, and neither does a replica whose journal needs it to go on.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use generation_engine::machine::Machine;
+use generation_engine::{DroppedEntries, Progress};
+use generation_env::types::memory::{Claim, Claims, Holding};
+use openraft_rt::AsyncRuntime as _;
+
+use crate::runtime::{Runtime, current, yield_now};
+
+/// Polling interval of a replica that waits for others.
+const POLL: Duration = Duration::from_millis(5);
+
+/// The blocks that one turn frees: 4 MiB of long values.
+pub(crate) const FREED_PER_STEP: usize = 1_024;
+
+/// The memory of a state. An excess over its own budget is not counted, because no other replica would give that up.
+pub(crate) fn holding_of(machine: &Machine) -> Holding {
+    let (shard, deleted_bytes) = (machine.shard(), machine.shard().deleted_bytes());
+    Holding {
+        bytes: shard.used_bytes().min(shard.config().budget_bytes) + deleted_bytes,
+        time_ms: if deleted_bytes < Claim::STEP_BYTES {
+            machine.wall_time_ms()
+        } else {
+            0
+        },
+    }
+}
+
+/// Frees entries, a step in each turn, and calls `stepped` after each.
+pub(super) async fn free(mut entries: DroppedEntries, mut stepped: impl FnMut()) {
+    while entries.free(FREED_PER_STEP) == Progress::More {
+        stepped();
+        yield_now().await;
+    }
+}
+
+/// The part of the node's claims that the replicas of one core share.
+#[derive(Debug)]
+pub(crate) struct CoreClaims {
+    node: Claims,
+    /// The entries of dropped replicas, which count until they are freed.
+    dropped: RefCell<Vec<(DroppedEntries, Claim)>>,
+}
+
+impl CoreClaims {
+    pub(crate) fn new(node: Claims) -> Self {
+        Self {
+            node,
+            dropped: RefCell::default(),
+        }
+    }
+
+    /// The work that frees the replicas which were dropped since the last call, if there are any.
+    pub(crate) fn take_dropped(&self) -> Option<impl Future<Output = ()> + use<>> {
+        let dropped = self.dropped.take();
+        (!dropped.is_empty()).then_some(async move {
+            for (entries, mut claim) in dropped {
+                free(entries, || claim.advance(claim.holding(), current().now())).await;
+            }
+        })
+    }
+}
+
+/// The claim of one replica, or of all that a core replays together.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    core: Rc<CoreClaims>,
+    claim: RefCell<Claim>,
+    /// The size of the entries above which the replica asks for more.
+    granted_bytes: Cell<u64>,
+    /// The claim is for a snapshot that is being loaded, and not for the present state.
+    is_loading: Cell<bool>,
+    is_exempt: Cell<bool>,
+}
+
+impl Reservation {
+    pub(crate) fn new(core: &Rc<CoreClaims>, holding: Holding) -> Self {
+        Self {
+            core: Rc::clone(core),
+            claim: RefCell::new(core.node.claim(holding)),
+            granted_bytes: Cell::new(holding.bytes + Claim::STEP_BYTES),
+            is_loading: Cell::new(false),
+            is_exempt: Cell::new(false),
+        }
+    }
+
+    /// Whether entries of this size have to [ask for more](Self::grow).
+    #[inline]
+    pub(crate) fn is_outgrown(&self, used_bytes: u64) -> bool {
+        let (granted_bytes, next_bytes) = (self.granted_bytes.get(), used_bytes + Claim::STEP_BYTES);
+        if !(used_bytes..=next_bytes).contains(&granted_bytes) {
+            self.granted_bytes.set(next_bytes);
+        }
+        used_bytes > granted_bytes
+    }
+
+    /// Publishes the present holding, if it has changed.
+    pub(crate) fn publish(&self, holding: Holding) {
+        let mut claim = self.claim.borrow_mut();
+        if !self.is_loading.get() && holding != claim.holding() {
+            claim.advance(holding, current().now());
+        }
+    }
+
+    /// Notes progress that does not show in the holding.
+    pub(super) fn note_progress(&self, now: Instant) {
+        let claim = &mut *self.claim.borrow_mut();
+        claim.advance(claim.holding(), now);
+    }
+
+    /// Says whether the replica must go on whatever it holds.
+    pub(super) fn exempt(&self, is_exempt: bool) {
+        if !self.is_exempt.replace(is_exempt) && is_exempt {
+            self.claim.borrow().stop_waiting();
+        }
+    }
+
+    /// Publishes a larger holding, and waits until the node has room for more.
+    pub(crate) async fn grow(&self, holding: Holding) {
+        self.publish(holding);
+        self.wait().await;
+    }
+
+    /// Keeps the claim from following the state, which a snapshot replaces, until the result is dropped.
+    pub(super) fn begin_loading(&self) -> Loading<'_> {
+        self.is_loading.set(true);
+        Loading(self)
+    }
+
+    /// Gives up the claim of a state that has moved to another core.
+    pub(super) fn clear(&self) {
+        self.claim.borrow_mut().reserve(Holding::default());
+    }
+
+    /// Leaves the entries of a replica that is dropped to its core.
+    pub(super) fn release(self, machine: &mut Machine) {
+        let (bytes, mut claim) = (
+            machine.shard().used_bytes() + machine.shard().deleted_bytes(),
+            self.claim.into_inner(),
+        );
+        if bytes >= Claim::STEP_BYTES {
+            claim.reserve(Holding { bytes, time_ms: 0 });
+            self.core
+                .dropped
+                .borrow_mut()
+                .push((machine.shard_mut().drop_entries(), claim));
+        }
+    }
+
+    async fn wait(&self) {
+        while !self.is_exempt.get() && self.claim.borrow().must_wait(current().now()) {
+            Runtime::sleep(POLL).await;
+        }
+    }
+}
+
+/// See [`Reservation::begin_loading`].
+pub(super) struct Loading<'a>(&'a Reservation);
+
+impl Loading<'_> {
+    /// Claims the snapshot's memory, and waits until the node has room for it.
+    pub(super) async fn reserve(&self, holding: Holding) {
+        self.0.claim.borrow_mut().reserve(holding);
+        self.0.wait().await;
+    }
+}
+
+impl Drop for Loading<'_> {
+    fn drop(&mut self) {
+        self.0.is_loading.set(false);
+    }
+}
