@@ -245,6 +245,8 @@ pub struct Setting {
     pub max_long_len: usize,
     /// The most that the entries of this node may take.
     pub budget_bytes: u64,
+    /// The memory that the node has free for this command.
+    pub free_bytes: usize,
 }
 
 impl Setting {
@@ -392,7 +394,26 @@ impl<'a> Call<'a> {
 
     /// An empty reply.
     const fn rows(&self) -> Rows {
-        Rows::new(self.protocol, self.setting.limits)
+        Rows::new(self.protocol, self.setting.limits, self.setting.free_bytes)
+    }
+
+    /// Checks the size of something that it keeps in memory.
+    #[inline]
+    fn check_room(&self, len_bytes: usize) -> Result<(), Error> {
+        crate::rows::check_room(len_bytes, self.setting.limits, self.setting.free_bytes)
+    }
+
+    /// Precedes the copy of a stored string or element, which may be long.
+    #[inline]
+    fn check_copy(&self, len_bytes: usize) -> Result<(), Error> {
+        if len_bytes <= crate::rows::LEAST_ROOM_BYTES {
+            return Ok(());
+        }
+        // A query does not know the free memory, and a procedure runs it again.
+        if self.setting.has_long_values() {
+            self.expect(len_bytes / BYTES_PER_WORK)?;
+        }
+        crate::rows::check_copies(len_bytes, self.setting.free_bytes)
     }
 
     /// Adds a value to a reply.

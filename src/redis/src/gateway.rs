@@ -65,6 +65,7 @@ mod tasks;
 mod tests;
 mod tracking;
 mod transfer;
+mod uploads;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -473,7 +474,7 @@ impl Gateway {
     /// The next connection that may have output or another [state](Self::state).
     #[inline]
     pub fn poll_changed(&mut self) -> Option<ConnectionId> {
-        if self.changed.is_empty() && self.buffered <= self.shared.pressure.tolerated_bytes {
+        if self.changed.is_empty() && self.buffered <= self.shared.pressure.closing_bytes {
             return None;
         }
         self.settle_next()
@@ -481,7 +482,7 @@ impl Gateway {
 
     fn settle_next(&mut self) -> Option<ConnectionId> {
         loop {
-            if self.changed.is_empty() {
+            if self.changed.is_empty() && self.buffered > self.shared.pressure.closing_bytes {
                 self.bound_buffers();
             }
             let id = self.changed.pop()?;
@@ -539,6 +540,7 @@ impl Gateway {
         self.shared.report_usage();
         self.shared.outbox.tick();
         self.tick_monitors();
+        self.tick_uploads();
         self.shared.config.board.resume_session_reads(self.shared.now);
         let granted: usize = self.ticked.iter().map(|id| self.connections[*id].granted_bytes()).sum();
         self.shared.pressure.renew_spare(self.buffered + granted);
@@ -661,25 +663,15 @@ impl Gateway {
         }
     }
 
-    /// Drops the heaviest connection of the identity that holds the most, if all together hold too much.
-    fn bound_buffers(&mut self) {
-        if self.buffered > self.shared.pressure.tolerated_bytes
-            && let Some(id) = self.heaviest()
-        {
-            self.connections[id].abort();
-            self.shared.counters.overloading += 1;
-            self.touch(id);
-        }
-    }
-
     #[cold]
     fn heaviest(&self) -> Option<ConnectionId> {
-        let mut identities = BTreeMap::<_, (usize, (bool, usize, ConnectionId))>::new();
+        let mut identities = BTreeMap::<_, (usize, (bool, bool, usize, ConnectionId))>::new();
         for (id, connection) in &self.connections {
             let (total, heaviest) = identities.entry(connection.client.identity.as_deref()).or_default();
             *total += connection.accounted;
             let goes_first = connection.accounted > 0 && !connection.client.preferences.is_spared;
-            *heaviest = (*heaviest).max((goes_first, connection.accounted, id));
+            let is_stalled = connection.accounted > 0 && connection.is_stalled(self.shared.now);
+            *heaviest = (*heaviest).max((goes_first, is_stalled, connection.accounted, id));
         }
         identities.into_values().max().map(|(_, (.., id))| id)
     }

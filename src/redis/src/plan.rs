@@ -64,6 +64,8 @@ pub(crate) struct Context {
     pub(crate) max_long_len: usize,
     /// As [`Setting::budget_bytes`].
     pub(crate) budget_bytes: u64,
+    /// As [`Setting::free_bytes`].
+    pub(crate) free_bytes: usize,
     /// The replica that serves a read can cut a part out of a string.
     pub(crate) has_partial_reads: bool,
 }
@@ -96,6 +98,7 @@ impl Context {
             seed,
             max_long_len: self.max_long_len,
             budget_bytes: self.budget_bytes,
+            free_bytes: self.free_bytes,
         }
     }
 

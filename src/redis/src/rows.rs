@@ -4,7 +4,7 @@ use bytes::Bytes;
 use generation_proto::Limits;
 
 use crate::rope::Insert;
-use crate::value::{Error, PAGE, Protocol, Value, put_length};
+use crate::value::{Error, PAGE, Protocol, Value, out_of_memory, put_length};
 
 /// The memory for a command's reply, and for each sequence of elements that it keeps, unless two of the longest values need more.
 pub(crate) const ROOM_BYTES: usize = 128 << 20;
@@ -13,14 +13,44 @@ pub(crate) const ROOM_BYTES: usize = 128 << 20;
 const VALUE_WORK: usize = 6;
 const BYTES_PER_WORK: usize = 16;
 
-/// Checks the size of what a command keeps in memory.
-pub(crate) fn check_room(len_bytes: usize, limits: Limits) -> Result<(), Error> {
-    let limit = ROOM_BYTES.max(2 * limits.max_txn_len());
-    if len_bytes <= limit {
+/// What a command may keep however little memory is free. The node's reserve covers it.
+pub(crate) const LEAST_ROOM_BYTES: usize = 16 << 20;
+
+/// The copies of a reply or a sequence that may exist at once: its source, itself, and the buffer that it has outgrown.
+pub(crate) const COPIES: usize = 3;
+
+/// Checks the size of what a command keeps in memory, on a node that had `free_bytes` when it began.
+#[inline]
+pub(crate) fn check_room(len_bytes: usize, limits: Limits, free_bytes: usize) -> Result<(), Error> {
+    if len_bytes <= LEAST_ROOM_BYTES {
         return Ok(());
     }
-    let limit = limit >> 20;
-    Err(format!("ERR the command needs more than {limit} MiB of memory and has changed nothing: take fewer elements at a time, see {PAGE}").into())
+    check_large(len_bytes, 2 * limits.max_txn_len(), free_bytes)
+}
+
+#[cold]
+fn check_large(len_bytes: usize, least_bytes: usize, free_bytes: usize) -> Result<(), Error> {
+    let limit = ROOM_BYTES.max(least_bytes);
+    if len_bytes > limit {
+        let limit = limit >> 20;
+        return Err(format!("ERR the command needs more than {limit} MiB of memory and has changed nothing: take fewer elements at a time, see {PAGE}").into());
+    }
+    if len_bytes <= least_bytes {
+        return Ok(());
+    }
+    check_copies(len_bytes, free_bytes)
+}
+
+/// Checks that the node has memory for the copies of so many bytes.
+#[cold]
+pub(crate) fn check_copies(len_bytes: usize, free_bytes: usize) -> Result<(), Error> {
+    if len_bytes > free_bytes / COPIES {
+        let reason = format!(
+            "the command needs more than the {free_bytes} bytes that the node has free, and has changed nothing: try again, take less at a time, or raise `memory.limit`"
+        );
+        return Err(out_of_memory(&reason).into());
+    }
+    Ok(())
 }
 
 /// See the module.
@@ -32,18 +62,21 @@ pub(crate) struct Rows {
     count: usize,
     protocol: Protocol,
     limits: Limits,
+    /// The node's free memory when its command began.
+    free_bytes: usize,
     /// The bytes of its longest value. One long value may exceed the room.
     longest_bytes: usize,
 }
 
 impl Rows {
-    pub(crate) const fn new(protocol: Protocol, limits: Limits) -> Self {
+    pub(crate) const fn new(protocol: Protocol, limits: Limits, free_bytes: usize) -> Self {
         Self {
             out: Vec::new(),
             inserts: Vec::new(),
             count: 0,
             protocol,
             limits,
+            free_bytes,
             longest_bytes: 0,
         }
     }
@@ -77,7 +110,7 @@ impl Rows {
         if self.out.len() - before > self.limits.max_txn_len() {
             self.longest_bytes = self.longest_bytes.max(self.out.len() - before);
         }
-        check_room(self.out.len() - self.longest_bytes, self.limits)?;
+        check_room(self.out.len() - self.longest_bytes, self.limits, self.free_bytes)?;
         let work = match value {
             // Printing takes the time.
             Value::Double(_) => 4 * VALUE_WORK,
@@ -108,7 +141,7 @@ impl Rows {
 
     /// Moves its values out.
     pub(crate) const fn take(&mut self) -> Self {
-        let empty = Self::new(self.protocol, self.limits);
+        let empty = Self::new(self.protocol, self.limits, self.free_bytes);
         std::mem::replace(self, empty)
     }
 

@@ -107,6 +107,7 @@ impl<'a, 'k> Keys<'a, 'k> {
             limits: self.lengths.limits,
             max_long_len: self.lengths.max_long_len,
             budget_bytes: u64::MAX,
+            free_bytes: usize::MAX,
             seed,
         }
     }

@@ -74,6 +74,7 @@ pub(crate) fn substring(call: &mut Call<'_>) -> Outcome {
     let (start, end) = (integer(call.args.at(2))?, integer(call.args.at(3))?);
     let range = range(call.string_len(0)?.unwrap_or(0), start, end);
     call.expect(range.len() / BYTES_PER_WORK)?;
+    call.check_copy(range.len())?;
     call.spend_bytes(range.len());
     reply(Value::bulk(call.read(0, range).into_owned()))
 }

@@ -8,7 +8,6 @@ use generation_rdb::{Encoder, Head, Problem, REDIS_FIELD_EXPIRY, Shape, payload}
 use super::fields::Fields;
 use super::pile::Pile;
 use super::{BYTES_PER_WORK, COPY_WORK, Call, Held, Outcome, load, reply, span};
-use crate::rows::check_room;
 use crate::value::{Error, PAGE, Value};
 use crate::word::integer;
 
@@ -26,6 +25,7 @@ pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
         Held::Absent => return reply(Value::Nil),
         Held::String(len) => {
             call.expect(len / BYTES_PER_WORK)?;
+            call.check_copy(len)?;
             call.spend_bytes(len);
             body = call.read(0, 0..len).into_owned();
             Head::of_string(&body)
@@ -37,6 +37,7 @@ pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
             }
             let mut encoder = Encoder::new(kind, REDIS_FIELD_EXPIRY, items.may_expire());
             call.walk(0, items.ranks.clone(), false, |call, (name, value)| {
+                call.check_copy(name.len() + value.len())?;
                 let Some(expiry) = items.expiry(call, name)? else {
                     return Ok(true);
                 };
@@ -48,7 +49,13 @@ pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
                 call.spend_bytes(2 * (name.len() + value.len()));
                 // A stream's groups wait in the encoder.
                 kept += name.len() + value.len();
-                check_room(kept.max(body.len()), call.setting.limits).map_err(|_| too_large("export"))?;
+                call.check_room(kept.max(body.len())).map_err(|error| {
+                    if error.0.starts_with("OOM ") {
+                        error
+                    } else {
+                        too_large("export")
+                    }
+                })?;
                 Ok(true)
             })?;
             encoder.finish_in_steps(&mut body, &mut |len| {

@@ -17,7 +17,6 @@ use generation_proto::collection::expiry::{
 use super::Call;
 use super::members::{Name, name_of};
 use super::pace::LONG;
-use crate::rows::check_room;
 use crate::value::Error;
 
 /// The expired fields that a hash may have before those who add expiries help the sweep.
@@ -128,7 +127,7 @@ impl Fields {
 
     /// Gives the rank of each field that has not expired, by its place among those.
     pub(super) fn live_ranks(self, call: &mut Call<'_>, extent: &Extent) -> Result<impl Fn(u64) -> u64 + use<>, Error> {
-        check_room(extent.expired as usize * size_of::<u64>(), call.setting.limits)?;
+        call.check_room(extent.expired as usize * size_of::<u64>())?;
         let (first, mut gaps) = (extent.ranks.start, Vec::new());
         call.walk(self.key, 1..1 + extent.expired, false, |call, (name, value)| {
             if let Some(Indexed::ByTime(_, field)) = Indexed::decode(name, value) {

@@ -123,6 +123,7 @@ impl Sketch {
             call.open(key)?;
             if let Some((_, len)) = head(call, key)? {
                 call.spend(PASS_WORK);
+                call.check_copy(len)?;
                 sketch.merge(&call.read(key, 0..len)).ok_or(CORRUPTED)?;
             }
         }

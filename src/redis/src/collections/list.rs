@@ -104,6 +104,7 @@ pub(crate) fn transfer(call: &mut Call<'_>, ends: Option<(End, End)>, has_timeou
     let (source_len, target_len) = (call.count(0, List)?, call.count(1, List)?);
     let mut rank = end_of(source_len, 1, from_right).start;
     let stored = call.element(0, rank).1;
+    call.check_copy(stored.len())?;
     let shared = call.share(stored);
     let copy = shared.as_ref().map_or_else(|| stored.to_vec(), |_| Vec::new());
     // The push comes first, so that a list that is rotated is never empty and keeps its expiry.

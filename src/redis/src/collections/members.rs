@@ -9,7 +9,6 @@ use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
 use super::{Call, Element, Outcome, negatable, reply};
-use crate::rows::check_room;
 use crate::scan::{INVALID_CURSOR, matches};
 use crate::value::{Error, Value};
 use crate::word::{Word, integer};
@@ -142,6 +141,7 @@ pub(super) fn scan_where(
         {
             call.show(&mut found, &Value::Bulk(member.into()))?;
             if let Some((_, show)) = scanned.values {
+                call.check_copy(value.len())?;
                 call.show(&mut found, &Value::bulk(show(value)))?;
             }
         }
@@ -202,10 +202,7 @@ pub(super) fn draw_among(
     };
     let mut wanted = count.unsigned_abs().min(len);
     if count < 0 && len > 0 {
-        check_room(
-            (count.unsigned_abs() as usize).saturating_mul(EMPTY_MEMBER_BYTES),
-            call.setting.limits,
-        )?;
+        call.check_room((count.unsigned_abs() as usize).saturating_mul(EMPTY_MEMBER_BYTES))?;
         for _ in count..0 {
             let rank = call.draw(len);
             add(call, rank)?;

@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 
 use super::pace::BATCH_BYTES;
 use super::{COPY_WORK, Call};
-use crate::rows::check_room;
 use crate::value::Error;
 
 /// What a comparison counts as, in Lua instructions, and the bytes that count as one.
@@ -63,7 +62,7 @@ impl<T: Copy> Pile<T> {
     /// Adds the string that some parts make.
     pub(super) fn push(&mut self, call: &Call<'_>, parts: &[&[u8]], tag: T) -> Result<(), Error> {
         let (start, len) = (self.bytes.len(), parts.iter().map(|part| part.len()).sum::<usize>());
-        check_room(self.size() + len, call.setting.limits)?;
+        call.check_room(self.size() + len)?;
         call.spend(COPY_WORK / 4);
         call.spend_bytes(len);
         for part in parts {

@@ -141,7 +141,10 @@ fn look_up<'e>(
             call.spend(ELEMENT_WORK);
             let value = match (pattern, key.map(|key| (key, call.held(key)))) {
                 (Pattern::Itself, _) => Some(element.into()),
-                (Pattern::Key(_, None), Some((key, Held::String(len)))) => Some(call.read(key, 0..len)),
+                (Pattern::Key(_, None), Some((key, Held::String(len)))) => {
+                    call.check_copy(len)?;
+                    Some(call.read(key, 0..len))
+                }
                 (Pattern::Key(_, Some(field)), Some((key, Held::Collection(Kind::Hash, _)))) => {
                     Fields::of(call, key)?.get(call, field)?.map(Into::into)
                 }

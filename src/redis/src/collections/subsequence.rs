@@ -2,7 +2,6 @@
 //! row of lengths is kept, and for each pair one bit that says which way the result goes. Ties are broken as in Redis.
 
 use super::{Call, Held, Outcome, count, reply};
-use crate::rows::check_room;
 use crate::value::{Error, Value};
 use crate::word::integer;
 
@@ -47,7 +46,7 @@ pub(crate) fn longest_common(call: &mut Call<'_>) -> Outcome {
     if pairs > MAX_PAIRS {
         return Err(format!("ERR the product of the lengths of the strings may be {MAX_PAIRS} at most").into());
     }
-    check_room(pairs / 8 + lens[0] + 3 * lens[1], call.setting.limits)?;
+    call.check_room(pairs / 8 + lens[0] + 3 * lens[1])?;
     call.expect(pairs / PAIRS_PER_WORK)?;
     let [one, other] = [0, 1].map(|key| call.read(key, 0..lens[key]).into_owned());
     let runs = runs(&one, &other, |pairs| call.proceed(pairs / PAIRS_PER_WORK));

@@ -258,6 +258,7 @@ fn pop_one(call: &mut Call<'_>, (key, len): (usize, u64), end: End) -> Result<[V
     let ranks = end_of(len, 1, end == End::Back);
     let (member, score) = ranked(call.element(key, ranks.start).0);
     call.spend_bytes(member.len());
+    call.check_copy(member.len())?;
     let member = member.to_vec();
     call.splice(key, SortedSet, ranks, &[])?;
     index::remove(call, key, &member).map(|()| [Value::Bulk(member.into()), Value::Double(score)])

@@ -109,6 +109,8 @@ pub(super) struct Connection {
     is_broken: bool,
     /// It is in line for room in the pool, for a reply or for the rest of a command.
     pub(super) awaits_memory: bool,
+    /// Its long command waits in a [queue](super::uploads).
+    awaits_grant: bool,
     /// Bytes that the socket has taken and not sent.
     sending: usize,
     /// When its input last advanced or was resumed, and its output.
@@ -141,6 +143,7 @@ impl Connection {
             phase: Phase::Open,
             is_broken: false,
             awaits_memory: false,
+            awaits_grant: false,
             sending: 0,
             received_at: now,
             sent_at: now,
@@ -248,7 +251,7 @@ impl Connection {
 
     pub(super) fn wants_input(&self) -> bool {
         self.phase == Phase::Open
-            && !self.awaits_memory
+            && !self.is_paused()
             && (self.is_starved || self.input.rest().len() < self.input_limit)
             && !matches!(self.intake, Intake::Waiting(_))
     }
@@ -456,7 +459,7 @@ impl Connection {
             }
             _ => {}
         }
-        if shared.pressure.is_short() {
+        if shared.pressure.paces_uploads {
             self.pace_upload(shared);
         }
         if self.is_ended() {
@@ -497,7 +500,7 @@ impl Connection {
         // A client that is still sending its pipeline is not expected to read.
         let is_sending = (self.reads_ahead() || self.owes_errors()) && !is_overdue(self.received_at);
         let is_stalled = (self.sending > 0 && is_overdue(self.sent_at) && !is_sending)
-            || (self.is_starved && !self.input.is_empty() && is_overdue(self.received_at))
+            || (self.is_starved && !self.input.is_empty() && !self.is_paused() && is_overdue(self.received_at))
             || (!self.client.is_admitted(&shared.config) && is_overdue(self.client.anonymous_since));
         if is_stalled && !(self.is_ended() && self.is_broken) {
             shared.counters.timed_out += 1;

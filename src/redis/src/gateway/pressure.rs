@@ -6,13 +6,18 @@
 //! | is empty | The identity that holds the most waits with its long replies, and sends one long command at a time. |
 //! | keeps one waiting | Connections that hold memory and make no progress are closed. |
 //! | is overdrawn | That identity loses its largest connections. |
+//!
+//! The connections also have a cap. From half of it, long commands [wait for their turn](super::uploads). Commands that make progress
+//! may exceed it as far as the pool allows, because each connection is read from once before its command is known.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Gateway;
 use super::calls::ConnectionId;
+use super::uploads::Uploads;
+use crate::rows::{COPIES, LEAST_ROOM_BYTES};
 
 /// What all connections together may hold however empty the pool is.
 const LEAST_BYTES: usize = 4 << 20;
@@ -80,8 +85,17 @@ pub(super) struct Pressure {
     admitted_bytes: usize,
     /// Bytes that may be [read ahead](super::read_ahead) until the next tick.
     spare_bytes: usize,
-    /// Bytes of all connections above which the largest are closed.
+    /// Bytes of all connections that their cap and the pool allow.
     pub(super) tolerated_bytes: usize,
+    /// Bytes of all connections that the pool alone allows.
+    pool_bytes: usize,
+    /// Bytes of all connections above which they are examined, and the largest may be closed.
+    pub(super) closing_bytes: usize,
+    /// The connections hold more than half of what they may.
+    pub(super) is_crowded: bool,
+    /// Long commands may have to wait, or some have a grant.
+    pub(super) paces_uploads: bool,
+    pub(super) uploads: Uploads,
     /// What the whole node had free at the last reading.
     pub(super) node_free_bytes: usize,
     /// What long replies may take until the next reading.
@@ -101,7 +115,7 @@ struct Shortage {
 }
 
 impl Pressure {
-    pub(super) const fn new(max_output_bytes: usize, buffer_bytes: usize) -> Self {
+    pub(super) fn new(max_output_bytes: usize, buffer_bytes: usize) -> Self {
         Self {
             output_bytes: max_output_bytes,
             request_bytes: REQUEST_BYTES,
@@ -110,6 +124,11 @@ impl Pressure {
             admitted_bytes: usize::MAX,
             spare_bytes: 0,
             tolerated_bytes: buffer_bytes,
+            pool_bytes: buffer_bytes,
+            closing_bytes: buffer_bytes,
+            is_crowded: false,
+            paces_uploads: false,
+            uploads: Uploads::default(),
             node_free_bytes: usize::MAX,
             room_bytes: usize::MAX,
             shortage: None,
@@ -124,9 +143,21 @@ impl Pressure {
     #[inline]
     pub(super) fn follow_buffers(&mut self, buffered_bytes: usize) {
         self.output_bytes = self.pooled_output_bytes;
-        if buffered_bytes > self.tolerated_bytes / 2 {
-            self.output_bytes = self.output_bytes.min(CROWDED_OUTPUT_BYTES);
+        self.is_crowded = buffered_bytes > self.tolerated_bytes / 2;
+        if self.is_crowded {
+            (self.output_bytes, self.paces_uploads) = (self.output_bytes.min(CROWDED_OUTPUT_BYTES), true);
         }
+    }
+
+    /// Grants the long commands whose turn has come, and sets timers that wake their connections.
+    pub(super) fn grant_uploads(&mut self, now: Instant, timers: &mut BTreeSet<(Instant, ConnectionId)>) {
+        self.uploads
+            .grant(self.tolerated_bytes / 8, now, |id| _ = timers.insert((now, id)));
+    }
+
+    /// The longest reply that the node has memory to put together, of which `held_bytes` have come.
+    pub(super) fn gathered_bytes(&self, held_bytes: usize) -> usize {
+        (self.node_free_bytes.saturating_add(held_bytes) / COPIES).max(LEAST_ROOM_BYTES)
     }
 
     /// Sets aside what may be read ahead in a tick, beside the bytes that connections hold or have been granted.
@@ -173,6 +204,7 @@ impl Pressure {
     /// Forgets a connection that was `waiting` or not.
     pub(super) fn forget(&mut self, id: ConnectionId, is_waiting: bool) {
         self.end_upload(id);
+        self.uploads.remove(id);
         if is_waiting {
             self.waiters.retain(|waiter| waiter.id != id);
         }
@@ -207,7 +239,9 @@ impl Gateway {
         pressure.request_bytes = each.min(REQUEST_BYTES);
         // One client may always send and read the longest value.
         let least = LEAST_BYTES + 2 * self.shared.context.limits.max_value_len;
-        pressure.tolerated_bytes = memory.tolerated_bytes.max(least).min(self.shared.node.buffer_bytes);
+        pressure.pool_bytes = memory.tolerated_bytes.max(least);
+        pressure.tolerated_bytes = pressure.pool_bytes.min(self.shared.node.buffer_bytes);
+        pressure.closing_bytes = pressure.tolerated_bytes;
         (pressure.room_bytes, pressure.node_free_bytes) = (room, memory.node_free_bytes);
         pressure.follow_buffers(self.buffered);
 
@@ -223,6 +257,7 @@ impl Gateway {
                 .heaviest()
                 .and_then(|id| self.connections[id].client.identity.clone());
             self.shared.pressure.shortage = Some(Shortage { heaviest });
+            self.shared.pressure.paces_uploads = true;
         }
         if is_ranking_due {
             self.shared.pressure.next_ranking = Some(now + RANKING_INTERVAL);
@@ -231,6 +266,36 @@ impl Gateway {
             }
         }
         self.resume_waiters(room);
+    }
+
+    /// Gives the grants of long commands that make no progress to the next ones.
+    pub(super) fn tick_uploads(&mut self) {
+        let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
+        pressure.uploads.expire(now, |id| self.connections[id].silent_since());
+        pressure.grant_uploads(now, &mut self.shared.timers);
+        // A connection whose grant has expired unseen still has to notice that.
+        let is_waking = self.shared.timers.first().is_some_and(|(at, _)| *at <= now);
+        pressure.paces_uploads &=
+            pressure.is_crowded || pressure.is_short() || !pressure.uploads.is_empty() || is_waking;
+    }
+
+    /// Closes a connection of the identity that holds the most, if all together hold too much. A stalled one goes first.
+    #[cold]
+    pub(super) fn bound_buffers(&mut self) {
+        let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
+        let passing: usize = self
+            .connections
+            .iter()
+            .map(|(_, connection)| connection.passing_bytes(now))
+            .sum();
+        pressure.closing_bytes = pressure.pool_bytes.min(pressure.tolerated_bytes + passing);
+        if self.buffered > pressure.closing_bytes
+            && let Some(id) = self.heaviest()
+        {
+            self.connections[id].abort();
+            self.shared.counters.overloading += 1;
+            self.touch(id);
+        }
     }
 
     /// Lets the first in line go on as far as the room lasts, and all those whom the shortage does not concern.

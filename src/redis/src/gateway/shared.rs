@@ -319,6 +319,7 @@ impl Shared {
                 unix_ms,
                 max_long_len: 0,
                 budget_bytes: u64::MAX,
+                free_bytes: usize::MAX,
             },
             now,
             started: now,

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::rope::{Insert, PIECE_BYTES, Rope};
+use crate::rows::LEAST_ROOM_BYTES;
 use crate::value::{Error, out_of_memory};
 
 const ROOM_BYTES: usize = 256 << 20;
@@ -29,7 +30,7 @@ const UNIT_COPIES: usize = 2;
 /// The share of a stored string that a reply weighs, as a divisor. Its pages take memory only if its key is written meanwhile.
 const SHARED_WEIGHT: usize = 16;
 
-/// How long a parcel is kept unused, and how long if another needs its room.
+/// How long a parcel is kept unused, and how long if another needs its room or the node its memory.
 const KEPT: Duration = Duration::from_mins(1);
 const KEPT_IN_NEED: Duration = Duration::from_secs(3);
 
@@ -113,9 +114,13 @@ impl Parcels {
         self.free_bytes = Some(free_bytes);
     }
 
-    /// The node's free memory by the last reading, in bytes.
+    /// The node's free memory by the last reading, less what the units that are arriving will take, in bytes.
     pub(super) fn free_bytes(&self) -> usize {
-        self.free_bytes.unwrap_or(usize::MAX)
+        let reserved = self.by_id.values().map(|parcel| match &parcel.contents {
+            Contents::Arriving(bytes) => UNIT_COPIES * parcel.weight - bytes.len(),
+            Contents::Unit(_) | Contents::Reply(..) => 0,
+        });
+        self.free_bytes.unwrap_or(usize::MAX).saturating_sub(reserved.sum())
     }
 
     /// Takes a piece of a unit. Pieces may be repeated.
@@ -123,7 +128,17 @@ impl Parcels {
         let Reference { id, len_bytes } = piece.parcel;
         if piece.offset == 0 && !self.by_id.contains_key(&id) {
             // Its gateway may be on another node, and knows only that one's memory.
-            check_memory(len_bytes, UNIT_COPIES * len_bytes, self.free_bytes())?;
+            check_memory(
+                len_bytes,
+                UNIT_COPIES * len_bytes,
+                self.free_bytes.unwrap_or(usize::MAX),
+            )?;
+            if UNIT_COPIES * len_bytes > self.free_bytes() {
+                self.drop_unused(KEPT_IN_NEED, now);
+            }
+            if UNIT_COPIES * len_bytes > self.free_bytes() {
+                return Err(crowded(len_bytes));
+            }
             self.make_room(len_bytes, len_bytes, now)?;
             self.add(id, Contents::Arriving(Vec::with_capacity(len_bytes)), len_bytes, now);
         }
@@ -186,7 +201,12 @@ impl Parcels {
 
     /// Drops the parcels that nobody has come for.
     pub(super) fn expire(&mut self, now: Instant) {
-        self.by_id.retain(|_, parcel| now < parcel.used_at + KEPT);
+        let is_needed = self.free_bytes() < LEAST_ROOM_BYTES;
+        self.drop_unused(if is_needed { KEPT_IN_NEED } else { KEPT }, now);
+    }
+
+    fn drop_unused(&mut self, timeout: Duration, now: Instant) {
+        self.by_id.retain(|_, parcel| now < parcel.used_at + timeout);
     }
 
     fn add(&mut self, id: u64, contents: Contents, weight: usize, used_at: Instant) {
@@ -205,7 +225,7 @@ impl Parcels {
             parcels.by_id.len() < MAX_PARCELS && weights().sum::<usize>() - weights().max().unwrap_or(0) <= ROOM_BYTES
         };
         if !fits(self) {
-            self.by_id.retain(|_, parcel| now < parcel.used_at + KEPT_IN_NEED);
+            self.drop_unused(KEPT_IN_NEED, now);
         }
         fits(self).then_some(()).ok_or_else(|| crowded(len_bytes))
     }
@@ -269,6 +289,28 @@ mod tests {
             refusal.starts_with("OOM ") && refusal.contains("501 bytes"),
             "{refusal}"
         );
+    }
+
+    #[test]
+    fn units_that_arrive_together_do_not_count_on_the_same_memory() {
+        let (mut parcels, now) = (Parcels::default(), start());
+        parcels.set_free_bytes(1_000);
+        let mut begin = |id, now| parcels.receive(piece(id, 400, 0, b"a"), now).is_ok();
+        assert_eq!(
+            [begin(1, now), begin(2, now), begin(2, now + KEPT_IN_NEED)],
+            [true, false, true]
+        );
+    }
+
+    #[test]
+    fn the_reply_of_a_client_that_has_gone_is_dropped_once_the_node_needs_its_memory() {
+        let (mut parcels, now) = (Parcels::default(), start());
+        parcels.post(1, (vec![0; 100], Vec::new()), now).unwrap();
+        for (free_bytes, kept) in [(LEAST_ROOM_BYTES, 1), (0, 0)] {
+            parcels.set_free_bytes(free_bytes);
+            parcels.expire(now + KEPT_IN_NEED);
+            assert_eq!(parcels.by_id.len(), kept);
+        }
     }
 
     #[test]

@@ -83,6 +83,7 @@ pub struct Runner {
     /// As in [`Context`].
     max_long_len: usize,
     budget_bytes: u64,
+    free_bytes: usize,
     /// The work between commands after which a procedure pauses.
     slice_work: usize,
 }
@@ -183,6 +184,7 @@ impl Runner {
             parcels: Rc::default(),
             max_long_len: 0,
             budget_bytes: u64::MAX,
+            free_bytes: usize::MAX,
             slice_work: SLICE_WORK,
         }
     }
@@ -201,6 +203,7 @@ impl Runner {
     /// Takes a reading of the node's free memory, by which long commands are admitted.
     pub fn set_free_bytes(&mut self, free_bytes: usize) {
         self.parcels.borrow_mut().set_free_bytes(free_bytes);
+        self.free_bytes = self.parcels.borrow().free_bytes();
     }
 
     /// A runner that stops no unit for its work or its time. Its caller does that between slices.
@@ -255,6 +258,7 @@ impl Runner {
                 unix_ms,
                 max_long_len: self.max_long_len,
                 budget_bytes: self.budget_bytes,
+                free_bytes: self.free_bytes,
             },
             left: None,
             unit: None,
@@ -311,7 +315,8 @@ impl Runner {
         self.stack = stack;
         (run.work, self.work) = (run.work + work, self.work.wrapping_add(work));
         if !has_ended {
-            run.has_paused = true;
+            let reply_bytes = run.unit.as_ref().map_or(0, |unit| unit.replies.len());
+            (run.has_paused, run.context.free_bytes) = (true, self.free_bytes.saturating_sub(reply_bytes));
             return None;
         }
         self.idle.extend(run.interpreter.take());
@@ -628,6 +633,11 @@ impl<'a> Slice<'a> {
         if self.calls.context.has_long_values() && unit.replies.len() - start > self.calls.context.limits.max_value_len
         {
             unit.long_bytes = most.min(unit.long_bytes + unit.replies.len() - start);
+            // The next reply is appended, which copies those before it. The last reading may not have seen this one.
+            self.calls.context.free_bytes = self.runner.free_bytes.saturating_sub(2 * unit.replies.len() - start);
+            if unit.replies.len() > MAX_REPLY_BYTES && !unit.items.is_empty() {
+                self.check_reply_room(unit)?;
+            }
         }
         let limit = 2 * most + MAX_REPLY_BYTES;
         if unit.rope().len_bytes() > limit {

@@ -1,6 +1,7 @@
 //! Drives the commands of the table with hostile sizes, and measures each slice. The arguments come from the syntax of each row.
 
 mod long_members;
+mod memory;
 mod model;
 
 use std::collections::BTreeSet;
@@ -191,6 +192,7 @@ impl Bench {
         let setting = Setting {
             max_long_len: 0,
             budget_bytes: u64::MAX,
+            free_bytes: usize::MAX,
             database: 0,
             unix_ms: 1_000,
             limits: Limits::default(),

@@ -9,7 +9,7 @@ use super::group::{GroupOf, checked};
 use super::{Head, LAST_ID, MOST_ENTRIES, between, entry, find, parse_id, put, shown};
 use crate::collections::{Call, Outcome, reply};
 use crate::parser::Args;
-use crate::rows::{Rows, check_room};
+use crate::rows::Rows;
 use crate::value::{self, Error, Value};
 use crate::word::{Word, integer, timeout_ms};
 
@@ -303,7 +303,7 @@ pub(crate) fn read(call: &mut Call<'_>, is_grouped: bool) -> Outcome {
             (None, id) => _ = after(call, (key, id.unwrap_or(LAST_ID)), share, &mut taken)?,
         }
         bytes += taken.rows.len_bytes();
-        check_room(bytes, call.setting.limits)?;
+        call.check_room(bytes)?;
         // A consumer's history is an answer also if it is empty.
         if taken.count > 0 || (reading.reader.is_some() && start.is_some()) {
             streams.push((key, taken.rows.array()));

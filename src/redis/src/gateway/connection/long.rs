@@ -92,7 +92,8 @@ impl Connection {
     /// The longest reply that it may gather, of which it holds `held_bytes`. Beyond `redis.max_output` that takes the
     /// turn.
     pub(super) fn reply_room(&mut self, held_bytes: usize, shared: &mut Shared) -> usize {
-        let usual = shared.config.max_output_bytes;
+        let fitting = shared.pressure.gathered_bytes(held_bytes);
+        let usual = shared.config.max_output_bytes.min(fitting);
         if held_bytes <= usual || !shared.context.has_long_values() {
             return usual;
         }
@@ -100,12 +101,7 @@ impl Connection {
         if self.intake != Intake::HasTurn {
             return usual;
         }
-        // A buffer that grows is copied.
-        usual
-            + shared
-                .config
-                .long_request_bytes
-                .min(shared.pressure.node_free_bytes / 2)
+        fitting.min(usual + shared.config.long_request_bytes)
     }
 
     /// Gives up the turn once the connection is back within the ordinary limits.

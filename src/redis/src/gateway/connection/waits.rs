@@ -81,9 +81,17 @@ impl Connection {
         // A reply that is a part of another does not go to the output.
         let (part, max_bytes) = if is_gathering {
             let limit = shared.config.max_output_bytes + shared.config.long_request_bytes;
-            let is_query = matches!(parts.source, Source::Query(_));
-            if is_query && !parts.is_asking() && parts.bytes > limit.min(shared.pressure.node_free_bytes) {
-                let error = Error::reply_too_long(parts.bytes - 1);
+            let fitting = shared.pressure.gathered_bytes(parts.bytes);
+            let (len, limit) = match &parts.source {
+                Source::Query(_) => (parts.bytes, limit.min(fitting)),
+                Source::Parcel(parcel, Some(_)) if parts.bytes == 0 => (parcel.len_bytes, fitting),
+                // It has been admitted, or its unit has written.
+                Source::Parcel(..) => (0, fitting),
+            };
+            if !parts.is_asking() && len > limit {
+                // No reply follows that would make the gather look at its entry.
+                shared.timers.insert((shared.now, self.client.id));
+                let error = Error::reply_too_long(limit);
                 return self.fail(seq, Ending::Refused(error), shared);
             }
             self.intake.take_turn(self.client.id, shared);

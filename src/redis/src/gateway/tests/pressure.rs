@@ -116,3 +116,56 @@ fn long_commands_take_turns_and_none_is_lost() {
     }
     assert!(core.outputs[..8].iter().all(|output| output.len() > 2 * MIB));
 }
+
+/// Has `count` clients send a command with `len` bytes at once, to a core with a cap of 8 MiB. The first `silent` ones stop after
+/// their first piece. Returns the most that the connections have held.
+fn burst(count: usize, len: usize, silent: usize) -> usize {
+    let mut core = core();
+    core.gateway.shared.node.buffer_bytes = 8 * MIB;
+    let command = format!("*2\r\n$6\r\nSELECT\r\n${len}\r\n{}\r\n", "v".repeat(len)).into_bytes();
+    let pieces = |id| command.chunks(64 << 10).take(if id < silent { 1 } else { usize::MAX });
+    let mut unsent: Vec<_> = (0..count).map(|_| pieces(open(&mut core, "workers", b""))).collect();
+    let mut peak = 0;
+    for _ in 0..2_000 {
+        core.moment.now += Duration::from_millis(10);
+        read_pool(&mut core, 100 * MIB);
+        for (id, pieces) in unsent.iter_mut().enumerate() {
+            if core.gateway.state(id) == State::Reading
+                && let Some(piece) = pieces.next()
+            {
+                core.gateway.received(id, piece);
+            }
+        }
+        core.turn();
+        core.gateway.tick();
+        peak = peak.max(core.gateway.buffered_bytes());
+    }
+    assert!(core.outputs[silent..].iter().all(|output| output.starts_with("-ERR ")));
+    assert_eq!(core.gateway.counters().overloading, 0);
+    peak
+}
+
+#[test]
+fn a_burst_of_long_commands_waits_and_keeps_its_connections() {
+    assert!(burst(24, MIB, 2) <= 8 * MIB);
+    // Their first pieces alone exceed the cap.
+    assert!(burst(150, 300 << 10, 0) <= 24 * MIB);
+}
+
+#[test]
+fn a_reply_of_many_keys_is_gathered_only_as_far_as_the_node_has_memory() {
+    for (free_bytes, values) in [(100 * MIB, 24), (20 * MIB, 0)] {
+        let mut core = core();
+        core.gateway.follow_pool(Memory {
+            admitted_bytes: 100 * MIB,
+            tolerated_bytes: 100 * MIB,
+            node_free_bytes: free_bytes,
+        });
+        let keys: Vec<_> = (0..24).map(|key| key.to_string()).collect();
+        let id = open(&mut core, "reader", format!("MGET {}\n", keys.join(" ")).as_bytes());
+        for _ in 0..8 {
+            serve_without_sending(&mut core);
+        }
+        assert_eq!(core.outputs[id].len(), values);
+    }
+}

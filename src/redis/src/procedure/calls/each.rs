@@ -34,7 +34,7 @@ impl Calls<'_> {
             executed: 0,
             done: 0,
             error: None,
-            values: Rows::new(protocol, self.context.limits),
+            values: Rows::new(protocol, self.context.limits, self.context.free_bytes),
         };
         match self.run_steps(&mut steps, args)? {
             None if self.pending.is_none() => self.postpone(Pending::Steps(steps, args.owned())),

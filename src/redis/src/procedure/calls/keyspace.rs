@@ -88,7 +88,7 @@ impl Calls<'_> {
             page: OwnedArgs::default(),
             done: 0,
             count: 0,
-            found: Rows::new(protocol, self.context.limits),
+            found: Rows::new(protocol, self.context.limits, self.context.free_bytes),
         })
     }
 
