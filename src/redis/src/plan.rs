@@ -67,6 +67,8 @@ pub(crate) struct Context {
     pub(crate) budget_bytes: u64,
     /// The cluster's format.
     pub(crate) format: u8,
+    /// As [`Setting::free_bytes`].
+    pub(crate) free_bytes: usize,
     /// The replica that serves a read can cut a part out of a string.
     pub(crate) has_partial_reads: bool,
 }
@@ -120,6 +122,7 @@ impl Context {
             seed,
             max_long_len: self.max_long_len,
             budget_bytes: self.budget_bytes,
+            free_bytes: self.free_bytes,
         }
     }
 

@@ -80,6 +80,7 @@ pub struct Runner {
     max_long_len: usize,
     budget_bytes: u64,
     format: u8,
+    free_bytes: usize,
     /// The work between commands after which a procedure pauses.
     slice_work: usize,
 }
@@ -181,6 +182,7 @@ impl Runner {
             max_long_len: 0,
             budget_bytes: u64::MAX,
             format: generation_proto::format::NEWEST,
+            free_bytes: usize::MAX,
             slice_work: SLICE_WORK,
         }
     }
@@ -204,6 +206,7 @@ impl Runner {
     /// Takes a reading of the node's free memory, by which long commands are admitted.
     pub fn set_free_bytes(&mut self, free_bytes: usize) {
         self.parcels.borrow_mut().set_free_bytes(free_bytes);
+        self.free_bytes = self.parcels.borrow().free_bytes();
     }
 
     /// A runner that stops no unit for its work or its time. Its caller does that between slices.
@@ -259,6 +262,7 @@ impl Runner {
                 unix_ms,
                 max_long_len: self.max_long_len,
                 budget_bytes: self.budget_bytes,
+                free_bytes: self.free_bytes,
             },
             left: None,
             unit: None,
@@ -318,7 +322,8 @@ impl Runner {
         self.stack = stack;
         (run.work, self.work) = (run.work + work, self.work.wrapping_add(work));
         if !has_ended {
-            run.has_paused = true;
+            let reply_bytes = run.unit.as_ref().map_or(0, |unit| unit.replies.len());
+            (run.has_paused, run.context.free_bytes) = (true, self.free_bytes.saturating_sub(reply_bytes));
             return None;
         }
         self.idle.extend(run.interpreter.take());
@@ -636,6 +641,11 @@ impl<'a> Slice<'a> {
         if self.calls.context.has_long_values() && unit.replies.len() - start > self.calls.context.limits.max_value_len
         {
             unit.long_bytes = most.min(unit.long_bytes + unit.replies.len() - start);
+            // The next reply is appended, which copies those before it. The last reading may not have seen this one.
+            self.calls.context.free_bytes = self.runner.free_bytes.saturating_sub(2 * unit.replies.len() - start);
+            if unit.replies.len() > MAX_REPLY_BYTES && !unit.items.is_empty() {
+                self.check_reply_room(unit)?;
+            }
         }
         let limit = 2 * most + MAX_REPLY_BYTES;
         if unit.rope().len_bytes() > limit {
