@@ -461,7 +461,7 @@ impl Procedures {
             queue.round = Some(Box::new(round));
             return;
         }
-        member.close_entry((now, cx.executor.time.now_ms), round.landings);
+        member.close_entry((now, cx.executor.time.now_ms), round.landings, round.chained);
         if round.loan_bytes > 0 {
             cx.budgets.borrow(shard, round.loan_bytes, now);
         }

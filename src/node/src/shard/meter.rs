@@ -30,7 +30,9 @@ const UNIT: u64 = 256;
 pub(crate) struct Meter {
     /// Operations so far, as the leader or as a follower.
     operations: u64,
-    /// Their number at the last sample.
+    /// Commands that have shared an operation with an earlier one of their pipeline.
+    chained: u64,
+    /// The sum of both at the last sample.
     sampled_operations: u64,
     sampled: Option<Instant>,
     samples: u64,
@@ -43,6 +45,11 @@ impl Meter {
     /// Counts operations.
     pub(crate) fn count(&mut self, operations: u64) {
         self.operations += operations;
+    }
+
+    /// Counts the further commands of operations that hold several. They are load, but no requests of their own.
+    pub(crate) fn count_chained(&mut self, commands: u64) {
+        self.chained += commands;
     }
 
     /// The operations that were counted so far.
@@ -64,16 +71,17 @@ impl Meter {
             };
             return None;
         }
+        let total = self.operations + self.chained;
         let Some(sampled) = self.sampled else {
             // Operations from before this leadership do not count.
-            (self.sampled, self.sampled_operations) = (Some(now), self.operations);
+            (self.sampled, self.sampled_operations) = (Some(now), total);
             return None;
         };
         let passed = now.saturating_duration_since(sampled);
         if passed < SAMPLE {
             return self.told;
         }
-        let served = self.operations - std::mem::replace(&mut self.sampled_operations, self.operations);
+        let served = total - std::mem::replace(&mut self.sampled_operations, total);
         let served = u128::from(served) * u128::from(UNIT);
         let rate = (served * 1_000_000 / passed.as_micros()) as u64;
         self.sampled = Some(now);

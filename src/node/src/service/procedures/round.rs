@@ -61,6 +61,8 @@ pub(super) struct Turn<'a, 'b, 's> {
 #[derive(Default)]
 pub(super) struct Round {
     pub(super) landings: Vec<Landing<Token>>,
+    /// The units of those procedures beyond the first of each.
+    pub(super) chained: u64,
     result_bytes: usize,
     /// When its first procedure came, and what that has written.
     first: Option<(Instant, Option<Described>)>,
@@ -266,6 +268,7 @@ impl Round {
                     answer_at_once(running.procedure.origin, finished, executor.replies);
                 } else {
                     self.result_bytes += finished.results.len();
+                    self.chained += u64::from(finished.units.saturating_sub(1));
                     self.landings.push(landing);
                 }
             }

@@ -53,13 +53,15 @@ impl Member {
         }
     }
 
-    /// Adds the other writes that wait to the open entry, in which these procedures have run, and ends it.
-    pub(crate) fn close_entry(&mut self, (now, now_ms): (Instant, u64), procedures: Vec<Landing<Token>>) {
+    /// Adds the other writes that wait to the open entry, in which these procedures have run, and ends it. `chained` counts their
+    /// units beyond the first of each.
+    pub(crate) fn close_entry(&mut self, (now, now_ms): (Instant, u64), procedures: Vec<Landing<Token>>, chained: u64) {
         match self {
             Self::Elsewhere => {}
             Self::Standalone(standalone) => standalone.close(now, procedures),
             Self::Group(group) => {
                 group.meter.count(procedures.len() as u64);
+                group.meter.count_chained(chained);
                 group.proposing((now, now_ms), |proposer, cx| proposer.close(cx, procedures));
             }
         }
