@@ -132,6 +132,10 @@ pub enum Feature {
     FollowedDatabases,
     /// The peer message that earns leases, the setting `lease` of a database, and the cluster's [`Provenance`].
     Leases,
+    /// The peer messages that end the pacing of a replica or a split that catches up.
+    UrgentCatchUp,
+    /// Packet loss in the reports of a node's faults.
+    LinkReports,
 }
 
 impl Feature {
@@ -181,7 +185,7 @@ impl Feature {
             | Self::BlockGuards
             | Self::WorkerCredit
             | Self::FollowedDatabases => PAGES,
-            Self::Leases => LEASES,
+            Self::Leases | Self::UrgentCatchUp | Self::LinkReports => LEASES,
         }
     }
 }

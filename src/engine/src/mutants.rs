@@ -296,6 +296,10 @@ mutants! {
     OwnFileImposed = "own-file-imposed",
     /// A leader's backoff outlasts its follower's return.
     BackoffKept = "backoff-kept",
+    /// A leader purges the log behind the snapshot that it is sending.
+    LogNotHeld = "log-not-held",
+    /// Writers are never slowed for a replica that catches up.
+    CatchUpOutrun = "catch-up-outrun",
     /// A leader reads its second append to a follower that has returned before the first has ended the backoff.
     ReadAheadInBackoff = "read-ahead-in-backoff",
     /// A leader and the follower that asks it for a read index count as a majority, however many voters there are.

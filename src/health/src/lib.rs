@@ -4,6 +4,7 @@
 
 mod backup_id;
 pub mod capacity;
+mod catch_up;
 pub mod databases;
 pub mod diagnostics;
 mod evicted_queues;

@@ -228,6 +228,7 @@ impl Status {
                     "votes": replica.votes,
                     "applied": text(replica.applied),
                     "lag": text(view.lag(replica)),
+                    "catch_up": self.survey.catch_ups().json(replica.node, id),
                     "state_hash": replica.state_hash.map(|hash| format!("{hash:032x}")),
                     "records": text(replica.records),
                     "journal_bytes": text(replica.journal_bytes),
@@ -312,6 +313,7 @@ impl Status {
             if let Some((version @ 1.., age_ms)) = self.policy(id) {
                 let _ = writeln!(text, "  access policy {version}, age {} s", age_ms / 1000);
             }
+            text.extend(self.survey.catch_ups().text(id).map(|line| format!("  {line}\n")));
             text.extend(stops::reservation(&self.survey, id).map(|line| format!("  {line}\n")));
             for warning in self.warnings(id) {
                 let _ = writeln!(text, "  WARNING: {warning}");

@@ -17,6 +17,7 @@ use generation_client::{Client, Error, NotSent};
 use generation_proto::map::{Map, NodeState};
 
 use self::partitions::Partitions;
+use crate::catch_up::CatchUps;
 
 /// How long a node that the map shows as down is given to answer.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -142,6 +143,7 @@ pub struct Survey {
     applied: BTreeMap<Group, u64>,
     /// Derived from `counters` and `silent` at its first use after they change.
     partitions: OnceLock<Partitions>,
+    catch_ups: OnceLock<CatchUps>,
 }
 
 impl Survey {
@@ -235,6 +237,7 @@ impl Survey {
     async fn refresh(&mut self, client: &Client, nodes: Vec<u64>) {
         let answers = join_all(nodes.iter().map(|node| client.stats_of(*node))).await;
         self.partitions.take();
+        self.catch_ups.take();
         for (node, answer) in nodes.into_iter().zip(answers) {
             if let Ok(answer) = answer {
                 self.counters.insert(node, answer.stats.into_iter().collect());
@@ -292,6 +295,11 @@ impl Survey {
     /// Whether a node answers, or is connected to one that does.
     pub fn is_up(&self, node: u64) -> bool {
         self.responds(node) || self.nodes().any(|other| self.is_connected(other, node))
+    }
+
+    pub(crate) fn catch_ups(&self) -> &CatchUps {
+        self.catch_ups
+            .get_or_init(|| CatchUps::of(self.nodes().flat_map(|node| self.counters(node))))
     }
 
     fn partitions(&self) -> &Partitions {

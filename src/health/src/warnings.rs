@@ -80,6 +80,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     }
     warnings.extend(of_access(survey, node));
     warnings.extend(of_replicas(survey, node, shards));
+    warnings.extend(of_catch_up(survey, node));
     warnings.extend(of_distance(survey, node));
     warnings.extend(survey.cut_off_from(node).map(|others| {
         let others = survey::nodes(others.iter().copied());
@@ -177,6 +178,15 @@ pub fn ended(survey: &Survey, node: u64, shard: usize) -> Option<&'static str> {
     }
 }
 
+fn of_catch_up(survey: &Survey, node: u64) -> Option<String> {
+    let stalled = survey.catch_ups().stalled(node);
+    let seconds = *stalled.values().min()?;
+    Some(format!(
+        "is behind in {}, and has not gained for {seconds} s; check its disk, CPU and links, or write less",
+        survey::shards(stalled.into_keys())
+    ))
+}
+
 fn of_access(survey: &Survey, node: u64) -> Option<String> {
     /// The versions of policy files are at least this. They are hashes, so they have no order.
     const FILE_VERSIONS: u64 = 1 << 31;
@@ -254,6 +264,13 @@ mod tests {
             assert_eq!(warnings(0), [""; 0]);
             assert!(matches!(&warnings(1)[..], [warning] if warning.starts_with(start)));
         }
+    }
+
+    #[test]
+    fn a_replica_that_does_not_gain_on_its_leader_is_named() {
+        let warnings = |ms| of_node(&Survey::of_counters(1, [("shard.4.follower.3.stalled_ms", ms)]), 3, 0);
+        assert_eq!(warnings(29_000), [""; 0]);
+        assert!(warnings(31_000)[0].starts_with("is behind in shard 4, and has not gained for 31 s"));
     }
 
     #[test]

@@ -58,6 +58,8 @@ kinds! {
     RolledBack = 12,
     /// A sole voter asks for another node's standing, to detect a rollback.
     Standing = 13,
+    /// A leader asks a follower to catch up without pauses.
+    Hurry = 14,
     /// A step of quiescing an idle shard, or of waking it.
     Quiesce = 64,
     /// A replica announces that it has watchers.

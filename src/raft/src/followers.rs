@@ -1,13 +1,14 @@
 //! What a leader knows of its followers beyond openraft's metrics: whether a long append to one is making
 //! progress, and which of them a commit can [do without](crate::pauses). The network layer writes it; the replica reads it.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::Waker;
 
 use openraft_rt::Instant as _;
 
+use super::catch_up::{CatchUp, Reader, Transfer};
 use super::journal::LogObserver;
 use super::pauses::{Pauses, Rank};
 use super::runtime::CoreInstant;
@@ -22,7 +23,7 @@ pub(crate) struct Follower {
     rank: Rc<Rank>,
     progressed: Cell<Option<CoreInstant>>,
     failures: Cell<u32>,
-    /// The snapshot for whose purge its stream was last ended.
+    /// The purge for which its stream was last ended.
     released: Cell<Option<u64>>,
     /// The end of its last append that succeeded, and since when the oldest unanswered one is in flight.
     matched: Cell<Option<LogId>>,
@@ -122,7 +123,7 @@ impl Follower {
     }
 }
 
-/// Gives the last index of the newest snapshot while the log up to there must be purged soon.
+/// Gives the index of the last purge that was requested, while that must happen soon.
 type UrgentPurge = Box<dyn Fn() -> Option<u64>>;
 
 /// Whether the leader and the followers for which a predicate holds are a majority. Never in a joint configuration.
@@ -133,6 +134,7 @@ type IsQuorum = Box<dyn Fn(&dyn Fn(ReplicaId) -> bool) -> bool>;
 pub(crate) struct Followers {
     pauses: Rc<Pauses>,
     all: RefCell<BTreeMap<ReplicaId, Rc<Follower>>>,
+    catch_ups: RefCell<BTreeMap<Reader, CatchUp>>,
     urgent_purge: OnceCell<UrgentPurge>,
     is_quorum: OnceCell<IsQuorum>,
     hurried_until: Cell<Option<CoreInstant>>,
@@ -198,6 +200,31 @@ impl Followers {
     /// When a long append to a follower last made progress.
     pub(crate) fn progressed(&self, id: ReplicaId) -> Option<CoreInstant> {
         self.all.borrow().get(&id)?.progressed.get()
+    }
+
+    /// Whether the last append to a follower has failed.
+    pub(crate) fn is_failing(&self, id: ReplicaId) -> bool {
+        self.all
+            .borrow()
+            .get(&id)
+            .is_some_and(|follower| follower.failures.get() > 0)
+    }
+
+    /// The readers of the log that are behind.
+    pub(crate) fn catch_ups(&self) -> RefMut<'_, BTreeMap<Reader, CatchUp>> {
+        self.catch_ups.borrow_mut()
+    }
+
+    /// Records how much of a snapshot a reader has.
+    pub(crate) fn note_transfer(&self, reader: Reader, transfer: Transfer) {
+        let (now, mut catch_ups) = (CoreInstant::now().get(), self.catch_ups());
+        let catch_up = catch_ups.entry(reader).or_insert_with(|| CatchUp::new(now, 0));
+        catch_up.note_transfer(now, transfer);
+    }
+
+    /// Whether a reader's catch-up leaves time to other work.
+    pub(crate) fn is_paced(&self, reader: Reader) -> bool {
+        self.catch_ups.borrow().get(&reader).is_none_or(CatchUp::is_paced)
     }
 
     /// Sets how majorities are counted. Only the first call counts.
@@ -277,7 +304,7 @@ impl Followers {
 
     /// Whether the stream to a follower that needs the log from `next_index` on must end, because it holds up an urgent purge.
     ///
-    /// It says so once for each snapshot. If openraft streams from below it again, no purge was waiting, and the follower may be needed.
+    /// It says so once for each purge. If openraft streams from below it again, no purge was waiting, and the follower may be needed.
     pub(crate) fn must_release(&self, follower: &Follower, next_index: u64) -> bool {
         let snapshot = self.urgent_purge.get().and_then(|urgent| urgent());
         snapshot.is_some_and(|index| next_index <= index) && follower.released.replace(snapshot) != snapshot

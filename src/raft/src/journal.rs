@@ -247,7 +247,7 @@ struct State {
     memory_limit: usize,
     /// Those bytes when all logs were last trimmed.
     trimmed_bytes: usize,
-    /// Bytes of frames sealed since the start.
+    /// Bytes of frames sealed since the start. Without a disk, bytes of commands.
     written_bytes: u64,
     /// The longest time that a frame took to become durable.
     slowest_write: Duration,
@@ -518,10 +518,21 @@ impl Journal {
         self.0.state.borrow().segments.len() as u64 * self.0.config.segment_bytes
     }
 
-    /// Bytes by which a shard's log has grown since it was last purged, roughly.
-    pub fn grown_bytes(&self, shard: u32) -> u64 {
+    /// Bytes of a shard's log behind the entry at `after`, roughly.
+    pub(crate) fn grown_bytes(&self, shard: u32, after: Option<u64>) -> u64 {
         let state = self.0.state.borrow();
-        state.logs.get(shard).map_or(0, ShardLog::grown_bytes)
+        let grown = |log: &ShardLog| log.appended_bytes() - after.map_or(0, |index| log.bytes_up_to(index));
+        state.logs.get(shard).map_or(0, grown)
+    }
+
+    /// A running count of the bytes that were appended to a shard's log.
+    pub(crate) fn appended_bytes(&self, shard: u32) -> u64 {
+        self.0
+            .state
+            .borrow()
+            .logs
+            .get(shard)
+            .map_or(0, ShardLog::appended_bytes)
     }
 
     /// When the disk last had room for a new segment file.

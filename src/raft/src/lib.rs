@@ -6,6 +6,7 @@
 //! Not here: what log entries mean (the engine), connections between nodes, which node holds which shard.
 
 pub mod audit;
+pub mod catch_up;
 mod followers;
 pub mod handover;
 pub mod history;

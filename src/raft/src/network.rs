@@ -38,6 +38,7 @@ use self::appending::{Appending, Span};
 pub(crate) use self::election::Election;
 use self::heartbeats::Heartbeats;
 pub(crate) use self::promise::Promise;
+use super::catch_up::Reader;
 use super::followers::{Follower, Followers};
 use super::integrity::{Integrity, Known};
 use super::machine::Hurry;
@@ -51,6 +52,10 @@ use crate::runtime::pass;
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
 pub(crate) const MIN_FLIGHT_BYTES: usize = 256 << 10;
 const MAX_FLIGHT_BYTES: usize = 8 << 20;
+
+/// The bytes per round trip for a follower that catches up without pauses, if the link takes them. With the same as the others get, it
+/// would never gain on them.
+const UNPACED_FLIGHT_BYTES: u64 = 1 << 20;
 
 /// The rate that [`flight_bytes`] allows one shard, in bytes per microsecond. It keeps messages short on a fast local network, where a
 /// follower takes one in between two turns of everybody else.
@@ -215,7 +220,15 @@ impl Route {
     }
 
     fn flight_bytes(&self) -> usize {
-        flight_bytes(&self.link())
+        let link = self.link();
+        if self.is_paced() {
+            return flight_bytes(&link);
+        }
+        flight_bytes(&link).max(link.window_bytes.min(UNPACED_FLIGHT_BYTES) as usize)
+    }
+
+    fn is_paced(&self) -> bool {
+        self.followers.is_paced(Reader::Follower(self.to))
     }
 
     /// A follower is about to hear of a commit.
@@ -386,7 +399,8 @@ impl Target {
         }
         let mut file = Outgoing::open(snapshot).await.map_err(failed)?;
         let mut next = None;
-        let mut pace = Pace::new(&*self.hurries);
+        let hurries = || (self.hurries)() || !self.route.is_paced();
+        let mut pace = Pace::new(&hurries);
         loop {
             // The first message only asks where to begin.
             let offset = next.unwrap_or(0);
@@ -404,7 +418,11 @@ impl Target {
                 bytes,
             };
             match self.send_chunks(&chunks).await? {
-                ChunksReply::GoOn(offset) => next = Some(offset),
+                ChunksReply::GoOn(offset) => {
+                    next = Some(offset);
+                    let reader = Reader::Follower(self.route.to);
+                    self.route.followers.note_transfer(reader, file.progress(offset));
+                }
                 ChunksReply::Installed(theirs) => {
                     if let Some(index) = snapshot.index().filter(|_| theirs == vote) {
                         self.route.integrity.note_acknowledged(vote, self.route.to, index);

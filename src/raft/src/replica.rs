@@ -16,6 +16,7 @@
 //! | `contact` | the last word from a leader, and which candidates that rules out |
 //! | `messages`, `append_order` | requests from other replicas |
 //! | `snapshots`, `snapshot_receiver` | taking snapshots, and installing the leader's |
+//! | `retention` | purging the log, and keeping it for followers that catch up |
 //! | `rest` | whether periodic work may skip it |
 //! | `audit_progress`, `sole_voter` | per-replica state of the integrity checks |
 //!
@@ -33,6 +34,7 @@ mod proposals;
 mod read_batch;
 mod reads;
 mod rest;
+mod retention;
 mod snapshot_receiver;
 mod snapshots;
 mod sole_voter;
@@ -59,6 +61,8 @@ use self::reads::Confirmed;
 pub use self::reads::ReadError;
 pub use self::reads::ReadQuorum;
 use self::rest::Rest;
+use self::retention::Retention;
+pub(crate) use self::retention::SAMPLE_INTERVAL;
 use self::snapshot_receiver::SnapshotReceiver;
 pub use self::snapshots::SnapshotError;
 use self::sole_voter::SoleVoter;
@@ -108,6 +112,7 @@ struct Inner {
     audit_progress: AuditProgress,
     sole_voter: SoleVoter,
     rest: Rest,
+    retention: Rc<Retention>,
 }
 
 impl Clone for Replica {

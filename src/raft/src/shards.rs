@@ -3,6 +3,7 @@
 //! # What holds
 //! - Snapshots are taken before the journal runs out of room, and writers that outrun them are slowed down ([`compaction`]).
 //! - Logs and snapshots stay within their limits of memory ([`memory`]).
+//! - A replica that catches up is not outrun by writers ([`recovery`]).
 //! - Idle shards are left out of most periodic work ([`dormancy`]).
 //! - Of a shard whose newest snapshot was found damaged another is taken at once: its state is what it was.
 //! - A replica that has ended is said to have, once, and left alone until the node is restarted.
@@ -17,6 +18,7 @@ mod dormancy;
 mod legacy;
 mod memory;
 mod recency;
+mod recovery;
 mod replay;
 mod schedule;
 mod splitting;
@@ -37,6 +39,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 use self::compaction::Compaction;
 use self::dormancy::Dormancy;
 use self::memory::Reclaimer;
+use self::recovery::Recovery;
 use self::throttle::{Gate, Throttle};
 pub use super::journal::Space;
 use generation_env::disk::Disk;
@@ -194,6 +197,7 @@ pub(crate) struct Inner {
     cores: u16,
     pacing: Rc<Pacing>,
     throttle: RefCell<Throttle>,
+    recovery: recovery::Shared,
     /// Bytes of the entries that leaders are batching.
     batched: Gauge,
     /// The replicas that have yet to fetch their eviction order, with the attempts left, and whether one is doing so.
@@ -289,6 +293,7 @@ impl Shards {
             cores,
             pacing: Rc::default(),
             throttle: RefCell::default(),
+            recovery: recovery::Shared::default(),
             batched: Gauge::default(),
             unordered: RefCell::default(),
             is_fetching_order: Cell::new(false),
@@ -382,7 +387,7 @@ impl Shards {
         self.0.journal.space()
     }
 
-    /// How far writers are ahead of the rate that snapshots allow. Zero unless they outrun the snapshots.
+    /// How far writers are ahead of the rate at which the journal's room lasts. Zero unless they outrun a snapshot or a catch-up.
     pub fn debt(&self, now: Instant) -> Duration {
         let debt = self.0.throttle.borrow_mut().debt(now, self.0.journal.written_bytes());
         debt.max(self.memory_debt())
@@ -390,7 +395,7 @@ impl Shards {
 
     /// For how long writers have been throttled since the start.
     pub fn throttled(&self) -> Duration {
-        self.0.throttle.borrow().total()
+        self.0.throttle.borrow().total() + self.0.recovery.throttled()
     }
 
     /// Whether no snapshot can be written that would give the journal room again. A failure counts only until the disk has had room for
@@ -514,6 +519,7 @@ impl Shards {
     async fn tend(&self) {
         let mut told = BTreeSet::new();
         let (mut compaction, mut reclaimer) = (Compaction::new(), Reclaimer::default());
+        let mut recovery = Recovery::new();
         let (mut is_pressing, mut is_idle, mut reviewed) = (false, false, CoreInstant::now());
         loop {
             // A fast writer can fill a small journal between two ticks. Either way it is time to look.
@@ -547,9 +553,10 @@ impl Shards {
                     tracing::error!(shard, replica = id, %ended, "a replica has stopped: restart the node to recover it");
                 }
             }
+            let demand = recovery.step(self, &replicas).await;
             is_pressing = false;
             if !is_settled && (!self.0.deferring.get() || self.0.journal.is_short()) {
-                is_pressing = compaction.step(self, &replicas).await;
+                is_pressing = compaction.step(self, &replicas, demand).await;
             }
             is_pressing |= reclaimer.step(self, &replicas).await;
             is_idle = is_settled && !is_pressing && replicas.is_empty();

@@ -31,7 +31,7 @@
 //!   all nodes'), `core.N.lease_reads` (1 if `cluster.lease_reads` is true), and the same of the node, if it is replicated.
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.
 //! - `core.N.journal_limit_bytes` (what the journal may grow to at present), `core.N.journal_throttled_ms` (for how long writers have
-//!   been held back because snapshots were behind) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
+//!   been held back for snapshots or catch-ups) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
 //! - `node.disk_full`, `node.disk_hung` and `node.disk_slow` (0 or 1: why the node hands its leaderships over), `node.flapping_peers` (nodes
 //!   that it gives no leaderships because they keep failing), and the same on each core.
 //! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION`, `turn_time` and `journal_sync`,
@@ -43,7 +43,9 @@
 //!   measured ones hold. `core.N.memory.pool_empty_ms`, summed too: for how long the core's pool has been empty.
 //! - `core.N.clients.native`, `.http` and `.redis`, summed for the node: authenticated connections, apart from those of nodes.
 //! - `node.cpu_ms` and `node.uptime_ms`, of the process, and `node.version.major`, `.minor` and `.patch`.
-//! - `node.disk_available_bytes`, and on a leader `shard.N.follower.NODE.lag`, in log entries.
+//! - `node.disk_available_bytes`, and on a leader `shard.N.follower.NODE.lag`, in log entries. While that follower is behind, also
+//!   `lag_bytes`, `snapshots` (sent since it fell behind), `snapshot_bytes` and `snapshot_sent_bytes` (0 without a transfer), and
+//!   `stalled_ms` (since it last gained on the leader).
 
 use std::collections::BTreeMap;
 

@@ -19,6 +19,7 @@
 //!   other target will do, because the replica cannot leave before that, and the shard's placement cannot change until it has left.
 //! - Leadership goes only to a voter that has nearly the whole log, and not during a membership change. A core runs at most [`AT_ONCE`]
 //!   transfers at a time.
+//! - A leader that may stay does so until a follower has caught up by its snapshot, because another would send its own.
 //! - The target must first append a probe entry. A node whose journal has failed is alive and may have the whole log, and a transfer to it
 //!   would leave the shard without a leader until an election.
 //! - **No flapping**: after a transfer, successful or not, a shard backs off exponentially, until it has been left alone for
@@ -384,6 +385,9 @@ impl Leadership {
             return None;
         }
         let (fitness, must_go) = (self.fitness.borrow(), !stays || !fit.nodes.contains(&self.node));
+        if !must_go && replica.is_resyncing_follower(now) {
+            return None;
+        }
         let accepts = |node| fitness.is_trusted(node) || (must_go && fitness.is_able(node));
         let choose = |responds: &dyn Fn(u64) -> bool| {
             let among = |is: &dyn Fn(u64) -> bool| {

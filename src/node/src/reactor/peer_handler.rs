@@ -153,6 +153,7 @@ impl PeerHandler {
                 | Kind::ReadIndex
                 | Kind::Join
                 | Kind::Commit
+                | Kind::Hurry
                 | Kind::AccessSamples
                 | Kind::RolledBack
                 | Kind::Quiesce
@@ -222,6 +223,11 @@ impl PeerHandler {
                     // The sender expects no reply.
                     let _ = shards.handle(shard, Kind::Commit.code(), payload).await;
                 });
+            }
+            Some(Kind::Hurry) => {
+                if let Some(replica) = self.shards.replica(shard) {
+                    replica.suspend_pacing();
+                }
             }
             Some(Kind::RolledBack) => self.shards.rolled_back(shard, payload),
             Some(Kind::Affinity) => {

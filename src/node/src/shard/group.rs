@@ -287,7 +287,7 @@ impl Group {
 
     /// Why bulk writes are refused although small ones may be proposed, if they are.
     pub(crate) fn refuses_bulk(&self, now: Instant) -> Option<Refused> {
-        let throttled = throttle::refusal(self.context.shards.debt(now)).map(Refused::Throttled);
+        let throttled = throttle::refusal(self.context.shards.debt_of(self.shard, now)).map(Refused::Throttled);
         throttled.or_else(|| self.context.shards.lacks_memory(true).then_some(Refused::Memory))
     }
 
@@ -295,7 +295,9 @@ impl Group {
     pub(crate) fn throttle(&mut self, now: Instant) {
         let proposed = self.proposer.on_their_way();
         let queued = self.proposer.in_flight() - proposed;
-        self.gate = self.gate.advance(now, self.context.shards.debt(now), proposed, queued);
+        self.gate = self
+            .gate
+            .advance(now, self.context.shards.debt_of(self.shard, now), proposed, queued);
         self.update_hold();
     }
 

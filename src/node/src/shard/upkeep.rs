@@ -45,6 +45,9 @@ impl Upkeep {
         let agreed = agreement.get();
         self.mark(context, Mark::new(agreed.format, agreed.provenance), now);
         context.shards.legacy_leases().follow(agreed.format);
+        context
+            .shards
+            .follow_peers(agreed.format, &context.leadership.fitness().impaired);
         if agreed.supports(Feature::EvictionOrders) {
             context.shards.fetch_eviction_orders();
         }

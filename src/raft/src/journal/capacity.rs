@@ -14,7 +14,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use super::{EMERGENCY_FILES, Journal, Segment, State};
+use super::{EMERGENCY_FILES, Journal, Segment, State, URGENT_FILL};
 /// The limit is never lowered below this many segments. With fewer, a segment is too coarse a unit to stagger snapshots by.
 const MIN_SEGMENTS: usize = 8;
 
@@ -40,6 +40,15 @@ pub(crate) struct Hold {
     pub(crate) age_bytes: u64,
     /// A purge up to this index releases that segment.
     pub(crate) up_to: u64,
+}
+
+/// The space for a log that is kept for a reader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Room {
+    /// Bytes that cannot be used again meanwhile, including those of other logs.
+    pub(crate) held_bytes: u64,
+    /// Bytes that can be written until the journal [needs a purge](Journal::needs_purge).
+    pub(crate) left_bytes: u64,
 }
 
 impl Journal {
@@ -73,7 +82,7 @@ impl Journal {
         u64::from(self.is_durable()) * limit * self.0.config.segment_bytes
     }
 
-    /// Bytes of frames written since the start, padding included.
+    /// Bytes of frames written since the start, padding included. Without a disk, bytes of commands.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.0.state.borrow().written_bytes
     }
@@ -116,6 +125,29 @@ impl Journal {
             target_bytes: usable(files.min(state.target)),
             holds,
         }
+    }
+
+    /// The space for keeping a shard's log behind `index`. `None`: that part does not keep the log's oldest segment from being recycled.
+    pub(crate) fn room_behind(&self, shard: u32, index: u64) -> Option<Room> {
+        let state = self.0.state.borrow();
+        let (held_bytes, limit_bytes) = if self.is_durable() {
+            let (segments, segment_bytes) = (state.writer.index(), self.0.config.segment_bytes);
+            let (oldest, _) = segments.oldest_segment(shard).filter(|(_, up_to)| index < *up_to)?;
+            let held = segments.segments().filter(|generation| *generation >= oldest).count();
+            // See `is_short`, which holds from the moment that the next of these files is opened.
+            let files = self.files_left(&state, segments.segments().count());
+            let usable = files.saturating_sub(state.files_in_good_time() / 2 + 1);
+            (
+                (held as u64 * segment_bytes).saturating_sub(state.writer.room()),
+                usable as u64 * segment_bytes,
+            )
+        } else {
+            #[expect(clippy::cast_sign_loss, reason = "both factors are positive")]
+            let limit_bytes = (state.memory_limit as f32 * URGENT_FILL) as u64;
+            (state.memory_bytes as u64, limit_bytes)
+        };
+        let left_bytes = limit_bytes.saturating_sub(held_bytes);
+        Some(Room { held_bytes, left_bytes })
     }
 
     /// Whether another file should be allocated.

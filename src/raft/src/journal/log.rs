@@ -94,9 +94,19 @@ impl ShardLog {
         self.first_vote == Some((term, Some(candidate)))
     }
 
-    /// Bytes appended since the last purge, give or take [`MARK_BYTES`].
-    pub(super) fn grown_bytes(&self) -> u64 {
-        self.appended - self.purged_bytes
+    pub(super) const fn appended_bytes(&self) -> u64 {
+        self.appended
+    }
+
+    /// Bytes appended up to the entry at `index` or the last purge, whichever is later, give or take [`MARK_BYTES`].
+    pub(super) fn bytes_up_to(&self, index: u64) -> u64 {
+        if self.last.is_none_or(|last| last.index <= index) {
+            return self.appended;
+        }
+        let before = self.marks.partition_point(|&(marked, _)| marked <= index);
+        before
+            .checked_sub(1)
+            .map_or(self.purged_bytes, |last| self.marks[last].1)
     }
 
     /// With the state that recovery found, and the entries put in meanwhile.

@@ -124,6 +124,21 @@ impl LogStore {
         last.map_or(0, |last| last.index)
     }
 
+    /// A running count of the bytes up to the entry at `index`, roughly.
+    pub(crate) fn bytes_up_to(&self, index: u64) -> u64 {
+        let state = self.journal.0.state.borrow();
+        state.logs.get(self.shard).map_or(0, |log| log.bytes_up_to(index))
+    }
+
+    /// Whether no entry behind `index` has been purged.
+    pub(crate) fn retains_after(&self, index: u64) -> bool {
+        let state = self.journal.0.state.borrow();
+        state
+            .logs
+            .get(self.shard)
+            .is_some_and(|log| log.purged.is_none_or(|purged| purged.index <= index))
+    }
+
     /// Whether the first this replica promised in the vote's term was to follow the vote's candidate.
     pub(crate) fn promised_first(&self, vote: Vote) -> bool {
         let state = self.journal.0.state.borrow();
@@ -327,6 +342,7 @@ impl RaftLogStorage<Types> for LogStore {
             {
                 // It stays until the next snapshot, and may be a small part of the buffer that it was received or batched in.
                 *bytes = bytes::Bytes::copy_from_slice(bytes);
+                state.written_bytes += bytes.len() as u64;
             }
             state.memory_bytes += log::bytes_of(&entry);
             let Some(log) = state.logs.get_mut(shard) else {

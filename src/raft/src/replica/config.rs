@@ -55,7 +55,8 @@ pub(super) fn raft_config(config: &ReplicaConfig) -> Config {
         max_payload_entries: 64,
         // This node schedules snapshots itself: see `shards::compaction`.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: 0,
+        // And purges: see `replica::retention`.
+        max_in_snapshot_log_to_keep: u64::MAX,
         enable_elect: config.beginning != Beginning::Defer,
         enable_pre_vote: Some(true),
         // A former leader would campaign at once, even if it is deferred.

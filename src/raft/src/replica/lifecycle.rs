@@ -26,6 +26,7 @@ use super::contact::LeaderContact;
 use super::lease::Lease;
 use super::read_batch::ReadBatch;
 use super::rest::Rest;
+use super::retention::Retention;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::sole_voter::SoleVoter;
 use super::status::KnownMembers;
@@ -150,8 +151,8 @@ impl Replica {
             None => open(None).await,
         };
         let machine = machine.map_err(|error| ReplicaError::Snapshots { shard, error })?;
-        let purging = journal.clone();
-        let hurries: Hurry = Rc::new(move || purging.needs_purge());
+        let retention = Rc::<Retention>::default();
+        let hurries = hurries(Rc::clone(&retention), journal.clone());
         machine.hurry_when(Rc::clone(&hurries));
         let failed = |error: &dyn std::fmt::Display| ReplicaError::Start {
             shard,
@@ -187,7 +188,7 @@ impl Replica {
             None => failed(&error),
         })?;
         machine.started();
-        followers.purge_urgently_when(urgent_purge(&raft, journal.clone()));
+        followers.purge_urgently_when(urgent_purge(Rc::clone(&retention), journal.clone()));
         let metrics = raft.server_metrics();
         ignore_leader_contact(&metrics);
         followers.count_quorum_by(move |counts| is_quorum(&metrics.borrow_watched(), counts));
@@ -216,8 +217,10 @@ impl Replica {
             audit_progress: AuditProgress::default(),
             sole_voter: SoleVoter::default(),
             rest: Rest::default(),
+            retention,
             snapshot_receiver: SnapshotReceiver::default(),
         }));
+        replica.purge_after_snapshots();
         if replica.0.config.beginning == Beginning::Form {
             replica.form().await?;
         }
@@ -342,13 +345,12 @@ fn ignore_leader_contact(metrics: &WatchReceiver<RaftServerMetrics<Types>>) {
     });
 }
 
-/// A function that returns the last index of the newest snapshot while the log up to there must be purged even if a follower needs it.
-fn urgent_purge(raft: &Raft<Types, StateMachine>, journal: Journal) -> impl Fn() -> Option<u64> + 'static {
-    // Not the state machine's index: only a snapshot that openraft knows of has a purge waiting.
-    let metrics = raft.metrics();
-    move || {
-        let is_urgent = journal.needs_purge();
-        let snapshot = metrics.borrow_watched().snapshot;
-        snapshot.filter(|_| is_urgent).map(|snapshot| snapshot.index)
-    }
+/// A function that returns the index of the last requested purge while that must happen even if a follower needs the entries.
+fn urgent_purge(retention: Rc<Retention>, journal: Journal) -> impl Fn() -> Option<u64> + 'static {
+    move || retention.requested().filter(|_| journal.needs_purge())
+}
+
+/// A function that says whether snapshots and catching up have no time for pauses.
+fn hurries(retention: Rc<Retention>, journal: Journal) -> Hurry {
+    Rc::new(move || journal.needs_purge() || retention.is_unpaced())
 }

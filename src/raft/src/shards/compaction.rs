@@ -6,7 +6,8 @@
 //! - A snapshot is also due when a start would spend too much on the log behind the last one: bytes, time or memory.
 //! - One large snapshot runs at a time. Small ones overlap when they are behind, because they mostly wait for syncs.
 //! - A log that no snapshot releases, as when a slow follower holds its purge back, slows writers only once the journal is short of
-//!   room. That is when its cause is removed, and the remaining space has to last until then.
+//!   room. That is when its cause is removed, and the remaining space has to last until then. A [recovery](super::recovery) may ask
+//!   for a lower rate, and for a larger journal.
 //! - Writers are not throttled while snapshots cannot be written: they are soon told that the disk is full.
 //!
 //! Not here: the arithmetic ([`super::schedule`]), and how a snapshot is written.
@@ -18,6 +19,7 @@ use generation_env::types::config::Replication;
 use openraft_rt::Instant as _;
 
 use super::Shards;
+use super::recovery::Demand;
 use super::schedule::{Backlog, Log, Speed};
 use crate::machine::{ReplayCost, Sizes};
 use crate::replica::Replica;
@@ -92,7 +94,7 @@ impl Compaction {
     }
 
     /// One step for the replicas that have not ended, which are sorted by shard. Returns whether the next step should come soon.
-    pub(super) async fn step(&mut self, shards: &Shards, replicas: &Replicas) -> bool {
+    pub(super) async fn step(&mut self, shards: &Shards, replicas: &Replicas, demand: Demand) -> bool {
         let written_bytes = shards.journal().written_bytes();
         let mut is_busy = shards.0.deferring.get();
         if let Some((_, replica)) = replicas.iter().find(|(_, replica)| replica.machine().needs_snapshot()) {
@@ -100,14 +102,14 @@ impl Compaction {
             replica.snapshot().await;
         }
         if !shards.0.deferring.get() {
-            self.resize(shards, replicas);
+            self.resize(shards, replicas, demand.held_bytes);
         }
         let (backlog, blocked) = backlog(shards, replicas);
         // One that is being retried after an error holds up no other.
         let machines = replicas.iter().map(|(_, replica)| replica.machine());
         let running = machines.filter(|machine| machine.is_building() && !machine.is_unwritten());
         let running = running.count();
-        self.pace(shards, &backlog, running > 0);
+        self.pace(shards, &backlog, running > 0, demand.rate);
         let overlaps = backlog.is_behind() && running < MAX_RUNNING && backlog.running_bytes <= OVERLAP_BYTES;
         let next = backlog.next();
         if let Some(replica) = next.and_then(|shard| find(replicas, shard)) {
@@ -121,13 +123,13 @@ impl Compaction {
             replica.snapshot().await;
         }
         self.unblock(shards, replicas, &blocked).await;
-        let is_pressing = next.is_some() || backlog.is_behind();
+        let is_pressing = next.is_some() || backlog.is_behind() || demand.rate.is_some();
         self.settled_at = (!is_busy && !is_pressing && blocked.is_empty()).then_some(written_bytes);
         is_pressing
     }
 
-    /// Lets the journal's limit follow the data.
-    fn resize(&mut self, shards: &Shards, replicas: &Replicas) {
+    /// Lets the journal's limit follow the data, or the log that is held for a recovery.
+    fn resize(&mut self, shards: &Shards, replicas: &Replicas, held_bytes: u64) {
         let (mut data, mut unsaved, mut largest, mut written) = (0, 0, 0, 0);
         for (_, replica) in replicas {
             let sizes = replica.machine().sizes();
@@ -146,12 +148,13 @@ impl Compaction {
         let reserve = (unsaved + largest + OVERLAP_BYTES.min(data)).saturating_sub(written) * u64::from(shards.0.cores);
         let wanted = data
             .max(shards.0.snapshot_bytes)
+            .max(held_bytes)
             .saturating_mul(Replication::JOURNAL_PER_DATA);
         journal.resize(wanted, reserve);
     }
 
-    /// Sets the pauses of snapshots and the rate of writers.
-    fn pace(&mut self, shards: &Shards, backlog: &Backlog, is_running: bool) {
+    /// Sets the pauses of snapshots and the rate of writers, which is at most `limit`.
+    fn pace(&mut self, shards: &Shards, backlog: &Backlog, is_running: bool, limit: Option<f64>) {
         let (now, work) = (CoreInstant::now().get(), shards.0.pacing.work_bytes());
         let is_behind = backlog.is_behind();
         let (then, before, hurried) = std::mem::replace(&mut self.last, (now, work, is_behind));
@@ -160,6 +163,7 @@ impl Compaction {
         }
         shards.0.pacing.set_leisure(backlog.leisure());
         let rate = (is_behind && !shards.is_full()).then(|| backlog.sustainable_rate(&self.speed));
+        let rate = rate.into_iter().chain(limit).reduce(f64::min);
         let written = shards.journal().written_bytes();
         shards.0.throttle.borrow_mut().set_rate(now, written, rate);
     }
@@ -256,7 +260,8 @@ fn due<'r>(shards: &Shards, replicas: &'r Replicas) -> Option<&'r Replica> {
         }
         let (sizes, cost) = (machine.sizes(), machine.replay_cost());
         // Longer than the shard itself, so that these snapshots never cost more than the log.
-        let is_long = shards.journal().grown_bytes((*shard).into()) > shards.0.snapshot_bytes.max(sizes.data_bytes);
+        let grown_bytes = shards.journal().grown_bytes((*shard).into(), machine.snapshot_index());
+        let is_long = grown_bytes > shards.0.snapshot_bytes.max(sizes.data_bytes);
         if is_long || exceeds_budget(sizes, cost) {
             return Some(replica);
         }

@@ -35,7 +35,7 @@ const BURST: Duration = Duration::from_millis(20);
 /// The lowest rate, in bytes a second.
 const MIN_RATE: f64 = 16.0 * 1024.0;
 
-/// The bucket of one core.
+/// The bucket of one core, or of a shard with a replica that [catches up](super::recovery).
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     /// `None`: writers are not throttled.
@@ -77,7 +77,7 @@ impl Throttle {
         self.total += elapsed.min(Duration::from_secs_f64(bucket.debt_bytes.max(0.0) / rate));
         let worth = |time: Duration| rate * time.as_secs_f64();
         let repaid = (bucket.debt_bytes - worth(elapsed)).max(-worth(BURST));
-        bucket.debt_bytes = (repaid + (written_bytes - bucket.written_bytes) as f64).min(worth(MAX_DEBT));
+        bucket.debt_bytes = (repaid + written_bytes.saturating_sub(bucket.written_bytes) as f64).min(worth(MAX_DEBT));
         (bucket.at, bucket.written_bytes) = (bucket.at + elapsed, written_bytes);
         Duration::from_secs_f64(bucket.debt_bytes.max(0.0) / rate)
     }

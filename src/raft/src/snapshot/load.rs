@@ -80,12 +80,19 @@ pub(crate) async fn load_counting(
 pub struct Loader {
     reader: Option<Reader>,
     parts: Option<Parts>,
+    is_urgent: bool,
 }
 
 impl Loader {
+    /// Takes the remaining pieces without pauses.
+    pub const fn hurry(&mut self) {
+        self.is_urgent = true;
+    }
+
     /// Takes whole chunks. Returns the state once they have included the footer.
     pub async fn take(&mut self, config: &MachineConfig, mut piece: &[u8]) -> io::Result<Option<Box<Machine>>> {
-        let (reader, mut pace) = (self.reader.get_or_insert_with(Reader::exact), Pace::new(&|| false));
+        let hurries = || self.is_urgent;
+        let (reader, mut pace) = (self.reader.get_or_insert_with(Reader::exact), Pace::new(&hurries));
         while !piece.is_empty() {
             let len = chunk_len(piece).map_err(|fault| damaged(&fault.to_string()))?;
             let chunk = piece.split_off(..len).ok_or_else(|| damaged("a chunk is truncated"))?;

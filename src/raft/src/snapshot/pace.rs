@@ -6,7 +6,8 @@
 //! that it was sent to, counts with its wait: where those are slow they are spared as well.
 //!
 //! A snapshot that the journal waits for rests less the faster the journal fills ([`Pacing`]). Where the journal is short of room there
-//! is no rest: writes would be refused before the snapshot makes room for them.
+//! is no rest: writes would be refused before the snapshot makes room for them. Nor is there any for a replica that
+//! [loses ground](crate::catch_up) to writers.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -7,12 +7,14 @@ use generation_engine::snapshot_file::{ChunkKind, Decoder};
 use generation_env::disk::File;
 
 use super::{SnapshotFile, damaged, read_chunk};
+use crate::catch_up::Transfer;
 use crate::runtime::yield_now;
 
 /// A snapshot on its way out.
 pub struct Outgoing {
     snapshot: SnapshotFile,
     file: File,
+    len_bytes: u64,
     decoder: Decoder,
     /// The bytes checked so far.
     offset: u64,
@@ -25,11 +27,21 @@ impl Outgoing {
         let file = snapshot.open().await.inspect_err(|error| snapshot.spoilt(error))?;
         Ok(Self {
             snapshot: snapshot.clone(),
+            len_bytes: file.len().await.inspect_err(|error| snapshot.spoilt(error))?,
             file,
             decoder: Decoder::new(),
             offset: 0,
             complete: false,
         })
+    }
+
+    /// The progress of a receiver that has so many bytes.
+    pub fn progress(&self, sent_bytes: u64) -> Transfer {
+        Transfer {
+            index: self.snapshot.index().unwrap_or(0),
+            sent_bytes: sent_bytes.min(self.len_bytes),
+            len_bytes: self.len_bytes,
+        }
     }
 
     /// Whole chunks from `offset` on, `least_bytes` of them unless the snapshot ends before; nothing from its end on. What lies in

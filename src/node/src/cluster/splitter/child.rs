@@ -71,8 +71,11 @@ impl Splitter {
                 Some((node, _)) => Some(node).zip(self.ask(node, parent, attempt, &ask).await),
                 None => self.ask_leader(parent, attempt, &ask).await,
             };
+            if let Some((_, Reply::UrgentPiece(_))) = answer {
+                loader.hurry();
+            }
             match answer {
-                Some((node, Reply::Piece(piece))) => {
+                Some((node, Reply::Piece(piece) | Reply::UrgentPiece(piece))) => {
                     offset += piece.len() as u64;
                     let taken = loader.take(&config, &piece).await;
                     if let Some(state) = taken.map_err(|error| error.to_string())? {

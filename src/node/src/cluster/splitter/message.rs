@@ -7,6 +7,7 @@
 //!                                 8 Weigh u16 databases, u64 hash, (u16 first slot, u16 end)…
 //! reply    u8 kind:  1 Elsewhere u64 node · 2 Open text · 3 Piece bytes · 4 Entries (u32 length, bytes)… · 5 Committed · 6 Cancelled text
 //!                    7 Number u64 · 8 Weights u8 1 if there is more, u64 the hash to go on from, the weights
+//!                    9 UrgentPiece bytes, from format 9 on
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -53,6 +54,8 @@ pub(crate) enum Reply {
     /// The attempt is undecided, and this far. There is nothing else to say yet.
     Open(String),
     Piece(Bytes),
+    /// A piece to load without pauses, because writes outrun the copy.
+    UrgentPiece(Bytes),
     Entries(Vec<Bytes>),
     Committed,
     Cancelled(String),
@@ -138,6 +141,7 @@ impl Reply {
             Self::Elsewhere(node) => tagged(1, &node.to_le_bytes()),
             Self::Open(progress) => tagged(2, progress.as_bytes()),
             Self::Piece(bytes) => tagged(3, bytes),
+            Self::UrgentPiece(bytes) => tagged(9, bytes),
             Self::Entries(entries) => {
                 let mut out = BytesMut::from(&[4][..]);
                 for entry in entries {
@@ -161,6 +165,7 @@ impl Reply {
             1 => Self::Elsewhere(bytes.try_get_u64_le().ok()?),
             2 => Self::Open(text(&bytes)),
             3 => Self::Piece(bytes),
+            9 => Self::UrgentPiece(bytes),
             4 => {
                 let mut entries = Vec::new();
                 while !bytes.is_empty() {

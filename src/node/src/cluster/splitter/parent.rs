@@ -112,6 +112,11 @@ impl Splitter {
         });
         // The records of a parent that was recreated no longer show the attempt.
         let pending = self.pending(attempt).filter(|pending| pending.parent == shard);
+        match ask {
+            Ask::Follow { from, .. } if pending.is_some() => replica.note_child(Some(from.saturating_sub(1))),
+            Ask::Alive if pending.is_some() => replica.note_child(None),
+            _ => {}
+        }
         let answered = match (ask, pending) {
             (Ask::Cancel(reason), _) => Err(reason),
             _ if is_silent => Err("the new shard does not answer".to_owned()),
@@ -189,6 +194,7 @@ impl Splitter {
             Image::Open(mut file) => {
                 let piece = file.read(offset, PIECE_BYTES).await;
                 let piece = piece.map_err(|error| format!("its snapshot cannot be read: {error}"))?;
+                let is_paced = replica.note_child_transfer(file.progress(offset.saturating_add(piece.len() as u64)));
                 let total = replica.machine().with(|machine| machine.shard().used_bytes()).max(1);
                 self.with_source(attempt, |source| {
                     source.progress = match (offset.saturating_mul(100) / total).min(99) {
@@ -197,7 +203,12 @@ impl Splitter {
                     };
                     source.image = Image::Open(file);
                 });
-                Ok(Some(Reply::Piece(piece)))
+                let is_urgent = !is_paced && self.parts.shards.may_hurry();
+                Ok(Some(if is_urgent {
+                    Reply::UrgentPiece(piece)
+                } else {
+                    Reply::Piece(piece)
+                }))
             }
         }
     }
@@ -210,6 +221,7 @@ impl Splitter {
             && let Some(snapshot) = replica.machine().snapshot_file()
             && let Ok(file) = Outgoing::open(&snapshot).await
         {
+            replica.note_child_transfer(file.progress(0));
             image = Image::Open(Box::new(file));
         }
         self.with_source(attempt, |source| source.image = image);

@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 use generation_env::types::stats;
+use generation_raft::catch_up::Progress;
 
 use crate::shard::group::GroupContext;
 
@@ -25,6 +26,9 @@ pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {
         let newest: std::collections::BTreeMap<u64, u64> = followers.map(|(id, place)| (place.node, *id)).collect();
         for (node, id) in newest {
             stats::encode_of_shard(shard, &[(&format!("follower.{node}.lag"), replica.lag(id))], out);
+            if let Some(progress) = replica.catch_up_of(id).filter(|_| is_alive(node)) {
+                encode_catch_up(shard, node, progress, out);
+            }
         }
     }
     let (snapshots, snapshot_failures) = context.shards.snapshot_counts();
@@ -45,5 +49,21 @@ pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {
         && let Some(bytes) = journal.available_bytes()
     {
         stats::encode_of_node("disk_available_bytes", bytes, out);
+    }
+}
+
+fn encode_catch_up(shard: u16, node: u64, progress: Progress, out: &mut BytesMut) {
+    let transfer = progress.transfer;
+    for (name, value) in [
+        ("lag_bytes", progress.lag_bytes),
+        ("snapshots", progress.snapshots),
+        ("snapshot_bytes", transfer.map_or(0, |transfer| transfer.len_bytes)),
+        (
+            "snapshot_sent_bytes",
+            transfer.map_or(0, |transfer| transfer.sent_bytes),
+        ),
+        ("stalled_ms", progress.stalled.as_millis() as u64),
+    ] {
+        stats::encode_of_shard(shard, &[(&format!("follower.{node}.{name}"), value)], out);
     }
 }

@@ -1,0 +1,250 @@
+//! Purges the log behind each snapshot, except for what a reader that [catches up](crate::catch_up) still needs.
+//!
+//! openraft would purge at once, even the entries behind a snapshot that it is sending. So it is configured to keep everything, and every
+//! purge behind a replica's own snapshot is requested here.
+//!
+//! # Invariants
+//! - Only a leader holds its log, and only for a reader that can still be served from it.
+//! - A follower is *behind* once it lacks an entry that was applied a second ago, whatever the rate of writes.
+//!
+//! Not here: when the journal has no room to hold a log (`shards::recovery`).
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use generation_engine::mutants::{Mutant, active};
+use openraft_rt::{AsyncRuntime as _, Instant as _};
+
+use super::Replica;
+use crate::catch_up::{CatchUp, Progress, Reader, Sample, Transfer};
+use crate::runtime::{CoreInstant, Runtime};
+use crate::types::ReplicaId;
+
+/// Time between two calls of [`Replica::sample_readers`].
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The age of an entry, in samples, from which a follower that lacks it is behind.
+const BEHIND_SAMPLES: usize = 4;
+
+/// A follower has caught up when it lacks only the writes of this time and of so many round trips.
+const NEAR: Duration = Duration::from_millis(20);
+const NEAR_ROUND_TRIPS: u32 = 3;
+
+/// For how long a leader's request to catch up without pauses counts.
+const UNPACED_FOR: Duration = Duration::from_secs(2);
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    /// The last index of the newest snapshot that openraft knows of.
+    snapshot: Cell<Option<u64>>,
+    /// The index of the last purge that was requested.
+    requested: Cell<Option<u64>>,
+    history: RefCell<History>,
+    /// Until when this follower catches up without pauses.
+    unpaced_until: Cell<Option<CoreInstant>>,
+}
+
+/// A leader's samples in one term.
+#[derive(Debug, Default)]
+struct History {
+    term: u64,
+    /// The applied indexes, oldest first.
+    applied: [u64; BEHIND_SAMPLES],
+    /// The followers that have kept up since they were last unreachable.
+    steady: BTreeSet<ReplicaId>,
+}
+
+impl Retention {
+    pub(super) fn requested(&self) -> Option<u64> {
+        self.requested.get()
+    }
+
+    pub(super) fn is_unpaced(&self) -> bool {
+        self.unpaced_until.get().is_some_and(|until| CoreInstant::now() < until)
+    }
+}
+
+impl Replica {
+    /// Starts the task that purges behind each new snapshot. It ends with openraft.
+    pub(super) fn purge_after_snapshots(&self) {
+        let (mut snapshots, replica) = (self.0.raft.watch_snapshot_progress(), Rc::downgrade(&self.0));
+        drop(Runtime::spawn(async move {
+            while let Ok(snapshot) = snapshots.next().await
+                && let Some(replica) = replica.upgrade().map(Self)
+            {
+                replica.0.retention.snapshot.set(snapshot.map(|last| last.index));
+                replica.purge(replica.held_index(CoreInstant::now().get())).await;
+            }
+        }));
+    }
+
+    /// Whether a reader is behind, or a purge has been held back.
+    pub(crate) fn has_retention_work(&self) -> bool {
+        let retention = &self.0.retention;
+        retention.requested.get() < retention.snapshot.get() || !self.0.followers.catch_ups().is_empty()
+    }
+
+    /// Purges what the snapshot covers, but nothing behind `held`.
+    pub(crate) async fn purge(&self, held: Option<u64>) {
+        let retention = &self.0.retention;
+        let up_to = retention.snapshot.get().map(|index| index.min(held.unwrap_or(index)));
+        if let Some(index) = up_to.filter(|_| up_to > retention.requested.get()) {
+            retention.requested.set(up_to);
+            // It fails only if the replica has stopped, which `has_ended` reports.
+            let _ = self.0.raft.trigger().purge_log(index).await;
+        }
+    }
+
+    /// The lowest index behind which the log is kept for a reader.
+    pub(crate) fn held_index(&self, now: Instant) -> Option<u64> {
+        let mut lowest = None;
+        self.for_each_holder(now, |_, catch_up| {
+            lowest = Some(catch_up.index().min(lowest.unwrap_or(u64::MAX)));
+        });
+        lowest
+    }
+
+    /// Visits the readers for which the log is kept, each with its node unless it is the child of a split.
+    pub(crate) fn for_each_holder(&self, now: Instant, mut visit: impl FnMut(Option<u64>, &mut CatchUp)) {
+        if !self.leads() || active(Mutant::LogNotHeld) {
+            return;
+        }
+        let members = self.members();
+        for (reader, catch_up) in self.0.followers.catch_ups().iter_mut() {
+            let node = match reader {
+                Reader::Follower(id) => members.all.get(id).map(|place| place.node),
+                Reader::Child => None,
+            };
+            if catch_up.holds_log(now) && self.0.log.retains_after(catch_up.index()) {
+                visit(node, catch_up);
+            }
+        }
+    }
+
+    /// Finds the followers that are behind, and measures their progress.
+    pub(crate) fn sample_readers(&self, now: Instant) {
+        let (followers, log) = (&self.0.followers, &self.0.log);
+        let (mut catch_ups, mut history) = (followers.catch_ups(), self.0.retention.history.borrow_mut());
+        if !self.leads() {
+            return catch_ups.clear();
+        }
+        let (term, applied) = (self.term(), self.machine().applied().map_or(0, |last| last.index));
+        if history.term != term {
+            *history = History {
+                term,
+                ..History::default()
+            };
+        }
+        let overdue = std::mem::replace(&mut history.applied[0], applied);
+        history.applied.rotate_left(1);
+        let observe = |catch_up: &mut CatchUp| {
+            catch_up.observe(Sample {
+                at: now,
+                written_bytes: log.bytes_up_to(applied),
+                read_bytes: log.bytes_up_to(catch_up.index()),
+                is_retained: log.retains_after(catch_up.index()),
+            });
+        };
+        let (members, last_index) = (self.members(), self.last_index());
+        history.steady.retain(|id| members.all.contains_key(id));
+        catch_ups.retain(|reader, catch_up| match reader {
+            Reader::Follower(id) => members.all.contains_key(id),
+            Reader::Child => {
+                observe(catch_up);
+                catch_up.holds_log(now)
+            }
+        });
+        for (&id, place) in members.all.iter().filter(|(id, _)| **id != self.0.config.id) {
+            let (reader, matched) = (Reader::Follower(id), last_index - self.lag(id));
+            let is_alive = self.0.transport.is_alive(place.node);
+            if !is_alive || followers.is_failing(id) {
+                history.steady.remove(&id);
+            }
+            // A learner gets its vote only close to the end of the log.
+            let is_behind = matched < if members.voters.contains(&id) { overdue } else { applied };
+            if is_alive && is_behind {
+                catch_ups.entry(reader).or_insert_with(|| CatchUp::new(now, matched));
+            }
+            let Some(catch_up) = catch_ups.get_mut(&reader) else {
+                if is_alive && overdue > 0 && matched >= history.applied[BEHIND_SAMPLES - 2] {
+                    history.steady.insert(id);
+                }
+                continue;
+            };
+            if !history.steady.contains(&id) {
+                catch_up.mark_recovery();
+            }
+            catch_up.note_index(now, matched);
+            if let Some(at) = followers.progressed(id) {
+                catch_up.note_activity(at.get());
+            }
+            observe(catch_up);
+            let rtt = self
+                .0
+                .transport
+                .link(place.node, self.0.config.machine.shard as u16)
+                .min_rtt;
+            if !is_behind && catch_up.is_within(NEAR + rtt * NEAR_ROUND_TRIPS) {
+                catch_ups.remove(&reader);
+                history.steady.insert(id);
+            } else if !is_alive && !catch_up.holds_log(now) {
+                catch_ups.remove(&reader);
+            }
+        }
+    }
+
+    /// The progress of a follower of this leader, while it is behind.
+    pub fn catch_up_of(&self, id: ReplicaId) -> Option<Progress> {
+        self.0
+            .followers
+            .catch_ups()
+            .get(&Reader::Follower(id))
+            .map(CatchUp::progress)
+    }
+
+    /// Whether a follower is recovering by its first snapshot, and would have to begin again under another leader.
+    pub fn is_resyncing_follower(&self, now: Instant) -> bool {
+        let mut found = false;
+        self.for_each_holder(now, |node, catch_up| {
+            found |= node.is_some() && catch_up.is_recovering(now) && catch_up.progress().snapshots == 1;
+        });
+        found
+    }
+
+    /// Has this follower load snapshots and append entries without pauses, for a short while.
+    pub fn suspend_pacing(&self) {
+        self.0
+            .retention
+            .unpaced_until
+            .set(Some(CoreInstant::now() + UNPACED_FOR));
+    }
+
+    /// Records how much of a snapshot the child of a split has. Returns whether it may still pause.
+    pub fn note_child_transfer(&self, transfer: Transfer) -> bool {
+        self.0.followers.note_transfer(Reader::Child, transfer);
+        self.0.followers.is_paced(Reader::Child)
+    }
+
+    /// Records that the child of a split is at work, and up to which index it has the log if it says so.
+    pub fn note_child(&self, index: Option<u64>) {
+        let (now, mut catch_ups) = (CoreInstant::now().get(), self.0.followers.catch_ups());
+        if let Some(index) = index {
+            let catch_up = catch_ups
+                .entry(Reader::Child)
+                .or_insert_with(|| CatchUp::new(now, index));
+            catch_up.mark_recovery();
+            catch_up.note_index(now, index);
+        }
+        if let Some(catch_up) = catch_ups.get_mut(&Reader::Child) {
+            catch_up.note_activity(now);
+        }
+    }
+
+    /// Releases the log that was kept for the child of a split.
+    pub(crate) fn forget_child(&self) {
+        self.0.followers.catch_ups().remove(&Reader::Child);
+    }
+}

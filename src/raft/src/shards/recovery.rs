@@ -1,0 +1,189 @@
+//! Makes the replicas and splits that [catch up](crate::catch_up) with this core's leaders win against writers.
+//!
+//! ```text
+//! a held log takes   0 ──────────────────────── 50 % ──────────────────────────── 100 % of the room
+//!                      the journal grows if it may ┘ no pacing; the core's writers ┘ the log is purged
+//!                                                    are limited so that it lasts
+//! ```
+//!
+//! # Invariants
+//! - A held log never fills the journal: it is given up when the journal is short of room because of it.
+//! - No writer is slowed for a node that is down, or that reports a fault of its disk or its links.
+//!
+//! # Peer message
+//! [`Kind::Hurry`], one-way and empty, from a leader to a follower with every sample while that is not to pause.
+//!
+//! Not here: how a rate is enforced ([`super::throttle`]).
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use generation_engine::format::{self, Feature};
+use generation_engine::mutants::{Mutant, active};
+use generation_peers::Kind;
+use openraft_rt::Instant as _;
+
+use super::Shards;
+use super::throttle::Throttle;
+use crate::catch_up::{MIN_WRITE_SHARE, RateMeter};
+use crate::replica::{Replica, SAMPLE_INTERVAL};
+use crate::runtime::CoreInstant;
+
+/// The state that a core's requests and its periodic work share.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    /// The limits on single shards, over the bytes of their logs.
+    throttles: RefCell<BTreeMap<u16, Throttle>>,
+    /// For how long the limits that were lifted have held writers back.
+    lifted: Cell<Duration>,
+    impaired: RefCell<BTreeSet<u64>>,
+    may_hurry: Cell<bool>,
+}
+
+impl Shared {
+    pub(super) fn throttled(&self) -> Duration {
+        self.lifted.get() + self.throttles.borrow().values().map(Throttle::total).sum()
+    }
+}
+
+/// The needs of the readers, for compaction.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Demand {
+    /// Journal bytes that they keep in use.
+    pub(super) held_bytes: u64,
+    /// The limit on the journal's writes, in bytes per second.
+    pub(super) rate: Option<f64>,
+}
+
+impl Shards {
+    /// Takes the cluster's format, and the nodes that report a fault. Call it periodically.
+    pub fn follow_peers(&self, format: u8, impaired: &BTreeSet<u64>) {
+        let shared = &self.0.recovery;
+        shared.may_hurry.set(format::supports(format, Feature::UrgentCatchUp));
+        shared.impaired.borrow_mut().clone_from(impaired);
+    }
+
+    /// Whether all nodes understand a request to catch up without pauses.
+    pub fn may_hurry(&self) -> bool {
+        self.0.recovery.may_hurry.get()
+    }
+
+    /// Like [`Shards::debt`], and includes the limit that a replica which catches up puts on this shard.
+    #[inline]
+    pub fn debt_of(&self, shard: u16, now: Instant) -> Duration {
+        if self.0.recovery.throttles.borrow().is_empty() {
+            self.debt(now)
+        } else {
+            self.debt_while_recovering(shard, now)
+        }
+    }
+
+    #[cold]
+    fn debt_while_recovering(&self, shard: u16, now: Instant) -> Duration {
+        let (mut throttles, appended) = (
+            self.0.recovery.throttles.borrow_mut(),
+            self.journal().appended_bytes(shard.into()),
+        );
+        let own = throttles.get_mut(&shard).map(|throttle| throttle.debt(now, appended));
+        self.debt(now).max(own.unwrap_or_default())
+    }
+
+    /// Replaces the limits on single shards.
+    fn limit_shards(&self, now: Instant, rates: &BTreeMap<u16, f64>) {
+        let (mut throttles, lifted) = (self.0.recovery.throttles.borrow_mut(), &self.0.recovery.lifted);
+        for (_, throttle) in throttles.extract_if(.., |shard, _| !rates.contains_key(shard)) {
+            lifted.update(|total| total + throttle.total());
+        }
+        for (&shard, &rate) in rates {
+            let throttle = throttles.entry(shard).or_insert_with(|| {
+                tracing::info!(shard, "writers are slowed until a replica has caught up");
+                Throttle::default()
+            });
+            throttle.set_rate(now, self.journal().appended_bytes(shard.into()), Some(rate));
+        }
+    }
+}
+
+/// The periodic work.
+#[derive(Debug)]
+pub(super) struct Recovery {
+    /// The time of the last sample, and the journal's bytes by then.
+    sampled: (Instant, u64),
+    /// The journal's rate while no reader limits it.
+    unlimited: RateMeter,
+    is_limiting: bool,
+}
+
+impl Recovery {
+    pub(super) fn new() -> Self {
+        Self {
+            sampled: (CoreInstant::now().get(), 0),
+            unlimited: RateMeter::default(),
+            is_limiting: false,
+        }
+    }
+
+    /// One step for the replicas that have not ended.
+    pub(super) async fn step(&mut self, shards: &Shards, replicas: &[(u16, Replica)]) -> Demand {
+        let (now, journal) = (CoreInstant::now().get(), shards.journal());
+        if now >= self.sampled.0 + SAMPLE_INTERVAL {
+            self.sample(shards, replicas, now);
+        }
+        let (mut demand, mut rates) = (Demand::default(), BTreeMap::new());
+        for (shard, replica) in replicas.iter().filter(|(_, replica)| replica.has_retention_work()) {
+            let mut held = None;
+            replica.for_each_holder(now, |node, catch_up| {
+                let room = journal.room_behind((*shard).into(), catch_up.index());
+                if room.is_some_and(|room| room.left_bytes == 0) && journal.needs_purge() {
+                    return;
+                }
+                held = Some(catch_up.index().min(held.unwrap_or(u64::MAX)));
+                let is_sound =
+                    |node| shards.0.transport.is_alive(node) && !shards.0.recovery.impaired.borrow().contains(&node);
+                if !catch_up.is_recovering(now) || !node.is_none_or(is_sound) || active(Mutant::CatchUpOutrun) {
+                    return;
+                }
+                demand.held_bytes = demand.held_bytes.max(room.map_or(0, |room| room.held_bytes));
+                if let Some(room) = room.filter(|room| room.held_bytes >= room.left_bytes) {
+                    catch_up.end_pacing();
+                    let rate = room.left_bytes as f64 / catch_up.seconds_to_release(now);
+                    let rate = rate.max(self.unlimited.rate() * MIN_WRITE_SHARE);
+                    demand.rate = Some(rate.min(demand.rate.unwrap_or(rate)));
+                }
+                if let Some(rate) = catch_up.write_limit() {
+                    let lowest = rates.entry(*shard).or_insert(rate);
+                    *lowest = rate.min(*lowest);
+                }
+            });
+            replica.purge(held).await;
+        }
+        shards.limit_shards(now, &rates);
+        self.is_limiting = demand.rate.is_some_and(|rate| rate < self.unlimited.rate()) || !rates.is_empty();
+        demand
+    }
+
+    fn sample(&mut self, shards: &Shards, replicas: &[(u16, Replica)], now: Instant) {
+        let written_bytes = shards.journal().written_bytes();
+        let (then, before) = std::mem::replace(&mut self.sampled, (now, written_bytes));
+        if !self.is_limiting {
+            self.unlimited
+                .record(written_bytes - before, now.saturating_duration_since(then));
+        }
+        for (shard, replica) in replicas {
+            replica.sample_readers(now);
+            if !replica.has_retention_work() {
+                continue;
+            }
+            if shards.0.splitting.borrow().followed != Some(*shard) {
+                replica.forget_child();
+            }
+            replica.for_each_holder(now, |node, catch_up| {
+                if let Some(node) = node.filter(|_| !catch_up.is_paced() && shards.may_hurry()) {
+                    shards.0.transport.tell(node, *shard, Kind::Hurry.code(), Bytes::new());
+                }
+            });
+        }
+    }
+}
