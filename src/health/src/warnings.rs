@@ -20,8 +20,8 @@ const TOLERATED_POLICY_AGE_MS: u64 = 2_000;
 /// How long ahead the end of a certificate is announced, in seconds.
 const EXPIRY_NOTICE_S: u64 = 30 * 86_400;
 
-/// The counters of disk faults, with their warnings.
-const DISK_FAULTS: [(&str, &str); 3] = [
+/// The counters of the faults that make a node unfit, with their warnings.
+const FAULTS: [(&str, &str); 4] = [
     (
         "node.disk_full",
         "disk is full, so it leads only shards that no other node can take; free space in its data directory",
@@ -34,6 +34,10 @@ const DISK_FAULTS: [(&str, &str); 3] = [
         "node.disk_slow",
         "disk is much slower than those of the other nodes, so it leads only shards that no other node can take; check the disk",
     ),
+    (
+        "node.link_lossy",
+        "links lose packets, so it leads only shards that no other node can take; check its network interface and cable",
+    ),
 ];
 
 /// All warnings about a node of a cluster with `shards` shards.
@@ -45,7 +49,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             "journal has failed, so writes are not acknowledged; check the node's log, then restart it".to_owned(),
         );
     }
-    let faults = DISK_FAULTS.into_iter().filter(|(counter, _)| get(counter).is_some());
+    let faults = FAULTS.into_iter().filter(|(counter, _)| get(counter).is_some());
     warnings.extend(faults.map(|(_, warning)| warning.to_owned()));
     if let Some(skew_ms) = get("node.clock_skew_ms").filter(|skew_ms| *skew_ms > TOLERATED_SKEW_MS) {
         warnings.push(format!(
@@ -254,11 +258,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_fault_is_named() {
+    fn a_fault_is_named() {
         for (counter, start) in [
             ("node.disk_full", "disk is full"),
             ("node.disk_hung", "disk is hung"),
             ("node.disk_slow", "disk is much slower"),
+            ("node.link_lossy", "links lose packets"),
         ] {
             let warnings = |value| of_node(&Survey::of_counters(1, [(counter, value)]), 1, 0);
             assert_eq!(warnings(0), [""; 0]);

@@ -55,6 +55,7 @@ mod exchange;
 mod kind;
 mod lane;
 mod link;
+mod loss;
 mod payload;
 pub mod quiesce;
 pub(crate) mod stats;
@@ -73,6 +74,7 @@ use bytes::{Bytes, BytesMut};
 use generation_proto::peer::Refusal;
 use generation_quic::{ConnectionKey, Driver, Event};
 
+pub use self::loss::PacketCounts;
 pub use generation_env::types::ids::PeerId;
 pub use generation_env::types::peers::{PeerLimits, PeerNode, PeersConfig};
 pub use payload::Payload;
@@ -169,6 +171,8 @@ pub struct Contact {
     pub heard_at: Instant,
     /// The smoothed round trip to it.
     pub rtt: Duration,
+    /// The packets that this core has sent it.
+    pub packets: PacketCounts,
 }
 
 /// Who answers a core's peers. Methods are called within the reactor's turn, one at a time.

@@ -113,6 +113,10 @@ pub struct Path {
     pub congestion_window_bytes: u64,
     /// Frames of stream data received, in order or not, and unreliable datagrams.
     pub stream_frames: u64,
+    /// Packets sent.
+    pub sent_packets: u64,
+    /// Packets that were declared lost, apart from probes of the MTU.
+    pub lost_packets: u64,
 }
 
 /// Counters since the driver's birth.
@@ -409,6 +413,8 @@ impl Driver {
             min_rtt: stats.path.min_rtt,
             congestion_window_bytes: stats.path.cwnd,
             stream_frames: stats.frame_rx.stream + stats.frame_rx.datagram,
+            sent_packets: stats.path.sent_packets,
+            lost_packets: stats.path.lost_packets,
         })
     }
 

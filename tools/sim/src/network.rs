@@ -56,6 +56,8 @@ pub struct Bottleneck {
 pub struct Weather {
     /// Datagrams lost, of 1,000.
     pub loss_per_mille: u64,
+    /// The same for single links, from one host to another.
+    pub link_loss_per_mille: BTreeMap<(Host, Host), u64>,
     /// Datagrams that arrive twice, of 1,000. The copy takes a time of its own.
     pub duplicate_per_mille: u64,
     /// Shortest time a datagram takes.
@@ -96,6 +98,7 @@ impl Default for Weather {
     fn default() -> Self {
         Self {
             loss_per_mille: 0,
+            link_loss_per_mille: BTreeMap::new(),
             duplicate_per_mille: 0,
             delay: Duration::from_micros(50),
             distance: Duration::ZERO,
@@ -191,7 +194,8 @@ impl Links {
         if self.clients_cut && is_of_client {
             return [None, None];
         }
-        if link.is_some_and(|link| self.cut.contains(&link)) || dice.chance(weather.loss_per_mille) {
+        let loss = link.and_then(|link| weather.link_loss_per_mille.get(&link).copied());
+        if link.is_some_and(|link| self.cut.contains(&link)) || dice.chance(loss.unwrap_or(weather.loss_per_mille)) {
             return [None, None];
         }
         let slow = link.and_then(|link| self.slow.get(&link).copied()).unwrap_or_default();

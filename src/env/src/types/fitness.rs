@@ -1,4 +1,4 @@
-//! What keeps a live node from leading: the state of its disk, a stop in progress, or repeated failures.
+//! What keeps a live node from leading: the state of its disk or its links, a stop in progress, or repeated failures.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,9 @@ pub struct DiskState {
 pub struct Fitness {
     /// What is wrong with this node's disk.
     pub disk: Option<DiskFault>,
-    /// Other nodes with a disk fault.
+    /// This node's links lose many more packets than those between other nodes.
+    pub is_lossy: bool,
+    /// Other nodes with a disk fault or lossy links.
     pub impaired: BTreeSet<u64>,
     /// Other nodes that are shutting down.
     pub stopping: BTreeSet<u64>,
@@ -38,6 +40,11 @@ pub struct Fitness {
 }
 
 impl Fitness {
+    /// Whether this node has a disk fault or lossy links.
+    pub const fn is_impaired(&self) -> bool {
+        self.disk.is_some() || self.is_lossy
+    }
+
     /// Whether another node could lead, as far as it has reported.
     pub fn is_able(&self, node: u64) -> bool {
         !self.impaired.contains(&node) && !self.stopping.contains(&node)

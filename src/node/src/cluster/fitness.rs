@@ -3,12 +3,14 @@
 //! ```text
 //! every core's disk ─┐                  ┌─▶ Fitness, for the leadership of every core
 //! peers' reports ────┼─▶ the assessor ──┼─▶ this node's report, to its peers
+//! lost packets ──────┤                  │
 //! peers' silences ───┘                  └─▶ nodes that are down, for the failure detector
 //! ```
 //!
 //! # Invariants
 //! - A healthy node sends nothing. A report is repeated while it holds, and expires when it is not, so a lost message is made good.
-//! - A disk is slow only in comparison with those of most other nodes, so disks that are equally slow move no leader.
+//! - A disk is slow only in comparison with those of most other nodes, so disks that are equally slow move no leader. The same holds
+//!   for lossy links.
 //! - A node is declared down early only if another node finds it silent too. A broken link, or a stall of this node, is not enough.
 //! - Nothing here affects safety: it decides only when leaderships move.
 //!
@@ -16,6 +18,7 @@
 
 pub(crate) mod disk;
 mod flaps;
+mod links;
 mod pacing;
 mod report;
 mod silence;
@@ -23,6 +26,7 @@ mod silence;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::config::{CoreConfig, Timing};
@@ -32,6 +36,7 @@ use generation_peers::{Kind, Liveness, PeerId, Peers};
 
 use self::disk::Slowness;
 use self::flaps::Flaps;
+use self::links::LinkWatch;
 use self::pacing::Pacer;
 use self::report::Report;
 use self::silence::Silences;
@@ -42,7 +47,9 @@ const VALID: Duration = Duration::from_secs(3);
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Assessor {
+    node: u64,
     peers: Peers,
+    links: LinkWatch,
     disks: BTreeMap<CoreId, DiskState>,
     slowness: Slowness,
     silences: Silences,
@@ -66,7 +73,9 @@ impl Assessor {
             config.node_limits.sweep_interval,
         );
         Self {
+            node: config.node,
             peers,
+            links: LinkWatch::default(),
             disks: BTreeMap::new(),
             slowness: Slowness::default(),
             silences,
@@ -120,9 +129,10 @@ impl Assessor {
         self.is_stale || self.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// Assesses the nodes, and sends this one's report if `may_report`: every node understands it. Call it periodically, and when it
+    /// Assesses the nodes, and sends this one's report as far as the cluster's `format` allows. Call it periodically, and when it
     /// [is due](Self::is_due), after what has arrived was read.
-    pub(crate) fn assess(&mut self, now: Instant, is_stopping: bool, may_report: bool) -> Fitness {
+    pub(crate) fn assess(&mut self, now: Instant, is_stopping: bool, format: u8) -> Fitness {
+        let may_report = format::supports(format, Feature::FitnessReports);
         self.is_stale = false;
         self.reports.retain(|_, (_, at)| now < *at + VALID);
         let contacts = self.peers.contacts();
@@ -136,6 +146,12 @@ impl Assessor {
         let is_slow = self.slowness.judge(now, write_ms, others);
         let fault = self.disks.values().filter_map(|disk| disk.fault).max();
         let disk = fault.or(is_slow.then_some(DiskFault::Slow));
+
+        if format::supports(format, Feature::LinkReports) {
+            let packets = contacts.iter().map(|contact| (contact.node, contact.packets));
+            self.links
+                .observe(now, self.node, packets, |node| Some(&report_of(node)?.links));
+        }
 
         let mut silent = self.silences.find(now, &contacts);
         if self.awaits_leases || active(Mutant::SilenceAwaited) {
@@ -154,7 +170,8 @@ impl Assessor {
         };
         let mut fitness = Fitness {
             disk,
-            impaired: reporting(|report| report.disk.is_some()),
+            is_lossy: self.links.report().is_lossy,
+            impaired: reporting(|report| report.disk.is_some() || report.links.is_lossy),
             stopping: reporting(|report| report.is_stopping),
             ..Fitness::default()
         };
@@ -171,6 +188,7 @@ impl Assessor {
             disk,
             is_stopping,
             write_ms,
+            links: self.links.report().clone(),
             silent,
         };
         if may_report {

@@ -3,7 +3,7 @@
 //! Every node computes the same placement from its view ([`generation_env::types::view::View::leaders`]): leaders are spread evenly over the fit
 //! nodes, and return when a node does. A node is *fit* if it is alive, its clock is right, and it is neither drained nor leaving.
 //!
-//! A node whose disk is full, hung or slow, or that is shutting down, *yields*: it spreads its shards over the others by the same rule, at
+//! A node with a faulty disk or lossy links, or that is shutting down, *yields*: it spreads its shards over the others by the same rule, at
 //! once. The others keep their placement and only withhold transfers from it, as they do from a flapping node ([`super::fitness`]), so
 //! nodes need not agree on who yields.
 //!
@@ -187,10 +187,10 @@ impl Leadership {
         &self.notices
     }
 
-    /// Announces that a shard is to move, and returns whether it has to wait. It does not leave a faulty disk later for
+    /// Announces that a shard is to move, and returns whether it has to wait. It does not leave an impaired node later for
     /// that.
     pub(crate) fn announce_move(&self, shard: u16) -> bool {
-        self.fitness.borrow().disk.is_none() && !active(Mutant::MoveUnheld) && self.notices.announce(shard)
+        !self.fitness.borrow().is_impaired() && !active(Mutant::MoveUnheld) && self.notices.announce(shard)
     }
 
     /// Whether this node leads a shard only because of its clients.
@@ -221,7 +221,7 @@ impl Leadership {
 
     /// Whether this node hands over all its leaderships.
     pub(crate) fn yields(&self) -> bool {
-        self.is_stopping.get() || self.fitness.borrow().disk.is_some()
+        self.is_stopping.get() || self.fitness.borrow().is_impaired()
     }
 
     /// Whether a node may take over from this one while it yields. Rather than leave a shard to an election, a node that shuts down gives it

@@ -5,7 +5,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_engine::format::Feature;
 use generation_env::CoreId;
 use generation_env::types::fitness::{DiskFault, DiskState};
 use generation_env::types::mesh::MeshMessage;
@@ -83,17 +82,20 @@ impl Yielding {
     /// Assesses the nodes, on core 0, and passes a change on to all cores.
     pub(super) fn assess(&self, service: &mut Service, now: Instant, is_stopping: bool) {
         let Some(assessor) = &self.assessor else { return };
-        let may_report = self.context.agreement.get().supports(Feature::FitnessReports);
+        let format = self.context.agreement.get().format;
         assessor
             .borrow_mut()
             .await_leases(self.context.shards.legacy_leases().may_exist());
-        let fitness = assessor.borrow_mut().assess(now, is_stopping, may_report);
+        let fitness = assessor.borrow_mut().assess(now, is_stopping, format);
         let leadership = &self.context.leadership;
         if fitness == *leadership.fitness() {
             return;
         }
         if fitness.disk != leadership.fitness().disk {
             log_disk(fitness.disk);
+        }
+        if fitness.is_lossy != leadership.fitness().is_lossy {
+            log_links(fitness.is_lossy);
         }
         service.broadcast(|| MeshMessage::Fitness(Box::new(fitness.clone())));
         leadership.set_fitness(fitness);
@@ -150,4 +152,12 @@ fn log_disk(fault: Option<DiskFault>) {
         Some(DiskFault::Failed) => "has failed",
     };
     tracing::warn!("the disk {what}; this node hands its leaderships over to any node that can take them");
+}
+
+fn log_links(is_lossy: bool) {
+    if is_lossy {
+        tracing::warn!("this node's links lose packets; it hands its leaderships over to any node that can take them");
+    } else {
+        tracing::info!("the links have recovered; this node is eligible for leadership again");
+    }
 }

@@ -35,9 +35,9 @@ pub(super) struct Connection {
     pub(super) began: Instant,
     /// The last measurement of the path.
     pub(super) path: Path,
-    /// Frames of stream data that were counted as signs of life.
-    pub(super) stream_frames: u64,
-    /// When more of them were last counted, and when it was pinged since, if the failure detector does not cover it.
+    /// The measurement up to which lost packets were counted, and frames of stream data as signs of life.
+    pub(super) counted: Path,
+    /// When more frames were last counted, and when it was pinged since, if the failure detector does not cover it.
     pub(super) heard_at: Instant,
     pub(super) pinged_at: Option<Instant>,
     pub(super) lanes: [Option<Lane>; LANES],
@@ -109,7 +109,7 @@ impl ConnectionTable {
             incarnation: 0,
             began: now,
             path: Path::default(),
-            stream_frames: 0,
+            counted: Path::default(),
             heard_at: now,
             pinged_at: None,
             lanes: [None, None],

@@ -13,7 +13,7 @@ use generation_env::CoreId;
 use generation_env::types::mesh::PeerLiveness;
 use generation_env::types::peers::PeerNode;
 
-use crate::{PeerError, PeerId, PeerStats};
+use crate::{PacketCounts, PeerError, PeerId, PeerStats};
 
 /// Whether a node's round trip is too long for the heartbeat interval.
 #[derive(Debug, Clone, Copy, Default)]
@@ -56,6 +56,7 @@ pub(super) struct Node {
     /// How far its clock was ahead, in milliseconds, and when that was measured.
     pub(super) clock_offset: Option<(i64, Instant)>,
     pub(super) distance: Distance,
+    pub(super) packets: PacketCounts,
     pub(super) stats: PeerStats,
 }
 
@@ -158,6 +159,7 @@ impl NodeTable {
             expected: node.directory,
             clock_offset: None,
             distance: Distance::default(),
+            packets: PacketCounts::default(),
             stats: PeerStats::default(),
         });
         index

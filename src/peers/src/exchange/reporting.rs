@@ -26,6 +26,7 @@ impl Pool {
                 node: node.id,
                 heard_at: node.heard_at?,
                 rtt: self.rtt(index),
+                packets: node.packets,
             })
         });
         contacts.collect()

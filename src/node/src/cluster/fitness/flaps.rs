@@ -1,6 +1,6 @@
 //! Damps the return of leaderships to a node that keeps failing, because each of its failures interrupts the shards that it leads.
 //!
-//! A failure is a node going down or restarting without having announced a stop, or reporting a disk fault. From the third within
+//! A failure is a node going down or restarting without having announced a stop, or reporting a fault. From the third within
 //! [`MEMORY`] on, the node must work for [`HOLD`] before it is given leaderships, and for twice as long after each further one.
 //!
 //! Pure: time is an argument.

@@ -162,7 +162,12 @@ mod tests {
             Self {
                 silences: Silences::new(now, ms(100), ms(300), ms(100)),
                 now,
-                contact: Contact { node, heard_at, rtt },
+                contact: Contact {
+                    node,
+                    heard_at,
+                    rtt,
+                    packets: generation_peers::PacketCounts::default(),
+                },
             }
         }
 

@@ -43,6 +43,9 @@ pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {
     ] {
         stats::encode_of_core(context.core, name, value, out);
     }
+    if context.core == 0 {
+        stats::encode_of_node("link_lossy", context.leadership.fitness().is_lossy.into(), out);
+    }
     let journal = context.shards.journal();
     journal.sync_times().encode(context.core, "journal_sync", out);
     if context.core == 0

@@ -27,11 +27,15 @@ impl Monitor {
             let Some(path) = driver.path(connection.key) else {
                 continue;
             };
-            if connection.greeted && path.stream_frames > connection.stream_frames {
+            if connection.greeted && path.stream_frames > connection.counted.stream_frames {
                 heard.push(connection.node);
                 (connection.heard_at, connection.pinged_at) = (pool.now, None);
             }
-            (connection.path, connection.stream_frames) = (path, path.stream_frames);
+            // The node may have been down when the first packets were sent.
+            if !connection.is_relayed && connection.counted.sent_packets > 0 {
+                pool.nodes[connection.node].packets.add(&connection.counted, &path);
+            }
+            (connection.path, connection.counted) = (path, path);
         }
         self.check_unmonitored(pool, now_ms, driver);
         let Some(detector) = self.detector() else {
