@@ -1,7 +1,7 @@
 //! A leader's record of a reader that is behind its log: a follower, or the child of a split.
 //!
 //! ```text
-//! Paced ── writes reach half of its speed, or room is scarce ──▶ Unpaced ── no gain for 5 s ──▶ Throttled
+//! Paced ── writes reach half of its speed, room is scarce, or commits need it ──▶ Unpaced ── no gain for 5 s ──▶ Throttled
 //! ```
 //!
 //! # Invariants
@@ -272,15 +272,19 @@ impl CatchUp {
         }
     }
 
-    /// The estimated seconds until the reader releases a part of the log. Loading a snapshot is taken to need half as long as sending it.
+    /// The estimated seconds until the reader has released the log that it holds. Loading a snapshot is taken to need half as long as
+    /// sending it.
     pub(crate) fn seconds_to_release(&self, now: Instant) -> f64 {
-        let transfer = self.transfer.map_or(0.0, |(transfer, began)| {
+        let (snapshot_bytes, speed) = self.transfer.map_or((0, self.speed.rate()), |(transfer, began)| {
             let elapsed = now.saturating_duration_since(began).as_secs_f64();
             let remaining_bytes = transfer.len_bytes.saturating_sub(transfer.sent_bytes);
-            let remaining = elapsed * remaining_bytes as f64 / transfer.sent_bytes.max(NEAR_BYTES) as f64;
-            remaining + f64::midpoint(elapsed, remaining)
+            (
+                remaining_bytes + transfer.len_bytes / 2,
+                transfer.sent_bytes.max(NEAR_BYTES) as f64 / elapsed,
+            )
         });
-        transfer + RESERVE.as_secs_f64()
+        let bytes = snapshot_bytes + self.last.map_or(0, Sample::lag_bytes);
+        bytes as f64 / speed.max(1.0) + RESERVE.as_secs_f64()
     }
 
     pub(crate) fn progress(&self) -> Progress {

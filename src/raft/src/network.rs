@@ -171,6 +171,8 @@ pub(crate) struct Target {
     route: Rc<Route>,
     /// `Some` if it is the one for heartbeats.
     heartbeats: Option<Heartbeats>,
+    /// The last snapshot was replaced before the replica had answered about it.
+    was_late: Cell<bool>,
     hurries: Hurry,
     election: Rc<Election>,
 }
@@ -201,6 +203,7 @@ impl RaftNetworkFactory<Types> for Network {
         Target {
             route: Rc::new(route),
             heartbeats: None,
+            was_late: Cell::new(false),
             hurries: Rc::clone(&self.hurries),
             election: self.election(),
         }
@@ -383,7 +386,13 @@ impl Target {
                 .await;
         }
         let call = route.ask(action, Kind::Snapshot.code(), request, MAX_DURATION);
-        route.while_progressing(action, call, |_| Ok(())).await
+        let check = |has_moved| {
+            if has_moved && let Some(catch_up) = route.followers.catch_ups().get_mut(&Reader::Follower(route.to)) {
+                catch_up.note_activity(CoreInstant::now().get());
+            }
+            Ok(())
+        };
+        route.while_progressing(action, call, check).await
     }
 
     /// Sends a snapshot from where the receiver is.
@@ -398,6 +407,12 @@ impl Target {
             return Err(failed(std::io::Error::other(&**damage)));
         }
         let mut file = Outgoing::open(snapshot).await.map_err(failed)?;
+        let (followers, reader) = (&self.route.followers, Reader::Follower(self.route.to));
+        // No log is held for a replica that may be down.
+        let is_held = self.was_late.take();
+        if is_held {
+            followers.note_transfer(reader, file.progress(0));
+        }
         let mut next = None;
         let hurries = || (self.hurries)() || !self.route.is_paced();
         let mut pace = Pace::new(&hurries);
@@ -418,10 +433,15 @@ impl Target {
                 bytes,
             };
             match self.send_chunks(&chunks).await? {
+                ChunksReply::GoOn(_) if next.is_none() && !is_held && !snapshot.is_sound() => {
+                    // The log behind it has gone. openraft tries again with the newest.
+                    self.was_late.set(true);
+                    self.route.follower.note_answered();
+                    return Err(failed(std::io::Error::other("there is a newer snapshot")));
+                }
                 ChunksReply::GoOn(offset) => {
                     next = Some(offset);
-                    let reader = Reader::Follower(self.route.to);
-                    self.route.followers.note_transfer(reader, file.progress(offset));
+                    followers.note_transfer(reader, file.progress(offset));
                 }
                 ChunksReply::Installed(theirs) => {
                     if let Some(index) = snapshot.index().filter(|_| theirs == vote) {

@@ -42,7 +42,7 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("disk_slow", 1, Gauge, "disk_slow", "Whether journal writes take much longer than on the other nodes. The node then hands its leaderships over."),
     ("link_lossy", 1, Gauge, "link_lossy", "Whether the node's links lose many more packets than those between other nodes. It then hands its leaderships over."),
     ("flapping_peers", 1, Gauge, "flapping_peers", "Nodes that this one gives no leaderships because they keep failing."),
-    ("journal_throttled_ms", 1_000, Counter, "journal_throttled_seconds", "Time that writes were held back for snapshots, on the worst core."),
+    ("journal_throttled_ms", 1_000, Counter, "journal_throttled_seconds", "Time that writes were held back for snapshots or catch-ups, on the worst core."),
     ("disk_available_bytes", 1, Gauge, "disk_available_bytes", "Free space on the file system of the data directory."),
     ("clock_skew_ms", 1_000, Gauge, "clock_skew_seconds", "Distance of this node's clock from the median of all nodes."),
     ("format", 1, Gauge, "cluster_format", "The format version that the cluster uses."),

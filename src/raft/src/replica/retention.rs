@@ -182,6 +182,10 @@ impl Replica {
                 catch_up.note_activity(at.get());
             }
             observe(catch_up);
+            if !self.has_quorum(|node| node != place.node && self.0.transport.is_alive(node)) {
+                // Every commit waits for it, so there are no writes to leave time for.
+                catch_up.end_pacing();
+            }
             let rtt = self
                 .0
                 .transport
