@@ -68,7 +68,10 @@ impl Meter {
 
     /// The loss that neither congestion nor an outage explains.
     fn fault_percent(&self) -> u8 {
-        if self.samples.iter().filter(|sample| sample.unexplained > 0).count() <= OUTLIERS {
+        let sum = |of: fn(&PacketCounts) -> u64| self.samples.iter().map(of).sum::<u64>();
+        // A queue that overflows all the time is not full at every measurement.
+        let is_congested = 2 * sum(|sample| sample.unexplained) < sum(|sample| sample.lost);
+        if is_congested || self.samples.iter().filter(|sample| sample.unexplained > 0).count() <= OUTLIERS {
             return 0;
         }
         let mut samples: Vec<_> = self
