@@ -1,4 +1,4 @@
-//! Nodes that are alive and should not lead: faulty disks, stops and repeated failures. And how long a silent leader is waited for.
+//! Nodes that are alive and should not lead: faulty disks and links, stops and repeated failures. And how long a silent leader is waited for.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use generation_proto::diagnostics::{Reason, Report, Topic};
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_sim::runner::{Omission, run};
 use generation_sim::scenario::SCENARIOS;
-use generation_sim::{ClientIdentity, DiskWeather, Host, NodeSetup};
+use generation_sim::{Bandwidth, Bottleneck, ClientIdentity, DiskWeather, Host, NodeSetup};
 
 use crate::common::*;
 
@@ -179,6 +179,81 @@ fn a_busy_cluster_holds_no_election_even_if_all_its_disks_are_slow() {
     }
     load.run(&mut cluster, Duration::from_secs(5));
     assert_eq!((cluster.terms(), load.in_doubt), (before, 0));
+}
+
+fn lose(cluster: &mut Cluster, links: &[(usize, usize)], per_mille: u64) {
+    let losses = links
+        .iter()
+        .map(|&(from, to)| ((Host::Node(from), Host::Node(to)), per_mille));
+    cluster
+        .sim
+        .set_weather(|weather| weather.link_loss_per_mille = losses.collect());
+}
+
+fn lossy(cluster: &mut Cluster) -> [u64; 3] {
+    [0, 1, 2].map(|node| cluster.stat(node, "node.link_lossy").unwrap())
+}
+
+#[test]
+fn a_node_that_loses_packets_in_either_direction_hands_over_and_says_why() {
+    let links = [(0, 1), (0, 2), (1, 0), (2, 0)];
+    for links in [&links[..], &links[..2], &links[2..]] {
+        let mut cluster = cluster(10);
+        let mut load = Load::new(&mut cluster, &[1, 2], ms(200));
+        lose(&mut cluster, links, 200);
+        load.run(&mut cluster, Duration::from_secs(15));
+        assert_eq!((lossy(&mut cluster), led(&mut cluster, 0)), ([1, 0, 0], 0), "{links:?}");
+        let longest = load.run(&mut cluster, Duration::from_secs(3));
+        assert!(longest < ms(50), "{links:?}: {longest:?}");
+
+        // Pings are enough to show that the fault lasts.
+        cluster.pass(30);
+        assert_eq!((lossy(&mut cluster), led(&mut cluster, 0)), ([1, 0, 0], 0), "{links:?}");
+        lose(&mut cluster, &[], 0);
+        cluster.within(Duration::from_mins(5), |cluster| led(cluster, 0) == 1);
+        assert_eq!(lossy(&mut cluster), [0; 3]);
+    }
+}
+
+#[test]
+fn no_node_is_unfit_if_all_links_lose_packets_or_only_one_does() {
+    let all = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
+    for (links, per_mille) in [(&all[..], 60), (&all[..], 200), (&all[..2], 200)] {
+        let mut cluster = cluster(11);
+        let mut load = Load::new(&mut cluster, &[0], ms(200));
+        lose(&mut cluster, links, per_mille);
+        for _ in 0..3 {
+            load.run(&mut cluster, Duration::from_secs(10));
+            assert_eq!(lossy(&mut cluster), [0; 3], "{links:?}, {per_mille}");
+        }
+    }
+}
+
+#[test]
+fn a_saturated_link_makes_no_node_unfit() {
+    for (mbit, queue) in [(2, ms(20)), (4, ms(10))] {
+        let mut cluster = cluster(12);
+        let (leader, terms, key) = (cluster.leader(), cluster.terms(), cluster.key(0, 0));
+        let link = Bottleneck {
+            from: vec![Host::Node(leader)],
+            to: (0..3).map(Host::Node).collect(),
+            bandwidth: Bandwidth::mbit(mbit, queue),
+        };
+        cluster.sim.set_weather(|weather| weather.bottlenecks.push(link));
+        let (lane, until) = (cluster.lane(leader), cluster.sim.now() + Duration::from_secs(15));
+        while cluster.sim.now() < until {
+            call(
+                &mut cluster.sim,
+                lane,
+                Operation::Put {
+                    key: &key,
+                    value: &[1; 10_000],
+                },
+            );
+            cluster.sim.run_for(ms(1));
+        }
+        assert_eq!((lossy(&mut cluster), cluster.terms()), ([0; 3], terms), "{mbit} Mbit/s");
+    }
 }
 
 #[test]

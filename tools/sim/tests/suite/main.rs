@@ -6,6 +6,7 @@ mod bad_input;
 mod bad_peers;
 mod beat;
 mod broken_links;
+mod catch_up;
 mod chains;
 mod changes;
 mod common;

@@ -4,6 +4,7 @@ mod access;
 mod administration;
 mod cores;
 mod disks;
+mod load;
 mod recovery;
 mod regressions;
 mod rollback;

@@ -7,7 +7,7 @@ use generation_node::records::splits::Splits;
 use generation_proto::cluster::encode_setting;
 use generation_proto::reply::{Page, Stat};
 use generation_proto::request::Scan;
-use generation_sim::{Ambush, Host, Strike};
+use generation_sim::{Ambush, Bandwidth, Bottleneck, Host, Strike};
 
 use super::*;
 use crate::backups::image_of;
@@ -37,6 +37,33 @@ fn await_split(sim: &mut Sim, lane: Lane) -> Map {
     until(sim, lane, |map| {
         map.shards.get(1).is_some_and(|child| child.leader != 0)
     })
+}
+
+#[test]
+fn writes_do_not_outrun_a_split() {
+    guards_against(Mutant::LogNotHeld, || {
+        let mut setup = NodeSetup { shards: 1, ..setup(1) };
+        setup.shard.budget_bytes = 64 << 20;
+        let journal = setup.replication.as_mut().unwrap();
+        (journal.segment_bytes, journal.segments) = (512 << 10, 64);
+        let (mut sim, lanes) = cluster_of(&setup, 53, 2, 1);
+        let (from, to) = (vec![Host::Node(0), Host::Node(1)], vec![Host::Node(0), Host::Node(1)]);
+        let bandwidth = Bandwidth::mbit(8, Duration::from_millis(20));
+        sim.set_weather(|weather| weather.bottlenecks.push(Bottleneck { from, to, bandwidth }));
+        // Twice what the link carries.
+        for number in 0..2_500_u32 {
+            if number == 200 {
+                begin_split(&mut sim, lanes[0]);
+            }
+            write(&mut sim, &lanes, 0, &(number % 75).to_le_bytes(), &[7; 20_000]);
+            sim.run_for(Duration::from_millis(10));
+            if map_of(&mut sim, lanes[1]).shards.len() == 2 {
+                let records = Records::decode(&order(&mut sim, lanes[0], Verb::Records, &[])).unwrap();
+                return assert_eq!(Splits::of(&records).attempts, 1);
+            }
+        }
+        panic!("the split does not end");
+    });
 }
 
 #[test]
