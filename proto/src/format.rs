@@ -140,6 +140,10 @@ pub enum Feature {
     BudgetCeilings,
     /// The peer message that earns leases, the setting `lease` of a database, and the cluster's [`Provenance`].
     Leases,
+    /// The peer messages that end the pacing of a replica or a split that catches up.
+    UrgentCatchUp,
+    /// Packet loss in the reports of a node's faults.
+    LinkReports,
 }
 
 impl Feature {
@@ -189,7 +193,7 @@ impl Feature {
             | Self::BlockGuards
             | Self::WorkerCredit
             | Self::FollowedDatabases => PAGES,
-            Self::Leases | Self::AbsenceWatches | Self::LargeUnits | Self::ShardMoves | Self::BudgetCeilings => LEASES,
+            Self::Leases | Self::AbsenceWatches | Self::LargeUnits | Self::ShardMoves | Self::BudgetCeilings | Self::UrgentCatchUp | Self::LinkReports => LEASES,
         }
     }
 }

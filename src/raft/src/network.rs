@@ -38,6 +38,7 @@ use self::appending::{Appending, Span};
 pub(crate) use self::election::Election;
 use self::heartbeats::Heartbeats;
 pub(crate) use self::promise::Promise;
+use super::catch_up::Reader;
 use super::followers::{Follower, Followers};
 use super::integrity::{Integrity, Known};
 use super::machine::Hurry;
@@ -51,6 +52,10 @@ use crate::runtime::pass;
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
 pub(crate) const MIN_FLIGHT_BYTES: usize = 256 << 10;
 const MAX_FLIGHT_BYTES: usize = 8 << 20;
+
+/// The bytes per round trip for a follower that catches up without pauses, if the link takes them. With the same as the others get, it
+/// would never gain on them.
+const UNPACED_FLIGHT_BYTES: u64 = 1 << 20;
 
 /// The rate that [`flight_bytes`] allows one shard, in bytes per microsecond. It keeps messages short on a fast local network, where a
 /// follower takes one in between two turns of everybody else.
@@ -166,6 +171,8 @@ pub(crate) struct Target {
     route: Rc<Route>,
     /// `Some` if it is the one for heartbeats.
     heartbeats: Option<Heartbeats>,
+    /// The last snapshot was replaced before the replica had answered about it.
+    was_late: Cell<bool>,
     hurries: Hurry,
     election: Rc<Election>,
 }
@@ -196,6 +203,7 @@ impl RaftNetworkFactory<Types> for Network {
         Target {
             route: Rc::new(route),
             heartbeats: None,
+            was_late: Cell::new(false),
             hurries: Rc::clone(&self.hurries),
             election: self.election(),
         }
@@ -215,7 +223,15 @@ impl Route {
     }
 
     fn flight_bytes(&self) -> usize {
-        flight_bytes(&self.link())
+        let link = self.link();
+        if self.is_paced() {
+            return flight_bytes(&link);
+        }
+        flight_bytes(&link).max(link.window_bytes.min(UNPACED_FLIGHT_BYTES) as usize)
+    }
+
+    fn is_paced(&self) -> bool {
+        self.followers.is_paced(Reader::Follower(self.to))
     }
 
     /// A follower is about to hear of a commit.
@@ -370,7 +386,13 @@ impl Target {
                 .await;
         }
         let call = route.ask(action, Kind::Snapshot.code(), request, MAX_DURATION);
-        route.while_progressing(action, call, |_| Ok(())).await
+        let check = |has_moved| {
+            if has_moved && let Some(catch_up) = route.followers.catch_ups().get_mut(&Reader::Follower(route.to)) {
+                catch_up.note_activity(CoreInstant::now().get());
+            }
+            Ok(())
+        };
+        route.while_progressing(action, call, check).await
     }
 
     /// Sends a snapshot from where the receiver is.
@@ -385,8 +407,15 @@ impl Target {
             return Err(failed(std::io::Error::other(&**damage)));
         }
         let mut file = Outgoing::open(snapshot).await.map_err(failed)?;
+        let (followers, reader) = (&self.route.followers, Reader::Follower(self.route.to));
+        // No log is held for a replica that may be down.
+        let is_held = self.was_late.take();
+        if is_held {
+            followers.note_transfer(reader, file.progress(0));
+        }
         let mut next = None;
-        let mut pace = Pace::new(&*self.hurries);
+        let hurries = || (self.hurries)() || !self.route.is_paced();
+        let mut pace = Pace::new(&hurries);
         loop {
             // The first message only asks where to begin.
             let offset = next.unwrap_or(0);
@@ -404,7 +433,16 @@ impl Target {
                 bytes,
             };
             match self.send_chunks(&chunks).await? {
-                ChunksReply::GoOn(offset) => next = Some(offset),
+                ChunksReply::GoOn(_) if next.is_none() && !is_held && !snapshot.is_sound() => {
+                    // The log behind it has gone. openraft tries again with the newest.
+                    self.was_late.set(true);
+                    self.route.follower.note_answered();
+                    return Err(failed(std::io::Error::other("there is a newer snapshot")));
+                }
+                ChunksReply::GoOn(offset) => {
+                    next = Some(offset);
+                    followers.note_transfer(reader, file.progress(offset));
+                }
                 ChunksReply::Installed(theirs) => {
                     if let Some(index) = snapshot.index().filter(|_| theirs == vote) {
                         self.route.integrity.note_acknowledged(vote, self.route.to, index);

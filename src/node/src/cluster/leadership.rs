@@ -3,7 +3,7 @@
 //! Every node computes the same placement from its view ([`generation_env::types::view::View::leaders`]): leaders are spread evenly over the fit
 //! nodes, and return when a node does. A node is *fit* if it is alive, its clock is right, and it is neither drained nor leaving.
 //!
-//! A node whose disk is full, hung or slow, or that is shutting down, *yields*: it spreads its shards over the others by the same rule, at
+//! A node with a faulty disk or lossy links, or that is shutting down, *yields*: it spreads its shards over the others by the same rule, at
 //! once. The others keep their placement and only withhold transfers from it, as they do from a flapping node ([`super::fitness`]), so
 //! nodes need not agree on who yields.
 //!
@@ -19,6 +19,7 @@
 //!   other target will do, because the replica cannot leave before that, and the shard's placement cannot change until it has left.
 //! - Leadership goes only to a voter that has nearly the whole log, and not during a membership change. A core runs at most [`AT_ONCE`]
 //!   transfers at a time.
+//! - A leader that may stay does so until a follower has caught up by its snapshot, because another would send its own.
 //! - The target must first append a probe entry. A node whose journal has failed is alive and may have the whole log, and a transfer to it
 //!   would leave the shard without a leader until an election.
 //! - **No flapping**: after a transfer, successful or not, a shard backs off exponentially, until it has been left alone for
@@ -186,10 +187,10 @@ impl Leadership {
         &self.notices
     }
 
-    /// Announces that a shard is to move, and returns whether it has to wait. It does not leave a faulty disk later for
+    /// Announces that a shard is to move, and returns whether it has to wait. It does not leave an impaired node later for
     /// that.
     pub(crate) fn announce_move(&self, shard: u16) -> bool {
-        self.fitness.borrow().disk.is_none() && !active(Mutant::MoveUnheld) && self.notices.announce(shard)
+        !self.fitness.borrow().is_impaired() && !active(Mutant::MoveUnheld) && self.notices.announce(shard)
     }
 
     /// Whether this node leads a shard only because of its clients.
@@ -220,7 +221,7 @@ impl Leadership {
 
     /// Whether this node hands over all its leaderships.
     pub(crate) fn yields(&self) -> bool {
-        self.is_stopping.get() || self.fitness.borrow().disk.is_some()
+        self.is_stopping.get() || self.fitness.borrow().is_impaired()
     }
 
     /// Whether a node may take over from this one while it yields. Rather than leave a shard to an election, a node that shuts down gives it
@@ -384,6 +385,9 @@ impl Leadership {
             return None;
         }
         let (fitness, must_go) = (self.fitness.borrow(), !stays || !fit.nodes.contains(&self.node));
+        if !must_go && replica.is_resyncing_follower(now) {
+            return None;
+        }
         let accepts = |node| fitness.is_trusted(node) || (must_go && fitness.is_able(node));
         let choose = |responds: &dyn Fn(u64) -> bool| {
             let among = |is: &dyn Fn(u64) -> bool| {
