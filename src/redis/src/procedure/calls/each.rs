@@ -7,7 +7,7 @@ use super::{Calls, Halt, MAX_REPLY_BYTES, Pending, Started};
 use crate::command::Command;
 use crate::parser::Args;
 use crate::plan::{Each, Shape, error_of};
-use crate::rows::ROOM_BYTES;
+use crate::rows::{LEAST_ROOM_BYTES, ROOM_BYTES, check_copies};
 use crate::value::{Error, Protocol, Value, put_length};
 
 /// How far such a command is.
@@ -50,7 +50,7 @@ impl Calls<'_> {
     /// Checks that a command may hold so many bytes of the values that it has read.
     #[inline]
     pub(super) fn check_values(&self, len_bytes: usize) -> Result<(), Halt> {
-        if len_bytes <= MAX_REPLY_BYTES {
+        if len_bytes <= LEAST_ROOM_BYTES {
             return Ok(());
         }
         let limit = if self.is_in_script {
@@ -61,7 +61,7 @@ impl Calls<'_> {
         if len_bytes > limit {
             return Err(Halt::Failed(Error::reply_too_long(limit)));
         }
-        self.check_reply_memory(len_bytes)
+        check_copies(len_bytes, self.context.free_bytes).map_err(Halt::Failed)
     }
 
     /// Returns the reply, unless the slice is over first.
