@@ -193,7 +193,13 @@ impl Feature {
             | Self::BlockGuards
             | Self::WorkerCredit
             | Self::FollowedDatabases => PAGES,
-            Self::Leases | Self::AbsenceWatches | Self::LargeUnits | Self::ShardMoves | Self::BudgetCeilings | Self::UrgentCatchUp | Self::LinkReports => LEASES,
+            Self::Leases
+            | Self::AbsenceWatches
+            | Self::LargeUnits
+            | Self::ShardMoves
+            | Self::BudgetCeilings
+            | Self::UrgentCatchUp
+            | Self::LinkReports => LEASES,
         }
     }
 }

@@ -5,7 +5,8 @@
 //! the limit is what has been answered within the target delay (Little's law), plus a constant, by which several senders converge to
 //! equal shares, as in FAST TCP.
 
-use std::time::{Duration, Instant};
+use std::ops::{Add, Sub};
+use std::time::Duration;
 
 use crate::{Reply, Status};
 
@@ -24,6 +25,11 @@ const UNUSED_TIME: Duration = Duration::from_secs(1);
 /// In the round after a refusal the limit grows by 2^-3 of itself. That part doubles with each further round, up to the whole.
 const CAUTIOUS_ROUNDS: u32 = 3;
 
+/// A point in time on the caller's clock.
+pub trait Time: Copy + Ord + Add<Duration, Output = Self> + Sub<Output = Duration> {}
+
+impl<T: Copy + Ord + Add<Duration, Output = Self> + Sub<Output = Duration>> Time for T {}
+
 /// Whether a reply refuses its request for overload.
 #[inline]
 pub fn is_refusal(reply: &Reply<'_>) -> bool {
@@ -37,8 +43,8 @@ pub fn target_of(timeout: Duration) -> Duration {
 }
 
 /// When a request that has waited `since` then is given up, so that an answer which takes `delay` still arrives by its `deadline`.
-pub fn latest_start(since: Instant, deadline: Instant, delay: Duration) -> Instant {
-    let eighth = deadline.saturating_duration_since(since) / 8;
+pub fn latest_start<T: Time>(since: T, deadline: T, delay: Duration) -> T {
+    let eighth = (deadline.max(since) - since) / 8;
     since + (8 * eighth).saturating_sub((2 * delay).clamp(eighth, 6 * eighth))
 }
 
@@ -65,8 +71,8 @@ impl Sample {
 
 /// The answers within the time that one of them has taken, or within the target.
 #[derive(Debug, Clone, Copy)]
-struct Round {
-    since: Instant,
+struct Round<T> {
+    since: T,
     bytes: usize,
     has_refusal: bool,
     first_delay: Duration,
@@ -75,23 +81,33 @@ struct Round {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Limit {
+struct Limit<T> {
     bytes: usize,
     /// When it has last kept a request back, or a request was refused.
-    used_at: Instant,
+    used_at: T,
     /// Rounds until it may double again.
     caution: u32,
 }
 
 /// The limit on one sender's unanswered bytes. The sender counts them.
-#[derive(Debug, Default)]
-pub struct Window {
-    round: Option<Round>,
-    limit: Option<Limit>,
+#[derive(Debug)]
+pub struct Window<T> {
+    round: Option<Round<T>>,
+    limit: Option<Limit<T>>,
     delay: Duration,
 }
 
-impl Window {
+impl<T> Default for Window<T> {
+    fn default() -> Self {
+        Self {
+            round: None,
+            limit: None,
+            delay: Duration::ZERO,
+        }
+    }
+}
+
+impl<T: Time> Window<T> {
     /// Whether it has no limit, and a [timely](Sample::is_timely) sample would change nothing.
     #[inline]
     pub const fn is_idle(&self) -> bool {
@@ -111,7 +127,7 @@ impl Window {
 
     /// Whether another request of any size may join so many unanswered bytes.
     #[inline]
-    pub fn admits(&mut self, now: Instant, in_flight_bytes: usize) -> bool {
+    pub fn admits(&mut self, now: T, in_flight_bytes: usize) -> bool {
         let Some(limit) = &mut self.limit else { return true };
         if in_flight_bytes >= limit.bytes {
             limit.used_at = now;
@@ -125,7 +141,7 @@ impl Window {
 
     /// Learns from an answer.
     #[inline]
-    pub fn observe(&mut self, now: Instant, sample: Sample) {
+    pub fn observe(&mut self, now: T, sample: Sample) {
         if self.limit.is_none() && sample.is_timely() {
             self.round = None;
         } else {
@@ -134,7 +150,7 @@ impl Window {
     }
 
     #[cold]
-    fn adapt(&mut self, now: Instant, sample: Sample) {
+    fn adapt(&mut self, now: T, sample: Sample) {
         let new = Round {
             since: now,
             bytes: 0,
@@ -154,7 +170,7 @@ impl Window {
             self.limit.get_or_insert(least).used_at = now;
             return;
         }
-        let elapsed = now.saturating_duration_since(round.since);
+        let elapsed = now.max(round.since) - round.since;
         round.bytes += sample.bytes;
         round.least_delay = round.least_delay.min(sample.delay);
         round.most_delay = round.most_delay.max(sample.delay);
@@ -203,11 +219,6 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    #[allow(clippy::disallowed_methods, reason = "an origin for the test's own times")]
-    fn origin() -> Instant {
-        Instant::now()
-    }
-
     fn after(delay: Duration) -> Sample {
         Sample {
             bytes: 1_000,
@@ -219,13 +230,16 @@ mod tests {
 
     #[test]
     fn a_standing_queue_shrinks_to_the_target_and_the_limit_goes_with_the_load() {
-        let (mut window, mut queue, mut now) = (Window::default(), VecDeque::new(), origin());
+        let (mut window, mut queue, mut now) = (Window::default(), VecDeque::new(), Duration::ZERO);
         for _ in 0..5_000 {
             for _ in 0..10 {
                 queue.extend(window.admits(now, queue.len() * 1_000).then_some(now));
             }
             now += MS;
-            window.observe(now, after(now - queue.pop_front().expect("the server never idles")));
+            window.observe(
+                now,
+                after(now.saturating_sub(queue.pop_front().expect("the server never idles"))),
+            );
         }
         assert!((100..125).contains(&queue.len()), "{}", queue.len());
         for _ in 0..1_100 {
@@ -237,7 +251,7 @@ mod tests {
 
     #[test]
     fn neither_a_stall_nor_slow_answers_among_fast_ones_set_a_limit() {
-        let (mut window, mut now) = (Window::default(), origin());
+        let (mut window, mut now) = (Window::default(), Duration::ZERO);
         (0..1_000).for_each(|_| window.observe(now, after(3_000 * MS)));
         for delay in [MS, 900 * MS].repeat(100) {
             now += 10 * MS;
@@ -250,7 +264,7 @@ mod tests {
     fn a_refusal_sets_a_limit_at_once() {
         let (mut window, is_refused) = (Window::default(), true);
         window.observe(
-            origin(),
+            Duration::ZERO,
             Sample {
                 is_refused,
                 ..after(MS)
@@ -262,8 +276,7 @@ mod tests {
 
     #[test]
     fn a_request_waits_for_between_a_quarter_and_seven_eighths_of_its_time() {
-        let since = origin();
-        let wait = |delay| latest_start(since, since + 800 * MS, delay * MS) - since;
+        let wait = |delay| latest_start(Duration::ZERO, 800 * MS, delay * MS);
         assert_eq!([0, 200, 5_000].map(wait), [700 * MS, 400 * MS, 200 * MS]);
     }
 }

@@ -67,7 +67,7 @@ pub struct OpenLoopWriter {
     key: Vec<u8>,
     value: Vec<u8>,
     /// `None`: it sends each write at once, as a client of an earlier release does.
-    window: Option<Window>,
+    window: Option<Window<Instant>>,
     waiting: VecDeque<Instant>,
     /// Each request's id, arrival, and time of sending.
     sent: Vec<(u64, Instant, Instant)>,
@@ -116,7 +116,7 @@ impl OpenLoopWriter {
                 None if now < arrival + Self::TIMEOUT => return true,
                 None | Some(Status::InDoubt) => outcomes.in_doubt += 1,
                 Some(Status::Ok) => {
-                    (outcomes.succeeded, outcomes.delay) = (outcomes.succeeded + 1, outcomes.delay + (now - sent))
+                    (outcomes.succeeded, outcomes.delay) = (outcomes.succeeded + 1, outcomes.delay + (now - sent));
                 }
                 Some(_) => outcomes.refused += 1,
             }

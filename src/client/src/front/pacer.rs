@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 #[derive(Debug, Default)]
 struct State {
-    window: Window,
+    window: Window<Instant>,
     /// The bytes of all [`Place`]s.
     in_flight_bytes: usize,
 }
@@ -46,7 +46,7 @@ impl Pacer {
     /// Waits for room for a request that has been `allowed` the time up to `deadline`. `None`: its answer would be late.
     pub(super) async fn enter(&self, len_bytes: usize, deadline: Instant, allowed: Duration) -> Option<Place<'_>> {
         let delay = self.lock().window.delay();
-        let until = latest_start((deadline - allowed).into_std(), deadline.into_std(), delay).into();
+        let until = latest_start(deadline - allowed, deadline, delay);
         let entered = async {
             let (_turn, bytes) = (self.turn.lock().await, len_bytes + REQUEST_BYTES);
             while !self.take(bytes) {
@@ -85,7 +85,7 @@ impl Pacer {
     #[cold]
     fn adapt(&self, sample: Sample) {
         let mut state = self.lock();
-        state.window.observe(Instant::now().into_std(), sample);
+        state.window.observe(Instant::now(), sample);
         self.is_observing.store(!state.window.is_idle(), Ordering::Relaxed);
         self.is_active
             .store(state.window.limit_bytes().is_some(), Ordering::Relaxed);
@@ -94,7 +94,7 @@ impl Pacer {
 
     fn take(&self, bytes: usize) -> bool {
         let state = &mut *self.lock();
-        let is_admitted = state.window.admits(Instant::now().into_std(), state.in_flight_bytes);
+        let is_admitted = state.window.admits(Instant::now(), state.in_flight_bytes);
         state.in_flight_bytes += if is_admitted { bytes } else { 0 };
         is_admitted
     }

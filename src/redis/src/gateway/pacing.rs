@@ -21,7 +21,7 @@ pub(super) struct Paced {
 
 #[derive(Debug, Default)]
 struct Line {
-    window: Window,
+    window: Window<Instant>,
     /// By deadline, so a refused write keeps its place.
     waiting: VecDeque<Paced>,
     /// When each write in flight was released, and what it counts for.

@@ -39,7 +39,7 @@ impl InFlight {
 struct Lane {
     in_flight: InFlight,
     waiting: VecDeque<usize>,
-    window: Window,
+    window: Window<Instant>,
 }
 
 /// See the module. Requests are known by their tickets.
@@ -69,7 +69,7 @@ impl Link {
     }
 
     /// The window of a database that has had requests.
-    pub(super) fn window(&mut self, database: usize) -> &mut Window {
+    pub(super) fn window(&mut self, database: usize) -> &mut Window<Instant> {
         &mut self.lanes[database].window
     }
 

@@ -37,7 +37,7 @@ pub(super) struct Commit {
 /// The admission state of one shard.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    window: Window,
+    window: Window<Instant>,
     /// The shortest commit, and what a short entry takes at present: a long path or a slow disk is no overload.
     least: Option<Duration>,
     base: Duration,
