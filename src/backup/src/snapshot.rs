@@ -170,7 +170,7 @@ impl Parser {
             }
             None if string.is_none() => {}
             Some(long) if entry.part.is_some() && !begins_string && long.continues(string.is_some()) => {
-                long.push(entry.value)?
+                long.push(entry.value)?;
             }
             _ => return Err(self.malformed()),
         }

@@ -50,10 +50,10 @@ impl Unfinished {
         unfinished.element_len = Some(lengths.len() + name_len + value_len);
         match lead_ms.zip(Indexed::decode(name, &[0; TIME_LEN])) {
             Some((lead_ms, Indexed::ByTime(at_ms, field))) => {
-                start = Indexed::ByTime(wall_time(at_ms, lead_ms), field).encode().0
+                start = Indexed::ByTime(wall_time(at_ms, lead_ms), field).encode().0;
             }
             Some((lead_ms, Indexed::ByField(..))) if value_len == TIME_LEN => {
-                unfinished.last_time = Some((lead_ms, Vec::new()))
+                unfinished.last_time = Some((lead_ms, Vec::new()));
             }
             _ => {}
         }

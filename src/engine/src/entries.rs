@@ -474,7 +474,9 @@ impl Entries {
         while work < most {
             let len_bytes = if let Some(tree) = self.trees.pop() {
                 let len_bytes = tree.as_ref().map_or(0, |tree| Size::of_tree(tree).bytes);
-                tree.into_iter().for_each(|tree| self.scrap.free_later(tree));
+                if let Some(tree) = tree {
+                    self.scrap.free_later(tree);
+                }
                 len_bytes
             } else if let Some(extent) = self.extents.pop() {
                 let len_bytes = extent.as_ref().map_or(0, Extent::len_bytes);

@@ -216,7 +216,7 @@ impl CatchUp {
         self.writes.record(written_since(last), elapsed);
         match self.stage {
             Stage::Paced if self.writes.rate() > self.speed.rate() * SPEED_SHARE && sample.lag_bytes() > NEAR_BYTES => {
-                self.end_pacing()
+                self.end_pacing();
             }
             Stage::Paced => {}
             // The lag grows during any transfer, which does no harm while there is room.

@@ -568,7 +568,7 @@ impl Forwarder {
         }
         for key in shed {
             self.end(cx, key, |replies, shard, origin| {
-                replies.not_executed(shard, origin, Refused::Overloaded)
+                replies.not_executed(shard, origin, Refused::Overloaded);
             });
         }
         for key in expired {

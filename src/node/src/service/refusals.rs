@@ -68,7 +68,7 @@ impl Replies {
             }
             Refused::Splitting => return self.retry_after(shard, origin, TRANSFER_RETRY, SPLITTING),
             Refused::Throttled(wait) => {
-                let message = "writes fill the journal faster than snapshots free it: retry, or give the journal more disk space (`journal.size`)";
+                let message = "writes fill the journal faster than snapshots free it, or than a replica catches up: retry, or give the journal more disk space (`journal.size`)";
                 return self.retry_after(shard, origin, wait, message);
             }
             Refused::Memory => {

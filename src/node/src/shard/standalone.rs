@@ -349,7 +349,11 @@ mod tests {
     }
 
     fn propose(replica: &mut Standalone, commands: &[Command<'_>]) -> Vec<(u32, Outcome)> {
-        let mut batch: Vec<_> = (0..).map(origin).zip(commands.iter().copied()).collect();
+        let mut batch: Vec<_> = (0..)
+            .map(origin)
+            .map(Waiter::new)
+            .zip(commands.iter().copied())
+            .collect();
         let hashes: Vec<u64> = commands
             .iter()
             .map(|command| replica.shard().command_hash(command))
@@ -605,7 +609,9 @@ mod tests {
             }),
         };
         let mut ask = |now_ms, operations: &[Operation<'_>]| {
-            let writes = operations.iter().map(|operation| (Some(origin(0)), *operation));
+            let writes = operations
+                .iter()
+                .map(|operation| (Some(Waiter::new(origin(0))), *operation));
             replica.write((test_origin(), now_ms), writes);
             let mut replies = Vec::new();
             replica.drain(|_, _, reply| replies.extend(reply));

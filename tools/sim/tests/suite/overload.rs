@@ -146,7 +146,7 @@ fn works_at_capacity(resource: Resource, shards: u16, clients: Clients) {
 #[test]
 fn with_full_links_a_shard_works_at_its_capacity() {
     guards_against(Mutant::QueueDelayIgnored, || {
-        works_at_capacity(Resource::Link, 1, Clients::Unpaced)
+        works_at_capacity(Resource::Link, 1, Clients::Unpaced);
     });
 }
 

@@ -289,7 +289,7 @@ fn a_scan_sees_the_changes_since_the_last_one() {
     let lengths = |shard: &mut Shard| {
         let mut found = BTreeSet::new();
         shard.scan(Cursor::from(0), b"", 9, usize::MAX, 9, |_, entry| {
-            _ = found.insert(entry.len_bytes())
+            _ = found.insert(entry.len_bytes());
         });
         Vec::from_iter(found)
     };

@@ -187,13 +187,13 @@ mod tests {
             let reports: Vec<_> = watches.iter().map(|watch| watch.report().clone()).collect();
             for (own, watch) in (0..).zip(&mut watches) {
                 let packets = (0..nodes).filter(|node| *node != own).map(|node| {
-                    let (sent, lost) = (u64::from(second) * 100, (0..second).map(|at| loss(at, own, node)).sum());
+                    let (sent, dropped) = (u64::from(second) * 100, (0..second).map(|at| loss(at, own, node)).sum());
                     (
                         node,
                         PacketCounts {
                             sent,
-                            lost,
-                            unexplained: lost,
+                            lost: dropped,
+                            unexplained: dropped,
                         },
                     )
                 });

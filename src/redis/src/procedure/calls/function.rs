@@ -134,7 +134,7 @@ impl Calls<'_> {
                         .as_ref()
                         .is_err_and(|error| error.is(ErrorKind::NeedsSlices)) =>
                 {
-                    self.work += ended.work
+                    self.work += ended.work;
                 }
                 ended => {
                     if let Some(edits) = &edits {

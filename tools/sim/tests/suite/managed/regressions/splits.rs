@@ -55,7 +55,7 @@ fn writes_do_not_outrun_a_split() {
             if number == 200 {
                 begin_split(&mut sim, lanes[0]);
             }
-            write(&mut sim, &lanes, 0, &(number % 75).to_le_bytes(), &[7; 20_000]);
+            write(&mut sim, &lanes, 0, &(number % 75).to_le_bytes(), &vec![7; 20_000]);
             sim.run_for(Duration::from_millis(10));
             if map_of(&mut sim, lanes[1]).shards.len() == 2 {
                 let records = Records::decode(&order(&mut sim, lanes[0], Verb::Records, &[])).unwrap();
