@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //! - Only a *recovery* leaves `Paced`: a reader that is new, has been away or needs a snapshot. A follower that is merely slow does not
-//!   slow the majority while it can be served from the log.
+//!   slow the majority, even if it needs a snapshot.
 //! - A reader that receives nothing soon ceases to slow writers, and then to hold the log.
 //! - Writers keep at least [`MIN_WRITE_SHARE`] of their rate.
 //!
@@ -129,6 +129,8 @@ pub(crate) struct CatchUp {
     transfer: Option<(Transfer, Instant)>,
     snapshots: u64,
     is_recovery: bool,
+    /// It is a voter that has not been away. It would fall behind again, so no writer is slowed for it.
+    pub(crate) is_only_slow: bool,
     stage: Stage,
     last: Option<Sample>,
     /// Bytes of snapshots that were sent since the last sample.
@@ -148,6 +150,7 @@ impl CatchUp {
             transfer: None,
             snapshots: 0,
             is_recovery: false,
+            is_only_slow: false,
             stage: Stage::Paced,
             last: None,
             sent_bytes: 0,

@@ -55,6 +55,8 @@ struct History {
     applied: [u64; BEHIND_SAMPLES],
     /// The followers that have kept up since they were last unreachable.
     steady: BTreeSet<ReplicaId>,
+    /// Those that have not caught up since their nodes were down.
+    absent: BTreeSet<ReplicaId>,
 }
 
 impl Retention {
@@ -100,6 +102,10 @@ impl Replica {
 
     /// The lowest index behind which the log is kept for a reader.
     pub(crate) fn held_index(&self, now: Instant) -> Option<u64> {
+        // Only the periodic work ends a hold, so there is none until that has seen this term.
+        if self.0.retention.history.borrow().term != self.term() {
+            return None;
+        }
         let mut lowest = None;
         self.for_each_holder(now, |_, catch_up| {
             lowest = Some(catch_up.index().min(lowest.unwrap_or(u64::MAX)));
@@ -150,6 +156,7 @@ impl Replica {
         };
         let (members, last_index) = (self.members(), self.last_index());
         history.steady.retain(|id| members.all.contains_key(id));
+        history.absent.retain(|id| members.all.contains_key(id));
         catch_ups.retain(|reader, catch_up| match reader {
             Reader::Follower(id) => members.all.contains_key(id),
             Reader::Child => {
@@ -163,6 +170,7 @@ impl Replica {
             if !is_alive || followers.is_failing(id) {
                 history.steady.remove(&id);
             }
+            history.absent.extend((!is_alive).then_some(id));
             // A learner gets its vote only close to the end of the log.
             let is_behind = matched < if members.voters.contains(&id) { overdue } else { applied };
             if is_alive && is_behind {
@@ -171,12 +179,14 @@ impl Replica {
             let Some(catch_up) = catch_ups.get_mut(&reader) else {
                 if is_alive && overdue > 0 && matched >= history.applied[BEHIND_SAMPLES - 2] {
                     history.steady.insert(id);
+                    history.absent.remove(&id);
                 }
                 continue;
             };
             if !history.steady.contains(&id) {
                 catch_up.mark_recovery();
             }
+            catch_up.is_only_slow = members.voters.contains(&id) && !history.absent.contains(&id);
             catch_up.note_index(now, matched);
             if let Some(at) = followers.progressed(id) {
                 catch_up.note_activity(at.get());
@@ -194,6 +204,7 @@ impl Replica {
             if !is_behind && catch_up.is_within(NEAR + rtt * NEAR_ROUND_TRIPS) {
                 catch_ups.remove(&reader);
                 history.steady.insert(id);
+                history.absent.remove(&id);
             } else if !is_alive && !catch_up.holds_log(now) {
                 catch_ups.remove(&reader);
             }

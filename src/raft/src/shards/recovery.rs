@@ -146,8 +146,14 @@ impl Recovery {
                     return;
                 }
                 demand.held_bytes = demand.held_bytes.max(room.map_or(0, |room| room.held_bytes));
-                if let Some(room) = room.filter(|room| room.held_bytes >= room.left_bytes) {
+                let scarce = room.filter(|room| room.held_bytes >= room.left_bytes);
+                if scarce.is_some() {
                     catch_up.end_pacing();
+                }
+                if catch_up.is_only_slow {
+                    return;
+                }
+                if let Some(room) = scarce {
                     let rate = room.left_bytes as f64 / catch_up.seconds_to_release(now);
                     let rate = rate.max(self.unlimited.rate() * MIN_WRITE_SHARE);
                     demand.rate = Some(rate.min(demand.rate.unwrap_or(rate)));
