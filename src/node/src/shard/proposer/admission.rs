@@ -47,6 +47,8 @@ pub(super) struct Admission {
     entry_bytes: Option<usize>,
     /// The bytes of short writes that have been admitted beyond the limit since then, so that bulk writers do not starve them.
     short_bytes: usize,
+    /// The limit has refused a write.
+    has_refused: bool,
 }
 
 impl Admission {
@@ -72,6 +74,7 @@ impl Admission {
         let delay = now.saturating_duration_since(commit.queued.since);
         if delay > NOISE || !self.window.is_idle() {
             self.adapt(now, &commit, delay, least);
+            self.has_refused &= !self.window.is_idle();
         }
     }
 
@@ -108,11 +111,16 @@ impl Admission {
 
     /// Whether a write of `len_bytes` may join so many bytes that are not committed.
     pub(super) fn admits(&mut self, now: Instant, len_bytes: usize, uncommitted_bytes: usize) -> bool {
+        if uncommitted_bytes == 0 && !self.has_refused {
+            // The queue was that of a burst, and has drained by itself.
+            self.window = Window::default();
+        }
         if self.window.admits(now, uncommitted_bytes) {
             return true;
         }
         let is_spared = len_bytes <= BULK_BYTES && self.short_bytes < BULK_BYTES;
         self.short_bytes += if is_spared { len_bytes } else { 0 };
+        self.has_refused |= !is_spared;
         is_spared
     }
 }
