@@ -71,7 +71,7 @@ class Sizes(Base):
     def test_a_pipeline_goes_on_behind_a_reply_in_parts(self) -> None:
         wire, value = self.select(UNSHARDED), b"v" * 100_000
         wire.pipeline([["RPUSH", "list", value]] * 120)
-        replies = wire.pipeline([["LRANGE", "list", 0, -1], *[["ECHO", "a"]] * 1_100, *[["SET", "a", value]] * 200])
+        replies = wire.pipeline([["LRANGE", "list", 0, -1], *[["ECHO", "a"]] * 1_100, *[("SET", "a", value)] * 200])
         self.assertEqual([len(replies[0]), replies[-1]], [120, "OK"])
 
     def test_a_long_value_is_stored_and_published(self) -> None:

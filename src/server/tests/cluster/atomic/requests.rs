@@ -102,8 +102,9 @@ pub(super) async fn options(client: &Client) {
     ] {
         assert_eq!(mistake.await.unwrap_err().code(), "invalid_argument");
     }
-    let large = client.put("k", vec![0; 9 << 20]).keep_ttl().await.unwrap_err();
-    assert!(large.to_string().contains("limit"), "{large}");
+    client.put("k", vec![0; 9 << 20]).keep_ttl().await.unwrap();
+    assert_eq!(client.get("k").await.unwrap().value().unwrap().len(), 9 << 20);
+    client.delete("k").await.unwrap();
 }
 
 pub(super) async fn transactions(client: &Client) {
