@@ -55,7 +55,7 @@ struct History {
     applied: [u64; BEHIND_SAMPLES],
     /// The followers that have kept up since they were last unreachable.
     steady: BTreeSet<ReplicaId>,
-    /// Those that have not caught up since their nodes were down.
+    /// Those that have not caught up since their nodes were down, or since they joined by a snapshot.
     absent: BTreeSet<ReplicaId>,
 }
 
@@ -185,6 +185,9 @@ impl Replica {
             };
             if !history.steady.contains(&id) {
                 catch_up.mark_recovery();
+            }
+            if !members.voters.contains(&id) && catch_up.progress().snapshots > 0 {
+                history.absent.insert(id);
             }
             catch_up.is_only_slow = members.voters.contains(&id) && !history.absent.contains(&id);
             catch_up.note_index(now, matched);
