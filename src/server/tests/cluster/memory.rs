@@ -37,7 +37,9 @@ fn overwrite(config: &Path, (writers, keys): (usize, usize), values: usize, len:
             while let number = next.fetch_add(1, Ordering::Relaxed)
                 && number < values
             {
-                while let Err(error) = client.put(format!("key-{}", number % keys), &value).await {
+                // With a short timeout, the client would slow down before a node reaches any limit.
+                let (key, timeout) = (format!("key-{}", number % keys), Duration::from_secs(30));
+                while let Err(error) = client.put(key.clone(), &value).timeout(timeout).await {
                     assert!(start.elapsed() < PATIENCE, "{error}");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
