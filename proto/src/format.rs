@@ -144,6 +144,8 @@ pub enum Feature {
     UrgentCatchUp,
     /// Packet loss in the reports of a node's faults.
     LinkReports,
+    /// Redis commands that native clients send, and that run under the clients' sessions.
+    NativeCommands,
 }
 
 impl Feature {
@@ -199,6 +201,7 @@ impl Feature {
             | Self::ShardMoves
             | Self::BudgetCeilings
             | Self::UrgentCatchUp
+            | Self::NativeCommands
             | Self::LinkReports => LEASES,
         }
     }

@@ -110,6 +110,12 @@ mutants! {
     LeaseKeptInChange = "lease-kept-in-change",
     /// A lease still covers the keys that a split has given away.
     LeaseKeptInSplit = "lease-kept-in-split",
+    /// A native command runs under a number of the gateway instead of its client's, so that a retry runs again.
+    CommandRunsAgain = "command-runs-again",
+    /// The logged reply to a repeated native command publishes its messages again.
+    RepeatPublishes = "repeat-publishes",
+    /// The wait of a native blocking command takes an element, which is lost if the wait is cancelled.
+    WaitTakesElement = "wait-takes-element",
     /// A lease is judged by a reading of the clock from before the request arrived.
     LeaseClockEarly = "lease-clock-early",
     /// A write that has waited is executed after its deadline.
