@@ -130,6 +130,8 @@ pub enum Feature {
     LargeUnits,
     /// `MOVE` and `COPY` between two slots of a shard as one unit.
     ShardMoves,
+    /// Procedures whose units have different slots and connections.
+    CommandBatches,
     /// The key patterns of a database's workers, and the connection in a procedure's caller.
     WorkerCredit,
     /// Fields of hashes that expire, and the Redis commands that `docs/compatibility.md` lists with them.
@@ -199,6 +201,7 @@ impl Feature {
             | Self::AbsenceWatches
             | Self::LargeUnits
             | Self::ShardMoves
+            | Self::CommandBatches
             | Self::BudgetCeilings
             | Self::UrgentCatchUp
             | Self::NativeCommands

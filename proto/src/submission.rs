@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use crate::frame::HEADER_LEN;
 use crate::placement::{Routing, UNSHARDED, is_marked};
 use crate::request::RequestError;
-use crate::txn::{Action, ExpireIf, Expiry, Step, Test};
+use crate::txn::{Action, ExpireIf, Expiry, Program, Step, Test};
 use crate::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session};
 
 /// The size of a chunk, in bytes.
@@ -60,6 +60,12 @@ impl Chunks {
 pub enum Verb {
     /// Reads it.
     Get,
+    /// Reads its kind, length and expiry, without its value. A node admits and serves it as a `Get`. Its frame and its
+    /// reply are those of a `TxnRead` of one step, except that an absent key may be answered `NotFound`.
+    Inspect {
+        /// Its database is read on leases, which a transaction has to ask for.
+        is_leased: bool,
+    },
     /// Writes it.
     Put,
     /// Writes it unless it exists.
@@ -84,6 +90,7 @@ impl Verb {
         let (only, pin) = (ExpireIf::Always, false);
         match self {
             Self::Get => Step::get(key),
+            Self::Inspect { .. } => Step::new(key, Action::Get),
             Self::Put => Step::new(key, Action::Put { value, expiry, pin }),
             Self::PutIfAbsent => Step::new(key, Action::Put { value, expiry, pin }).when(Test::Absent),
             Self::Delete => Step::new(key, Action::Delete),
@@ -104,7 +111,7 @@ impl Verb {
     }
 }
 
-/// A decoded `Get`, `Put`, `Delete`, `Incr` or `Touch`, whose key and value have been checked against the limits.
+/// A decoded operation on one key, whose key and value have been checked against the limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plain {
     /// The key, `gap` bytes that mean nothing, and the value.
@@ -154,6 +161,7 @@ impl Plain {
     pub const fn opcode(&self) -> Opcode {
         match self.verb {
             Verb::Get => Opcode::Get,
+            Verb::Inspect { .. } => Opcode::TxnRead,
             Verb::Put | Verb::PutIfAbsent => Opcode::Put,
             Verb::Delete => Opcode::Delete,
             Verb::Incr => Opcode::Incr,
@@ -213,7 +221,7 @@ impl Plain {
         self.database != 0 || self.verb == Verb::PutIfAbsent || (self.argument != 0 && self.verb != Verb::Incr)
     }
 
-    /// The request that its frame would decode to.
+    /// The request that its frame would decode to. For [`Verb::Inspect`] it is the `Get` of its key.
     #[inline]
     pub fn request(&self) -> Request<'_> {
         let (key, argument) = (self.key(), (self.argument != 0).then_some(self.argument));
@@ -223,7 +231,7 @@ impl Plain {
             ..RequestOptions::default()
         };
         let operation = match self.verb {
-            Verb::Get => {
+            Verb::Get | Verb::Inspect { .. } => {
                 options.consistency = argument.map_or(Consistency::Linearizable, Routing::session_of);
                 Operation::Get { key }
             }
@@ -264,7 +272,26 @@ impl Plain {
         }
         let mut request = self.request();
         request.options.database = self.database;
-        chunks.frame(&request, self.bytes.len())
+        match self.verb {
+            Verb::Inspect { is_leased } => self.transaction_frame(request.options, is_leased, chunks),
+            _ => chunks.frame(&request, self.bytes.len()),
+        }
+    }
+
+    fn transaction_frame(&self, mut options: RequestOptions, is_leased: bool, chunks: &mut Chunks) -> Frame {
+        if is_leased && options.consistency == Consistency::Linearizable {
+            options.consistency = Routing::SINGLE_COMMAND;
+        }
+        let program = Program {
+            continue_on_error: true,
+            then: &[self.step()],
+            ..Program::default()
+        };
+        let mut body = BytesMut::with_capacity(HEAD_BYTES);
+        let txn = program.build(&Limits::default(), &mut body);
+        let operation = txn.expect("invariant: the key has been checked").operation();
+        let id = self.id.into();
+        chunks.frame(&Request { id, options, operation }, self.bytes.len())
     }
 }
 
@@ -307,7 +334,7 @@ impl Submission {
     #[inline]
     pub fn is_write(&self) -> bool {
         match self {
-            Self::Plain(plain) => plain.verb != Verb::Get,
+            Self::Plain(plain) => !matches!(plain.verb, Verb::Get | Verb::Inspect { .. }),
             Self::Frame(frame) => Opcode::from_code(frame.opcode).is_some_and(Opcode::is_write),
         }
     }
@@ -439,6 +466,26 @@ mod tests {
                 assert_eq!(plain.is_unsharded(), database >= UNSHARDED);
                 assert_eq!((plain.opcode(), plain.is_write()), (frame.opcode(), frame.is_write()));
             }
+        }
+    }
+
+    #[test]
+    fn an_inspection_leaves_its_node_as_a_transaction_that_returns_no_value() {
+        for (is_leased, node, consistency) in [
+            (false, 0, Consistency::Linearizable),
+            (true, 0, Routing::SINGLE_COMMAND),
+            (true, 3, Routing::session_of(3)),
+        ] {
+            let plain = Plain::new((Verb::Inspect { is_leased }, node), ("key".into(), 3, 0), (1, 5));
+            let frame = plain.frame(&mut Chunks::default());
+            let request = Request::decode(&frame, &Limits::default()).unwrap();
+            assert_eq!(frame.opcode, plain.opcode().code());
+            assert_eq!(
+                (request.options.database, request.options.consistency),
+                (5, consistency)
+            );
+            let steps = [Step::new(b"key", Action::Get)];
+            assert!(matches!(request.operation, Operation::TxnRead(txn) if txn.then().eq(steps)));
         }
     }
 

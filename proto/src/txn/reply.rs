@@ -163,6 +163,22 @@ impl<'a> StepResult<'a> {
     /// Bytes a result takes beside its value.
     pub const OVERHEAD: usize = size_of::<ResultHead>();
 
+    /// The body of the reply to a transaction of only this step, without its value.
+    #[inline]
+    pub fn to_body(&self) -> [u8; ReplyHead::LEN + size_of::<ResultHead>()] {
+        let mut body = [0; ReplyHead::LEN + size_of::<ResultHead>()];
+        body[..ReplyHead::LEN].copy_from_slice(&ReplyHead::new(true, None, 1).to_bytes());
+        body[ReplyHead::LEN..].copy_from_slice(ResultHead::new(self, None).as_bytes());
+        body
+    }
+
+    /// Reads the body of a reply without allocating, if its transaction has succeeded with exactly one whole result.
+    #[inline]
+    pub fn from_body(mut body: &'a [u8]) -> Option<Self> {
+        ReplyHead::take(&mut body).filter(|head| *head == ReplyHead::new(true, None, 1))?;
+        Self::decode(&mut body).filter(|_| body.is_empty())
+    }
+
     fn encode(&self, out: &mut BytesMut) {
         out.put_slice(ResultHead::new(self, self.value.map(<[u8]>::len)).as_bytes());
         out.put_slice(self.value.unwrap_or_default());
