@@ -148,6 +148,8 @@ pub enum Feature {
     LinkReports,
     /// Redis commands that native clients send, and that run under the clients' sessions.
     NativeCommands,
+    /// `MOVE` between two shards, recorded in both until it is complete.
+    RecordedMoves,
 }
 
 impl Feature {
@@ -205,6 +207,7 @@ impl Feature {
             | Self::BudgetCeilings
             | Self::UrgentCatchUp
             | Self::NativeCommands
+            | Self::RecordedMoves
             | Self::LinkReports => LEASES,
         }
     }

@@ -116,6 +116,8 @@ mutants! {
     RepeatPublishes = "repeat-publishes",
     /// The wait of a native blocking command takes an element, which is lost if the wait is cancelled.
     WaitTakesElement = "wait-takes-element",
+    /// `MOVE` to another shard leaves the source usable while the copy is written.
+    MoveKeepsSource = "move-keeps-source",
     /// A lease is judged by a reading of the clock from before the request arrived.
     LeaseClockEarly = "lease-clock-early",
     /// A write that has waited is executed after its deadline.
