@@ -9,7 +9,7 @@ declare -A inputs=(
     [console]='src/http src/health tests/console tests/nginx'
     [containers]='src/cli/src/cluster src/cli/src/setup src/host/src/config src/http/src/health.rs src/server/src
         tools/packaging/docker tools/packaging/helm tools/monitoring/alerts.yml tests/packaging'
-    [libraries]='src/redis/src/topology.rs src/redis/src/command.rs src/redis/src/command src/redis/src/gateway.rs src/redis/src/gateway
+    [libraries]='src/redis/src/topology.rs src/commands/src/command.rs src/commands/src/command src/redis/src/gateway.rs src/redis/src/gateway
         src/node/src/frontend/redis.rs src/node/src/frontend/redis docs/discovery.md
         tests/libraries tests/redis/harness.py tests/nodes.py tests/unittests.py'
     [monitoring]='src/http/src/metrics.rs src/http/src/metrics src/node/src/service/observe.rs src/node/src/service/observe

@@ -18,13 +18,17 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ("generation-lua", &[]),
     ("generation-rdb", &["generation-proto"]),
     (
-        "generation-redis",
+        "generation-commands",
         &[
             "generation-lua",
             "generation-mutants",
             "generation-proto",
             "generation-rdb",
         ],
+    ),
+    (
+        "generation-redis",
+        &["generation-commands", "generation-mutants", "generation-proto"],
     ),
     ("generation-placement", &["generation-engine"]),
     (
@@ -268,12 +272,13 @@ const UNREACHABLE: &[(&str, &[&[&str]])] = &[
     ("generation-placement", &[WORLD, BEYOND_PURE]),
     ("generation-env", &[WORLD, &["openraft"]]),
     ("generation-peers", &[WORLD, &["openraft"]]),
-    ("generation-raft", &[WORLD, &["generation-redis"]]),
+    ("generation-raft", &[WORLD, &["generation-commands"]]),
     ("generation-node", &[WORLD]),
     ("generation-cli", &[&["openraft"]]),
     ("generation-http", &[&["object_store", "openraft", "tokio-postgres"]]),
     ("generation-lua", &[WORLD, BEYOND_PURE]),
     ("generation-rdb", &[WORLD, BEYOND_PURE]),
+    ("generation-commands", &[WORLD, BEYOND_PURE]),
     ("generation-redis", &[WORLD, BEYOND_PURE]),
 ];
 

@@ -18,27 +18,15 @@
     reason = "`shard` and `shared`, or `expire` and `expiry`, are distinct terms"
 )]
 
-mod about;
 mod board;
-mod collections;
-mod command;
 mod config;
 mod gateway;
-pub mod libraries;
-mod message;
-mod notifications;
-mod number;
-mod parser;
-mod plan;
-pub mod procedure;
-mod rope;
-mod rows;
-mod scan;
-mod script;
 mod topology;
 mod usage;
-mod value;
-mod word;
+
+use generation_commands::{
+    about, collections, command, message, notifications, number, parser, plan, rope, rows, scan, script, value, word,
+};
 
 pub use board::gauges::UsedBytes;
 pub use board::{Board, Departure, Traffic};
@@ -50,6 +38,7 @@ pub use gateway::{
     Preparation, Scope, State,
 };
 pub use gateway::{MovedClient, Wait, WaitedKey, Wake};
+pub use generation_commands::{libraries, procedure};
 pub use generation_proto::submission::{Chunks, Plain, Submission};
 pub use notifications::{ChangeNote, KeyspaceEvents};
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};

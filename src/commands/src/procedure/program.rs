@@ -1,0 +1,842 @@
+//! The bytes of a procedure and of its results. Nodes of format 6 and later exchange them. Numbers are little-endian, and a *string* is a
+//! u32 length and as many bytes.
+//!
+//! ```text
+//! program  u8 RESP version and flags, string of sources, then each unit as a string
+//!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
+//!          from format 8 on, the flag 8: it wants the keys that its scripts read
+//!          and the flag 128: it is a [follower](super::follower)'s, and has no other flag and no sources
+//!          The flag 4 marks a request about [libraries](crate::libraries), which has a format of its own.
+//! source   40 digits of the SHA-1, the script as a string. A first one of 40 dashes, without a script, marks a [retry](is_retry).
+//! unit     u8 kind, from format 8 on plus 128 for a [brief read](super::run), u8 database, then by kind:
+//!          0 transaction  its body, as in the native protocol
+//!          1 command      one item
+//!          2 block        u8 database of the watches, string of watches (key as a string, u64 version), items
+//!                         From format 8 on that byte may have a [`Guard`]: 64 a probe, or 128 a term, whose u64 follows it.
+//!                         From format 9 on it may have 32: the watches are followed by a string with a u64 for each
+//!                         whose version is 0, the log index at which its key was absent.
+//!          3 load         its body, as in the native protocol
+//!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
+//!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
+//!          5 move         from format 9 on, and alone in its program: one item, whose target is in another slot of the shard
+//! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1,
+//!                and from format 8 on a function by the SHA-1 of its library and its own name, as one word
+//!          u8 1, u8 database: SELECT
+//!          u8 2, string: a reply that is known beforehand
+//!          u8 3, u8 shape with two i64, string: from format 8 on, a command as the body of a transaction with its steps
+//!          u8 4, a shape likewise, u8 verb, u64 argument, key and value as strings: from format 8 on, a plain request. The verbs
+//!          from 0 on are get, put, put if absent, delete, increment and touch.
+//! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
+//!          [messages](crate::message). After them, if the next unit could not run:
+//!          2 (empty) it needs a full procedure, or 3 (u16 slot) it uses a key although the procedure has no slot,
+//!          or 5 (messages without payloads) it needs the counts of these channels,
+//!          or 6 (u32 offset) it needs this piece, or 7 a piece of a reply, which is empty if that is gone
+//! reference  u8 '@', u64 name, u32 length. It also stands in the place of a long Redis reply.
+//! ```
+//! Sessions keep results, so their format is also a stored one.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use generation_proto::collection::{Items, Load, LoadPiece};
+use generation_proto::submission::{Plain, Verb};
+use generation_proto::txn::Step;
+
+use super::parcels::{Piece, Reference};
+use crate::command::Command;
+use crate::parser::{Args, Span};
+use crate::plan::Shape;
+use crate::rope::{Insert, PIECE_BYTES, Rope, part_of};
+use crate::script::Script;
+use crate::value::{Protocol, Value};
+
+/// Scripts up to this length always travel with their procedure. A leader asks for longer ones if it does not know them.
+const SHORT_SCRIPT_BYTES: usize = 512;
+
+/// The digits of a SHA-1.
+const DIGEST_LEN: usize = 40;
+
+/// The source that marks a retry.
+const RETRY: &[u8; DIGEST_LEN + 4] = b"----------------------------------------\0\0\0\0";
+
+const TRANSACTION: u8 = 0;
+const COMMAND: u8 = 1;
+const BLOCK: u8 = 2;
+const LOAD: u8 = 3;
+const PIECE: u8 = 4;
+const MOVE: u8 = 5;
+
+/// Added to the kind of a brief read.
+const BRIEF: u8 = 128;
+
+const WANTS_READS: u8 = 8;
+const WANTS_EVENTS: u8 = 16;
+const NEEDS_COUNTS: u8 = 32;
+const HAS_COUNTS: u8 = 64;
+const IS_FOLLOWERS: u8 = 128;
+
+/// What a follower's program begins with.
+const FOLLOWERS_HEAD: [u8; 5] = [Protocol::Resp2 as u8 | IS_FOLLOWERS, 0, 0, 0, 0];
+
+const HAS_ABSENCES: u8 = 32;
+const GUARD_PROBE: u8 = 64;
+const GUARD_TERM: u8 = 128;
+
+const ITEM_COMMAND: u8 = 0;
+const ITEM_SELECT: u8 = 1;
+const ITEM_REPLY: u8 = 2;
+const ITEM_STEPS: u8 = 3;
+const ITEM_PLAIN: u8 = 4;
+
+/// By their codes.
+const VERBS: [Verb; 6] = [
+    Verb::Get,
+    Verb::Put,
+    Verb::PutIfAbsent,
+    Verb::Delete,
+    Verb::Incr,
+    Verb::Touch,
+];
+
+/// A key, and the version that `WATCH` saw.
+pub type Watch = (Vec<u8>, u64);
+
+/// How a block's watches were read, and what it means if they do not hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Guard {
+    #[default]
+    None,
+    /// The block is the probe of a blocking command. That its watches do not hold is only a hint.
+    Probe,
+    /// A leader has read them unconfirmed, so they hold only in its term, which this names.
+    Term(u64),
+}
+
+/// What a procedure asks of its leader beside running its units.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Asks<'a> {
+    /// To add keyspace events to their results.
+    pub wants_events: bool,
+    /// To add the keys that their scripts read.
+    pub wants_reads: bool,
+    /// To keep no script that has [published](super::publish) on a channel without a count.
+    pub needs_counts: bool,
+    /// A message for each channel whose count is known.
+    pub counts: &'a [u8],
+}
+
+/// One encoded command or block, with what the gateway needs to send it.
+#[derive(Debug)]
+pub struct Unit {
+    bytes: Vec<u8>,
+    pub scripts: Vec<Arc<Script>>,
+    /// The databases that it uses, a bit for each.
+    pub databases: u16,
+    /// As [`Asks::counts`].
+    pub counts: Vec<u8>,
+    /// `Some` if it travels as a parcel.
+    upload: Option<Box<Upload>>,
+}
+
+/// A unit on its way as a parcel.
+#[derive(Debug, Default)]
+struct Upload {
+    id: u64,
+    /// The offset of the next piece.
+    offset: usize,
+    /// The arguments that are still in their connection's input.
+    inserts: Vec<Insert>,
+}
+
+impl Unit {
+    /// The longest unit that needs no parcel. With its sources and its caller's grants, it is one message between nodes.
+    pub const MAX_WHOLE_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
+
+    /// Takes the answer that its procedure was not full. Unless a script's source was missing, a script has selected
+    /// another database, so it names all from now on. A long unit locks its slot in each that it names.
+    pub fn widen(&mut self, was_full: bool) {
+        let is_short = |script: &Arc<Script>| script.source().len() <= SHORT_SCRIPT_BYTES;
+        if was_full || self.scripts.iter().all(is_short) {
+            self.databases = u16::MAX;
+        }
+    }
+
+    /// A unit that takes exactly one item.
+    pub fn command(database: u8) -> Self {
+        Self::new(COMMAND, database, 128)
+    }
+
+    /// The unit of one command.
+    pub fn of(database: u8, command: Command, args: Args<'_>) -> Self {
+        let mut unit = Self::new(COMMAND, database, args.len_bytes() + 16);
+        unit.add_command(command, args);
+        unit
+    }
+
+    /// The unit of a `MOVE` or `COPY` whose target is in another slot of the same shard. It must not join a chain.
+    pub fn of_move(database: u8, command: Command, args: Args<'_>) -> Self {
+        let mut unit = Self::of(database, command, args);
+        unit.bytes[0] = MOVE;
+        unit
+    }
+
+    /// The unit of a command with long arguments. Those that lie in `input` are not copied.
+    #[cold]
+    pub fn of_long(database: u8, command: Command, args: Args<'_>, input: Option<&Bytes>) -> Self {
+        let mut unit = Self::command(database);
+        unit.add_long(command, args, input);
+        unit
+    }
+
+    /// Adds a command with long arguments. Those that lie in `input` are not copied.
+    #[cold]
+    pub fn add_long(&mut self, command: Command, args: Args<'_>, input: Option<&Bytes>) {
+        let inserts = &mut self.upload.get_or_insert_default().inserts;
+        put_command(&mut self.bytes, args.len(), std::iter::empty());
+        for argument in args.iter() {
+            let long = input.filter(|_| argument.len() > PIECE_BYTES);
+            let Some(string) = long.and_then(|input| part_of(input, argument)) else {
+                put_string(&mut self.bytes, argument);
+                continue;
+            };
+            self.bytes.extend((argument.len() as u32).to_le_bytes());
+            inserts.push(Insert {
+                at: self.bytes.len(),
+                string: Rc::new(string),
+                range: 0..argument.len(),
+            });
+        }
+        self.databases |= command.target(args).map_or(0, |database| 1 << database);
+    }
+
+    /// Has it travel as the parcel of this name.
+    pub fn make_parcel(&mut self, id: u64) {
+        self.upload.get_or_insert_default().id = id;
+    }
+
+    pub const fn is_parcel(&self) -> bool {
+        self.upload.is_some()
+    }
+
+    /// Chooses the piece that is sent next. Returns whether it comes after the last one.
+    pub fn seek(&mut self, offset: usize) -> bool {
+        let upload = self.upload.as_mut();
+        upload.is_some_and(|upload| std::mem::replace(&mut upload.offset, offset) < offset)
+    }
+
+    pub fn add_steps(&mut self, shape: Shape, body: &[u8]) {
+        self.bytes.push(ITEM_STEPS);
+        shape.encode(&mut self.bytes);
+        put_string(&mut self.bytes, body);
+    }
+
+    pub fn block(database: u8, watched_database: u8, watches: &[Watch]) -> Self {
+        let watches = watches.iter().map(|(key, version)| (&key[..], *version));
+        Self::guarded_block(database, watched_database, watches, Guard::None)
+    }
+
+    pub fn guarded_block<'k>(
+        database: u8,
+        watched_database: u8,
+        watches: impl Iterator<Item = (&'k [u8], u64)>,
+        guard: Guard,
+    ) -> Self {
+        let mut unit = Self::new(BLOCK, database, 256);
+        match guard {
+            Guard::None => unit.bytes.push(watched_database),
+            Guard::Probe => unit.bytes.push(watched_database | GUARD_PROBE),
+            Guard::Term(term_id) => {
+                unit.bytes.push(watched_database | GUARD_TERM);
+                unit.bytes.extend(term_id.to_le_bytes());
+            }
+        }
+        let start = begin_string(&mut unit.bytes);
+        for (key, version) in watches {
+            unit.databases |= 1 << watched_database;
+            put_string(&mut unit.bytes, key);
+            unit.bytes.extend(version.to_le_bytes());
+        }
+        end_string(&mut unit.bytes, start);
+        unit
+    }
+
+    /// Adds the log index at which each absent key was watched, to a block that has no items yet.
+    pub fn add_absences(&mut self, indexes: impl Iterator<Item = u64>) {
+        self.bytes[2] |= HAS_ABSENCES;
+        let start = begin_string(&mut self.bytes);
+        self.bytes.extend(indexes.flat_map(u64::to_le_bytes));
+        end_string(&mut self.bytes, start);
+    }
+
+    pub fn add_command(&mut self, command: Command, args: Args<'_>) {
+        put_command(&mut self.bytes, args.len(), args.iter());
+        self.databases |= command.target(args).map_or(0, |database| 1 << database);
+    }
+
+    /// Adds commands that are encoded already, and stay in their database.
+    pub fn add_item(&mut self, item: &[u8]) {
+        self.bytes.extend_from_slice(item);
+    }
+
+    /// Adds `EVAL` or one of its variants.
+    pub fn add_script(&mut self, command: Command, args: Args<'_>, script: Arc<Script>) {
+        let name = match command {
+            Command::EvalRo | Command::EvalShaRo => Command::EvalShaRo,
+            _ => Command::EvalSha,
+        };
+        let head = [name.spec().name.as_bytes(), script.digest.as_bytes()];
+        put_command(&mut self.bytes, args.len(), head.into_iter().chain(args.from(2)));
+        self.scripts.push(script);
+    }
+
+    /// Adds `FCALL` of a function of this library. `command` says whether it may write.
+    pub fn add_function(&mut self, command: Command, args: Args<'_>, library: Arc<Script>) {
+        let word = [library.digest.as_bytes(), args.at(1)].concat();
+        let head = [command.spec().name.as_bytes(), &word];
+        put_command(&mut self.bytes, args.len(), head.into_iter().chain(args.from(2)));
+        self.scripts.push(library);
+    }
+
+    pub fn add_select(&mut self, database: u8) {
+        self.bytes.extend([ITEM_SELECT, database]);
+        self.databases |= 1 << database;
+    }
+
+    pub fn add_reply(&mut self, value: &Value<'_>, protocol: Protocol) {
+        self.bytes.push(ITEM_REPLY);
+        let start = begin_string(&mut self.bytes);
+        value.encode(protocol, &mut self.bytes);
+        end_string(&mut self.bytes, start);
+    }
+
+    #[inline]
+    pub fn len_bytes(&self) -> usize {
+        self.rope().len_bytes()
+    }
+
+    #[inline]
+    fn rope(&self) -> Rope<'_> {
+        Rope {
+            bytes: &self.bytes,
+            inserts: self.upload.as_ref().map_or(&[], |upload| &upload.inserts),
+        }
+    }
+
+    pub fn parse(&self) -> Parsed<'_> {
+        Parsed::new(&self.bytes).expect("invariant: it was encoded here")
+    }
+
+    fn new(kind: u8, database: u8, capacity: usize) -> Self {
+        let mut bytes = Vec::with_capacity(capacity);
+        bytes.extend([kind, database]);
+        Self {
+            bytes,
+            scripts: Vec::new(),
+            databases: 1 << database,
+            counts: Vec::new(),
+            upload: None,
+        }
+    }
+}
+
+/// Appends the item of a command with so many arguments.
+pub fn put_command<'a>(out: &mut Vec<u8>, count: usize, arguments: impl Iterator<Item = &'a [u8]>) {
+    out.push(ITEM_COMMAND);
+    out.extend((count as u32).to_le_bytes());
+    arguments.for_each(|argument| put_string(out, argument));
+}
+
+/// The program that writes a part of a collection.
+pub fn program_of_load(database: u8, load: &Load<'_>) -> Bytes {
+    const UNIT_AT: usize = 9;
+    let mut out = BytesMut::zeroed(UNIT_AT);
+    out[0] = Protocol::Resp2 as u8;
+    out.put_slice(&[LOAD, database]);
+    load.encode(&mut out);
+    end_string(&mut out, UNIT_AT);
+    out.freeze()
+}
+
+/// The program for a piece of a load's items. The first piece of its parcel begins with the rest of the load, so that no client chooses
+/// the unit.
+pub fn program_of_load_piece(database: u8, load: &Load<'_>, piece: LoadPiece<'_>) -> Bytes {
+    let (mut head, items) = (BytesMut::from(&[LOAD, database][..]), Items::default());
+    Load {
+        is_piece: false,
+        items,
+        ..*load
+    }
+    .encode(&mut head);
+    let (len, mut program) = (head.len() + piece.total_bytes as usize, ProgramWriter::default());
+    let (id, len_bytes) = (piece.id, len + 4);
+    let offset = if piece.offset == 0 {
+        0
+    } else {
+        4 + head.len() + piece.offset as usize
+    };
+    let start = program.begin_piece(Reference { id, len_bytes }, offset);
+    if offset == 0 {
+        program.units.extend((len as u32).to_le_bytes());
+        program.units.extend_from_slice(&head);
+    }
+    program.units.extend_from_slice(piece.bytes);
+    end_string(&mut program.units, start);
+    program.finish(Protocol::Resp2, Asks::default()).into()
+}
+
+/// Builds a program.
+#[derive(Debug, Default)]
+pub struct ProgramWriter {
+    units: Vec<u8>,
+    scripts: Vec<Arc<Script>>,
+    /// As [`Unit::databases`].
+    pub databases: u16,
+}
+
+impl ProgramWriter {
+    pub fn add_transaction(&mut self, database: u8, body: &[u8]) {
+        self.add_unit((TRANSACTION, database), |out| out.extend_from_slice(body));
+    }
+
+    /// Adds a transaction that only reads, as a brief read.
+    pub fn add_read_only_transaction(&mut self, database: u8, body: &[u8]) {
+        self.add_unit((TRANSACTION | BRIEF, database), |out| out.extend_from_slice(body));
+    }
+
+    /// Adds the item of a command that only reads, as a brief read.
+    pub fn add_query(&mut self, database: u8, item: &[u8]) {
+        self.add_unit((COMMAND | BRIEF, database), |out| out.extend_from_slice(item));
+    }
+
+    /// Adds a plain request, whose reply the leader renders. A `Get` is a brief read.
+    #[inline]
+    pub fn add_plain(&mut self, database: u8, plain: &Plain, shape: Shape) {
+        let (verb, argument) = plain.verb();
+        let kind = if verb == Verb::Get { COMMAND | BRIEF } else { COMMAND };
+        self.add_unit((kind, database), |out| {
+            out.push(ITEM_PLAIN);
+            shape.encode(out);
+            out.push(VERBS.iter().take_while(|other| **other != verb).count() as u8);
+            out.extend(argument.to_le_bytes());
+            put_string(out, plain.key());
+            put_string(out, plain.value());
+        });
+    }
+
+    #[inline]
+    fn add_unit(&mut self, (kind, database): (u8, u8), fill: impl FnOnce(&mut Vec<u8>)) {
+        let start = begin_string(&mut self.units);
+        self.units.extend([kind, database]);
+        fill(&mut self.units);
+        end_string(&mut self.units, start);
+        self.databases |= 1 << database;
+    }
+
+    /// Adds a unit and its short scripts. A *full* procedure has the long ones too.
+    pub fn add(&mut self, unit: &Unit, is_full: bool) {
+        match &unit.upload {
+            None => put_string(&mut self.units, &unit.bytes),
+            Some(upload) if self.add_piece(unit, upload) => {}
+            Some(_) => return,
+        }
+        self.databases |= unit.databases;
+        for script in &unit.scripts {
+            let is_wanted = is_full || script.source().len() <= SHORT_SCRIPT_BYTES;
+            if is_wanted && self.scripts.iter().all(|known| known.digest != script.digest) {
+                self.scripts.push(Arc::clone(script));
+            }
+        }
+    }
+
+    /// Adds the next piece of a parcel. Returns whether it is the last.
+    #[cold]
+    fn add_piece(&mut self, unit: &Unit, upload: &Upload) -> bool {
+        let (len, offset) = (unit.len_bytes(), upload.offset);
+        let (id, len_bytes) = (upload.id, len + 4);
+        let start = self.begin_piece(Reference { id, len_bytes }, offset);
+        if offset == 0 {
+            self.units.extend((len as u32).to_le_bytes());
+        }
+        unit.rope()
+            .read(offset.saturating_sub(4)..offset + PIECE_BYTES - 4, &mut self.units);
+        end_string(&mut self.units, start);
+        offset + PIECE_BYTES >= len_bytes
+    }
+
+    /// Asks for a piece of a reply.
+    pub fn add_fetch(&mut self, parcel: Reference, offset: usize) {
+        let start = self.begin_piece(parcel, offset);
+        end_string(&mut self.units, start);
+    }
+
+    fn begin_piece(&mut self, parcel: Reference, offset: usize) -> usize {
+        let start = begin_string(&mut self.units);
+        self.units.extend([PIECE, 0]);
+        parcel.encode(&mut self.units);
+        self.units.extend((offset as u32).to_le_bytes());
+        start
+    }
+
+    /// The length of its units.
+    pub fn len_bytes(&self) -> usize {
+        self.units.len()
+    }
+
+    pub(super) fn finish_for_follower(&self) -> Vec<u8> {
+        [&FOLLOWERS_HEAD[..], &self.units].concat()
+    }
+
+    pub fn finish(&self, protocol: Protocol, asks: Asks<'_>) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.units.len() + 256);
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        let flags = flag(asks.wants_events, WANTS_EVENTS)
+            | flag(asks.wants_reads, WANTS_READS)
+            | flag(asks.needs_counts, NEEDS_COUNTS)
+            | flag(!asks.counts.is_empty(), HAS_COUNTS);
+        out.push(protocol as u8 | flags);
+        let start = begin_string(&mut out);
+        for script in &self.scripts {
+            out.extend_from_slice(script.digest.as_bytes());
+            put_string(&mut out, script.source());
+        }
+        end_string(&mut out, start);
+        if !asks.counts.is_empty() {
+            put_string(&mut out, asks.counts);
+        }
+        out.extend_from_slice(&self.units);
+        out
+    }
+}
+
+/// A program's parts.
+pub(super) struct Program<'a> {
+    pub(super) protocol: Protocol,
+    pub(super) asks: Asks<'a>,
+    pub(super) is_followers: bool,
+    sources: &'a [u8],
+    /// Strings.
+    pub(super) units: &'a [u8],
+}
+
+impl<'a> Program<'a> {
+    pub(super) fn parse(mut rest: &'a [u8]) -> Option<Self> {
+        let head = *rest.split_off_first()?;
+        let protocol =
+            Protocol::from_code(head & !(WANTS_READS | WANTS_EVENTS | NEEDS_COUNTS | HAS_COUNTS | IS_FOLLOWERS))?;
+        let sources = take_string(&mut rest)?;
+        let asks = Asks {
+            wants_events: head & WANTS_EVENTS != 0,
+            wants_reads: head & WANTS_READS != 0,
+            needs_counts: head & NEEDS_COUNTS != 0,
+            counts: if head & HAS_COUNTS == 0 {
+                &[]
+            } else {
+                take_string(&mut rest)?
+            },
+        };
+        Some(Self {
+            protocol,
+            asks,
+            is_followers: head & IS_FOLLOWERS != 0,
+            sources,
+            units: rest,
+        })
+    }
+
+    /// The piece that is its unit, if it has one.
+    #[inline]
+    pub(super) fn piece(&self) -> Option<Piece<'a>> {
+        self.units.get(4).filter(|kind| **kind == PIECE)?;
+        Piece::decode(self.units.get(6..)?)
+    }
+
+    /// The source of a script, if it has come along.
+    pub(super) fn source(&self, digest: &[u8]) -> Option<&'a [u8]> {
+        let mut rest = self.sources;
+        loop {
+            let (own, source) = (rest.split_off(..DIGEST_LEN)?, take_string(&mut rest)?);
+            if own == digest {
+                return Some(source);
+            }
+        }
+    }
+}
+
+/// Whether a program is a [follower](super::follower)'s.
+#[inline]
+pub fn is_followers(program: &[u8]) -> bool {
+    program.starts_with(&FOLLOWERS_HEAD)
+}
+
+/// Whether a program writes to a second slot of its shard. It never pauses, and must not start while a slot is locked.
+pub fn spans_slots(program: &[u8]) -> bool {
+    Program::parse(program).is_some_and(|program| program.units.get(4) == Some(&MOVE))
+}
+
+/// Whether an earlier attempt of a procedure may have been executed, or may be yet.
+pub fn is_retry(program: &[u8]) -> bool {
+    Program::parse(program).is_some_and(|program| program.sources.starts_with(RETRY))
+}
+
+/// The length of the parcel that a program completes, or 0.
+pub fn parcel_bytes(program: &[u8]) -> usize {
+    let piece = Program::parse(program).and_then(|program| program.piece());
+    let last = piece.filter(|piece| piece.offset + piece.bytes.len() == piece.parcel.len_bytes);
+    last.map_or(0, |piece| piece.parcel.len_bytes)
+}
+
+/// A program with the mark of a [retry](is_retry). Leaders of format 6 pass over it.
+pub fn as_retry(mut program: &[u8]) -> Option<Vec<u8>> {
+    let mut out = vec![*program.split_off_first()?];
+    put_string(&mut out, &[RETRY, take_string(&mut program)?].concat());
+    out.extend_from_slice(program);
+    Some(out)
+}
+
+/// How many commands a procedure's program has. A script counts as one.
+pub fn commands_in(program: &[u8]) -> usize {
+    let parsed = Program::parse(program);
+    if parsed.as_ref().is_some_and(|parsed| parsed.piece().is_some()) {
+        return usize::from(parcel_bytes(program) > 0);
+    }
+    let (mut units, mut spans) = (parsed.map_or(&[][..], |program| program.units), Vec::new());
+    let mut commands = 0;
+    while let Some(unit) = take_string(&mut units) {
+        let block = Parsed::new(unit).filter(|unit| matches!(unit.kind, Kind::Block(_)));
+        let (mut items, before) = (block.map_or(&[][..], |block| block.rest), commands);
+        while !items.is_empty() && Item::take(&mut items, &mut spans).is_some() {
+            commands += 1;
+        }
+        commands = commands.max(before + 1);
+    }
+    commands
+}
+
+/// A unit's parts.
+#[derive(Debug)]
+pub struct Parsed<'a> {
+    pub database: u8,
+    pub kind: Kind<'a>,
+    /// It is a [brief read](super::run).
+    pub(crate) is_brief: bool,
+    /// The items, or the transaction's body.
+    pub rest: &'a [u8],
+}
+
+#[derive(Debug)]
+pub enum Kind<'a> {
+    Transaction,
+    Command,
+    Block(Watches<'a>),
+    Load,
+}
+
+#[derive(Debug)]
+pub struct Watches<'a> {
+    pub database: u8,
+    pub guard: Guard,
+    /// The log indexes at which the absent keys were read, if the block has them.
+    pub absences: &'a [[u8; 8]],
+    rest: &'a [u8],
+}
+
+impl<'a> Watches<'a> {
+    fn take(rest: &mut &'a [u8]) -> Option<Self> {
+        let head = *rest.split_off_first()?;
+        let database = head % generation_proto::keyspace::DATABASES;
+        let guard = match (head - database) & !HAS_ABSENCES {
+            0 => Guard::None,
+            GUARD_PROBE => Guard::Probe,
+            GUARD_TERM => Guard::Term(u64::from_le_bytes(generation_proto::wire::take_array(rest)?)),
+            _ => return None,
+        };
+        let watches = take_string(rest)?;
+        let absences = if head & HAS_ABSENCES == 0 {
+            &[]
+        } else {
+            take_string(rest)?.as_chunks().0
+        };
+        Some(Self {
+            database,
+            guard,
+            absences,
+            rest: watches,
+        })
+    }
+}
+
+impl<'a> Parsed<'a> {
+    pub(super) fn new(mut rest: &'a [u8]) -> Option<Self> {
+        let (kind, database) = (*rest.split_off_first()?, take_database(&mut rest)?);
+        let is_brief = kind & BRIEF != 0;
+        let kind = match kind & !BRIEF {
+            TRANSACTION => Kind::Transaction,
+            COMMAND | MOVE => Kind::Command,
+            LOAD => Kind::Load,
+            BLOCK => Kind::Block(Watches::take(&mut rest)?),
+            _ => return None,
+        };
+        Some(Self {
+            database,
+            kind,
+            is_brief,
+            rest,
+        })
+    }
+}
+
+impl<'a> Iterator for Watches<'a> {
+    type Item = (&'a [u8], u64);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let key = take_string(&mut self.rest)?;
+        let version = self.rest.split_off(..8)?.try_into().ok()?;
+        Some((key, u64::from_le_bytes(version)))
+    }
+}
+
+#[derive(Debug)]
+pub enum Item<'a> {
+    Command(Args<'a>),
+    Select(u8),
+    Reply(&'a [u8]),
+    /// With the body of a transaction.
+    Steps(Shape, &'a [u8]),
+    Plain(Shape, Step<'a>),
+}
+
+impl<'a> Item<'a> {
+    /// Takes the first of some items. `spans` is memory for its arguments.
+    pub fn take<'b: 'a>(rest: &mut &'b [u8], spans: &'a mut Vec<Span>) -> Option<Self> {
+        match *rest.split_off_first()? {
+            ITEM_SELECT => take_database(rest).map(Self::Select),
+            ITEM_REPLY => take_string(rest).map(Self::Reply),
+            ITEM_STEPS => Some(Self::Steps(
+                Shape::decode(rest.split_off(..Shape::LEN)?)?,
+                take_string(rest)?,
+            )),
+            ITEM_PLAIN => {
+                let shape = Shape::decode(rest.split_off(..Shape::LEN)?)?;
+                let verb = VERBS.get(usize::from(*rest.split_off_first()?))?;
+                let argument = u64::from_le_bytes(generation_proto::wire::take_array(rest)?);
+                Some(Self::Plain(
+                    shape,
+                    verb.step(argument, take_string(rest)?, take_string(rest)?),
+                ))
+            }
+            ITEM_COMMAND => {
+                let whole = *rest;
+                spans.clear();
+                for _ in 0..take_u32(rest).filter(|count| *count > 0)? {
+                    let len = take_string(rest)?.len();
+                    let end = u32::try_from(whole.len() - rest.len()).ok()?;
+                    spans.push((end - len as u32, end));
+                }
+                Some(Self::Command(Args::new(&whole[..whole.len() - rest.len()], spans)))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// What became of a unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnitResult<'a> {
+    /// The body of a transaction's reply.
+    Transaction(&'a [u8]),
+    /// A Redis reply.
+    Reply(&'a [u8]),
+    /// A Redis reply, and messages for the gateway to publish.
+    Published { reply: &'a [u8], messages: &'a [u8] },
+    /// It did not run, because the leader does not know one of its scripts, or a script selects a database that the procedure does not
+    /// name.
+    NeedsFullProcedure,
+    /// It did not run, because it uses a key of this slot and the procedure has none.
+    NeedsSlot(u16),
+    /// It did not run, because a script needs the counts of the channels of these messages.
+    NeedsCounts(&'a [u8]),
+    /// It did not run, because its parcel lacks the piece at this offset.
+    NeedsPiece(u32),
+    /// A piece of a reply, or nothing if that is gone.
+    Piece(&'a [u8]),
+}
+
+impl<'a> UnitResult<'a> {
+    pub fn encode(self, out: &mut Vec<u8>) {
+        let (slot, offset);
+        let (kind, bytes) = match self {
+            Self::Transaction(body) => (0, body),
+            Self::Reply(reply) => (1, reply),
+            Self::Published { reply, messages } => {
+                out.push(4);
+                let start = begin_string(out);
+                put_string(out, reply);
+                out.extend_from_slice(messages);
+                return end_string(out, start);
+            }
+            Self::NeedsCounts(channels) => (5, channels),
+            Self::NeedsPiece(number) => {
+                offset = number.to_le_bytes();
+                (6, &offset[..])
+            }
+            Self::Piece(bytes) => (7, bytes),
+            Self::NeedsFullProcedure => (2, &[][..]),
+            Self::NeedsSlot(number) => {
+                slot = number.to_le_bytes();
+                (3, &slot[..])
+            }
+        };
+        out.push(kind);
+        put_string(out, bytes);
+    }
+
+    /// Takes the first of some results.
+    pub fn take(rest: &mut &'a [u8]) -> Option<Self> {
+        let (kind, mut bytes) = (*rest.split_off_first()?, take_string(rest)?);
+        Some(match kind {
+            0 => Self::Transaction(bytes),
+            1 => Self::Reply(bytes),
+            2 => Self::NeedsFullProcedure,
+            3 => Self::NeedsSlot(u16::from_le_bytes(bytes.try_into().ok()?)),
+            4 => Self::Published {
+                reply: take_string(&mut bytes)?,
+                messages: bytes,
+            },
+            5 => Self::NeedsCounts(bytes),
+            6 => Self::NeedsPiece(u32::from_le_bytes(bytes.try_into().ok()?)),
+            7 => Self::Piece(bytes),
+            _ => return None,
+        })
+    }
+}
+
+pub fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = take_u32(rest)?;
+    rest.split_off(..len as usize)
+}
+
+fn take_u32(rest: &mut &[u8]) -> Option<u32> {
+    generation_proto::wire::take_array(rest).map(u32::from_le_bytes)
+}
+
+fn take_database(rest: &mut &[u8]) -> Option<u8> {
+    let database = *rest.split_off_first()?;
+    (database < generation_proto::keyspace::DATABASES).then_some(database)
+}
+
+pub fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend((bytes.len() as u32).to_le_bytes());
+    out.extend_from_slice(bytes);
+}
+
+/// Leaves room for a string's length, and returns where its bytes start.
+fn begin_string(out: &mut Vec<u8>) -> usize {
+    out.extend([0; 4]);
+    out.len()
+}
+
+fn end_string(out: &mut [u8], start: usize) {
+    let len = (out.len() - start) as u32;
+    out[start - 4..start].copy_from_slice(&len.to_le_bytes());
+}

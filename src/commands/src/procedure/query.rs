@@ -1,0 +1,187 @@
+//! A *query* is a read of collections outside a procedure. It runs at any replica that may serve a `Get`, and leaves nothing in the log.
+//!
+//! ```text
+//! program  u8 RESP version, one item (`program`) and u8 1, or `Query::items`
+//! ```
+//!
+//! It runs in one piece. One that turns out to be [long](is_long) says so, and its gateway sends it again as a procedure. Gateways of
+//! format 6 cannot do that. They leave out the last byte, and get more time.
+
+use generation_proto::collection::{Query, QueryReply};
+
+use super::program::{Item, Unit, put_command};
+use crate::collections::long::write_piece;
+use crate::collections::pace::{Keys, LONG, SLICE_WORK};
+use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
+use crate::command::{Command, Kind};
+use crate::parser::Args;
+use crate::value::{Error, ErrorKind, Protocol, Value};
+
+/// Ends the program of a gateway that can send it again as a procedure.
+const MAY_BE_PROCEDURE: u8 = 1;
+
+/// The work that a query of any other gateway may take, in Lua instructions.
+const LEGACY_WORK: usize = 16 * SLICE_WORK;
+
+/// What a query has done.
+#[derive(Debug, Clone, Copy)]
+pub struct Answered {
+    /// More parts follow, for which the version that was read should be retained.
+    pub has_more: bool,
+    /// What it has cost, in Lua instructions.
+    pub work: usize,
+}
+
+/// Why a query has no reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unanswered {
+    /// Its key is absent.
+    Absent,
+    /// Its key holds a string.
+    String,
+    /// Its next item has so many bytes, which no reply holds.
+    Long(usize),
+    /// Its program cannot be read.
+    Malformed,
+}
+
+/// The program of a command that only reads.
+pub fn program(args: Args<'_>, protocol: Protocol) -> Vec<u8> {
+    let mut program = Vec::with_capacity(64);
+    program.push(protocol as u8);
+    put_command(&mut program, args.len(), args.iter());
+    program.push(MAY_BE_PROCEDURE);
+    program
+}
+
+/// Whether the body of a reply asks for the query to be sent again as a procedure.
+#[inline]
+pub fn is_long(body: &[u8]) -> bool {
+    matches!(body.get(QueryReply::HEAD_LEN..), Some([b'-', text @ .., b'\r', b'\n']) if text == LONG.0.as_bytes())
+}
+
+/// The item of a [`program`].
+pub fn item_of(program: &[u8]) -> &[u8] {
+    &program[1..program.len() - 1]
+}
+
+/// The unit that does what a [`program`] does.
+pub fn unit_of(program: &[u8], database: u8) -> Unit {
+    let mut unit = Unit::command(database);
+    unit.add_item(item_of(program));
+    unit
+}
+
+/// Runs a query on its keys, and puts the body of its reply into `body`.
+pub fn answer(
+    query: &Query<'_>,
+    keys: &mut dyn Keyspace,
+    setting: Setting,
+    body: &mut Vec<u8>,
+) -> Result<Answered, Unanswered> {
+    body.clear();
+    body.resize(QueryReply::HEAD_LEN, 0);
+    if let Some(offset) = query.piece_offset() {
+        let place = (query.resume.skip, offset as usize);
+        let next = write_piece(&Call::bare(keys, setting), place, query.wants_expiries(), body);
+        body[..QueryReply::HEAD_LEN].copy_from_slice(&next.ok_or(Unanswered::Absent)?.to_le_bytes());
+        // Its reader may go on with the items that follow.
+        return Ok(Answered {
+            has_more: true,
+            work: 0,
+        });
+    }
+    let (next, is_retained, work) = if let Some(limit) = query.item_limit() {
+        match keys.held(0) {
+            Held::Absent => return Err(Unanswered::Absent),
+            Held::String(_) => return Err(Unanswered::String),
+            Held::Collection(..) => {}
+        }
+        let call = Call::bare(keys, setting);
+        let next = span::write_items(&call, (query.resume.skip, limit), query.wants_expiries(), body);
+        if let Some(len) = call.deferred_bytes() {
+            return Err(Unanswered::Long(len));
+        }
+        (next, limit == u32::MAX, call.work.get())
+    } else {
+        let (next, work) = command(query, keys, setting, body).ok_or(Unanswered::Malformed)?;
+        (next, true, work)
+    };
+    body[..QueryReply::HEAD_LEN].copy_from_slice(&next.unwrap_or(0).to_le_bytes());
+    Ok(Answered {
+        has_more: next.is_some() && is_retained,
+        work,
+    })
+}
+
+/// Appends a part of a command's reply. Returns where the next one starts, and the work.
+fn command(
+    query: &Query<'_>,
+    keys: &mut dyn Keyspace,
+    setting: Setting,
+    body: &mut Vec<u8>,
+) -> Option<(Option<u64>, usize)> {
+    let (mut rest, mut spans) = (query.program, Vec::new());
+    let protocol = Protocol::from_code(*rest.split_off_first()?)?;
+    let Item::Command(args) = Item::take(&mut rest, &mut spans)? else {
+        return None;
+    };
+    let spec = Command::of(args).ok()?.spec();
+    let handler = spec.handler.filter(|_| spec.kind == Kind::Read)?;
+    let budget = if rest == [MAY_BE_PROCEDURE] {
+        SLICE_WORK
+    } else {
+        LEGACY_WORK
+    };
+    let (mut call, mut next) = (
+        Call::new(Keys::Whole(keys), (spec.name, args), (setting, protocol), budget),
+        None,
+    );
+    match handler(&mut call).unwrap_or_else(|error| Reply::Value(error.into())) {
+        Reply::Span(span) => next = span.write(&call, query.resume.skip, protocol, body),
+        Reply::Value(value) => value.encode(protocol, body),
+    }
+    let limit = setting.limits.max_txn_len();
+    if call.unless_deferred(Ok(())).is_err()
+        || (body.len() > limit && query.resume.skip == 0 && setting.has_long_values())
+    {
+        body.truncate(QueryReply::HEAD_LEN);
+        Value::from(LONG).encode(protocol, body);
+        next = None;
+    } else if body.len() > limit && query.resume.skip == 0 {
+        body.truncate(QueryReply::HEAD_LEN);
+        Value::from(Error::from(format!(
+            "ERR the reply would be longer than {limit} bytes; ask for less"
+        )))
+        .encode(protocol, body);
+        next = None;
+    }
+    Some((next, call.work.get() + args.len() + args.len_bytes() / 16))
+}
+
+/// The reply to a command whose arguments name no key but the empty one, which is absent.
+#[cold]
+pub fn without_keys(command: Command, args: Args<'_>, setting: Setting, protocol: Protocol) -> Value<'static> {
+    let mut keys = NoKeys;
+    let mut call = Call::new(
+        Keys::Whole(&mut keys),
+        (command.spec().name, args),
+        (setting, protocol),
+        SLICE_WORK,
+    );
+    let reply = command
+        .spec()
+        .handler
+        .map_or(Err(Error::SYNTAX), |handler| handler(&mut call));
+    reply
+        .and_then(|reply| reply.into_value(&mut call))
+        // Only a command that brings a value has much to do.
+        .map_err(|error| {
+            if error.is(ErrorKind::NeedsSlices) {
+                Error::EMPTY_KEY
+            } else {
+                error
+            }
+        })
+        .unwrap_or_else(Value::Error)
+}
