@@ -19,7 +19,7 @@ mod index;
 pub mod keys;
 pub mod list;
 pub mod load;
-pub mod long;
+pub mod long_values;
 mod members;
 pub mod pace;
 mod pile;
@@ -206,14 +206,14 @@ pub(crate) type Handler = fn(&mut Call<'_>) -> Outcome;
 pub type Outcome = Result<Reply, Error>;
 
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub enum Reply {
     Value(Value<'static>),
     /// Elements of the first key, of which there may be too many for one piece.
     Span(Span),
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Span {
+pub struct Span {
     ranks: Range<u64>,
     is_backwards: bool,
     shape: Shape,

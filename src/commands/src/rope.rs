@@ -53,12 +53,12 @@ pub(crate) struct Rope<'a> {
 
 impl Rope<'_> {
     #[inline]
-    pub fn len_bytes(self) -> usize {
+    pub(crate) fn len_bytes(self) -> usize {
         self.bytes.len() + self.inserts.iter().map(|insert| insert.range.len()).sum::<usize>()
     }
 
     /// Appends the bytes of a range, as far as it has them.
-    pub fn read(self, wanted: Range<usize>, out: &mut Vec<u8>) {
+    pub(crate) fn read(self, wanted: Range<usize>, out: &mut Vec<u8>) {
         let (mut position, mut from) = (0, 0);
         let mut within = |part: Range<usize>| {
             let clamp = |at: usize| part.start + at.saturating_sub(position).min(part.len());

@@ -7,64 +7,48 @@
 //! - A connection is released only when no request is in flight on its behalf.
 //! - Neither a turn nor a tick visits an idle connection.
 
-mod audiences;
-mod backlog;
 mod barrier;
 mod blocked;
 mod broadcasts;
-mod calls;
 mod chain;
 mod changes;
-mod clients;
 mod connection;
 mod coverage;
 mod delivery;
 mod discovery;
 mod dispatch;
 mod events;
-mod fill;
 mod flush;
-mod frames;
-mod functions;
-mod gate;
 mod gather;
-mod hold;
 mod info;
 mod input;
 mod intake;
+mod introspection;
 mod invalidations;
 mod legacy;
 mod listing;
-mod long;
+mod messages;
 mod mobility;
-mod monitor;
 mod monitoring;
 mod moves;
 mod notices;
-mod outbox;
-mod overtakers;
-mod pacing;
+mod oversized;
 mod paged;
 mod parts;
 mod pipeline;
 mod pressure;
 mod queries;
 mod read_ahead;
-mod registry;
 mod render;
+mod requests;
 mod route;
-mod sequencer;
-mod sessions;
 mod settings;
 mod shared;
-mod silence;
-mod slot_stats;
 mod slowlog;
 mod subscriber;
 mod tasks;
 #[cfg(test)]
 mod tests;
-mod tracking;
 mod transfer;
 mod uploads;
 mod view;
@@ -81,19 +65,19 @@ use slab::Slab;
 
 use self::barrier::Barrier;
 pub use self::blocked::Wake;
-pub use self::calls::ConnectionId;
-use self::calls::{Ending, Owner};
 use self::changes::Blindness;
 use self::connection::Connection;
 use self::delivery::Deliveries;
 use self::legacy::Rounds;
+pub use self::messages::outbox::{Broadcast, Scope};
+use self::messages::registry::Topic;
+use self::messages::sequencer::Sequencer;
 use self::mobility::Mobility;
 pub use self::moves::MovedClient;
 pub use self::notices::Preparation;
-pub use self::outbox::{Broadcast, Scope};
 pub use self::pressure::Memory;
-use self::registry::Topic;
-use self::sequencer::Sequencer;
+pub use self::requests::calls::ConnectionId;
+use self::requests::calls::{Ending, Owner};
 use self::shared::Shared;
 pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, NO_POLICY_YET, Wait, WaitedKey};
 use generation_proto::submission::Submission;
@@ -218,7 +202,7 @@ impl Gateway {
             counters.refused += 1;
             return None;
         }
-        let of_node = outbox::first_number(node.id);
+        let of_node = messages::outbox::first_number(node.id);
         let number = of_node + counters.accepted * u64::from(node.cores) + u64::from(node.core) + 1;
         counters.accepted += 1;
         let entry = self.connections.vacant_entry();
@@ -555,7 +539,7 @@ impl Gateway {
 
     /// The channels and patterns that have the most subscribers on this core.
     pub fn audiences(&self) -> Vec<generation_proto::diagnostics::Audience> {
-        audiences::largest(&self.shared.registry)
+        messages::audiences::largest(&self.shared.registry)
     }
 
     /// Reports this core's rates and memory to its node, if that is due. `held` gives the latter by database, and the

@@ -11,7 +11,7 @@ mod group;
 mod incidents;
 mod leases;
 mod links;
-mod long;
+mod long_scripts;
 mod managed;
 mod mistakes;
 mod overload;
@@ -106,8 +106,8 @@ pub const SCENARIOS: &[Scenario] = &[
     redis::UPGRADE,
     redis::DOUBTS,
     redis::QUEUES,
-    long::LONG,
-    long::SLICED,
+    long_scripts::LONG,
+    long_scripts::SLICED,
     fitness::FULL_DISK,
     fitness::STALLED_DISK,
     fitness::STOPS,

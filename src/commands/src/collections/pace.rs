@@ -25,7 +25,7 @@ pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// Ends a read that is too long for one piece. A client sees it only through a gateway of an earlier release.
 /// Later gateways compare its text, so that never changes.
-pub(crate) const LONG: Error =
+pub const LONG: Error =
     Error::new("ERR this read is long, and needs every node to run this release: finish the upgrade first")
         .of_kind(ErrorKind::NeedsSlices);
 

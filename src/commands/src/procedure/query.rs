@@ -10,7 +10,7 @@
 use generation_proto::collection::{Query, QueryReply};
 
 use super::program::{Item, Unit, put_command};
-use crate::collections::long::write_piece;
+use crate::collections::long_values::write_piece;
 use crate::collections::pace::{Keys, LONG, SLICE_WORK};
 use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
 use crate::command::{Command, Kind};

@@ -10,7 +10,7 @@
 
 mod block;
 mod difference;
-mod long;
+mod long_elements;
 mod repack;
 mod scrap;
 mod sum;
@@ -19,8 +19,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use self::block::{Block, MOVED_BYTES};
-pub use self::long::SharedBytes;
-pub(crate) use self::long::{Arriving, LongElement};
+pub use self::long_elements::SharedBytes;
+pub(crate) use self::long_elements::{Arriving, LongElement};
 pub(crate) use self::scrap::Scrap;
 pub(super) use self::sum::Order;
 use self::sum::{Exchange, Sum};

@@ -2,7 +2,7 @@
 //! meanwhile, and takes an entry back. [`crate::machine`] keeps the entries in order.
 
 use super::Shard;
-use super::long::Long;
+use super::long_units::Long;
 use super::undo::Undo;
 use crate::mutants::{Mutant, active};
 use crate::snapshot::Tolerated;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use super::changes::{Tell, Was, Written};
-use super::long::Saved;
+use super::long_units::Saved;
 use super::undo::Stamp;
 use super::{MAX_EXPIRY_MS, Shard};
 use crate::arena::Ref;

@@ -1,7 +1,7 @@
 //! Runs the *units* of a procedure on the leader's shard, in place. A unit is one command, block or script.
 //!
 //! Every change is recorded in the open log entry's undo log, so a unit can be taken back. What it has done to each key is noted, so that
-//! its net effect can be logged when it ends, or with each part of a [long](super::long) one.
+//! its net effect can be logged when it ends, or with each part of a [long](super::long_units) one.
 //!
 //! # Invariants
 //! - A key gets the entry's next position when a unit first writes it, and the effects are logged in that order. So a replica that applies
@@ -21,7 +21,7 @@ pub use self::credits::Claimant;
 pub(super) use self::credits::Credits;
 pub use self::ending::{Admission, Claim, Misfit};
 use super::changes::Was;
-use super::long::{Counts, Saved};
+use super::long_units::{Counts, Saved};
 use super::opened::Opened;
 use super::{Cursor, Shard};
 use crate::arena::Ref;

@@ -1,7 +1,7 @@
 //! The command that a connection's later commands wait for.
 
 use super::blocked::Blocked;
-use super::functions::Errand;
+use super::requests::functions::CatalogRequest;
 use super::tasks::Task;
 use super::transfer::Transfer;
 use crate::value::Value;
@@ -17,7 +17,7 @@ pub(super) enum Barrier {
     /// It waits for other nodes' script caches, and then gets this reply. Without one, it is offered again.
     Sharing(Option<Box<Value<'static>>>),
     /// It reads or changes the libraries of functions.
-    Libraries(Box<Errand>),
+    Libraries(Box<CatalogRequest>),
 }
 
 impl Barrier {

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 use generation_proto::format::Feature;
 
-use super::calls::ConnectionId;
 use super::pipeline::{Entry, Pipeline};
 use super::queries;
+use super::requests::calls::ConnectionId;
 use super::shared::{Shared, Wait, WaitedKey};
 use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking;

@@ -7,13 +7,13 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use generation_proto::glob::Glob;
 
 use super::Gateway;
-use super::calls::ConnectionId;
-use super::clients::{Action, Filter};
-use super::outbox::{
+use super::introspection::clients::{Action, Filter};
+use super::messages::outbox::{
     ASK_SILENCE, Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, HOLD, LABELS, LIBRARIES, LISTENERS, LOOK_UP, MATCH,
     MATCH_WITHIN, MONITOR, Question, REDIRECT, REDIRECT_REMOTE, WITHDRAW, Waiting,
 };
-use super::registry::{Audience, Topic};
+use super::messages::registry::{Audience, Topic};
+use super::requests::calls::ConnectionId;
 use super::shared::Host;
 use crate::message::Message;
 use crate::procedure::program::{put_string, take_string};

@@ -12,9 +12,9 @@ use generation_proto::submission::Submission;
 use generation_proto::txn::{Outcome, Program};
 use generation_proto::{Consistency, Frame, Operation, Reply, RequestOptions};
 
-use super::calls::ConnectionId;
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
 use super::render::Render;
+use super::requests::calls::ConnectionId;
 use super::shared::Shared;
 use crate::plan::error_of;
 use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
@@ -42,7 +42,7 @@ pub(super) fn build(
     let (slot, is_procedure) = (head.slot, matches!(head.state, State::HeldProcedure(_)));
     let most = match &head.state {
         State::HeldProcedure(unit) if unit.is_parcel() => 1,
-        _ if shared.supports(Feature::Procedures) && !head.is_alone => MAX_UNITS.min(head.reach.into()),
+        _ if shared.supports(Feature::Procedures) && !head.is_alone => MAX_UNITS.min(head.max_chain_len.into()),
         _ if shared.lacks(Feature::Procedures) && slot != NO_SLOT => return None,
         _ => 1,
     };
@@ -50,7 +50,7 @@ pub(super) fn build(
     let (mut seq, mut count, mut needs_counts, mut has_write) = (first, 0, false, false);
     while let Some(entry) = pipeline.get(seq)
         && (count == 0 || (count < most && !entry.is_alone && program.len_bytes() + entry.size() <= MAX_BYTES))
-        && (entry.class == Class::Write || (!entry.is_apart && takes_reads(id, shared)))
+        && (entry.class == Class::Write || (!entry.skips_chains && takes_reads(id, shared)))
     {
         match &entry.state {
             State::HeldProcedure(unit) => {
@@ -113,7 +113,7 @@ fn takes_reads(id: ConnectionId, shared: &Shared) -> bool {
 /// Whether a read may lead a chain. It does not while it overlaps an earlier one, or if its own node answers it without a round trip.
 fn leads_to_write(pipeline: &Pipeline, head: &Entry, shared: &Shared) -> bool {
     let waits = |entry: &&Entry| {
-        matches!(entry.state, State::Held(_) | State::HeldProcedure(_)) && !entry.is_alone && !entry.is_apart
+        matches!(entry.state, State::Held(_) | State::HeldProcedure(_)) && !entry.is_alone && !entry.skips_chains
     };
     let entries = std::iter::successors(Some(head), |entry| pipeline.get(entry.next));
     pipeline.blocker(head).is_none()
@@ -162,7 +162,7 @@ fn add_request(
 
 /// What became of one entry of a chain.
 #[derive(Debug)]
-pub(super) enum Fate<'r> {
+pub(super) enum UnitOutcome<'r> {
     Result(UnitResult<'r>),
     /// The shard has refused it.
     Refused(Error),
@@ -172,8 +172,8 @@ pub(super) enum Fate<'r> {
     Forgotten,
 }
 
-/// The fates of an executed chain's entries, in their order. It does not end.
-pub(super) fn fates<'r>(reply: &Reply<'r>) -> impl Iterator<Item = Fate<'r>> + use<'r> {
+/// The outcomes of an executed chain's entries, in their order. It does not end.
+pub(super) fn outcomes<'r>(reply: &Reply<'r>) -> impl Iterator<Item = UnitOutcome<'r>> + use<'r> {
     let procedure = ProcedureReply::decode(reply.body).unwrap_or(ProcedureReply {
         applied: u16::MAX,
         refusal: Some(Outcome::TooLarge),
@@ -187,13 +187,17 @@ pub(super) fn fates<'r>(reply: &Reply<'r>) -> impl Iterator<Item = Fate<'r>> + u
     );
     (0..).map(
         move |place: usize| match (place.cmp(&procedure.applied.into()), procedure.refusal) {
-            (std::cmp::Ordering::Less, _) if is_void => Fate::NotRun,
-            (std::cmp::Ordering::Less, _) => UnitResult::take(&mut results).map_or(Fate::Forgotten, Fate::Result),
-            (std::cmp::Ordering::Equal, Some(reason)) if place == 0 || !is_void => {
-                Fate::Refused(explained.clone().unwrap_or_else(|| error_of(reason)))
+            (std::cmp::Ordering::Less, _) if is_void => UnitOutcome::NotRun,
+            (std::cmp::Ordering::Less, _) => {
+                UnitResult::take(&mut results).map_or(UnitOutcome::Forgotten, UnitOutcome::Result)
             }
-            (std::cmp::Ordering::Equal, None) => UnitResult::take(&mut results).map_or(Fate::NotRun, Fate::Result),
-            _ => Fate::NotRun,
+            (std::cmp::Ordering::Equal, Some(reason)) if place == 0 || !is_void => {
+                UnitOutcome::Refused(explained.clone().unwrap_or_else(|| error_of(reason)))
+            }
+            (std::cmp::Ordering::Equal, None) => {
+                UnitResult::take(&mut results).map_or(UnitOutcome::NotRun, UnitOutcome::Result)
+            }
+            _ => UnitOutcome::NotRun,
         },
     )
 }

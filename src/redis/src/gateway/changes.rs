@@ -12,10 +12,10 @@ use generation_proto::watch::Notice;
 use generation_proto::{Opcode, Operation, Reply, Status};
 
 use super::Gateway;
-use super::calls::{Call, Owner};
 use super::coverage::Coverage;
+use super::messages::tracking::{Cause, Mode, Seen};
+use super::requests::calls::{Call, Owner};
 use super::shared::{Feed, Host};
-use super::tracking::{Cause, Mode, Seen};
 use crate::notifications::{ChangeNote, KeyspaceEvents, Label};
 use crate::procedure::events;
 

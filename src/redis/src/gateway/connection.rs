@@ -4,7 +4,7 @@ mod chains;
 mod describe;
 mod held;
 mod libraries;
-mod long;
+mod long_commands;
 mod memory;
 mod messages;
 mod moving;
@@ -21,22 +21,22 @@ use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::submission::Submission;
 use generation_proto::txn::TxnReply;
 
-use super::backlog::Backlog;
 use super::barrier::Barrier;
-use super::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::chain;
 use super::dispatch::{Client, Dispatcher, Progress};
 use super::gather::Gathers;
 use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::intake::Intake;
-use super::long::has_met_long_value;
+use super::messages::backlog::Backlog;
 use super::mobility::Mobility;
-use super::overtakers::Overtakers;
+use super::oversized::has_met_long_value;
 use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::pressure::LONG_REPLY_BYTES;
 use super::queries;
 use super::render::{Render, transaction};
+use super::requests::calls::{Call, ConnectionId, Ending, Owner, Target};
+use super::requests::overtakers::Overtakers;
 use super::route::legacy::Split;
 use super::shared::{Host, LegacyProcedure, Shared};
 use super::tasks::Advance;
@@ -553,7 +553,7 @@ impl Connection {
                     self.advance_task(advance, shared);
                 }
             }
-            Owner::Libraries => self.errand_ended(reply, ending, shared),
+            Owner::Libraries => self.catalog_request_ended(reply, ending, shared),
             Owner::Nobody => {}
             Owner::Round(_) => unreachable!("invariant: the gateway hands those to the rounds"),
         }

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use super::Gateway;
-use super::backlog::Chunk;
-use super::calls::ConnectionId;
-use super::registry::{Match, Offer, Reach, Source};
+use super::messages::backlog::Chunk;
+use super::messages::registry::{Match, Offer, Reach, Source};
+use super::requests::calls::ConnectionId;
 use crate::message::Message;
 use crate::value::{Protocol, put_bulk, put_length};
 

@@ -7,7 +7,7 @@ use generation_proto::keyspace::KeyCounts;
 use generation_proto::reply::Stat;
 
 use super::discovery::run_id;
-use super::fill::{Fill, Holdings};
+use super::introspection::fill::{Fill, Holdings};
 use super::shared::Shared;
 use super::view::Role;
 pub(super) use crate::about::{REDIS_VERSION, sections};

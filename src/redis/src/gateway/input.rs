@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::frames::LONG_BYTES;
+use super::requests::frames::LONG_BYTES;
 use crate::parser::Parser;
 use crate::rope::PIECE_BYTES;
 

@@ -5,8 +5,8 @@
 
 use std::time::Instant;
 
-use super::calls::ConnectionId;
 use super::pressure::{ARGUMENT_BYTES, MAX_ARGUMENTS};
+use super::requests::calls::ConnectionId;
 use super::shared::Shared;
 use crate::procedure::parcels::{check_memory, crowded};
 use crate::value::{Error, out_of_memory};

@@ -1,4 +1,4 @@
-//! Sends a connection the invalidations that [tracking](super::tracking) owes it, or takes them to the client that it redirects them to.
+//! Sends a connection the invalidations that [tracking](super::messages::tracking) owes it, or takes them to the client that it redirects them to.
 //!
 //! ```text
 //! request  u64 id of the target, the identity that it must have as a string, then each message as a string of its
@@ -12,11 +12,11 @@ use std::rc::Rc;
 use bytes::Buf as _;
 
 use super::Gateway;
-use super::backlog::Chunk;
-use super::calls::ConnectionId;
-use super::outbox::Waiting;
-use super::registry::Topic;
-use super::tracking::{CHANNEL, Mode, Options};
+use super::messages::backlog::Chunk;
+use super::messages::outbox::Waiting;
+use super::messages::registry::Topic;
+use super::messages::tracking::{CHANNEL, Mode, Options};
+use super::requests::calls::ConnectionId;
 use crate::procedure::program::{put_string, take_string};
 use crate::value::{Protocol, Value};
 

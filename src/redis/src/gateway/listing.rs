@@ -12,8 +12,8 @@ use generation_proto::slot::slot_of;
 use generation_proto::{Frame, Operation, Scan};
 use siphasher::sip::SipHasher13;
 
+use super::introspection::slot_stats::SlotStats;
 use super::shared::Shared;
-use super::slot_stats::SlotStats;
 use crate::scan::{GLOB_STEPS, INVALID_CURSOR, ScanArgs};
 use crate::value::{Error, Value};
 

@@ -1,10 +1,10 @@
-//! The gateway's part in [`MONITOR`](super::monitor): it switches the recording of its connections, and writes to its
+//! The gateway's part in [`MONITOR`](super::introspection::monitor): it switches the recording of its connections, and writes to its
 //! monitors.
 
 use super::Gateway;
-use super::calls::ConnectionId;
-use super::monitor::{Collected, MAX_MONITORS, Monitors};
-use super::outbox::{Scope, Waiting};
+use super::introspection::monitor::{Collected, MAX_MONITORS, Monitors};
+use super::messages::outbox::{Scope, Waiting};
+use super::requests::calls::ConnectionId;
 use super::shared::Host;
 use crate::value::{Error, Value};
 

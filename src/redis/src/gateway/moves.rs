@@ -7,10 +7,10 @@
 //! Not here: where it goes, and its socket, identity and seat. Those are the node's.
 
 use super::Gateway;
-use super::calls::ConnectionId;
 use super::connection::Connection;
 use super::dispatch::Settings;
 use super::mobility::Mobility;
+use super::requests::calls::ConnectionId;
 use crate::value::Protocol;
 
 /// A connection between two gateways.

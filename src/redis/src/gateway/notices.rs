@@ -1,4 +1,4 @@
-//! Both ends of the broadcasts that close and open the [gate](super::gate): those of planned moves, and those of
+//! Both ends of the broadcasts that close and open the [gate](super::messages::gate): those of planned moves, and those of
 //! promises of silence.
 //!
 //! ```text
@@ -11,9 +11,9 @@ use generation_proto::keyspace::DATABASES;
 
 use super::Gateway;
 use super::connection::Connection;
-use super::outbox::{ASK_SILENCE, HOLD, LISTENERS, Notice, Scope, UNREACHED, Waiting};
+use super::messages::outbox::{ASK_SILENCE, HOLD, LISTENERS, Notice, Scope, UNREACHED, Waiting};
+use super::messages::silence::Promises;
 use super::shared::Host;
-use super::silence::Promises;
 
 /// How far a planned move of a shard is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use generation_proto::{Opcode, Reply, Status};
 
 use super::Gateway;
-use super::calls::Owner;
+use super::requests::calls::Owner;
 use crate::rope::LongString;
 
 impl Gateway {

@@ -1,7 +1,7 @@
 //! The commands of one connection that are not answered yet, in their order, and its output.
 //!
 //! Entries of one slot form a list. One may start when its predecessor is done, or together with it if that keeps their order:
-//! - reads overlap. The reply of one that [overtakes](super::overtakers) waits, and one that has seen an older state is repeated;
+//! - reads overlap. The reply of one that [overtakes](super::requests::overtakers) waits, and one that has seen an older state is repeated;
 //! - entries that wait travel together as a [chain](super::chain), if one of them writes.
 //!
 //! So an entry is done only when all earlier ones of its slot are.
@@ -87,9 +87,9 @@ pub(super) struct Entry {
     /// It neither overlaps nor joins a chain.
     pub(super) is_alone: bool,
     /// It is a read that a chain has left undone, so it joins no other.
-    pub(super) is_apart: bool,
+    pub(super) skips_chains: bool,
     /// The most units of a chain that it leads.
-    pub(super) reach: u16,
+    pub(super) max_chain_len: u16,
     /// Its predecessor timed out, so it gets one attempt.
     pub(super) is_late: bool,
     /// How often it has led a chain that ran nothing, or was read again with its predecessor.
@@ -119,8 +119,8 @@ impl Entry {
             slot,
             database,
             is_alone: false,
-            is_apart: false,
-            reach: u16::MAX,
+            skips_chains: false,
+            max_chain_len: u16::MAX,
             is_late: false,
             resends: 0,
             min_index: 0,

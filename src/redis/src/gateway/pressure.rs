@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Gateway;
-use super::calls::ConnectionId;
+use super::requests::calls::ConnectionId;
 use super::uploads::Uploads;
 use crate::rows::{COPIES, LEAST_ROOM_BYTES};
 

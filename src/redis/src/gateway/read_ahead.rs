@@ -12,9 +12,9 @@
 
 use std::time::Duration;
 
-use super::calls::ConnectionId;
 use super::input::BACKLOG_BYTES;
 use super::intake::Intake;
+use super::requests::calls::ConnectionId;
 use super::shared::Shared;
 use crate::value::Error;
 

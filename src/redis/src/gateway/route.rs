@@ -8,7 +8,7 @@
 //! | several slots | [gather](super::gather) |
 //!
 //! Only a gather is not atomic, and no size selects it. A request whose reply turns out too long has changed nothing,
-//! and is [repeated](super::long) as a procedure.
+//! and is [repeated](super::oversized) as a procedure.
 
 pub(super) mod legacy;
 

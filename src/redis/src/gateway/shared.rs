@@ -6,17 +6,17 @@ use std::time::Instant;
 
 use generation_proto::format::Feature;
 
-use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
-use super::frames::Frames;
-use super::functions::Functions;
-use super::gate::Gate;
-use super::monitor::{Monitors, Recorder};
-use super::outbox::{Notice, Outbox, REDIRECT, REDIRECT_REMOTE, Scope, WITHDRAW, Waiting};
+use super::introspection::monitor::{Monitors, Recorder};
+use super::messages::gate::Gate;
+use super::messages::outbox::{Notice, Outbox, REDIRECT, REDIRECT_REMOTE, Scope, WITHDRAW, Waiting};
+use super::messages::registry::Registry;
+use super::messages::silence::Promises;
+use super::messages::tracking::Tracking;
 use super::pressure::Pressure;
-use super::registry::Registry;
-use super::silence::Promises;
-use super::tracking::Tracking;
+use super::requests::calls::{Calls, ConnectionId};
+use super::requests::frames::Frames;
+use super::requests::functions::Functions;
 use crate::command::Command;
 use crate::config::{Config, Node};
 use crate::notifications::Switches;
@@ -382,7 +382,7 @@ impl Shared {
         self.config.board.set_subscribed(self.node.core, has_subscribers);
     }
 
-    /// Begins to withdraw this core's promise of [silence](super::silence), if something waits for that.
+    /// Begins to withdraw this core's promise of [silence](super::messages::silence), if something waits for that.
     pub(super) fn withdraw_if_due(&mut self, host: &mut dyn Host) {
         if self.gate.silence.begin_withdrawal(|| !host.is_cut_off()) {
             let request = [&[WITHDRAW][..], &self.node.id.to_le_bytes()].concat();

@@ -1,9 +1,9 @@
-//! What a connection keeps as a subscriber and as a publisher. The names that it subscribes to are in the [registry](super::registry).
+//! What a connection keeps as a subscriber and as a publisher. The names that it subscribes to are in the [registry](super::messages::registry).
 
 use std::collections::VecDeque;
 
 use super::events::Masters;
-use super::outbox::Publication;
+use super::messages::outbox::Publication;
 use super::pipeline::{Entry, Pipeline, State};
 
 /// A connection as a subscriber.

@@ -14,13 +14,13 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::{Frame, Opcode, Operation, Reply};
 
-use super::calls::{ConnectionId, Ending};
 use super::flush::Flush;
 use super::info::{self, Figures};
+use super::introspection::slot_stats::SlotStats;
 use super::listing::{Listing, UNREADABLE};
+use super::requests::calls::{ConnectionId, Ending};
 use super::settings;
 use super::shared::{Host, Shared};
-use super::slot_stats::SlotStats;
 use super::slowlog::Slowlog;
 use super::view::Role;
 use crate::command::Command;

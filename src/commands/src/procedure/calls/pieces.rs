@@ -6,7 +6,7 @@ use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, Txn};
 
 use super::{BYTES_PER_WORK, Calls, Halt, Pending, STEP_WORK, Started, unfit, without_value};
 use crate::collections::bits::range;
-use crate::collections::long::check_budget;
+use crate::collections::long_values::check_budget;
 use crate::command::Command;
 use crate::parser::OwnedArgs;
 use crate::plan::{Plan, Shape, error_of};

@@ -12,7 +12,7 @@ use crate::entries::View;
 use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::changes::{Tell, Was, Written};
-use crate::shard::long::Saved;
+use crate::shard::long_units::Saved;
 use crate::shard::need::Need;
 use crate::shard::rules::{Delta, numbers};
 use crate::version::Version;

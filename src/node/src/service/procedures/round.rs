@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - A unit that pauses behind others of its procedure is taken back, and comes again as the first of another procedure.
-//! - A first unit that pauses becomes [long](super::long). If it cannot, it is *suspended*: the entry stays open for
+//! - A first unit that pauses becomes [long](super::long_running). If it cannot, it is *suspended*: the entry stays open for
 //!   it, for a short while, and takes more of its writes than usual. Only one that outgrows that waits until it can be
 //!   long.
 //! - Nothing follows a long unit's step in its entry, so that watchers can be told of all entries before the next one.
@@ -23,7 +23,7 @@ use generation_redis::procedure::{Finished, is_retry, spans_slots, statuses, sto
 use super::draft::{FULL_KEYS, Fate, Work};
 use super::fairness::Permit;
 use super::lines::Lines;
-use super::long::{Basis, Long, Step, overtime};
+use super::long_running::{Basis, Long, Step, overtime};
 use super::running::{Running, Tools, decide};
 use super::{Queued, answer_at_once, catalog};
 use crate::service::execute::BULK_BYTES;

@@ -3,10 +3,10 @@
 use generation_proto::Reply;
 
 use super::{Connection, MAX_RESENDS};
-use crate::gateway::calls::Ending;
-use crate::gateway::chain::{self, Fate};
-use crate::gateway::long::unit_of;
+use crate::gateway::chain::{self, UnitOutcome};
+use crate::gateway::oversized::unit_of;
 use crate::gateway::pipeline::{Class, Entry, State};
+use crate::gateway::requests::calls::Ending;
 use crate::gateway::shared::Shared;
 use crate::plan::is_too_large;
 use crate::procedure::BRIEF_REPLY_BYTES;
@@ -16,15 +16,15 @@ use crate::value::Error;
 const NOT_RUN: Error =
     Error::new("TRYAGAIN The command was not executed: the shard's leader has no room for its reply");
 
-/// The units that a chain may have, however little of the one before it has run.
-const LEAST_REACH: usize = 8;
+/// Lower bound on the length limit of a retried chain.
+const MIN_RETRIED_CHAIN_LEN: usize = 8;
 
 /// The entries of a chain that are to be sent again.
 #[derive(Debug, Default)]
 struct Rest {
     first: Option<u64>,
     /// The most units of their next chain. Without a limit, a pipeline that is cut often would be sent as often.
-    reach: u16,
+    max_chain_len: u16,
     has_write: bool,
 }
 
@@ -33,11 +33,11 @@ impl Rest {
     /// stop at them again if their replies are long.
     fn add(&mut self, (seq, entry): (u64, &mut Entry), (place, count): (usize, usize)) {
         if self.first.is_none() {
-            (self.first, self.reach) = (Some(seq), LEAST_REACH.max(count / 2).max(2 * place) as u16);
+            (self.first, self.max_chain_len) = (Some(seq), MIN_RETRIED_CHAIN_LEN.max(count / 2).max(2 * place) as u16);
         }
         self.has_write |= entry.class == Class::Write;
-        entry.is_apart |= !self.has_write;
-        entry.reach = self.reach;
+        entry.skips_chains |= !self.has_write;
+        entry.max_chain_len = self.max_chain_len;
     }
 }
 
@@ -55,21 +55,21 @@ impl Connection {
             shared.outbox.flush(true);
         }
         let (mut seq, mut rest, protocol) = (first, Rest::default(), self.pipeline.protocol);
-        for (place, fate) in chain::fates(reply).take(count).enumerate() {
+        for (place, outcome) in chain::outcomes(reply).take(count).enumerate() {
             let Some(mut held) = self.pipeline.begin(seq).and_then(State::unchained) else {
                 // The connection has ended.
                 return;
             };
-            let fate = self.unless_crowded(seq, fate, shared);
+            let outcome = self.unless_crowded(seq, outcome, shared);
             let entry = self.pipeline.get_mut(seq).expect("invariant: it was there just now");
             let (this, is_read) = (std::mem::replace(&mut seq, entry.next), entry.class == Class::Read);
-            let value = match (ending, fate) {
-                (Ending::Executed, Fate::Result(UnitResult::Reply(bytes))) => {
+            let value = match (ending, outcome) {
+                (Ending::Executed, UnitOutcome::Result(UnitResult::Reply(bytes))) => {
                     count_scripts(&held, shared);
                     self.finish_unit((this, held), bytes, reply, shared);
                     continue;
                 }
-                (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
+                (Ending::Executed, UnitOutcome::Result(UnitResult::Transaction(body))) => {
                     if let (true, State::Held(request)) =
                         (is_too_large(body) && shared.context.has_large_units(), &held)
                         && let Some(unit) = unit_of(entry, request, (shared.context, protocol))
@@ -80,14 +80,14 @@ impl Connection {
                     }
                     entry.render.body(body, reply.meta.server_time_ms)
                 }
-                (Ending::Executed, Fate::Result(UnitResult::Published { reply: bytes, messages })) => {
+                (Ending::Executed, UnitOutcome::Result(UnitResult::Published { reply: bytes, messages })) => {
                     count_scripts(&held, shared);
                     if !self.hold_messages(this, bytes, messages) {
                         self.finish_unit((this, held), bytes, reply, shared);
                     }
                     continue;
                 }
-                (Ending::Executed, Fate::Result(UnitResult::NeedsCounts(channels))) => {
+                (Ending::Executed, UnitOutcome::Result(UnitResult::NeedsCounts(channels))) => {
                     entry.resends += 1;
                     // The scripts behind it would ask for counts again.
                     entry.is_alone |= entry.resends >= chain::MAX_RECOUNTS;
@@ -95,41 +95,42 @@ impl Connection {
                     self.ask_for_counts(this, channels, shared);
                     continue;
                 }
-                (Ending::Executed, Fate::Refused(error)) => Some(error.into()),
-                (Ending::Executed, Fate::Forgotten) => {
+                (Ending::Executed, UnitOutcome::Refused(error)) => Some(error.into()),
+                (Ending::Executed, UnitOutcome::Forgotten) => {
                     shared.outbox.flush(true);
                     None
                 }
                 (Ending::Executed, _) if entry.resends == MAX_RESENDS => Some(NOT_RUN.into()),
-                (Ending::Executed, fate) => {
-                    if let Fate::Result(UnitResult::NeedsSlot(slot)) = fate {
+                (Ending::Executed, outcome) => {
+                    if let UnitOutcome::Result(UnitResult::NeedsSlot(slot)) = outcome {
                         // It is the connection's only entry.
                         entry.slot = slot;
                     }
-                    let has_advanced = match (&fate, &mut held) {
-                        (Fate::Result(UnitResult::NeedsPiece(offset)), State::HeldProcedure(unit)) => {
+                    let has_advanced = match (&outcome, &mut held) {
+                        (UnitOutcome::Result(UnitResult::NeedsPiece(offset)), State::HeldProcedure(unit)) => {
                             unit.seek(*offset as usize)
                         }
-                        (Fate::Result(UnitResult::NeedsFullProcedure), State::HeldProcedure(unit)) => {
+                        (UnitOutcome::Result(UnitResult::NeedsFullProcedure), State::HeldProcedure(unit)) => {
                             unit.widen(entry.resends > 0);
                             false
                         }
                         _ => false,
                     };
-                    entry.resends += u8::from(!has_advanced && (this == first || matches!(fate, Fate::Result(_))));
+                    entry.resends +=
+                        u8::from(!has_advanced && (this == first || matches!(outcome, UnitOutcome::Result(_))));
                     entry.state = held;
                     rest.add((this, entry), (place, count));
                     continue;
                 }
                 // The reason may concern only one of them.
                 (Ending::Refused(_), _) if count > 1 => {
-                    (entry.state, entry.is_alone, entry.is_apart) = (held, !is_read, is_read);
+                    (entry.state, entry.is_alone, entry.skips_chains) = (held, !is_read, is_read);
                     rest.add((this, entry), (place, count));
                     continue;
                 }
                 // Reads may be served while writes are not. From the first of them on, each entry gets one more attempt.
                 (Ending::TimedOut(_), _) if is_read || rest.first.is_some() => {
-                    (entry.state, entry.is_late, entry.is_apart) = (held, true, is_read);
+                    (entry.state, entry.is_late, entry.skips_chains) = (held, true, is_read);
                     rest.add((this, entry), (place, count));
                     continue;
                 }
@@ -151,9 +152,9 @@ impl Connection {
 
     /// Drops a long reply of a read if there is no room for it. Its chain has ended with it and has written nothing, so it can be repeated.
     #[inline]
-    fn unless_crowded<'r>(&self, seq: u64, fate: Fate<'r>, shared: &mut Shared) -> Fate<'r> {
-        let Fate::Result(UnitResult::Reply(bytes) | UnitResult::Transaction(bytes)) = fate else {
-            return fate;
+    fn unless_crowded<'r>(&self, seq: u64, outcome: UnitOutcome<'r>, shared: &mut Shared) -> UnitOutcome<'r> {
+        let UnitOutcome::Result(UnitResult::Reply(bytes) | UnitResult::Transaction(bytes)) = outcome else {
+            return outcome;
         };
         let is_kept = bytes.len() <= BRIEF_REPLY_BYTES
             || self.pipeline.get(seq).is_none_or(|entry| entry.class == Class::Write)
@@ -161,7 +162,7 @@ impl Connection {
                 && shared
                     .pressure
                     .admits_reply(self.client.identity.as_deref(), bytes.len()));
-        if is_kept { fate } else { Fate::NotRun }
+        if is_kept { outcome } else { UnitOutcome::NotRun }
     }
 }
 

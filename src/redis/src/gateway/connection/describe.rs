@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::Connection;
-use crate::gateway::clients::Facts;
+use crate::gateway::introspection::clients::Facts;
 use crate::gateway::shared::Shared;
 
 impl Connection {

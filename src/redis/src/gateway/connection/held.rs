@@ -1,4 +1,4 @@
-//! A connection as the [gate](crate::gateway::gate) sees it.
+//! A connection as the [gate](crate::gateway::messages::gate) sees it.
 
 use super::{Connection, Phase};
 use crate::gateway::pipeline::Class;

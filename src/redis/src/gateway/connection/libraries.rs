@@ -1,12 +1,12 @@
-//! The end of a connection's request about the [libraries](crate::gateway::functions).
+//! The end of a connection's request about the [libraries](crate::gateway::requests::functions).
 
 use generation_proto::Reply;
 
 use super::Connection;
 use crate::gateway::barrier::Barrier;
-use crate::gateway::calls::Ending;
-use crate::gateway::functions::Errand;
-use crate::gateway::outbox::{LIBRARIES, Question, Scope, Waiting};
+use crate::gateway::messages::outbox::{LIBRARIES, Question, Scope, Waiting};
+use crate::gateway::requests::calls::Ending;
+use crate::gateway::requests::functions::CatalogRequest;
 use crate::gateway::shared::Shared;
 use crate::libraries::Answer;
 use crate::value::Error;
@@ -15,8 +15,8 @@ const UNREAD: Error = Error::new("TRYAGAIN The command was not executed: the lib
 
 impl Connection {
     #[cold]
-    pub(super) fn errand_ended(&mut self, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
-        let Barrier::Libraries(errand) = self.client.barrier.take() else {
+    pub(super) fn catalog_request_ended(&mut self, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
+        let Barrier::Libraries(purpose) = self.client.barrier.take() else {
             return;
         };
         let answer = match ending {
@@ -25,20 +25,22 @@ impl Connection {
             Ending::InDoubt => None,
             Ending::Stopping => return self.end(),
         };
-        match (*errand, answer) {
+        match (*purpose, answer) {
             _ if self.is_ended() => {}
-            (Errand::Read(reading), answer) => {
+            (CatalogRequest::Read(reading), answer) => {
                 let answer = answer.unwrap_or(Err(UNREAD));
                 let taken = answer.and_then(|answer| shared.functions.end_reading(reading, answer));
                 (self.client.fetched.libraries, self.client.libraries_failure) = (true, taken.err().map(Box::new));
             }
-            (Errand::Change(_), None) => {
+            (CatalogRequest::Change(_), None) => {
                 shared.counters.in_doubt += 1;
                 self.end();
             }
-            (Errand::Change(_), Some(Err(error))) => self.pipeline.push_reply(&error.into()),
-            (Errand::Change(_), Some(Ok(Answer::Refused(refusal)))) => self.pipeline.push_reply(&refusal.0.into()),
-            (Errand::Change(value), Some(Ok(_))) => {
+            (CatalogRequest::Change(_), Some(Err(error))) => self.pipeline.push_reply(&error.into()),
+            (CatalogRequest::Change(_), Some(Ok(Answer::Refused(refusal)))) => {
+                self.pipeline.push_reply(&refusal.0.into())
+            }
+            (CatalogRequest::Change(value), Some(Ok(_))) => {
                 let waiting = Waiting::Entry(self.client.id, self.pipeline.reserve(0), Question::Libraries(value));
                 shared.outbox.ask(Scope::Cluster, vec![LIBRARIES], waiting);
                 self.client.awaits_idle = true;

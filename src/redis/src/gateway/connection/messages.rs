@@ -9,12 +9,12 @@ use std::rc::Rc;
 use generation_proto::Reply;
 
 use super::{Connection, Phase};
-use crate::gateway::backlog::{Backlog, Chunk};
-use crate::gateway::calls::Ending;
-use crate::gateway::chain::{self, Fate};
-use crate::gateway::outbox::{COUNT, Publication, Scope, Waiting};
+use crate::gateway::chain::{self, UnitOutcome};
+use crate::gateway::messages::backlog::{Backlog, Chunk};
+use crate::gateway::messages::outbox::{COUNT, Publication, Scope, Waiting};
+use crate::gateway::messages::registry::{Match, Offer, Source};
 use crate::gateway::pipeline::State;
-use crate::gateway::registry::{Match, Offer, Source};
+use crate::gateway::requests::calls::Ending;
 use crate::gateway::shared::Shared;
 use crate::message::Message;
 use crate::procedure::program::UnitResult;
@@ -186,10 +186,15 @@ impl Connection {
     #[cold]
     pub(super) fn salvage_messages(&mut self, first: u64, count: usize, reply: &Reply<'_>, ending: &Ending) -> bool {
         let mut is_whole = true;
-        for fate in chain::fates(reply).take(count).filter(|_| *ending == Ending::Executed) {
-            match fate {
-                Fate::Result(UnitResult::Published { messages, .. }) => _ = self.hold_messages(first, &[], messages),
-                Fate::Forgotten => is_whole = false,
+        for outcome in chain::outcomes(reply)
+            .take(count)
+            .filter(|_| *ending == Ending::Executed)
+        {
+            match outcome {
+                UnitOutcome::Result(UnitResult::Published { messages, .. }) => {
+                    _ = self.hold_messages(first, &[], messages)
+                }
+                UnitOutcome::Forgotten => is_whole = false,
                 _ => {}
             }
         }

@@ -5,11 +5,11 @@ use generation_proto::{Frame, Reply};
 
 use super::{Connection, MAX_RESENDS, Phase};
 use crate::gateway::barrier::Barrier;
-use crate::gateway::calls::{Ending, Owner, Target};
-use crate::gateway::clients::Interruption;
+use crate::gateway::introspection::clients::Interruption;
 use crate::gateway::parts::{Parts, Source};
 use crate::gateway::pipeline::{NO_SLOT, State};
 use crate::gateway::queries;
+use crate::gateway::requests::calls::{Ending, Owner, Target};
 use crate::gateway::shared::Shared;
 use crate::procedure::query::is_long;
 use crate::value::{Error, Value};

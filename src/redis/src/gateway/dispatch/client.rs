@@ -12,9 +12,9 @@ use crate::command::Command;
 use crate::config::Config;
 use crate::gateway::barrier::Barrier;
 use crate::gateway::blocked::Streak;
-use crate::gateway::calls::ConnectionId;
-use crate::gateway::clients::Interruption;
 use crate::gateway::gather::Gathers;
+use crate::gateway::introspection::clients::Interruption;
+use crate::gateway::requests::calls::ConnectionId;
 use crate::gateway::subscriber::{Publications, Subscriptions};
 use crate::topology::Port;
 use crate::value::Error;
@@ -61,7 +61,7 @@ pub(in crate::gateway) struct Client {
     /// Its next command waits for the next tick: its credentials were refused, its database's placement is changing, or the nodes'
     /// addresses are not known yet.
     pub(in crate::gateway) is_throttled: bool,
-    /// Since when its next command has waited at the [gate](crate::gateway::gate).
+    /// Since when its next command has waited at the [gate](crate::gateway::messages::gate).
     pub(in crate::gateway) held_since: Option<Instant>,
     /// It has sent `READONLY`, so its reads are not redirected.
     pub(super) reads_anywhere: bool,

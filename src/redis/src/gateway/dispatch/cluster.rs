@@ -13,7 +13,7 @@ use super::{Dispatcher, Progress, only_slot};
 use crate::command::{Command, Kind, Word, integer};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::discovery::run_id;
-use crate::gateway::slot_stats::SlotStats;
+use crate::gateway::introspection::slot_stats::SlotStats;
 use crate::gateway::tasks::Task;
 use crate::gateway::view::{Group, View};
 use crate::parser::Args;

@@ -1,4 +1,4 @@
-//! `FUNCTION`, and finding the function that `FCALL` names in the core's [copy](crate::gateway::functions) of the
+//! `FUNCTION`, and finding the function that `FCALL` names in the core's [copy](crate::gateway::requests::functions) of the
 //! libraries.
 
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use generation_proto::{Operation, RequestOptions};
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys, integer};
 use crate::gateway::barrier::Barrier;
-use crate::gateway::calls::{Owner, Target};
-use crate::gateway::functions::Errand;
+use crate::gateway::requests::calls::{Owner, Target};
+use crate::gateway::requests::functions::CatalogRequest;
 use crate::libraries::{Change, Libraries, Library, Policy, Request, SLOT};
 use crate::parser::Args;
 use crate::scan::GLOB_STEPS;
@@ -102,7 +102,7 @@ impl Dispatcher<'_> {
             }
             _ => return Err(Error::subcommand(args.at(1))),
         };
-        self.send(&Request::Change(change), Errand::Change(reply));
+        self.send(&Request::Change(change), CatalogRequest::Change(reply));
         Ok(Progress::Taken)
     }
 
@@ -135,7 +135,7 @@ impl Dispatcher<'_> {
             return false;
         }
         let reading = self.shared.functions.begin_reading(self.shared.now);
-        self.send(&Request::Read(reading.tag()), Errand::Read(reading));
+        self.send(&Request::Read(reading.tag()), CatalogRequest::Read(reading));
         true
     }
 
@@ -147,7 +147,7 @@ impl Dispatcher<'_> {
             .map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    fn send(&mut self, request: &Request, errand: Errand) {
+    fn send(&mut self, request: &Request, purpose: CatalogRequest) {
         let procedure = Procedure {
             slot: Some(SLOT),
             databases: 0,
@@ -160,7 +160,7 @@ impl Dispatcher<'_> {
             .request(Operation::Job(procedure), RequestOptions::default());
         let (owner, times) = ((self.client.id, Owner::Libraries), (shared.now, shared.deadline));
         shared.calls.start(owner, Target::Slot(SLOT), frame.into(), times);
-        (self.client.barrier, self.client.has_asked) = (Barrier::Libraries(Box::new(errand)), true);
+        (self.client.barrier, self.client.has_asked) = (Barrier::Libraries(Box::new(purpose)), true);
     }
 }
 

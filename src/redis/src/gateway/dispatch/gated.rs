@@ -1,4 +1,4 @@
-//! Decides which commands wait at the [gate](crate::gateway::gate).
+//! Decides which commands wait at the [gate](crate::gateway::messages::gate).
 
 use super::Dispatcher;
 use crate::command::{Command, Flags, Kind};

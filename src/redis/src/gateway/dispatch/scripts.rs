@@ -11,7 +11,7 @@ use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::broadcasts::NOT_BUSY;
-use crate::gateway::outbox::{KILL, Question, Scope};
+use crate::gateway::messages::outbox::{KILL, Question, Scope};
 use crate::parser::Args;
 use crate::script::{Script, ScriptOwner, Sharing, Tenure};
 use crate::value::{Error, Value};

@@ -7,10 +7,10 @@ use generation_proto::format::Feature;
 
 use super::{Client, Dispatcher, Progress};
 use crate::command::{Command, Word, integer};
-use crate::gateway::clients::Filter;
-use crate::gateway::monitor::Monitors;
-use crate::gateway::outbox::{Question, Scope};
-use crate::gateway::registry::Topic;
+use crate::gateway::introspection::clients::Filter;
+use crate::gateway::introspection::monitor::Monitors;
+use crate::gateway::messages::outbox::{Question, Scope};
+use crate::gateway::messages::registry::Topic;
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::procedure::NEEDS_UPGRADE;

@@ -13,9 +13,9 @@ use slab::Slab;
 
 use super::view::View;
 use crate::command::Command;
-use crate::gateway::calls::{ConnectionId, Ending, Owner, Target};
 use crate::gateway::connection::Connection;
 use crate::gateway::render::{Failure, transaction};
+use crate::gateway::requests::calls::{ConnectionId, Ending, Owner, Target};
 use crate::gateway::shared::{LegacyProcedure, Shared};
 use crate::procedure::program::{Asks, Item, Kind, ProgramWriter, Unit, UnitResult};
 use crate::procedure::{Run, Runner};

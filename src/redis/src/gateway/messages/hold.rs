@@ -11,12 +11,12 @@
 //! # Invariants
 //! - A hold lasts at most [`LONGEST`], and held writes start before the next one begins.
 //!
-//! Not here: who asks for it, and whether anybody listens for the event. That is in [`notices`](super::notices).
+//! Not here: who asks for it, and whether anybody listens for the event. That is in [`notices`](crate::gateway::notices).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::calls::ConnectionId;
+use crate::gateway::requests::calls::ConnectionId;
 
 /// For how long a move waits for the writes that have begun.
 const DRAIN: Duration = Duration::from_millis(500);
@@ -49,16 +49,16 @@ enum State {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Hold(State);
+pub(crate) struct Hold(State);
 
 impl Hold {
     #[inline]
-    pub(super) const fn is_on(&self) -> bool {
+    pub(crate) const fn is_on(&self) -> bool {
         matches!(self.0, State::On { .. })
     }
 
     /// Holds writes for a shard, if it can. Returns whether the shard may move. It is asked again until then.
-    pub(super) fn ask(
+    pub(crate) fn ask(
         &mut self,
         shard: u16,
         now: Instant,
@@ -84,7 +84,7 @@ impl Hold {
     }
 
     /// Follows the shards' leaders. Returns whether the hold has ended.
-    pub(super) fn tick(&mut self, now: Instant, has_moved: impl Fn(u16) -> bool) -> bool {
+    pub(crate) fn tick(&mut self, now: Instant, has_moved: impl Fn(u16) -> bool) -> bool {
         let State::On { since, shards, .. } = &mut self.0 else {
             self.0 = State::Off;
             return false;

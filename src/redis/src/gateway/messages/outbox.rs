@@ -10,15 +10,15 @@
 //! 0 deliver       messages (see crate::message)            u32 number of a message, u32 its receivers
 //! 1 match         u8 topic, a pattern                      u16 databases, u32 subscribers, the name as a string;
 //! 2 look up       u8 topic, names as strings               the empty name: there are too many
-//! 3 clients       see super::clients                       likewise
+//! 3 clients       see crate::gateway::introspection::clients                       likewise
 //! 4 labels        labels (see crate::notifications)        none
 //! 5 count         messages, which are not delivered        as for deliver
 //! 6 match within  u8 topic, a pattern as a string, then    as for match
 //!                 u16 databases and a prefix as a string
-//! 7 redirect      see super::invalidations                 likewise
+//! 7 redirect      see crate::gateway::invalidations                 likewise
 //! 8 flags         u16 flags of keyspace notifications      one byte from each core that does not apply them yet
 //! 18 libraries    nothing: they have changed (format 8)    none
-//! 19 monitor      see super::monitor (format 8)            likewise
+//! 19 monitor      see crate::gateway::introspection::monitor (format 8)            likewise
 //! ```
 //! The verbs from 26 need format 8.
 //! ```text
@@ -36,39 +36,39 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::calls::ConnectionId;
 use super::silence::Promises;
 use super::tracking::Options;
+use crate::gateway::requests::calls::ConnectionId;
 use crate::message::Message;
 use crate::notifications::{KeyspaceEvents, Label};
 use crate::value::Value;
 
-pub(super) const DELIVER: u8 = 0;
-pub(super) const MATCH: u8 = 1;
-pub(super) const LOOK_UP: u8 = 2;
-pub(super) const CLIENTS: u8 = 3;
-pub(super) const LABELS: u8 = 4;
-pub(super) const COUNT: u8 = 5;
-pub(super) const MATCH_WITHIN: u8 = 6;
-pub(super) const REDIRECT: u8 = 7;
-pub(super) const FLAGS: u8 = 8;
+pub(crate) const DELIVER: u8 = 0;
+pub(crate) const MATCH: u8 = 1;
+pub(crate) const LOOK_UP: u8 = 2;
+pub(crate) const CLIENTS: u8 = 3;
+pub(crate) const LABELS: u8 = 4;
+pub(crate) const COUNT: u8 = 5;
+pub(crate) const MATCH_WITHIN: u8 = 6;
+pub(crate) const REDIRECT: u8 = 7;
+pub(crate) const FLAGS: u8 = 8;
 /// Followed by the name of the identity whose scripts are meant, unless all are.
-pub(super) const KILL: u8 = 9;
-pub(super) const LIBRARIES: u8 = 18;
-pub(super) const MONITOR: u8 = 19;
-pub(super) const REDIRECT_REMOTE: u8 = 26;
-pub(super) const LISTENERS: u8 = 27;
-pub(super) const HOLD: u8 = 28;
-pub(super) const ASK_SILENCE: u8 = 29;
-pub(super) const WITHDRAW: u8 = 30;
-pub(super) const UNREACHED: u8 = 31;
+pub(crate) const KILL: u8 = 9;
+pub(crate) const LIBRARIES: u8 = 18;
+pub(crate) const MONITOR: u8 = 19;
+pub(crate) const REDIRECT_REMOTE: u8 = 26;
+pub(crate) const LISTENERS: u8 = 27;
+pub(crate) const HOLD: u8 = 28;
+pub(crate) const ASK_SILENCE: u8 = 29;
+pub(crate) const WITHDRAW: u8 = 30;
+pub(crate) const UNREACHED: u8 = 31;
 
 /// A client's id has its node above so many bits. It stays below 2^53, which JavaScript's numbers hold.
 const NUMBER_BITS: u32 = 38;
 const NUMBERED_NODES: u64 = 1 << (53 - NUMBER_BITS);
 
 /// What the ids of a node's clients begin with.
-pub(super) const fn first_number(node: u64) -> u64 {
+pub(crate) const fn first_number(node: u64) -> u64 {
     (node.wrapping_sub(1) % NUMBERED_NODES) << NUMBER_BITS
 }
 
@@ -106,7 +106,7 @@ impl Scope {
     }
 }
 
-/// A request for [`Gateway::answer`](super::Gateway::answer) of many cores, the sender's included.
+/// A request for [`Gateway::answer`](crate::gateway::Gateway::answer) of many cores, the sender's included.
 #[derive(Debug)]
 pub struct Broadcast {
     /// Identifies it to its sender. Later ones have higher numbers, from 1 on.
@@ -161,14 +161,14 @@ impl Broadcast {
 
 /// The messages of one command, block or script.
 #[derive(Debug)]
-pub(super) struct Publication {
-    pub(super) connection: ConnectionId,
+pub(crate) struct Publication {
+    pub(crate) connection: ConnectionId,
     /// Its entry in the connection's pipeline.
-    pub(super) seq: u64,
-    pub(super) messages: Vec<u8>,
-    pub(super) count: usize,
+    pub(crate) seq: u64,
+    pub(crate) messages: Vec<u8>,
+    pub(crate) count: usize,
     /// The reply of a block or script, which is committed. `None` for a command by itself.
-    pub(super) reply: Option<Vec<u8>>,
+    pub(crate) reply: Option<Vec<u8>>,
 }
 
 /// A publication that has not been delivered as a whole.
@@ -183,7 +183,7 @@ struct Queued {
 
 /// What is made of the answers to a question.
 #[derive(Debug)]
-pub(super) enum Question {
+pub(crate) enum Question {
     /// The names that have subscribers.
     Channels,
     CountPatterns,
@@ -205,9 +205,9 @@ pub(super) enum Question {
     Flags(KeyspaceEvents, Instant),
 }
 
-/// One of the [notices](super::notices). Those of a planned move have its shard.
+/// One of the [notices](crate::gateway::notices). Those of a planned move have its shard.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Notice {
+pub(crate) enum Notice {
     Listeners(u16),
     Hold(u16),
     Silence,
@@ -217,7 +217,7 @@ pub(super) enum Notice {
 
 /// Who waits for a broadcast.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(crate) enum Waiting {
     /// The publishers of so many messages. A batch of labels has none.
     Publishers(usize),
     Entry(ConnectionId, u64, Question),
@@ -233,7 +233,7 @@ pub(super) enum Waiting {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     publications: VecDeque<Queued>,
     labels: Vec<u8>,
     /// The last batch had labels, so messages go next.
@@ -251,7 +251,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn publish(&mut self, publication: Publication) {
+    pub(crate) fn publish(&mut self, publication: Publication) {
         self.publications.push_back(Queued {
             publication,
             sent: 0,
@@ -260,7 +260,7 @@ impl Outbox {
         self.flush(false);
     }
 
-    pub(super) fn label(&mut self, label: &Label<'_>) {
+    pub(crate) fn label(&mut self, label: &Label<'_>) {
         let has_gap = self.labels.len() > MAX_LABEL_BYTES;
         if has_gap {
             self.labels.clear();
@@ -269,13 +269,13 @@ impl Outbox {
         self.flush(has_gap);
     }
 
-    pub(super) fn ask(&mut self, scope: Scope, request: Vec<u8>, waiting: Waiting) {
+    pub(crate) fn ask(&mut self, scope: Scope, request: Vec<u8>, waiting: Waiting) {
         let broadcast = self.broadcast(scope, request, waiting);
         self.questions.push_back(broadcast);
     }
 
     /// Asks at the next tick whether all cores apply some flags, on behalf of an entry.
-    pub(super) fn confirm_flags(&mut self, (id, seq): (ConnectionId, u64), flags: KeyspaceEvents, until: Instant) {
+    pub(crate) fn confirm_flags(&mut self, (id, seq): (ConnectionId, u64), flags: KeyspaceEvents, until: Instant) {
         let request = [&[FLAGS][..], &flags.0.to_le_bytes()].concat();
         let broadcast = self.broadcast(
             Scope::Cluster,
@@ -285,31 +285,31 @@ impl Outbox {
         self.deferred.push(broadcast);
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.questions.extend(self.deferred.drain(..));
     }
 
     /// Makes a batch due. `has_gap`: messages may have been lost.
-    pub(super) fn flush(&mut self, has_gap: bool) {
+    pub(crate) fn flush(&mut self, has_gap: bool) {
         self.flush = self.flush.max(Some(has_gap));
     }
 
     #[inline]
-    pub(super) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.questions.is_empty() || (!self.is_delivering && self.flush.is_some())
     }
 
     /// Whether every message has been delivered, or its loss reported.
-    pub(super) const fn is_delivered(&self) -> bool {
+    pub(crate) const fn is_delivered(&self) -> bool {
         !self.is_delivering && self.flush.is_none()
     }
 
     /// How many batches have had messages or labels.
-    pub(super) const fn batches(&self) -> u64 {
+    pub(crate) const fn batches(&self) -> u64 {
         self.batches
     }
 
-    pub(super) fn next(&mut self) -> Option<Broadcast> {
+    pub(crate) fn next(&mut self) -> Option<Broadcast> {
         if !self.has_work() || !self.questions.is_empty() {
             return self.questions.pop_front();
         }
@@ -325,12 +325,12 @@ impl Outbox {
         Some(self.broadcast(Scope::Delivery { has_gap }, request, Waiting::Publishers(count)))
     }
 
-    pub(super) fn ended(&mut self, id: u64) -> Option<Waiting> {
+    pub(crate) fn ended(&mut self, id: u64) -> Option<Waiting> {
         self.waiting.remove(&id)
     }
 
     /// Ends a batch, whose messages had so many receivers. Returns the publications that it completes, each with all its counts.
-    pub(super) fn delivered(&mut self, mut counts: &[u64]) -> Vec<(Publication, Vec<u64>)> {
+    pub(crate) fn delivered(&mut self, mut counts: &[u64]) -> Vec<(Publication, Vec<u64>)> {
         let mut complete = Vec::new();
         while let Some(first) = self.publications.front_mut() {
             let lacking = first.publication.count - first.counts.len();

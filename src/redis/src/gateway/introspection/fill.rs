@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 /// A limit, and how much of it is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Fill {
-    pub(super) used_bytes: u64,
-    pub(super) max_bytes: u64,
+pub(crate) struct Fill {
+    pub(crate) used_bytes: u64,
+    pub(crate) max_bytes: u64,
     /// The database whose quota it is. `None`: it is the node's budget.
-    pub(super) database: Option<u8>,
+    pub(crate) database: Option<u8>,
 }
 
 /// What a node's replicas hold of one database.
 #[derive(Debug, Default)]
-pub(super) struct Holdings {
-    pub(super) database: u8,
+pub(crate) struct Holdings {
+    pub(crate) database: u8,
     /// By shard.
     used_bytes: BTreeMap<u16, u64>,
     /// The thousandths of its part of the quota that the fullest shard cannot evict.
@@ -23,7 +23,7 @@ pub(super) struct Holdings {
 }
 
 impl Holdings {
-    pub(super) fn of(database: u8) -> Self {
+    pub(crate) fn of(database: u8) -> Self {
         Self {
             database,
             ..Self::default()
@@ -31,7 +31,7 @@ impl Holdings {
     }
 
     /// Takes the counter `shard.SHARD.NAME`.
-    pub(super) fn add(&mut self, shard: &str, name: &str, value: u64) -> Option<()> {
+    pub(crate) fn add(&mut self, shard: &str, name: &str, value: u64) -> Option<()> {
         let (number, name) = name.strip_prefix("database.")?.split_once('.')?;
         (number.parse() == Ok(self.database)).then_some(())?;
         match name {
@@ -44,7 +44,7 @@ impl Holdings {
 
     /// The nearest limit. `get` gives the node's counters and the sums over its replicas, and the cluster has so many
     /// `shards`.
-    pub(super) fn fill(&self, get: impl Fn(&str) -> u64, shards: u16) -> Fill {
+    pub(crate) fn fill(&self, get: impl Fn(&str) -> u64, shards: u16) -> Fill {
         let setting = |name| get(&format!("database.{}.{name}", self.database));
         let (budget, quota) = (get("memory_budget_bytes"), setting("quota_bytes"));
         let mut used_bytes: u64 = self.used_bytes.values().sum();

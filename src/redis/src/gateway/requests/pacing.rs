@@ -13,10 +13,10 @@ const TARGET: Duration = Duration::from_secs(2);
 
 /// A write, by the key of its call.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Paced {
-    pub(super) key: usize,
-    pub(super) len_bytes: usize,
-    pub(super) deadline: Instant,
+pub(crate) struct Paced {
+    pub(crate) key: usize,
+    pub(crate) len_bytes: usize,
+    pub(crate) deadline: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -38,17 +38,17 @@ impl Line {
 
 /// A line for each shard that has lately refused a write for overload.
 #[derive(Debug, Default)]
-pub(super) struct Pacing(BTreeMap<u16, Line>);
+pub(crate) struct Pacing(BTreeMap<u16, Line>);
 
 impl Pacing {
     #[inline]
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Whether a write may be sent. If not, [`Pacing::next`] returns it later.
     #[cold]
-    pub(super) fn admits(&mut self, shard: u16, write: Paced, now: Instant) -> bool {
+    pub(crate) fn admits(&mut self, shard: u16, write: Paced, now: Instant) -> bool {
         let Some(line) = self
             .0
             .get_mut(&shard)
@@ -67,7 +67,7 @@ impl Pacing {
 
     /// Notes the end of an attempt.
     #[cold]
-    pub(super) fn ended(&mut self, shard: u16, key: usize, is_refused: bool, now: Instant) {
+    pub(crate) fn ended(&mut self, shard: u16, key: usize, is_refused: bool, now: Instant) {
         if is_refused {
             self.0.entry(shard).or_default();
         }
@@ -90,7 +90,7 @@ impl Pacing {
 
     /// Frees the room of a write that was admitted and could not be sent.
     #[cold]
-    pub(super) fn unsent(&mut self, shard: u16, key: usize) {
+    pub(crate) fn unsent(&mut self, shard: u16, key: usize) {
         if let Some(line) = self.0.get_mut(&shard) {
             line.released_bytes -= line.released.remove(&key).map_or(0, |(_, bytes)| bytes);
         }
@@ -98,7 +98,7 @@ impl Pacing {
 
     /// The next write to send. One whose deadline has come gets a last attempt, whose answer ends it.
     #[cold]
-    pub(super) fn next(&mut self, now: Instant) -> Option<usize> {
+    pub(crate) fn next(&mut self, now: Instant) -> Option<usize> {
         self.0.retain(|_, line| {
             let is_empty = line.waiting.is_empty() && line.released.is_empty();
             !(is_empty && line.window.admits(now, 0) && line.window.limit_bytes().is_none())

@@ -13,25 +13,25 @@ use super::calls::Ending;
 
 /// The end of a read's call.
 #[derive(Debug)]
-pub(super) struct Overtaker {
-    pub(super) request: Submission,
-    pub(super) ending: Ending,
-    pub(super) reply: KeptReply,
+pub(crate) struct Overtaker {
+    pub(crate) request: Submission,
+    pub(crate) ending: Ending,
+    pub(crate) reply: KeptReply,
 }
 
 /// A reply that owns its bytes.
 #[derive(Debug)]
-pub(super) struct KeptReply(BytesMut);
+pub(crate) struct KeptReply(BytesMut);
 
 impl KeptReply {
-    pub(super) fn get(&self) -> Reply<'_> {
+    pub(crate) fn get(&self) -> Reply<'_> {
         Reply::decode_first(&mut &self.0[..]).expect("invariant: it was encoded here")
     }
 }
 
 /// The overtakers of one connection.
 #[derive(Debug, Default)]
-pub(super) struct Overtakers {
+pub(crate) struct Overtakers {
     by_entry: BTreeMap<u64, Overtaker>,
     /// The length of their replies.
     bytes: usize,
@@ -39,18 +39,18 @@ pub(super) struct Overtakers {
 
 impl Overtakers {
     #[inline]
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
     /// The memory of their replies, in bytes.
     #[inline]
-    pub(super) const fn size(&self) -> usize {
+    pub(crate) const fn size(&self) -> usize {
         self.bytes
     }
 
     #[cold]
-    pub(super) fn keep(&mut self, seq: u64, request: Submission, reply: &Reply<'_>, ending: Ending) {
+    pub(crate) fn keep(&mut self, seq: u64, request: Submission, reply: &Reply<'_>, ending: Ending) {
         let mut encoded = BytesMut::new();
         reply.encode(&mut encoded);
         self.bytes += encoded.len();
@@ -59,11 +59,11 @@ impl Overtakers {
     }
 
     /// The entries that have one, from `first` on.
-    pub(super) fn seqs_from(&self, first: u64) -> impl Iterator<Item = u64> {
+    pub(crate) fn seqs_from(&self, first: u64) -> impl Iterator<Item = u64> {
         self.by_entry.range(first..).map(|(seq, _)| *seq)
     }
 
-    pub(super) fn take(&mut self, seq: u64) -> Option<Overtaker> {
+    pub(crate) fn take(&mut self, seq: u64) -> Option<Overtaker> {
         self.by_entry
             .remove(&seq)
             .inspect(|taken| self.bytes -= taken.reply.0.len())

@@ -24,9 +24,9 @@ const LEASE: Duration = Duration::from_secs(1);
 
 /// A function, as a call needs it.
 #[derive(Debug)]
-pub(super) struct Callee {
-    pub(super) library: Arc<Script>,
-    pub(super) only_reads: bool,
+pub(crate) struct Callee {
+    pub(crate) library: Arc<Script>,
+    pub(crate) only_reads: bool,
 }
 
 /// One state of the catalog.
@@ -41,21 +41,21 @@ struct Known {
 
 /// A read that is under way.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(crate) struct Reading {
     number: u64,
     since: Instant,
     known: Arc<Known>,
 }
 
 impl Reading {
-    pub(super) fn tag(&self) -> Option<u64> {
+    pub(crate) fn tag(&self) -> Option<u64> {
         self.known.tag
     }
 }
 
 /// A request about the libraries that a connection waits for.
 #[derive(Debug)]
-pub(super) enum Errand {
+pub(crate) enum CatalogRequest {
     /// Its command is offered again afterwards.
     Read(Reading),
     /// With the reply to its command, if the change is made.
@@ -64,7 +64,7 @@ pub(super) enum Errand {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Functions {
+pub(crate) struct Functions {
     known: Arc<Known>,
     leased_until: Option<Instant>,
     /// The numbers of the last read that has begun, of the one that gave the copy, and of the last one before a change.
@@ -74,27 +74,27 @@ pub(super) struct Functions {
 }
 
 impl Functions {
-    pub(super) fn libraries(&self) -> &Libraries {
+    pub(crate) fn libraries(&self) -> &Libraries {
         &self.known.libraries
     }
 
-    pub(super) fn find(&self, name: &[u8]) -> Option<&Callee> {
+    pub(crate) fn find(&self, name: &[u8]) -> Option<&Callee> {
         let callees = &self.known.callees;
         callees
             .get(name)
             .or_else(|| callees.get(&name.get(..name.len().min(256))?.to_ascii_lowercase()))
     }
 
-    pub(super) fn is_leased(&self, now: Instant) -> bool {
+    pub(crate) fn is_leased(&self, now: Instant) -> bool {
         self.leased_until.is_some_and(|until| now < until)
     }
 
     /// Notes that the libraries have changed.
-    pub(super) const fn drop_lease(&mut self) {
+    pub(crate) const fn drop_lease(&mut self) {
         (self.leased_until, self.outdated) = (None, self.begun);
     }
 
-    pub(super) fn begin_reading(&mut self, now: Instant) -> Reading {
+    pub(crate) fn begin_reading(&mut self, now: Instant) -> Reading {
         self.begun += 1;
         Reading {
             number: self.begun,
@@ -103,7 +103,7 @@ impl Functions {
         }
     }
 
-    pub(super) fn end_reading(&mut self, reading: Reading, answer: Answer) -> Result<(), Error> {
+    pub(crate) fn end_reading(&mut self, reading: Reading, answer: Answer) -> Result<(), Error> {
         let known = match answer {
             Answer::Refused(refusal) => return Err(refusal.0),
             _ if reading.number < self.taken => return Ok(()),

@@ -33,7 +33,7 @@ pub type ConnectionId = usize;
 
 /// Who gets a call's ending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(crate) enum Owner {
     /// An entry of the connection's pipeline.
     Entry(u64),
     /// So many entries of one slot, from this one on.
@@ -52,7 +52,7 @@ pub(super) enum Owner {
 
 /// Where a call goes.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Target {
+pub(crate) enum Target {
     Slot(u16),
     Shard(u16),
     /// This node, which needs no session.
@@ -60,7 +60,7 @@ pub(super) enum Target {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(crate) enum Ending {
     /// The reply holds the result.
     Executed,
     /// It was not executed, and would be refused again.
@@ -74,10 +74,10 @@ pub(super) enum Ending {
 }
 
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) connection: ConnectionId,
-    pub(super) owner: Owner,
-    pub(super) request: Submission,
+pub(crate) struct Call {
+    pub(crate) connection: ConnectionId,
+    pub(crate) owner: Owner,
+    pub(crate) request: Submission,
     deadline: Instant,
     /// The shard, if it needs a session there.
     shard: Option<u16>,
@@ -89,7 +89,7 @@ pub(super) struct Call {
 }
 
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(crate) struct Calls {
     slab: Slab<Call>,
     requests: Vec<(ConnectionId, Submission)>,
     waiting: BinaryHeap<Reverse<(Instant, usize)>>,
@@ -102,7 +102,7 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(node: &Node) -> Self {
+    pub(crate) fn new(node: &Node) -> Self {
         Self {
             slab: Slab::new(),
             requests: Vec::new(),
@@ -115,39 +115,39 @@ impl Calls {
         }
     }
 
-    pub(super) fn set_session_window(&mut self, window: u64) {
+    pub(crate) fn set_session_window(&mut self, window: u64) {
         if let Some(sessions) = &mut self.sessions {
             sessions.window_len = window as usize;
         }
     }
 
-    pub(super) fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
+    pub(crate) fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
         &mut self.requests
     }
 
     #[inline]
-    pub(super) fn shard_of(&self, slot: u16) -> u16 {
+    pub(crate) fn shard_of(&self, slot: u16) -> u16 {
         self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard
     }
 
-    pub(super) fn set_ranges(&mut self, ranges: &[SlotRange]) {
+    pub(crate) fn set_ranges(&mut self, ranges: &[SlotRange]) {
         ranges.clone_into(&mut self.ranges);
         if let Some(sessions) = &mut self.sessions {
             sessions.grow(ranges.len());
         }
     }
 
-    pub(super) fn ranges(&self) -> &[SlotRange] {
+    pub(crate) fn ranges(&self) -> &[SlotRange] {
         &self.ranges
     }
 
-    pub(super) fn retries(&self) -> u64 {
+    pub(crate) fn retries(&self) -> u64 {
         self.retries
     }
 
     /// Starts a call. It is attempted at least once, whatever its deadline.
     #[inline]
-    pub(super) fn start(
+    pub(crate) fn start(
         &mut self,
         (connection, owner): (ConnectionId, Owner),
         target: Target,
@@ -180,7 +180,7 @@ impl Calls {
 
     /// Handles a reply. Returns its call if that has ended. The calls of an abandoned connection are not retried.
     #[inline]
-    pub(super) fn replied(
+    pub(crate) fn replied(
         &mut self,
         reply: &Reply<'_>,
         now: Instant,
@@ -217,7 +217,7 @@ impl Calls {
     /// until the session's next write, and refuse others for lack of room. Returns whether it has started such a call, on the same
     /// connection.
     #[inline]
-    pub(super) fn acknowledge(&mut self, ended: &Call, now: Instant) -> bool {
+    pub(crate) fn acknowledge(&mut self, ended: &Call, now: Instant) -> bool {
         ended.request.opcode() == Opcode::Job.code() && self.start_empty_procedure(ended, now).is_some()
     }
 
@@ -254,12 +254,12 @@ impl Calls {
     }
 
     /// Who waits for a reply.
-    pub(super) fn owner_of(&self, reply: &Reply<'_>) -> (ConnectionId, Owner) {
+    pub(crate) fn owner_of(&self, reply: &Reply<'_>) -> (ConnectionId, Owner) {
         let call = &self.slab[reply.id as usize];
         (call.connection, call.owner)
     }
 
-    pub(super) fn retry_due(&mut self, now: Instant) {
+    pub(crate) fn retry_due(&mut self, now: Instant) {
         while let Some(&Reverse((_, key))) = self.waiting.peek().filter(|Reverse((at, _))| *at <= now) {
             self.waiting.pop();
             self.attempt(key, now);
@@ -277,7 +277,7 @@ impl Calls {
         }
     }
 
-    pub(super) fn next_retry(&self) -> Option<Instant> {
+    pub(crate) fn next_retry(&self) -> Option<Instant> {
         self.waiting.peek().map(|Reverse((at, _))| *at)
     }
 

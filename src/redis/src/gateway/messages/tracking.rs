@@ -1,7 +1,7 @@
 //! Client-side caching: the keys that the connections of one core may have cached, and the invalidations that they are owed.
 //!
 //! # Invariants
-//! - A key is tracked before its read is sent, and only while its shard's changes are [followed](super::Host::feed). Otherwise it is
+//! - A key is tracked before its read is sent, and only while its shard's changes are [followed](crate::gateway::Host::feed). Otherwise it is
 //!   invalidated right after its reply.
 //! - An invalidation follows the replies to all commands that had started when it became due. So no reply with the old value overtakes it.
 //! - A change invalidates a key only if a read of it has not seen that change, and ends its tracking only if none has.
@@ -19,13 +19,13 @@ use std::time::Instant;
 
 use generation_proto::keyspace::DATABASES;
 
-pub(super) use self::reads::Seen;
+pub(crate) use self::reads::Seen;
 use self::reads::{Read, Reads};
 use self::recent::Recent;
-use super::calls::ConnectionId;
+use crate::gateway::requests::calls::ConnectionId;
 
 /// The channel on which a RESP2 connection gets the invalidations that are redirected to it.
-pub(super) const CHANNEL: &[u8] = b"__redis__:invalidate";
+pub(crate) const CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// The memory of one identity's keys on a core, and of the invalidations that wait for one connection, in bytes.
 const MAX_IDENTITY_BYTES: usize = 32 << 20;
@@ -41,19 +41,19 @@ const OWN_WRITES: usize = 1_024;
 type Key = Rc<[u8]>;
 
 /// A shard, and the version of one of its changes.
-pub(super) type Stamp = (u16, u64);
+pub(crate) type Stamp = (u16, u64);
 
 /// The change that an invalidation is for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Cause {
-    pub(super) stamp: Stamp,
+pub(crate) struct Cause {
+    pub(crate) stamp: Stamp,
     /// A read has seen it if it has seen this version.
-    pub(super) visible_from: u64,
+    pub(crate) visible_from: u64,
 }
 
 /// Which keys a connection is told of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(crate) enum Mode {
     /// Those that it reads.
     #[default]
     Reads,
@@ -67,14 +67,14 @@ pub(super) enum Mode {
 
 /// The arguments of `CLIENT TRACKING ON`.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Options {
-    pub(super) mode: Mode,
+pub(crate) struct Options {
+    pub(crate) mode: Mode,
     /// The id of the client that gets the invalidations.
-    pub(super) redirect: Option<u64>,
-    pub(super) skips_own_writes: bool,
-    pub(super) prefixes: Vec<Key>,
+    pub(crate) redirect: Option<u64>,
+    pub(crate) skips_own_writes: bool,
+    pub(crate) prefixes: Vec<Key>,
     /// The databases in which the prefixes are followed, a bit for each.
-    pub(super) databases: u16,
+    pub(crate) databases: u16,
 }
 
 #[derive(Debug)]
@@ -100,7 +100,7 @@ struct Tracked {
 
 /// One connection that tracks.
 #[derive(Debug)]
-pub(super) struct Tracker {
+pub(crate) struct Tracker {
     identity: Rc<str>,
     options: Options,
     /// The databases that it has cached keys of, a bit for each.
@@ -115,25 +115,25 @@ pub(super) struct Tracker {
     settled: u64,
     owed_bytes: usize,
     /// Until when its invalidations wait for more of the same command.
-    pub(super) joins_until: Option<Instant>,
+    pub(crate) joins_until: Option<Instant>,
     own_writes: VecDeque<Stamp>,
     /// Invalidations are on their way to the target of its redirect.
-    pub(super) is_redirecting: bool,
+    pub(crate) is_redirecting: bool,
     /// That target has gone.
-    pub(super) is_broken: bool,
+    pub(crate) is_broken: bool,
 }
 
 impl Tracker {
-    pub(super) const fn options(&self) -> &Options {
+    pub(crate) const fn options(&self) -> &Options {
         &self.options
     }
 
-    pub(super) fn identity(&self) -> &str {
+    pub(crate) fn identity(&self) -> &str {
         &self.identity
     }
 
     /// Its memory, in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         let prefixes = self.options.prefixes.iter().map(|prefix| KEY_BYTES + prefix.len());
         self.key_bytes
             + self.reads.size()
@@ -220,7 +220,7 @@ impl Tracker {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Tracking {
+pub(crate) struct Tracking {
     trackers: BTreeMap<ConnectionId, Tracker>,
     /// By database.
     readers: [BTreeMap<Key, BTreeSet<ConnectionId>>; DATABASES as usize],
@@ -235,25 +235,25 @@ pub(super) struct Tracking {
 
 impl Tracking {
     #[inline]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.trackers.is_empty()
     }
 
     /// The connections that track keys.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.trackers.len()
     }
 
-    pub(super) fn get(&self, id: ConnectionId) -> Option<&Tracker> {
+    pub(crate) fn get(&self, id: ConnectionId) -> Option<&Tracker> {
         self.trackers.get(&id)
     }
 
-    pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Tracker> {
+    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Tracker> {
         self.trackers.get_mut(&id)
     }
 
     /// Starts tracking, or changes its options. The prefixes include all earlier ones.
-    pub(super) fn start(&mut self, id: ConnectionId, identity: Rc<str>, options: Options) {
+    pub(crate) fn start(&mut self, id: ConnectionId, identity: Rc<str>, options: Options) {
         for prefix in &options.prefixes {
             let of_length = self.prefixes.entry(prefix.len()).or_default();
             of_length.entry(Rc::clone(prefix)).or_default().insert(id);
@@ -278,7 +278,7 @@ impl Tracking {
         (tracker.options, tracker.is_broken) = (options, false);
     }
 
-    pub(super) fn stop(&mut self, id: ConnectionId) {
+    pub(crate) fn stop(&mut self, id: ConnectionId) {
         self.forget_all(id);
         self.woken.remove(&id);
         let Some(tracker) = self.trackers.remove(&id) else {
@@ -295,12 +295,12 @@ impl Tracking {
     }
 
     /// Tracks a key of a database and a shard that a connection is about to read.
-    pub(super) fn track(&mut self, id: ConnectionId, place: (u8, u16), key: &[u8]) {
+    pub(crate) fn track(&mut self, id: ConnectionId, place: (u8, u16), key: &[u8]) {
         self.add_read(id, place, key, |reads| Some(&mut reads.current().reads));
     }
 
     /// Notes that a connection is about to run a script whose reads it may cache.
-    pub(super) fn track_script(&mut self, id: ConnectionId) {
+    pub(crate) fn track_script(&mut self, id: ConnectionId) {
         if let Some(tracker) = self.trackers.get_mut(&id) {
             tracker.reads.current().script_since.get_or_insert(self.recent.start());
         }
@@ -308,13 +308,13 @@ impl Tracking {
 
     /// Whether a procedure of a connection's entries from `first` on is to report the keys that its scripts read.
     #[inline]
-    pub(super) fn wants_reads(&self, id: ConnectionId, first: u64) -> bool {
+    pub(crate) fn wants_reads(&self, id: ConnectionId, first: u64) -> bool {
         let has_script = |tracker: &Tracker| tracker.reads.script_since(&(first..=u64::MAX)).is_some();
         !self.is_empty() && self.get(id).is_some_and(has_script)
     }
 
     /// Tracks a key that a script among some entries has read. The empty key stands for keys that are not known.
-    pub(super) fn track_reported(
+    pub(crate) fn track_reported(
         &mut self,
         (id, entries): (ConnectionId, &RangeInclusive<u64>),
         place: (u8, u16),
@@ -335,14 +335,14 @@ impl Tracking {
     }
 
     /// Notes which changes a shard's reply to some of a connection's entries has seen.
-    pub(super) fn replied(&mut self, id: ConnectionId, entries: &RangeInclusive<u64>, shard: u16, seen: Seen) {
+    pub(crate) fn replied(&mut self, id: ConnectionId, entries: &RangeInclusive<u64>, shard: u16, seen: Seen) {
         if let Some(tracker) = self.trackers.get_mut(&id) {
             tracker.reads.replied(entries, shard, seen);
         }
     }
 
     /// Notes that the changes of a database in a shard arrive, or that some have not.
-    pub(super) fn follow(&mut self, place: (u8, u16), is_followed: bool) {
+    pub(crate) fn follow(&mut self, place: (u8, u16), is_followed: bool) {
         self.recent.follow(place, is_followed);
     }
 
@@ -389,14 +389,14 @@ impl Tracking {
     }
 
     /// Invalidates a key that a connection is about to read, because its changes would not be seen.
-    pub(super) fn refuse(&mut self, id: ConnectionId, database: u8, key: &[u8]) {
+    pub(crate) fn refuse(&mut self, id: ConnectionId, database: u8, key: &[u8]) {
         if let Some(tracker) = self.trackers.get_mut(&id) {
             tracker.owe(Some((database, key.into())), None);
         }
     }
 
     /// Invalidates a key that a connection is about to write, so that it reads its own write before the change arrives here.
-    pub(super) fn overwrite(&mut self, id: ConnectionId, database: u8, key: &[u8]) {
+    pub(crate) fn overwrite(&mut self, id: ConnectionId, database: u8, key: &[u8]) {
         let is_told = self.get(id).is_some_and(|tracker| !tracker.options.skips_own_writes);
         if is_told && self.forget(id, database, &key.into()) {
             self.refuse(id, database, key);
@@ -404,7 +404,7 @@ impl Tracking {
     }
 
     /// Notes the last change of a connection's write.
-    pub(super) fn written(&mut self, id: ConnectionId, stamp: Stamp) {
+    pub(crate) fn written(&mut self, id: ConnectionId, stamp: Stamp) {
         if let Some(tracker) = self.get_mut(id).filter(|tracker| tracker.options.skips_own_writes) {
             if tracker.own_writes.len() == OWN_WRITES {
                 tracker.own_writes.pop_front();
@@ -415,7 +415,7 @@ impl Tracking {
 
     /// Invalidates a key that has changed. Connections that track prefixes are told at `joins_until`, with what else
     /// has changed by then.
-    pub(super) fn changed(&mut self, (database, key): (u8, &[u8]), cause: Cause, joins_until: Option<Instant>) {
+    pub(crate) fn changed(&mut self, (database, key): (u8, &[u8]), cause: Cause, joins_until: Option<Instant>) {
         self.recent.change(database, key);
         let lengths = self.prefixes.range(..=key.len());
         let by_prefix = lengths.filter_map(|(len, prefixes)| prefixes.get(&key[..*len]));
@@ -441,7 +441,7 @@ impl Tracking {
     }
 
     /// Tells the connections that may have cached keys of these databases to drop everything, if `is_meant` says so of them.
-    pub(super) fn flush_where(&mut self, databases: u16, is_meant: impl Fn(ConnectionId, Mode) -> bool) {
+    pub(crate) fn flush_where(&mut self, databases: u16, is_meant: impl Fn(ConnectionId, Mode) -> bool) {
         let all = self.trackers.iter();
         let meant =
             all.filter(|(id, tracker)| tracker.databases & databases != 0 && is_meant(**id, tracker.options.mode));
@@ -451,16 +451,16 @@ impl Tracking {
     }
 
     /// The databases whose changes are needed, a bit for each.
-    pub(super) fn databases(&self) -> u16 {
+    pub(crate) fn databases(&self) -> u16 {
         self.trackers.values().fold(0, |all, tracker| all | tracker.databases)
     }
 
-    pub(super) fn next_woken(&mut self) -> Option<ConnectionId> {
+    pub(crate) fn next_woken(&mut self) -> Option<ConnectionId> {
         self.woken.pop_first()
     }
 
     /// Takes the invalidations that follow no unanswered entry of a connection's pipeline. `None` stands for everything.
-    pub(super) fn take_due(&mut self, id: ConnectionId, unanswered: Range<u64>) -> Vec<Option<Key>> {
+    pub(crate) fn take_due(&mut self, id: ConnectionId, unanswered: Range<u64>) -> Vec<Option<Key>> {
         let Some(tracker) = self.trackers.get_mut(&id) else {
             return Vec::new();
         };

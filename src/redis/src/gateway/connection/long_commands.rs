@@ -6,7 +6,7 @@ use generation_proto::submission::Submission;
 use super::{Connection, Refusal};
 use crate::command::Command;
 use crate::gateway::intake::{self, ELEMENT_COPIES, Intake, STRING_COPIES};
-use crate::gateway::long::unit_of;
+use crate::gateway::oversized::unit_of;
 use crate::gateway::parts::{Parts, Source};
 use crate::gateway::pipeline::{Class, State};
 use crate::gateway::shared::Shared;

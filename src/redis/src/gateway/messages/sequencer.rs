@@ -36,9 +36,9 @@ const ITEM_BYTES: usize = 128;
 
 /// An event that owns its bytes.
 #[derive(Debug)]
-pub(super) struct Announcement {
-    pub(super) database: u8,
-    pub(super) shard: u16,
+pub(crate) struct Announcement {
+    pub(crate) database: u8,
+    pub(crate) shard: u16,
     class: u8,
     name: Box<[u8]>,
     key: Rc<[u8]>,
@@ -55,7 +55,7 @@ impl Announcement {
         }
     }
 
-    pub(super) fn event(&self) -> Event<'_> {
+    pub(crate) fn event(&self) -> Event<'_> {
         Event {
             database: self.database,
             class: self.class,
@@ -190,7 +190,7 @@ fn preludes(place: (u8, u16), key: &[u8], had_expired: bool, is_new: bool) -> im
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Sequencer {
+pub(crate) struct Sequencer {
     lanes: BTreeMap<(u8, u16), Lane>,
     waiting_bytes: usize,
     due: VecDeque<Announcement>,
@@ -199,7 +199,7 @@ pub(super) struct Sequencer {
 
 impl Sequencer {
     /// Takes a change or a mark. `awaits`: the flags whose events come in labels.
-    pub(super) fn add_notice(&mut self, database: u8, notice: &Notice<'_>, awaits: KeyspaceEvents, now: Instant) {
+    pub(crate) fn add_notice(&mut self, database: u8, notice: &Notice<'_>, awaits: KeyspaceEvents, now: Instant) {
         let place = (database, notice.shard);
         let is_edit = (notice.kind, notice.expires_at_ms) == (NoticeKind::Delete, Notice::BECAME_COLLECTION);
         let fallback = Event::of_notice(database, notice).filter(|_| !is_edit);
@@ -236,7 +236,7 @@ impl Sequencer {
     }
 
     /// Takes a label's events in some databases.
-    pub(super) fn add_label(&mut self, label: &Label<'_>, databases: u16, now: Instant) {
+    pub(crate) fn add_label(&mut self, label: &Label<'_>, databases: u16, now: Instant) {
         let mut by_database = BTreeMap::<u8, Vec<Announcement>>::new();
         for event in label.events().filter(|event| databases >> event.database & 1 == 1) {
             let announcement = Announcement::new((event.database, label.shard), event);
@@ -258,30 +258,30 @@ impl Sequencer {
     }
 
     /// Notes that changes of a database in a shard may not come.
-    pub(super) fn unfollow(&mut self, place: (u8, u16)) {
+    pub(crate) fn unfollow(&mut self, place: (u8, u16)) {
         if let Some(lane) = self.lanes.get_mut(&place) {
             lane.is_followed = false;
         }
     }
 
     /// Ends the waits that are over.
-    pub(super) fn tick(&mut self, now: Instant) {
+    pub(crate) fn tick(&mut self, now: Instant) {
         for place in self.lanes.keys().copied().collect::<Vec<_>>() {
             self.advance(place, now);
         }
     }
 
     #[inline]
-    pub(super) fn has_due(&self) -> bool {
+    pub(crate) fn has_due(&self) -> bool {
         !self.due.is_empty()
     }
 
-    pub(super) fn next_due(&mut self) -> Option<Announcement> {
+    pub(crate) fn next_due(&mut self) -> Option<Announcement> {
         self.due.pop_front().inspect(|due| self.due_bytes -= due.size())
     }
 
     /// Drops the events that are due if they are too many. Returns whether it has.
-    pub(super) fn shed(&mut self) -> bool {
+    pub(crate) fn shed(&mut self) -> bool {
         let is_overfull = self.due_bytes > MAX_DUE_BYTES;
         if is_overfull {
             (self.due, self.due_bytes) = Default::default();

@@ -10,24 +10,24 @@ use generation_proto::{Consistency, Frame, Limits, Operation, Request, RequestOp
 use crate::value::{Error, PAGE};
 
 /// The length from which a value is not copied out of an input that it has nearly to itself, in bytes.
-pub(super) const LONG_BYTES: usize = 16 << 10;
+pub(crate) const LONG_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Frames {
+pub(crate) struct Frames {
     chunks: Chunks,
-    pub(super) routing: Routing,
+    pub(crate) routing: Routing,
     /// The databases that are read on leases, a bit for each.
-    pub(super) leased: u16,
+    pub(crate) leased: u16,
     /// The input whose commands are being started, if a plain request may keep it.
-    pub(super) input: Option<Bytes>,
+    pub(crate) input: Option<Bytes>,
 }
 
 impl Frames {
-    pub(super) fn request(&mut self, operation: Operation<'_>, options: RequestOptions) -> Frame {
+    pub(crate) fn request(&mut self, operation: Operation<'_>, options: RequestOptions) -> Frame {
         frame(&mut self.chunks, operation, options)
     }
 
-    pub(super) fn in_database(&mut self, database: u8, operation: Operation<'_>) -> Frame {
+    pub(crate) fn in_database(&mut self, database: u8, operation: Operation<'_>) -> Frame {
         self.request(
             operation,
             RequestOptions {
@@ -52,7 +52,7 @@ impl Frames {
 
     /// A request for some steps of one slot: a plain one if there is one for them, which is cheaper, or else a transaction.
     #[inline]
-    pub(super) fn steps(&mut self, place: (u16, u8), steps: &[Step<'_>], limits: &Limits) -> Result<Submission, Error> {
+    pub(crate) fn steps(&mut self, place: (u16, u8), steps: &[Step<'_>], limits: &Limits) -> Result<Submission, Error> {
         if let [step] = steps
             && let Some(plain) = self.plain(place, step)
         {
@@ -122,7 +122,7 @@ impl Frames {
     }
 
     /// A transaction in which, as in Redis, a step's error does not stop the others.
-    pub(super) fn transaction(
+    pub(crate) fn transaction(
         &mut self,
         database: u8,
         compares: &[Compare<'_>],
@@ -133,7 +133,7 @@ impl Frames {
     }
 
     /// A transaction that reads versions, and that a leader answers without a round trip to its followers.
-    pub(super) fn unconfirmed(&mut self, database: u8, reads: &[Step<'_>], limits: &Limits) -> Result<Frame, Error> {
+    pub(crate) fn unconfirmed(&mut self, database: u8, reads: &[Step<'_>], limits: &Limits) -> Result<Frame, Error> {
         self.transaction_with(database, &[], reads, limits, |options| {
             if options.consistency == Consistency::Linearizable {
                 options.consistency = Routing::UNCONFIRMED;
@@ -171,13 +171,13 @@ impl Frames {
         }
     }
 
-    pub(super) fn query(&mut self, database: u8, query: Query<'_>) -> Frame {
+    pub(crate) fn query(&mut self, database: u8, query: Query<'_>) -> Frame {
         let operation = Operation::Query(query);
         self.request(operation, self.options(database, &operation))
     }
 
     /// A copy of a query, for a later part. A body begins with its [`Resume`].
-    pub(super) fn resumed(&mut self, frame: &Frame, resume: Resume) -> Frame {
+    pub(crate) fn resumed(&mut self, frame: &Frame, resume: Resume) -> Frame {
         let (options, body) = frame.payload.split_at(frame.options_len.into());
         let payload = self.chunks.payload(frame.payload.len(), |out| {
             out.put_slice(options);
@@ -190,7 +190,7 @@ impl Frames {
 }
 
 /// Encodes a request that is not plain.
-pub(super) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: RequestOptions) -> Frame {
+pub(crate) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: RequestOptions) -> Frame {
     let len = match operation {
         Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
         Operation::Job(procedure) => procedure.program.len(),

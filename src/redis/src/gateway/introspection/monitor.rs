@@ -1,11 +1,11 @@
 //! `MONITOR`. At every tick, a monitor's core collects from all cores the commands that they have recorded for it.
 //!
-//! A core records only while it has been asked lately. It does that through a [mode](super::dispatch) of each
+//! A core records only while it has been asked lately. It does that through a [mode](crate::gateway::dispatch) of each
 //! connection, so a command costs nothing more at other times. Whatever finds no room is counted and left out, so no
 //! client waits for a monitor.
 //!
 //! # Format
-//! From format 8 on, after the verb of the [broadcast](super::outbox). Numbers are little-endian.
+//! From format 8 on, after the verb of the [broadcast](crate::gateway::messages::outbox). Numbers are little-endian.
 //! ```text
 //! request  u64 id of the monitor's client, u8 1 to record or 0 to stop
 //! record   u8 0, u64 Unix milliseconds, u32 length and a line; u8 1, u64 commands that were left out;
@@ -19,14 +19,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf as _;
 
-use super::calls::ConnectionId;
-use super::outbox::{MONITOR, Outbox, Scope, Waiting};
 use crate::command::{Command, Flags};
+use crate::gateway::messages::outbox::{MONITOR, Outbox, Scope, Waiting};
+use crate::gateway::requests::calls::ConnectionId;
 use crate::parser::Args;
 use crate::procedure::program::{put_string, take_string};
 
 /// The monitors of a cluster.
-pub(super) const MAX_MONITORS: usize = 4;
+pub(crate) const MAX_MONITORS: usize = 4;
 
 /// What the cores of a node keep for one monitor between two collections, in bytes.
 const NODE_BYTES: usize = 1 << 20;
@@ -52,25 +52,25 @@ struct Recording {
 
 /// The commands that this core records, by the ids of their monitors.
 #[derive(Debug)]
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     recordings: BTreeMap<u64, Recording>,
     max_bytes: usize,
 }
 
 impl Recorder {
-    pub(super) fn new(cores: u16) -> Self {
+    pub(crate) fn new(cores: u16) -> Self {
         Self {
             recordings: BTreeMap::new(),
             max_bytes: NODE_BYTES / usize::from(cores),
         }
     }
 
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         !self.recordings.is_empty()
     }
 
     /// Executes a monitor's request, and appends the records for it.
-    pub(super) fn answer(&mut self, mut request: &[u8], now: Instant, answer: &mut Vec<u8>) {
+    pub(crate) fn answer(&mut self, mut request: &[u8], now: Instant, answer: &mut Vec<u8>) {
         let (Ok(monitor), Ok(goes_on)) = (request.try_get_u64_le(), request.try_get_u8()) else {
             return;
         };
@@ -94,12 +94,12 @@ impl Recorder {
     }
 
     /// Forgets the monitors that no longer ask.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(crate) fn expire(&mut self, now: Instant) {
         self.recordings.retain(|_, recording| now < recording.until);
     }
 
     /// Records a command that a client has sent from a database.
-    pub(super) fn record(&mut self, unix_ms: u64, client: (u8, SocketAddr), command: Command, args: Args<'_>) {
+    pub(crate) fn record(&mut self, unix_ms: u64, client: (u8, SocketAddr), command: Command, args: Args<'_>) {
         let mut text = None;
         for recording in self.recordings.values_mut() {
             if recording.records.len() >= self.max_bytes {
@@ -147,15 +147,15 @@ fn line((database, remote): (u8, SocketAddr), command: Command, args: Args<'_>) 
 
 /// The answers of all cores to one request.
 #[derive(Debug, Default)]
-pub(super) struct Collected<'a> {
+pub(crate) struct Collected<'a> {
     /// Each with its time, the oldest first.
     lines: Vec<(u64, &'a [u8])>,
     left_out: u64,
-    pub(super) is_refused: bool,
+    pub(crate) is_refused: bool,
 }
 
 impl<'a> Collected<'a> {
-    pub(super) fn decode(mut answers: &'a [u8]) -> Self {
+    pub(crate) fn decode(mut answers: &'a [u8]) -> Self {
         let mut all = Self::default();
         while let Ok(kind) = answers.try_get_u8() {
             match kind {
@@ -184,16 +184,16 @@ struct Monitor {
 
 /// The monitors among this core's connections.
 #[derive(Debug, Default)]
-pub(super) struct Monitors(BTreeMap<ConnectionId, Monitor>);
+pub(crate) struct Monitors(BTreeMap<ConnectionId, Monitor>);
 
 impl Monitors {
     /// The request that makes cores record for the client with this id, or stop that.
-    pub(super) fn request(number: u64, goes_on: bool) -> Vec<u8> {
+    pub(crate) fn request(number: u64, goes_on: bool) -> Vec<u8> {
         [&[MONITOR][..], &number.to_le_bytes(), &[goes_on.into()]].concat()
     }
 
     /// Adds a connection for which the cores of `scope` have begun to record.
-    pub(super) fn add(&mut self, id: ConnectionId, number: u64, scope: Scope) {
+    pub(crate) fn add(&mut self, id: ConnectionId, number: u64, scope: Scope) {
         let monitor = Monitor {
             number,
             scope,
@@ -204,14 +204,14 @@ impl Monitors {
     }
 
     /// Removes a connection if it is a monitor, and has the cores stop recording for it.
-    pub(super) fn remove(&mut self, id: ConnectionId, outbox: &mut Outbox) {
+    pub(crate) fn remove(&mut self, id: ConnectionId, outbox: &mut Outbox) {
         if let Some(Monitor { number, scope, .. }) = self.0.remove(&id) {
             outbox.ask(scope, Self::request(number, false), Waiting::Nobody);
         }
     }
 
     /// Starts a collection for each that has none under way.
-    pub(super) fn collect(&mut self, outbox: &mut Outbox) {
+    pub(crate) fn collect(&mut self, outbox: &mut Outbox) {
         for (&id, monitor) in &mut self.0 {
             if !std::mem::replace(&mut monitor.is_collecting, true) {
                 let waiting = Waiting::Monitor(id, monitor.number);
@@ -221,12 +221,12 @@ impl Monitors {
     }
 
     /// Whether a connection is the monitor with this id.
-    pub(super) fn has(&self, id: ConnectionId, number: u64) -> bool {
+    pub(crate) fn has(&self, id: ConnectionId, number: u64) -> bool {
         self.0.get(&id).is_some_and(|monitor| monitor.number == number)
     }
 
     /// Ends a monitor's collection, and returns its output. Unless it `has_room`, the commands are only counted.
-    pub(super) fn collected(&mut self, id: ConnectionId, all: &Collected<'_>, has_room: bool, now_ms: u64) -> Vec<u8> {
+    pub(crate) fn collected(&mut self, id: ConnectionId, all: &Collected<'_>, has_room: bool, now_ms: u64) -> Vec<u8> {
         let mut output = Vec::new();
         let Some(monitor) = self.0.get_mut(&id) else {
             return output;

@@ -25,16 +25,16 @@ const APART_TIME: Duration = Duration::from_secs(10);
 
 /// A write that is to be numbered.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Write {
-    pub(super) slot: Option<u16>,
+pub(crate) struct Write {
+    pub(crate) slot: Option<u16>,
     /// Its reply may be long.
-    pub(super) is_procedure: bool,
-    pub(super) now: Instant,
+    pub(crate) is_procedure: bool,
+    pub(crate) now: Instant,
 }
 
 /// A write's number in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ticket {
+pub(crate) struct Ticket {
     serial: u64,
     seq: u64,
 }
@@ -73,18 +73,18 @@ impl Window {
 }
 
 #[derive(Debug)]
-pub(super) struct Sessions {
+pub(crate) struct Sessions {
     /// By shard.
     windows: Vec<Vec<Window>>,
     seed: u128,
     serial: u64,
-    pub(super) window_len: usize,
+    pub(crate) window_len: usize,
     /// Until when replies count as likely to be long.
     apart_until: Option<Instant>,
 }
 
 impl Sessions {
-    pub(super) fn new(shards: u16, seed: u128) -> Self {
+    pub(crate) fn new(shards: u16, seed: u128) -> Self {
         Self {
             windows: (0..shards).map(|_| Vec::new()).collect(),
             // The top bit keeps ids apart from 0 and from those of low priority.
@@ -96,12 +96,12 @@ impl Sessions {
     }
 
     /// Makes room for at least so many shards.
-    pub(super) fn grow(&mut self, shards: usize) {
+    pub(crate) fn grow(&mut self, shards: usize) {
         self.windows.resize_with(shards.max(self.windows.len()), Vec::new);
     }
 
     /// Numbers a write, unless all windows are full.
-    pub(super) fn acquire(&mut self, shard: u16, write: Write) -> Option<Ticket> {
+    pub(crate) fn acquire(&mut self, shard: u16, write: Write) -> Option<Ticket> {
         let Write { slot, now, .. } = write;
         let (windows, len) = (&mut self.windows[usize::from(shard)], self.window_len);
         let has_room = |window: &Window| window.ended.len() < len;
@@ -134,7 +134,7 @@ impl Sessions {
     }
 
     /// Notes the length of a reply that the shard keeps.
-    pub(super) fn note_kept(&mut self, shard: u16, ticket: Ticket, len: usize, now: Instant) {
+    pub(crate) fn note_kept(&mut self, shard: u16, ticket: Ticket, len: usize, now: Instant) {
         if len > IDLE_KEPT_BYTES {
             self.apart_until = Some(now + APART_TIME);
         }
@@ -144,13 +144,13 @@ impl Sessions {
     }
 
     /// Numbers a write in the session of `ticket`, if that is idle and its shard keeps much for it.
-    pub(super) fn acquire_if_burdened(&mut self, shard: u16, ticket: Ticket, now: Instant) -> Option<Ticket> {
+    pub(crate) fn acquire_if_burdened(&mut self, shard: u16, ticket: Ticket, now: Instant) -> Option<Ticket> {
         let window = self.window(shard, ticket)?;
         (window.ended.is_empty() && window.kept_bytes > IDLE_KEPT_BYTES).then(|| window.acquire(None, now))
     }
 
     /// A write's session option, and whether the session is open. `None` if it has expired.
-    pub(super) fn option(&mut self, shard: u16, ticket: Ticket) -> Option<(Session, bool)> {
+    pub(crate) fn option(&mut self, shard: u16, ticket: Ticket) -> Option<(Session, bool)> {
         let id = self.seed ^ u128::from(ticket.serial);
         let window = self.window(shard, ticket)?;
         Some((
@@ -163,19 +163,19 @@ impl Sessions {
         ))
     }
 
-    pub(super) fn opened(&mut self, shard: u16, ticket: Ticket) {
+    pub(crate) fn opened(&mut self, shard: u16, ticket: Ticket) {
         if let Some(window) = self.window(shard, ticket) {
             window.is_open = true;
         }
     }
 
     /// Forgets a session that its shard does not know. Its id is never opened again.
-    pub(super) fn expired(&mut self, shard: u16, ticket: Ticket) {
+    pub(crate) fn expired(&mut self, shard: u16, ticket: Ticket) {
         self.windows[usize::from(shard)].retain(|window| window.serial != ticket.serial);
     }
 
     /// Notes that a write will not be sent again.
-    pub(super) fn release(&mut self, shard: u16, ticket: Ticket, now: Instant) {
+    pub(crate) fn release(&mut self, shard: u16, ticket: Ticket, now: Instant) {
         let Some(window) = self.window(shard, ticket) else {
             return;
         };

@@ -11,7 +11,7 @@ use crate::value::{Error, Value};
 
 /// The slots that one command reports, with their keys so far.
 #[derive(Debug)]
-pub(super) struct SlotStats {
+pub(crate) struct SlotStats {
     /// By slot; `None` for one that is not reported.
     counts: Vec<Option<u64>>,
     /// With `ORDERBY`: how many slots are reported, and whether those with the fewest keys come first.
@@ -20,7 +20,7 @@ pub(super) struct SlotStats {
 
 impl SlotStats {
     /// `owned` has the inclusive ranges of this node's slots.
-    pub(super) fn new(args: Args<'_>, owned: &[[u16; 2]]) -> Result<Self, Error> {
+    pub(crate) fn new(args: Args<'_>, owned: &[[u16; 2]]) -> Result<Self, Error> {
         let (asked, order) = match (Word::new(args.at(2)).as_str(), args.len()) {
             ("slotsrange", 5) => (range(args)?, None),
             ("orderby", _) => (0..=SLOTS - 1, Some(order(args)?)),
@@ -34,22 +34,22 @@ impl SlotStats {
     }
 
     /// Its memory, in bytes.
-    pub(super) const fn size(&self) -> usize {
+    pub(crate) const fn size(&self) -> usize {
         self.counts.len() * size_of::<Option<u64>>()
     }
 
-    pub(super) fn add_key(&mut self, slot: u16) {
+    pub(crate) fn add_key(&mut self, slot: u16) {
         if let Some(count) = &mut self.counts[usize::from(slot)] {
             *count += 1;
         }
     }
 
     /// Forgets the keys that were added.
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.counts.iter_mut().flatten().for_each(|count| *count = 0);
     }
 
-    pub(super) fn reply(&self) -> Value<'static> {
+    pub(crate) fn reply(&self) -> Value<'static> {
         let slots = self.counts.iter().enumerate();
         let mut slots: Vec<_> = slots.filter_map(|(slot, count)| Some((slot, (*count)?))).collect();
         if let Some((limit, is_ascending)) = self.order {

@@ -8,7 +8,7 @@ use super::registry::{Registry, Topic};
 
 const REPORTED: usize = 64;
 
-pub(super) fn largest(registry: &Registry) -> Vec<Audience> {
+pub(crate) fn largest(registry: &Registry) -> Vec<Audience> {
     let each = Topic::ALL
         .into_iter()
         .flat_map(|topic| registry.audiences(topic).iter().map(move |named| (topic, named)));

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use generation_proto::glob::Glob;
 
 use super::backlog::Held;
-use super::calls::ConnectionId;
+use crate::gateway::requests::calls::ConnectionId;
 use crate::value::Error;
 
 /// Subscriptions of one connection, and patterns of one identity. Every pattern is tried on every message.
@@ -25,33 +25,33 @@ const STEPS_PER_IDENTITY: usize = 1 << 20;
 
 /// What a client subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Topic {
+pub(crate) enum Topic {
     Channel,
     Pattern,
     ShardChannel,
 }
 
 impl Topic {
-    pub(super) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
+    pub(crate) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
 }
 
 /// What a subscription may receive, as a bit for each database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Reach {
+pub(crate) struct Reach {
     /// Messages that were published there.
-    pub(super) messages: u16,
+    pub(crate) messages: u16,
     /// The same, if their channels have one of the subscriber's prefixes.
-    pub(super) partial: u16,
+    pub(crate) partial: u16,
     /// Keyspace notifications. Where `partial` has the bit, only those whose keys have such a prefix.
-    pub(super) notifications: u16,
+    pub(crate) notifications: u16,
     /// Those among them that it has asked for by their channels. It is refused or closed if this node cannot give all.
-    pub(super) required: u16,
+    pub(crate) required: u16,
     /// It gets those only of the shards whose master this node is.
-    pub(super) is_per_master: bool,
+    pub(crate) is_per_master: bool,
 }
 
 impl Reach {
-    pub(super) const fn union(self, other: Self) -> Self {
+    pub(crate) const fn union(self, other: Self) -> Self {
         Self {
             messages: self.messages | other.messages,
             notifications: self.notifications | other.notifications,
@@ -62,14 +62,14 @@ impl Reach {
     }
 
     /// The databases of which it may receive anything.
-    pub(super) const fn databases(self) -> u16 {
+    pub(crate) const fn databases(self) -> u16 {
         self.messages | self.partial | self.notifications
     }
 }
 
 /// Where a message comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source<'a> {
+pub(crate) enum Source<'a> {
     Channel,
     ShardChannel,
     /// A keyspace event. `is_own`: this node announces its shard to Redis Cluster clients.
@@ -83,10 +83,10 @@ pub(super) enum Source<'a> {
 
 /// A message as far as it decides who gets it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Offer<'a> {
-    pub(super) database: u8,
-    pub(super) channel: &'a [u8],
-    pub(super) source: Source<'a>,
+pub(crate) struct Offer<'a> {
+    pub(crate) database: u8,
+    pub(crate) channel: &'a [u8],
+    pub(crate) source: Source<'a>,
 }
 
 /// A pattern, with the literal ends by which most channels are ruled out at once.
@@ -112,27 +112,27 @@ impl Pattern {
 
 /// The subscribers of one name.
 #[derive(Debug)]
-pub(super) struct Audience {
+pub(crate) struct Audience {
     pattern: Option<Pattern>,
-    pub(super) members: BTreeMap<ConnectionId, Reach>,
+    pub(crate) members: BTreeMap<ConnectionId, Reach>,
 }
 
 /// One connection's subscriptions.
 #[derive(Debug)]
-pub(super) struct Subscriber {
+pub(crate) struct Subscriber {
     identity: Rc<str>,
     /// By topic.
     names: [BTreeMap<Rc<[u8]>, Reach>; 3],
     /// All that they have reached since the first.
-    pub(super) reach: Reach,
+    pub(crate) reach: Reach,
     /// For [`Reach::partial`]: the prefixes that it may watch, each with its databases.
     prefixes: Vec<(u16, Vec<u8>)>,
     /// Their memory.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 impl Subscriber {
-    pub(super) const fn names(&self, topic: Topic) -> &BTreeMap<Rc<[u8]>, Reach> {
+    pub(crate) const fn names(&self, topic: Topic) -> &BTreeMap<Rc<[u8]>, Reach> {
         &self.names[topic as usize]
     }
 
@@ -143,7 +143,7 @@ impl Subscriber {
 
 /// How a channel is subscribed to.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Match<'a> {
+pub(crate) enum Match<'a> {
     Channel,
     Pattern(&'a [u8]),
     /// A pattern is too expensive to tell.
@@ -152,7 +152,7 @@ pub(super) enum Match<'a> {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Registry {
+pub(crate) struct Registry {
     subscribers: BTreeMap<ConnectionId, Subscriber>,
     /// By topic.
     audiences: [BTreeMap<Rc<[u8]>, Audience>; 3],
@@ -164,12 +164,12 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    pub(super) const fn notified(&self) -> u16 {
+    pub(crate) const fn notified(&self) -> u16 {
         self.notified
     }
 
     /// Forgets the databases whose keyspace notifications have lost their subscribers.
-    pub(super) fn review(&mut self) {
+    pub(crate) fn review(&mut self) {
         if self.notified != 0 {
             self.notified = self
                 .subscribers
@@ -179,7 +179,7 @@ impl Registry {
     }
 
     /// Replaces the prefixes that a subscriber may watch.
-    pub(super) fn set_prefixes(&mut self, id: ConnectionId, prefixes: Vec<(u16, Vec<u8>)>) {
+    pub(crate) fn set_prefixes(&mut self, id: ConnectionId, prefixes: Vec<(u16, Vec<u8>)>) {
         let size = |prefixes: &[(u16, Vec<u8>)]| {
             prefixes
                 .iter()
@@ -193,25 +193,25 @@ impl Registry {
     }
 
     /// The memory of the messages that subscribers have not been sent.
-    pub(super) const fn held(&self) -> &Held {
+    pub(crate) const fn held(&self) -> &Held {
         &self.held
     }
 
-    pub(super) const fn subscribers(&self) -> &BTreeMap<ConnectionId, Subscriber> {
+    pub(crate) const fn subscribers(&self) -> &BTreeMap<ConnectionId, Subscriber> {
         &self.subscribers
     }
 
-    pub(super) const fn audiences(&self, topic: Topic) -> &BTreeMap<Rc<[u8]>, Audience> {
+    pub(crate) const fn audiences(&self, topic: Topic) -> &BTreeMap<Rc<[u8]>, Audience> {
         &self.audiences[topic as usize]
     }
 
     /// How many subscriptions of a topic a connection has.
-    pub(super) fn count(&self, id: ConnectionId, topic: Topic) -> usize {
+    pub(crate) fn count(&self, id: ConnectionId, topic: Topic) -> usize {
         self.subscribers.get(&id).map_or(0, |own| own.names(topic).len())
     }
 
     /// Checks that so many more subscriptions fit.
-    pub(super) fn check_room(&self, id: ConnectionId, identity: &str, topic: Topic, count: usize) -> Result<(), Error> {
+    pub(crate) fn check_room(&self, id: ConnectionId, identity: &str, topic: Topic, count: usize) -> Result<(), Error> {
         let own = self.subscribers.get(&id);
         if own.map_or(0, Subscriber::len) + count > MAX_SUBSCRIPTIONS {
             return Err(format!("ERR a connection may have {MAX_SUBSCRIPTIONS} subscriptions").into());
@@ -223,7 +223,7 @@ impl Registry {
         Ok(())
     }
 
-    pub(super) fn add(&mut self, (id, identity): (ConnectionId, &Rc<str>), topic: Topic, name: &[u8], reach: Reach) {
+    pub(crate) fn add(&mut self, (id, identity): (ConnectionId, &Rc<str>), topic: Topic, name: &[u8], reach: Reach) {
         let own = self.subscribers.entry(id).or_insert_with(|| Subscriber {
             identity: Rc::clone(identity),
             names: Default::default(),
@@ -249,7 +249,7 @@ impl Registry {
         audience.members.insert(id, reach);
     }
 
-    pub(super) fn remove(&mut self, id: ConnectionId, topic: Topic, name: &[u8]) {
+    pub(crate) fn remove(&mut self, id: ConnectionId, topic: Topic, name: &[u8]) {
         let Some(own) = self.subscribers.get_mut(&id) else {
             return;
         };
@@ -276,13 +276,13 @@ impl Registry {
     }
 
     /// A connection's names of one topic.
-    pub(super) fn names(&self, id: ConnectionId, topic: Topic) -> Vec<Rc<[u8]>> {
+    pub(crate) fn names(&self, id: ConnectionId, topic: Topic) -> Vec<Rc<[u8]>> {
         let own = self.subscribers.get(&id).into_iter();
         own.flat_map(|own| own.names(topic).keys().cloned()).collect()
     }
 
     /// Ends all subscriptions of a connection.
-    pub(super) fn forget(&mut self, id: ConnectionId) {
+    pub(crate) fn forget(&mut self, id: ConnectionId) {
         for topic in Topic::ALL {
             for name in self.names(id, topic) {
                 self.remove(id, topic, &name);
@@ -291,7 +291,7 @@ impl Registry {
     }
 
     /// The names that match a message. Adds the steps that finding them has taken to `work`.
-    pub(super) fn matching(&self, offer: Offer<'_>, work: &mut usize) -> Vec<(Match<'_>, &Audience)> {
+    pub(crate) fn matching(&self, offer: Offer<'_>, work: &mut usize) -> Vec<(Match<'_>, &Audience)> {
         let (channel, is_sharded) = (offer.channel, offer.source == Source::ShardChannel);
         let exact = self
             .audiences(if is_sharded {
@@ -338,7 +338,7 @@ impl Registry {
     }
 
     /// The subscribers of a name that may get a message.
-    pub(super) fn reached<'a>(
+    pub(crate) fn reached<'a>(
         &'a self,
         audience: &'a Audience,
         offer: Offer<'a>,

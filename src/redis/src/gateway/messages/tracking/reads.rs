@@ -9,16 +9,16 @@ use std::rc::Rc;
 
 /// Which changes of their shard some reads have seen, by version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::gateway) struct Seen {
+pub(crate) struct Seen {
     /// All have seen those up to this one.
-    pub(in crate::gateway) least: u64,
+    pub(crate) least: u64,
     /// None has seen a later one.
-    pub(in crate::gateway) most: u64,
+    pub(crate) most: u64,
 }
 
 impl Seen {
     /// That of a reply with this log index. A procedure may be followed by writes of the same entry.
-    pub(in crate::gateway) const fn of(index: u64, is_procedure: bool) -> Self {
+    pub(crate) const fn of(index: u64, is_procedure: bool) -> Self {
         const fn end_of(index: u64) -> u64 {
             index << 16 | u16::MAX as u64
         }

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 
 use bytes::Buf as _;
 
-use super::outbox::CLIENTS;
 use crate::command::{Word, integer};
+use crate::gateway::messages::outbox::CLIENTS;
 use crate::parser::Args;
 use crate::procedure::program::{put_string, take_string};
 use crate::value::{Error, shown};
@@ -19,20 +19,20 @@ use crate::value::{Error, shown};
 const MAX_ARGUMENTS: usize = 1_024;
 
 /// What a filter looks at.
-pub(super) struct Facts<'a> {
-    pub(super) number: u64,
-    pub(super) address: SocketAddr,
-    pub(super) identity: &'a str,
-    pub(super) is_subscriber: bool,
-    pub(super) age_s: u64,
-    pub(super) idle_s: u64,
-    pub(super) database: u8,
+pub(crate) struct Facts<'a> {
+    pub(crate) number: u64,
+    pub(crate) address: SocketAddr,
+    pub(crate) identity: &'a str,
+    pub(crate) is_subscriber: bool,
+    pub(crate) age_s: u64,
+    pub(crate) idle_s: u64,
+    pub(crate) database: u8,
     /// Its name, and its library's name and version.
-    pub(super) labels: &'a [String; 3],
+    pub(crate) labels: &'a [String; 3],
     /// The letters of its flags in `CLIENT LIST`.
-    pub(super) flags: String,
+    pub(crate) flags: String,
     /// The letters of its capabilities there.
-    pub(super) capabilities: &'static str,
+    pub(crate) capabilities: &'static str,
 }
 
 #[derive(Debug)]
@@ -97,14 +97,14 @@ impl<'a> Condition<'a> {
 
 /// How `CLIENT UNBLOCK` ends a wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Interruption {
+pub(crate) enum Interruption {
     Timeout,
     Error,
 }
 
 /// What is done with the connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     List,
     Kill,
     Unblock(Interruption),
@@ -112,16 +112,16 @@ pub(super) enum Action {
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Filter<'a> {
-    pub(super) asker: u64,
-    pub(super) action: Action,
+pub(crate) struct Filter<'a> {
+    pub(crate) asker: u64,
+    pub(crate) action: Action,
     skips_asker: bool,
     conditions: Vec<Condition<'a>>,
 }
 
 impl<'a> Filter<'a> {
     /// The request for a valid command.
-    pub(super) fn request(asker: u64, only: Option<&str>, args: Args<'_>) -> Result<Vec<u8>, Error> {
+    pub(crate) fn request(asker: u64, only: Option<&str>, args: Args<'_>) -> Result<Vec<u8>, Error> {
         if args.len() > MAX_ARGUMENTS {
             return Err(format!("ERR CLIENT may have {MAX_ARGUMENTS} arguments").into());
         }
@@ -133,7 +133,7 @@ impl<'a> Filter<'a> {
         Ok(request)
     }
 
-    pub(super) fn decode(mut rest: &'a [u8]) -> Result<Self, Error> {
+    pub(crate) fn decode(mut rest: &'a [u8]) -> Result<Self, Error> {
         let asker = rest.try_get_u64_le().map_err(|_| Error::SYNTAX)?;
         let words: Vec<_> = std::iter::from_fn(|| take_string(&mut rest)).collect();
         let [only, verb, ref options @ ..] = words[..] else {
@@ -155,7 +155,7 @@ impl<'a> Filter<'a> {
         Ok(filter)
     }
 
-    pub(super) fn matches(&self, facts: &Facts<'_>) -> bool {
+    pub(crate) fn matches(&self, facts: &Facts<'_>) -> bool {
         let holds = |condition: &Condition<'_>| condition.holds(facts);
         !(self.skips_asker && facts.number == self.asker) && self.conditions.iter().all(holds)
     }

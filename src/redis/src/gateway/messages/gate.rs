@@ -9,15 +9,15 @@
 
 use std::collections::BTreeSet;
 
-use super::calls::ConnectionId;
 use super::hold::Hold;
 use super::silence::Silence;
+use crate::gateway::requests::calls::ConnectionId;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
-    pub(super) hold: Hold,
-    pub(super) silence: Silence,
+pub(crate) struct Gate {
+    pub(crate) hold: Hold,
+    pub(crate) silence: Silence,
     is_placing: bool,
     is_narrowed: bool,
     /// The connections that are woken when a hold or a promise ends. Some may have gone since.
@@ -27,13 +27,13 @@ pub(super) struct Gate {
 impl Gate {
     /// Whether some commands have to wait.
     #[inline]
-    pub(super) const fn is_narrowed(&self) -> bool {
+    pub(crate) const fn is_narrowed(&self) -> bool {
         self.is_narrowed
     }
 
     /// Says whether the placement of some database is changing.
     #[inline]
-    pub(super) const fn set_placing(&mut self, is_placing: bool) {
+    pub(crate) const fn set_placing(&mut self, is_placing: bool) {
         if self.is_placing != is_placing {
             self.is_placing = is_placing;
             self.update();
@@ -41,15 +41,15 @@ impl Gate {
     }
 
     /// Follows a change of the hold or of the promise.
-    pub(super) const fn update(&mut self) {
+    pub(crate) const fn update(&mut self) {
         self.is_narrowed = self.is_placing || self.hold.is_on() || !self.silence.may_publish();
     }
 
-    pub(super) fn add_waiter(&mut self, id: ConnectionId) {
+    pub(crate) fn add_waiter(&mut self, id: ConnectionId) {
         self.waiters.insert(id);
     }
 
-    pub(super) fn take_waiters(&mut self) -> BTreeSet<ConnectionId> {
+    pub(crate) fn take_waiters(&mut self) -> BTreeSet<ConnectionId> {
         std::mem::take(&mut self.waiters)
     }
 }

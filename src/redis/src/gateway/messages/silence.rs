@@ -43,7 +43,7 @@ enum Voice {
 
 /// What this core has promised.
 #[derive(Debug, Default)]
-pub(super) struct Silence {
+pub(crate) struct Silence {
     voice: Voice,
     /// The nodes that it has promised.
     holders: BTreeSet<u64>,
@@ -55,12 +55,12 @@ pub(super) struct Silence {
 
 impl Silence {
     #[inline]
-    pub(super) const fn may_publish(&self) -> bool {
+    pub(crate) const fn may_publish(&self) -> bool {
         matches!(self.voice, Voice::Unasked | Voice::Free)
     }
 
     /// Notes that the cluster has promises.
-    pub(super) fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         if self.voice == Voice::Unasked {
             self.repeats = Some(FIRST_REPEATS);
             self.voice = Voice::Promised {
@@ -70,14 +70,14 @@ impl Silence {
     }
 
     /// Takes the count of its scripts and messages.
-    pub(super) fn note_activity(&mut self, count: u64, now: Instant) {
+    pub(crate) fn note_activity(&mut self, count: u64, now: Instant) {
         if self.activity.0 != count {
             self.activity = (count, Some(now));
         }
     }
 
     /// Promises a node, if it can. `is_idle` says whether nothing that may publish is under way.
-    pub(super) fn promise(&mut self, to: u64, now: Instant, is_idle: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn promise(&mut self, to: u64, now: Instant, is_idle: impl FnOnce() -> bool) -> bool {
         let promised = Voice::Promised {
             is_to_be_withdrawn: false,
         };
@@ -89,7 +89,7 @@ impl Silence {
     }
 
     /// Notes that something waits to be published.
-    pub(super) fn want_to_publish(&mut self, now: Instant) {
+    pub(crate) fn want_to_publish(&mut self, now: Instant) {
         self.repeats = self.repeats.map(|_| 0);
         if let Voice::Promised { is_to_be_withdrawn } = &mut self.voice {
             (*is_to_be_withdrawn, self.activity.1) = (true, Some(now));
@@ -97,7 +97,7 @@ impl Silence {
     }
 
     /// Begins a withdrawal, if one is due and `can_reach` says that other nodes would hear of it.
-    pub(super) fn begin_withdrawal(&mut self, can_reach: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn begin_withdrawal(&mut self, can_reach: impl FnOnce() -> bool) -> bool {
         let is_due = self.voice
             == Voice::Promised {
                 is_to_be_withdrawn: true,
@@ -111,7 +111,7 @@ impl Silence {
 
     /// Takes the nodes that have confirmed a withdrawal, each as a `u64`. Returns the holders that have not, or
     /// `None` if it is to be repeated. `others` gives all other nodes, if they are known.
-    pub(super) fn confirm(
+    pub(crate) fn confirm(
         &mut self,
         mut answers: &[u8],
         others: impl FnOnce() -> Option<Vec<u64>>,
@@ -130,7 +130,7 @@ impl Silence {
     }
 
     /// Ends a withdrawal. One that was not `heard` is repeated.
-    pub(super) fn end_withdrawal(&mut self, is_heard: bool) {
+    pub(crate) fn end_withdrawal(&mut self, is_heard: bool) {
         self.voice = Voice::Promised {
             is_to_be_withdrawn: true,
         };
@@ -142,7 +142,7 @@ impl Silence {
 
 /// What other nodes have promised this core.
 #[derive(Debug, Default)]
-pub(super) struct Promises {
+pub(crate) struct Promises {
     silent: BTreeSet<u64>,
     asked_at: Option<Instant>,
     /// While a question is under way: the nodes that have withdrawn since, whose answers may be older than that.
@@ -154,19 +154,19 @@ pub(super) struct Promises {
 
 impl Promises {
     /// Appends the answer of one of a node's cores.
-    pub(super) fn put_answer(out: &mut Vec<u8>, (node, cores): (u64, u16), is_silent: bool) {
+    pub(crate) fn put_answer(out: &mut Vec<u8>, (node, cores): (u64, u16), is_silent: bool) {
         out.put_u64_le(node);
         out.put_u16_le(cores);
         out.put_u8(is_silent.into());
     }
 
     /// Whether a node can owe no message.
-    pub(super) fn is_silent(&self, node: u64) -> bool {
+    pub(crate) fn is_silent(&self, node: u64) -> bool {
         self.silent.contains(&node)
     }
 
     /// Says whether this core awaits the labels of writes. Promises from before it did are void.
-    pub(super) fn await_labels(&mut self, awaits_labels: bool) {
+    pub(crate) fn await_labels(&mut self, awaits_labels: bool) {
         if awaits_labels && !self.awaits_labels {
             self.silent.clear();
             (self.asked_at, self.is_outdated) = (None, self.withdrawn.is_some());
@@ -176,7 +176,7 @@ impl Promises {
 
     /// Whether a question is to be sent now. A core without subscribers forgets the promises, which it does not keep
     /// current.
-    pub(super) fn begin_question(&mut self, has_subscribers: bool, now: Instant) -> bool {
+    pub(crate) fn begin_question(&mut self, has_subscribers: bool, now: Instant) -> bool {
         if !has_subscribers {
             (self.silent, self.asked_at) = Default::default();
         }
@@ -189,7 +189,7 @@ impl Promises {
     }
 
     /// Takes the answers to the question. A node that has given none is bound by what it said before.
-    pub(super) fn end_question(&mut self, mut answers: &[u8]) {
+    pub(crate) fn end_question(&mut self, mut answers: &[u8]) {
         let (mut missing, withdrawn) = (BTreeMap::new(), self.withdrawn.take().unwrap_or_default());
         if std::mem::take(&mut self.is_outdated) {
             return;
@@ -209,7 +209,7 @@ impl Promises {
     }
 
     /// Notes that a node may publish from here on.
-    pub(super) fn withdraw(&mut self, node: u64) {
+    pub(crate) fn withdraw(&mut self, node: u64) {
         self.silent.remove(&node);
         if let Some(withdrawn) = &mut self.withdrawn {
             withdrawn.insert(node);

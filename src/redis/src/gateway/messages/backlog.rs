@@ -11,17 +11,17 @@ use std::rc::Rc;
 const CHUNK_BYTES: usize = 80;
 
 /// The memory of a core's chunks, in bytes.
-pub(super) type Held = Rc<Cell<usize>>;
+pub(crate) type Held = Rc<Cell<usize>>;
 
 /// A piece of a message.
 #[derive(Debug)]
-pub(super) struct Chunk {
-    pub(super) bytes: Vec<u8>,
+pub(crate) struct Chunk {
+    pub(crate) bytes: Vec<u8>,
     held: Held,
 }
 
 impl Chunk {
-    pub(super) fn new(bytes: Vec<u8>, held: &Held) -> Rc<Self> {
+    pub(crate) fn new(bytes: Vec<u8>, held: &Held) -> Rc<Self> {
         held.update(|held| held + bytes.capacity() + CHUNK_BYTES);
         let held = Rc::clone(held);
         Rc::new(Self { bytes, held })
@@ -43,7 +43,7 @@ enum Piece {
 
 /// Output that comes before all other output of its connection.
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     /// What has been copied for the socket, and not taken by it.
     staged: Vec<u8>,
     pieces: VecDeque<Piece>,
@@ -57,12 +57,12 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// The bytes to be sent.
-    pub(super) const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.staged.len() + self.message_bytes + self.reply_bytes - self.offset
     }
 
     /// The bytes of messages that have not been copied for the socket.
-    pub(super) fn message_bytes(&self) -> usize {
+    pub(crate) fn message_bytes(&self) -> usize {
         match self.pieces.front() {
             Some(Piece::Message(_)) => self.message_bytes - self.offset,
             _ => self.message_bytes,
@@ -70,28 +70,28 @@ impl Backlog {
     }
 
     /// The same for replies.
-    pub(super) fn reply_bytes(&self) -> usize {
+    pub(crate) fn reply_bytes(&self) -> usize {
         self.len() - self.staged.len() - self.message_bytes()
     }
 
     /// The memory that it shares with nobody, in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.staged.len() + self.pieces.len() * size_of::<Piece>() + self.replies.len() * CHUNK_BYTES + self.reply_bytes
     }
 
-    pub(super) fn push_message(&mut self, chunk: Rc<Chunk>) {
+    pub(crate) fn push_message(&mut self, chunk: Rc<Chunk>) {
         self.message_bytes += chunk.bytes.len();
         self.pieces.push_back(Piece::Message(chunk));
     }
 
-    pub(super) fn push_replies(&mut self, replies: Vec<u8>) {
+    pub(crate) fn push_replies(&mut self, replies: Vec<u8>) {
         self.reply_bytes += replies.len();
         self.replies.push_back(replies);
         self.pieces.push_back(Piece::Replies);
     }
 
     /// Offers up to `limit` bytes to `send`, and returns how many it took.
-    pub(super) fn take(&mut self, limit: usize, send: impl FnOnce(&mut Vec<u8>)) -> usize {
+    pub(crate) fn take(&mut self, limit: usize, send: impl FnOnce(&mut Vec<u8>)) -> usize {
         while let Some(piece) = self.pieces.front().filter(|_| self.staged.len() < limit) {
             let (bytes, total) = match piece {
                 Piece::Message(chunk) => (&chunk.bytes, &mut self.message_bytes),
