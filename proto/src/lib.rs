@@ -17,6 +17,7 @@ pub mod backup;
 pub mod close_code;
 pub mod cluster;
 pub mod collection;
+pub mod command;
 pub mod credit;
 pub mod diagnostics;
 mod error;

@@ -1,6 +1,6 @@
 //! Procedures: Redis scripts, blocks and runs of commands that a shard's leader executes on its own state.
 //!
-//! Only a node's Redis listener makes them, and only nodes exchange them. A procedure's program and its replies are opaque here.
+//! A node's gateway makes them, and nodes exchange them. Their programs and replies are opaque here, except for [commands](crate::command).
 
 use bytes::{BufMut as _, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32};

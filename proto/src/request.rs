@@ -44,7 +44,7 @@ impl Opcode {
             Self::Get | Self::TxnRead | Self::Query | Self::MultiGet | Self::Keys | Self::Entries | Self::Scan => READ,
             Self::OpenSession => ANY | bit(tag::IDEMPOTENCY),
             Self::Count => ANY | bit(tag::CONSISTENCY),
-            Self::Job => ANY | bit(tag::SESSION),
+            Self::Job => ANY | bit(tag::SESSION) | bit(tag::IDEMPOTENCY),
             Self::Put => KEYED | CONDITION | bit(tag::TTL),
             Self::Delete => KEYED | bit(tag::IF_VERSION),
             Self::Touch => KEYED | bit(tag::TTL),

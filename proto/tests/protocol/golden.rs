@@ -94,9 +94,10 @@ fn body_of(reply: &Reply<'_>) -> String {
         Some(Opcode::Leaders) => format!("{:?}", ShardLeader::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Watch) => format!("{:?}", Notice::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Txn | Opcode::TxnRead) => format!("{:?}", generation_proto::txn::TxnReply::decode(body)),
-        Some(Opcode::Job | Opcode::Load) => {
-            format!("{:?} {:?}", generation_proto::job::JobReply::decode(body), body.first())
-        }
+        Some(Opcode::Job | Opcode::Load) => match generation_proto::job::JobReply::decode(body) {
+            Ok(results) => format!("{results:?} {:?}", body.first()),
+            Err(_) => format!("{:?}", generation_proto::command::Outcome::decode(body)),
+        },
         Some(Opcode::Query) => {
             let page = QueryReply::decode(body).map(|reply| (reply.next, ItemPage::decode(reply.bytes)));
             format!("{page:?}")

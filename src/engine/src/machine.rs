@@ -575,6 +575,11 @@ impl Machine {
         session: Option<&SessionWrite>,
         run: impl FnOnce(&mut Shard) -> Option<Answer>,
     ) -> Reply {
+        if let Some(write) = session.filter(|write| write.share.is_some())
+            && let Some(keyed) = self.keyed(write, Some(bare_len(0)))
+        {
+            return self.procedure_keyed(keyed, write, run);
+        }
         let now_ms = self.shard.shard_time_ms();
         let run = || run(&mut self.shard);
         let verdict = match session {

@@ -318,6 +318,9 @@ impl SessionTable {
 
     /// If a numbered write would be executed at `now_ms`, as far as its session decides that: the bytes of the answers that it acknowledges.
     pub(crate) fn acknowledged_by_new(&self, now_ms: u64, write: &SessionWrite) -> Option<u64> {
+        if write.share.is_some() {
+            return (!self.keys().has_receipt(self.retention(now_ms), write)).then_some(0);
+        }
         let session = self.sessions.get(&write.session)?;
         let is_known = session
             .replies

@@ -244,6 +244,7 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         caller: b"caller",
     };
     request("job", plain, Operation::Job(job));
+    request("command", plain, command());
     request("query", plain, query());
     request("load", plain, load());
     request("move-shard", plain, Operation::MoveShard { shard: 5, core: 2 });
@@ -582,6 +583,7 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     }
     .encode(&mut job);
     reply("job", Opcode::Job, no_version, plain, &job);
+    reply("command", Opcode::Job, no_version, plain, b"\0:7\r\n");
     let (mut page, kind) = (8_u64.to_le_bytes().to_vec(), Kind::Hash);
     ItemPage {
         kind,
@@ -698,4 +700,24 @@ pub(crate) fn each_peer_message(mut visit: impl FnMut(&str, &[u8])) {
     let mut encoded = BytesMut::new();
     PEER_HELLO.encode(&mut encoded);
     visit("hello", &encoded);
+}
+
+fn command() -> Operation<'static> {
+    use generation_proto::command::{Program, Verb};
+    let begin = Program {
+        verb: Verb::Begin,
+        flags: Program::REPEATED | Program::RESP2,
+        exchange: 9,
+        waited_ms: 250,
+        bytes: b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n",
+    };
+    let mut program = Vec::new();
+    begin.encode(&mut program);
+    assert_eq!(Program::decode(&program), Some(begin));
+    Operation::Job(Job {
+        slot: Some(3432),
+        databases: 1 << 2,
+        program: program.leak(),
+        caller: &[],
+    })
 }

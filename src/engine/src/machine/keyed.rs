@@ -5,6 +5,8 @@
 //! in whatever order its attempts arrive.
 
 use super::{Machine, Reply};
+use crate::Shard;
+use crate::atomic::Answer;
 use crate::mutants::{Mutant, active};
 use crate::session::keys::{Claim, Claimed, Receipt};
 use crate::session::{KeyShare, SessionWrite};
@@ -76,5 +78,21 @@ impl Machine {
         let retention = self.sessions.retention(now_ms);
         self.sessions.keys_mut().keep(retention, write, share, &receipt);
         Reply::Receipt(Box::new(receipt))
+    }
+
+    /// Calls `run` for a procedure under an idempotency key, unless that has a receipt. If it declines, the reply is `Busy`.
+    #[cold]
+    pub(super) fn procedure_keyed(
+        &mut self,
+        keyed: Keyed,
+        write: &SessionWrite,
+        run: impl FnOnce(&mut Shard) -> Option<Answer>,
+    ) -> Reply {
+        let mut executed = None;
+        let reply = self.apply_keyed((keyed, write), 0, |this| {
+            executed = run(&mut this.shard);
+            executed.clone().map_or(Reply::Busy, Reply::Atomic)
+        });
+        executed.map_or(reply, Reply::Effects)
     }
 }

@@ -400,6 +400,11 @@ impl KeyTable {
         Claimed::Granted
     }
 
+    /// Whether a write has been executed.
+    pub(super) fn has_receipt(&self, retention: Retention, write: &SessionWrite) -> bool {
+        self.find_live(retention, Id::new(write.session, write.seq)).is_some()
+    }
+
     /// The receipt of a write that has been executed. Its retention begins again.
     pub(crate) fn replay(&mut self, retention: Retention, write: &SessionWrite) -> Option<Receipt> {
         let serial = self.find_live(retention, Id::new(write.session, write.seq))?;
