@@ -26,6 +26,10 @@ use std::path::{Path, PathBuf};
 pub struct Readme;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/tutorial.md")]
+pub struct Tutorial;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/client.md")]
 pub struct ClientGuide;
 
