@@ -21,7 +21,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: critical}
-            exp_annotations: {summary: "a cannot be scraped. Check the process, and `generation status`."}
+            exp_annotations:
+              summary: "a cannot be scraped. Check the process, and `generation status`."
+              runbook: "docs/operations/node-down.md"
   - name: NodeDown fires for a node that was never scraped
     interval: 1m
     input_series:
@@ -33,7 +35,9 @@ tests:
         eval_time: 3m
         exp_alerts:
           - exp_labels: {job: cache, instance: b, severity: critical}
-            exp_annotations: {summary: "b cannot be scraped. Check the process, and `generation status`."}
+            exp_annotations:
+              summary: "b cannot be scraped. Check the process, and `generation status`."
+              runbook: "docs/operations/node-down.md"
   - name: NodeDown fires for a cluster that was never scraped
     interval: 1m
     input_series:
@@ -43,7 +47,9 @@ tests:
         eval_time: 3m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: critical}
-            exp_annotations: {summary: "a cannot be scraped. Check the process, and `generation status`."}
+            exp_annotations:
+              summary: "a cannot be scraped. Check the process, and `generation status`."
+              runbook: "docs/operations/node-down.md"
   - name: NodeNotReady is silent
     interval: 1m
     input_series:
@@ -60,7 +66,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "a is not ready. Its /readyz says why."}
+            exp_annotations:
+              summary: "a is not ready. Its /readyz says why."
+              runbook: "docs/operations/node-down.md#the-node-is-not-ready"
   - name: ShardsLeaderless is silent
     interval: 1m
     input_series:
@@ -77,7 +85,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: critical}
-            exp_annotations: {summary: "Shards have no leader and refuse writes. `generation status` names the missing nodes."}
+            exp_annotations:
+              summary: "Shards have no leader and refuse writes. `generation status` names the missing nodes."
+              runbook: "docs/operations/lost-majority.md"
   - name: ShardsUnderReplicated is silent
     interval: 1m
     input_series:
@@ -94,7 +104,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "Shards lack a replica. Start or replace the missing node."}
+            exp_annotations:
+              summary: "Shards lack a replica. Start or replace the missing node."
+              runbook: "docs/operations/node-down.md"
   - name: ReplicaFailed is silent
     interval: 1m
     input_series:
@@ -113,7 +125,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: critical}
-            exp_annotations: {summary: "A replica or journal on a has failed. Check its log and disk, then restart it."}
+            exp_annotations:
+              summary: "A replica or journal on a has failed. Check its log and disk, then restart it."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
   - name: DiskFaulty is silent
     interval: 1m
     input_series:
@@ -134,11 +148,17 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, fault: full, severity: critical}
-            exp_annotations: {summary: "The disk of a is full, so the node hands its leaderships over."}
+            exp_annotations:
+              summary: "The disk of a is full, so the node hands its leaderships over."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
           - exp_labels: {job: generation, instance: b, fault: hung, severity: critical}
-            exp_annotations: {summary: "The disk of b is hung, so the node hands its leaderships over."}
+            exp_annotations:
+              summary: "The disk of b is hung, so the node hands its leaderships over."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
           - exp_labels: {job: generation, instance: c, fault: slow, severity: critical}
-            exp_annotations: {summary: "The disk of c is slow, so the node hands its leaderships over."}
+            exp_annotations:
+              summary: "The disk of c is slow, so the node hands its leaderships over."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
   - name: Overloaded is silent
     interval: 1m
     input_series:
@@ -154,7 +174,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "a is offered more than it can carry. Send less, or add capacity."}
+            exp_annotations:
+              summary: "a is offered more than it can carry. Send less, or add capacity."
+              runbook: "docs/operations/overload.md#a-node-is-overloaded"
   - name: FrequentElections is silent
     interval: 1m
     input_series:
@@ -181,7 +203,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "Leaders keep changing. Look for stalls of the network, disks or processors."}
+            exp_annotations:
+              summary: "Leaders keep changing. Look for stalls of the network, disks or processors."
+              runbook: "docs/operations/network.md#leaders-keep-changing"
   - name: FollowerLagging is silent
     interval: 1m
     input_series:
@@ -198,7 +222,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, peer: "2", severity: warning}
-            exp_annotations: {summary: "Node 2 does not keep up with its leaders."}
+            exp_annotations:
+              summary: "Node 2 does not keep up with its leaders."
+              runbook: "docs/operations/node-down.md#replicas-that-catch-up"
   - name: LinkBroken fires
     interval: 1m
     input_series:
@@ -210,7 +236,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, peer: "2", severity: warning}
-            exp_annotations: {summary: "a reaches node 2 only through a third node."}
+            exp_annotations:
+              summary: "a reaches node 2 only through a third node."
+              runbook: "docs/operations/network.md"
   - name: PeerDisconnected is silent
     interval: 1m
     input_series:
@@ -228,7 +256,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, peer: "2", severity: warning}
-            exp_annotations: {summary: "a cannot reach its follower, node 2."}
+            exp_annotations:
+              summary: "a cannot reach its follower, node 2."
+              runbook: "docs/operations/network.md"
   - name: RequestsFailing is silent
     interval: 1m
     input_series:
@@ -248,7 +278,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: critical}
-            exp_annotations: {summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."}
+            exp_annotations:
+              summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."
+              runbook: "docs/operations/overload.md#requests-fail"
   - name: RequestsFailing ends with the outage, which probes and scrapes do not hide
     interval: 15s
     input_series:
@@ -259,7 +291,9 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: {job: generation, severity: critical}
-            exp_annotations: {summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."}
+            exp_annotations:
+              summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."
+              runbook: "docs/operations/overload.md#requests-fail"
       - {alertname: GenerationRequestsFailing, eval_time: 11m}
   - name: RequestsFailing does not fire after a short outage
     interval: 15s
@@ -280,7 +314,9 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: {job: generation, severity: critical}
-            exp_annotations: {summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."}
+            exp_annotations:
+              summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."
+              runbook: "docs/operations/overload.md#requests-fail"
       - {alertname: GenerationRequestsFailing, eval_time: 11m}
   - name: HttpErrors is silent
     interval: 1m
@@ -302,7 +338,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "More than 5 % of the HTTP responses of a are 5xx. The dashboard shows their codes."}
+            exp_annotations:
+              summary: "More than 5 % of the HTTP responses of a are 5xx. The dashboard shows their codes."
+              runbook: "docs/operations/overload.md#requests-fail"
       - {alertname: GenerationHttpErrors, eval_time: 22m}
   - name: MemoryNearlyFull is silent for a full cache
     interval: 1m
@@ -321,7 +359,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "Entries that cannot be evicted fill over 90 % of the budget of a. Raise it, or delete keys."}
+            exp_annotations:
+              summary: "Entries that cannot be evicted fill over 90 % of the budget of a. Raise it, or delete keys."
+              runbook: "docs/operations/out-of-memory.md"
   - name: the quota's alerts name the database, and end when it is drained
     interval: 1m
     input_series:
@@ -333,12 +373,16 @@ tests:
         eval_time: 9m
         exp_alerts:
           - exp_labels: {job: generation, database: "1", severity: warning}
-            exp_annotations: {summary: "Database 1 fills over 80 % of its quota. Drain its queues, delete keys, or raise the quota."}
+            exp_annotations:
+              summary: "Database 1 fills over 80 % of its quota. Drain its queues, delete keys, or raise the quota."
+              runbook: "docs/operations/out-of-memory.md"
       - alertname: GenerationDatabaseAtQuota
         eval_time: 15m
         exp_alerts:
           - exp_labels: {job: generation, database: "1", severity: critical}
-            exp_annotations: {summary: "Database 1 is at its quota and refuses writes. Drain its queues, delete keys, or raise the quota."}
+            exp_annotations:
+              summary: "Database 1 is at its quota and refuses writes. Drain its queues, delete keys, or raise the quota."
+              runbook: "docs/operations/out-of-memory.md"
       - {alertname: GenerationDatabaseNearQuota, eval_time: 25m}
   - name: ProcessNearMemoryLimit fires only near the limit
     interval: 1m
@@ -351,7 +395,9 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: critical}
-            exp_annotations: {summary: "a takes over 95 % of its memory limit. Raise memory.limit, or lower the budget."}
+            exp_annotations:
+              summary: "a takes over 95 % of its memory limit. Raise memory.limit, or lower the budget."
+              runbook: "docs/operations/out-of-memory.md#the-process-is-near-its-limit"
   - name: MemoryPoolEmpty fires only when that lasts
     interval: 15s
     input_series:
@@ -362,7 +408,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "Clients of a wait for memory. See generation status --memory, or raise memory.limit."}
+            exp_annotations:
+              summary: "Clients of a wait for memory. See generation status --memory, or raise memory.limit."
+              runbook: "docs/operations/out-of-memory.md#the-process-is-near-its-limit"
   - name: MemoryFull is silent
     interval: 1m
     input_series:
@@ -379,7 +427,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget or the quota, or delete keys."}
+            exp_annotations:
+              summary: "Writes are refused for lack of memory. Raise the budget or the quota, or delete keys."
+              runbook: "docs/operations/out-of-memory.md"
   - name: MemoryFull fires for transactions, and ends
     interval: 1m
     input_series:
@@ -389,7 +439,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget or the quota, or delete keys."}
+            exp_annotations:
+              summary: "Writes are refused for lack of memory. Raise the budget or the quota, or delete keys."
+              runbook: "docs/operations/out-of-memory.md"
       - {alertname: GenerationMemoryFull, eval_time: 22m}
   - name: HighLatency is silent
     interval: 1m
@@ -411,7 +463,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."}
+            exp_annotations:
+              summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."
+              runbook: "docs/operations/overload.md"
   - name: HighLatency fires for txn, and ends
     interval: 1m
     input_series:
@@ -423,7 +477,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."}
+            exp_annotations:
+              summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."
+              runbook: "docs/operations/overload.md"
       - {alertname: GenerationHighLatency, eval_time: 22m}
   - name: HighLatency fires for multi_put, and ends
     interval: 1m
@@ -436,7 +492,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."}
+            exp_annotations:
+              summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."
+              runbook: "docs/operations/overload.md"
       - {alertname: GenerationHighLatency, eval_time: 22m}
   - name: JournalSlow is silent
     interval: 1m
@@ -458,7 +516,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "The disk of a takes over 100 ms for 1 % of its writes."}
+            exp_annotations:
+              summary: "The disk of a takes over 100 ms for 1 % of its writes."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
   - name: DiskLow is silent
     interval: 1m
     input_series:
@@ -477,7 +537,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "The disk of a may have no room for new snapshots."}
+            exp_annotations:
+              summary: "The disk of a may have no room for new snapshots."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
   - name: SnapshotsFailing is silent
     interval: 1m
     input_series:
@@ -494,7 +556,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: critical}
-            exp_annotations: {summary: "a cannot write snapshots, and will refuse writes when its journal is full."}
+            exp_annotations:
+              summary: "a cannot write snapshots, and will refuse writes when its journal is full."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
   - name: BackupOverdue is silent
     interval: 1m
     input_series:
@@ -514,7 +578,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "The newest backup is older than two intervals. See `generation status`."}
+            exp_annotations:
+              summary: "The newest backup is older than two intervals. See `generation status`."
+              runbook: "docs/operations/back-up.md#scheduled-backups-fail-or-are-late"
   - name: BackupFailing is silent
     interval: 1m
     input_series:
@@ -532,7 +598,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "No backup has succeeded since the last failure. `generation status` shows the error."}
+            exp_annotations:
+              summary: "No backup has succeeded since the last failure. `generation status` shows the error."
+              runbook: "docs/operations/back-up.md#scheduled-backups-fail-or-are-late"
   - name: CertificateExpiring is silent
     interval: 1m
     input_series:
@@ -549,7 +617,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, certificate: node, severity: warning}
-            exp_annotations: {summary: "The node certificate of a expires within 30 days."}
+            exp_annotations:
+              summary: "The node certificate of a expires within 30 days."
+              runbook: "docs/operations/certificates.md"
   - name: ClockSkew is silent
     interval: 1m
     input_series:
@@ -566,7 +636,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "The clock of a is off. At one second the node is given no leaderships."}
+            exp_annotations:
+              summary: "The clock of a is off. At one second the node is given no leaderships."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
   - name: AccessPolicyError is silent
     interval: 1m
     input_series:
@@ -583,4 +655,6 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
-            exp_annotations: {summary: "a cannot load the newest access policy. Check its log."}
+            exp_annotations:
+              summary: "a cannot load the newest access policy. Check its log."
+              runbook: "docs/operations/troubleshooting.md#the-access-policy-does-not-load"
