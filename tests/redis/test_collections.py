@@ -336,7 +336,7 @@ class Neighbours(Base):
 
     def test_the_manual_lists_every_command(self) -> None:
         docs = Path(__file__).parents[2] / "docs"
-        listed = set(re.findall("`([A-Z_]+)", (docs / "redis.md").read_text()))
+        listed = set(re.findall("`([A-Z_]+)", (docs / "reference/redis-commands.md").read_text()))
         names = self.start("--durability", "memory").connect()("COMMAND", "LIST")
         self.assertEqual({name.decode().upper() for name in names} - listed, set())
 
