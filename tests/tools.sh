@@ -50,6 +50,23 @@ install_postgres() {
     return "$status"
 }
 
+# find_conda PROGRAM VERSION: puts the program on the PATH, from conda-forge's package of that name unless it is there.
+find_conda() {
+    command -v "$1" >/dev/null && return 0
+    local prefix
+    prefix=$(realpath "$logs")/$1-$2
+    if [ ! -x "$prefix/bin/$1" ]; then
+        command -v micromamba >/dev/null || return 1
+        echo "installing $1"
+        rm -rf "$prefix"
+        timeout 600 micromamba create -y -p "$prefix" -c conda-forge "$1=$2" >"$logs/micromamba.log" 2>&1 || {
+            tail -n 20 "$logs/micromamba.log" >&2
+            return 1
+        }
+    fi
+    PATH=$PATH:$prefix/bin
+}
+
 # Sets WEED to the program of SeaweedFS, the S3 server of the tests.
 find_weed() {
     local prefix=$logs/seaweedfs

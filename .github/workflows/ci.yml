@@ -1,0 +1,70 @@
+# Runs the parts of .ci/run side by side. docs/testing.md#continuous-integration describes them.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  check:
+    name: ${{ matrix.part }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lints, rust, simulator, redis, clients, operations]
+    # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size 4g --ulimit memlock=-1
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Let root use the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+          cache: npm
+          cache-dependency-path: tests/*/package-lock.json
+        if: matrix.part != 'rust' && matrix.part != 'simulator'
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/libraries/go/go.mod
+          cache-dependency-path: tests/libraries/go/go.sum
+        if: matrix.part == 'clients'
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.part }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: .ci/run ${{ matrix.part }}
+      - name: Show the time of each stage
+        run: cat target/tests-run/times.md >>"$GITHUB_STEP_SUMMARY"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: book
+          path: target/book/html
+        if: matrix.part == 'operations'
+      - uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.part }}
+          path: target/tests-run/*.log
+        if: failure()
