@@ -68,6 +68,29 @@ fn no_crate_has_an_import_cycle() {
 }
 
 #[test]
+fn the_owners_of_the_gateways_state_have_private_fields_and_know_no_connection() {
+    let root = workspace_root();
+    let files = layout::committed_files(&root);
+    for owner in ["Requests", "Messages", "Discovery", "Introspection"] {
+        let module = format!("src/redis/src/gateway/{}", owner.to_lowercase());
+        let text = std::fs::read_to_string(root.join(format!("{module}.rs"))).unwrap();
+        let (_, rest) = text.split_once(&format!("struct {owner} {{")).unwrap();
+        let (fields, _) = rest.split_once("\n}").unwrap();
+        assert!(!fields.contains("\n    pub"), "{owner} has a field that is not private");
+        for file in files.iter().filter(|file| file.starts_with(&module)) {
+            let text = std::fs::read_to_string(root.join(file)).unwrap();
+            let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+            for word in code.flat_map(|line| line.split(|letter: char| !letter.is_alphanumeric())) {
+                assert!(
+                    !["Shared", "Gateway", "Connection", "Dispatcher"].contains(&word),
+                    "{file} names `{word}`"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn pure_crates_touch_no_clock_thread_socket_or_file() {
     for directory in [
         "proto/src",

@@ -155,7 +155,6 @@ impl Core {
                 .listen(move |shard| arrivals.planned_move(shard));
         }
         let frontend = RedisFrontend::new(listener, &self.env, config, self.peers.clone(), Rc::clone(arrivals));
-        frontend.inherit_promises(&self.service);
         self.redis = Some(Box::new(frontend));
     }
 

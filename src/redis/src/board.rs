@@ -23,7 +23,7 @@ const SESSION_LAG: Duration = Duration::from_secs(2);
 const MASTER_NAMES: usize = 64;
 const MASTER_NAME_BYTES: usize = 64;
 
-/// See the module. Clones are the same board.
+/// The state that the gateways of a node share. Clones are handles to it. Clones are the same board.
 #[derive(Debug, Clone, Default)]
 pub struct Board(Arc<Inner>);
 

@@ -17,9 +17,9 @@ mod coverage;
 mod delivery;
 mod discovery;
 mod dispatch;
-mod events;
 mod flush;
 mod gather;
+mod host;
 mod info;
 mod input;
 mod intake;
@@ -51,7 +51,6 @@ mod tasks;
 mod tests;
 mod transfer;
 mod uploads;
-mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -65,21 +64,21 @@ use slab::Slab;
 
 use self::barrier::Barrier;
 pub use self::blocked::Wake;
-use self::changes::Blindness;
 use self::connection::Connection;
 use self::delivery::Deliveries;
+pub use self::host::{Authority, CROWDED, Feed, Host, NO_POLICY_YET};
 use self::legacy::Rounds;
+pub use self::messages::notices::Preparation;
 pub use self::messages::outbox::{Broadcast, Scope};
 use self::messages::registry::Topic;
-use self::messages::sequencer::Sequencer;
 use self::mobility::Mobility;
 pub use self::moves::MovedClient;
-pub use self::notices::Preparation;
 pub use self::pressure::Memory;
 pub use self::requests::calls::ConnectionId;
 use self::requests::calls::{Ending, Owner};
+pub use self::requests::{Wait, WaitedKey};
+pub use self::shared::Counters;
 use self::shared::Shared;
-pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, NO_POLICY_YET, Wait, WaitedKey};
 use generation_proto::submission::Submission;
 
 use crate::board::gauges::{Sample, Speedometer, UsedBytes};
@@ -126,15 +125,13 @@ pub enum State {
     Closed,
 }
 
-/// See the module.
+/// Serves the Redis connections of one core.
 pub struct Gateway {
     connections: Slab<Connection>,
     /// The connections by their ids in replies.
     numbers: BTreeMap<u64, ConnectionId>,
     shared: Shared,
     deliveries: Deliveries,
-    sequencer: Sequencer,
-    blindness: Blindness,
     rounds: Rounds,
     speedometer: Speedometer,
     /// Connections that can start commands, and those whose output or state may have changed.
@@ -145,8 +142,6 @@ pub struct Gateway {
     /// Connections whose core is to be reviewed, and the number of those that have come from other cores.
     candidates: Vec<ConnectionId>,
     imported: usize,
-    /// The planned moves that have advanced.
-    preparations: Vec<(u16, Preparation)>,
     /// Commands that this turn has started.
     commands: usize,
     /// The sum of what the connections last reported to hold, in bytes.
@@ -160,8 +155,6 @@ impl Gateway {
             connections: Slab::new(),
             numbers: BTreeMap::new(),
             deliveries: Deliveries::default(),
-            sequencer: Sequencer::default(),
-            blindness: Blindness::default(),
             speedometer: Speedometer::new(moment.now),
             rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
             shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
@@ -170,7 +163,6 @@ impl Gateway {
             ticked: BTreeSet::new(),
             candidates: Vec::new(),
             imported: 0,
-            preparations: Vec::new(),
             commands: 0,
             buffered: 0,
         };
@@ -183,12 +175,15 @@ impl Gateway {
     pub fn begin(&mut self, moment: Moment) {
         self.commands = 0;
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
-        self.shared.calls.set_session_window(moment.session_window);
+        self.shared
+            .requests
+            .calls_mut()
+            .set_session_window(moment.session_window);
         self.shared.context.format = moment.format;
         self.shared.context.has_partial_reads = self.shared.supports(Feature::LongValues);
-        (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
+        (self.shared.context.routing, self.shared.requests.frames().routing) = (moment.routing, moment.routing);
         self.shared.session_reads = moment.routing.session_reads;
-        self.shared.gate.set_placing(moment.routing.changing != 0);
+        self.shared.messages.begin(moment.format, moment.routing.changing != 0);
         self.shared.pressure.follow_buffers(self.buffered);
         self.shared.begin(moment.now);
     }
@@ -210,7 +205,10 @@ impl Gateway {
         let mobility = Mobility::new(node.cores);
         let connection = entry.insert(Connection::new(id, number, remote, self.shared.now));
         connection.mobility = mobility;
-        connection.client.modes.set_recorded(self.shared.recorder.is_on());
+        connection
+            .client
+            .modes
+            .set_recorded(self.shared.introspection.is_recording());
         self.numbers.insert(number, id);
         self.touch(id);
         Some(id)
@@ -229,7 +227,7 @@ impl Gateway {
     /// Sets the databases that are read on leases, a bit for each.
     #[inline]
     pub const fn set_leased(&mut self, databases: u16) {
-        self.shared.frames.leased = databases;
+        self.shared.requests.frames().leased = databases;
     }
 
     /// Sets the longest string or element, if that is more than one message may have.
@@ -248,7 +246,7 @@ impl Gateway {
     pub fn set_ranges(&mut self, ranges: &[generation_proto::map::SlotRange]) {
         if ranges.len() != usize::from(self.shared.node.shards) {
             self.shared.node.shards = ranges.len() as u16;
-            self.shared.calls.set_ranges(ranges);
+            self.shared.requests.calls_mut().set_ranges(ranges);
         }
     }
 
@@ -300,7 +298,7 @@ impl Gateway {
         if self.connections[id].drop_muted() {
             self.touch(id);
         }
-        let subscribers = self.shared.registry.subscribers();
+        let subscribers = self.shared.messages.registry().subscribers();
         let limit = || (STAGED_BYTES / (subscribers.len() + 1)).clamp(LEAST_STAGED_BYTES, MOST_STAGED_BYTES);
         self.shared.counters.sent_bytes += self.connections[id].take_output(self.shared.now, limit, send) as u64;
     }
@@ -340,8 +338,8 @@ impl Gateway {
     }
 
     fn start_due(&mut self, host: &mut dyn Host) {
-        self.shared.calls.retry_due(self.shared.now);
-        if self.deliveries.has_work() || self.sequencer.has_due() {
+        self.shared.requests.calls_mut().retry_due(self.shared.now);
+        if self.deliveries.has_work() || self.shared.messages.has_due_events() {
             self.advance_deliveries();
         }
         while let Some(id) = blocked::take_due(&mut self.shared.timers, self.shared.now) {
@@ -368,12 +366,12 @@ impl Gateway {
     /// The requests to execute, each on its connection's channel. The caller removes those that it submits, in any order.
     #[inline]
     pub fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
-        self.shared.calls.requests()
+        self.shared.requests.calls_mut().requests()
     }
 
     /// The clients that have begun or ceased to wait, in that order, for the leaders of their keys. The caller removes them.
     pub fn waits(&mut self) -> &mut Vec<Wait> {
-        &mut self.shared.waits
+        self.shared.requests.waits()
     }
 
     /// Lets a blocked client go on, if it still waits.
@@ -391,14 +389,24 @@ impl Gateway {
     /// Unless it is the one reply to a request of this gateway.
     pub fn replied(&mut self, reply: &Reply<'_>) {
         let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned();
-        let Some((call, ending)) = self.shared.calls.replied(reply, self.shared.now, is_abandoned) else {
+        let Some((call, ending)) = self
+            .shared
+            .requests
+            .calls_mut()
+            .replied(reply, self.shared.now, is_abandoned)
+        else {
             return;
         };
         let id = call.connection;
-        if (self.shared.is_labelling() || !self.shared.tracking.is_empty()) && ending == Ending::Executed {
-            self.observe(&call, reply);
+        if (self.shared.messages.is_labelling() || !self.shared.messages.tracking().is_empty())
+            && ending == Ending::Executed
+        {
+            self.shared
+                .messages
+                .observe(&call, reply, &self.shared.context, self.shared.now);
         }
-        self.connections[id].pending -= usize::from(!self.shared.calls.acknowledge(&call, self.shared.now));
+        self.connections[id].pending -=
+            usize::from(!self.shared.requests.calls_mut().acknowledge(&call, self.shared.now));
         if let Owner::Round(slot) = call.owner {
             for id in self
                 .rounds
@@ -474,23 +482,26 @@ impl Gateway {
         self.shared.long_turn.take_if(|holder| *holder == id);
         self.numbers.remove(&connection.client.number);
         self.shared.pressure.forget(id, connection.awaits_memory);
-        if connection.client.modes.is_tracking() {
-            self.shared.tracking.stop(id);
-        }
-        self.shared.monitors.remove(id, &mut self.shared.outbox);
+        self.shared.messages.release(id);
+        self.shared
+            .introspection
+            .monitors()
+            .remove(id, self.shared.messages.outbox_mut());
         self.buffered -= connection.accounted;
-        if self.shared.remote_targets.remove(&id) | connection.client.subscriptions.any() {
-            self.shared.registry.forget(id);
-            self.shared.show_subscribers();
-        }
     }
 
     /// Enforces the timeouts. To be called about ten times a second.
     pub fn tick(&mut self) {
         self.rounds.tick(self.shared.now);
-        self.shared.report_usage();
-        self.shared.outbox.tick();
-        self.tick_monitors();
+        self.shared.introspection.report_usage(&self.shared.config.board);
+        self.shared.messages.outbox_mut().tick();
+        if self
+            .shared
+            .introspection
+            .tick(self.shared.now, self.shared.messages.outbox_mut())
+        {
+            self.follow_recorder();
+        }
         self.tick_uploads();
         self.shared.config.board.resume_session_reads(self.shared.now);
         let granted: usize = self.ticked.iter().map(|id| self.connections[*id].granted_bytes()).sum();
@@ -514,9 +525,9 @@ impl Gateway {
         !self.runnable.is_empty()
             || !self.shared.legacy_procedures.is_empty()
             || self.rounds.has_work()
-            || self.shared.outbox.has_work()
+            || self.shared.messages.outbox().has_work()
             || self.deliveries.has_work()
-            || self.sequencer.has_due()
+            || self.shared.messages.has_due_events()
     }
 
     /// When [`Gateway::advance`] will have something to do.
@@ -526,7 +537,7 @@ impl Gateway {
         let earlier = |a: Option<Instant>, b: Option<Instant>| a.zip(b).map(|(a, b)| a.min(b)).or(a).or(b);
         let timer = earlier(timer, self.shared.pressure.next_deadline(self.shared.now));
         earlier(
-            earlier(self.shared.calls.next_retry(), self.rounds.next_deadline()),
+            earlier(self.shared.requests.calls().next_retry(), self.rounds.next_deadline()),
             timer,
         )
     }
@@ -539,7 +550,7 @@ impl Gateway {
 
     /// The channels and patterns that have the most subscribers on this core.
     pub fn audiences(&self) -> Vec<generation_proto::diagnostics::Audience> {
-        messages::audiences::largest(&self.shared.registry)
+        messages::audiences::largest(self.shared.messages.registry())
     }
 
     /// Reports this core's rates and memory to its node, if that is due. `held` gives the latter by database, and the
@@ -563,8 +574,8 @@ impl Gateway {
                 watching_clients,
                 watched_keys,
                 libraries,
-                tracking_clients: self.shared.tracking.len() as u64,
-                shard_channels: self.shared.registry.audiences(Topic::ShardChannel).len() as u64,
+                tracking_clients: self.shared.messages.tracking().len() as u64,
+                shard_channels: self.shared.messages.registry().audiences(Topic::ShardChannel).len() as u64,
             };
             self.shared.config.board.gauges().report(node.core, sample);
         }
@@ -574,10 +585,10 @@ impl Gateway {
     pub fn counters(&self) -> Counters {
         Counters {
             connections: self.connections.len() as u64,
-            subscribers: self.shared.registry.subscribers().len() as u64,
-            channels: self.shared.registry.audiences(Topic::Channel).len() as u64,
-            patterns: self.shared.registry.audiences(Topic::Pattern).len() as u64,
-            retries: self.shared.calls.retries(),
+            subscribers: self.shared.messages.registry().subscribers().len() as u64,
+            channels: self.shared.messages.registry().audiences(Topic::Channel).len() as u64,
+            patterns: self.shared.messages.registry().audiences(Topic::Pattern).len() as u64,
+            retries: self.shared.requests.calls().retries(),
             ..self.shared.counters
         }
     }
@@ -585,7 +596,7 @@ impl Gateway {
     /// Whether this turn starts more commands.
     #[inline]
     fn has_room(&mut self) -> bool {
-        self.commands < COMMANDS_PER_TURN && self.shared.calls.requests().len() < COMMANDS_PER_TURN
+        self.commands < COMMANDS_PER_TURN && self.shared.requests.calls_mut().requests().len() < COMMANDS_PER_TURN
     }
 
     /// Applies a suspension of session reads. It is called after the input was read, so that no command overtakes the message that it
@@ -595,7 +606,7 @@ impl Gateway {
         if self.shared.session_reads != 0 {
             let databases = self.shared.session_reads & !self.shared.config.board.suspended_session_reads();
             self.shared.context.routing.session_reads = databases;
-            self.shared.frames.routing.session_reads = databases;
+            self.shared.requests.frames().routing.session_reads = databases;
         }
     }
 

@@ -13,7 +13,7 @@ struct Tally {
     time_ns: u64,
 }
 
-/// See the module.
+/// The calls of each command, and their time.
 #[derive(Debug)]
 pub(crate) struct Usage(Box<[Tally; Command::ALL.len()]>);
 

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format::{self, Feature};
+use generation_engine::format;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::tcp::{Event, SocketId, Tcp};
 use generation_env::types::config::{CoreConfig, Durability};
@@ -337,14 +337,6 @@ impl RedisFrontend {
         }
     }
 
-    /// Has the gateway keep its predecessor's promises of silence from its first command on, which may precede a tick.
-    pub(crate) fn inherit_promises(&self, service: &Service) {
-        if let Some(groups) = service.groups() {
-            let has_notices = groups.agreement.get().supports(Feature::ListenerNotices);
-            self.gateway.borrow_mut().allow_notices(has_notices);
-        }
-    }
-
     /// The periodic work.
     pub(crate) fn tick(&mut self, service: &mut Service, now: Instant) {
         let gateway = Rc::clone(&self.gateway);
@@ -393,7 +385,6 @@ impl RedisFrontend {
     /// Tells the gateway which shards have left this node, for its hold and its promises.
     fn follow_notices(&mut self, gateway: &mut Gateway, service: &mut Service) {
         let Some(groups) = service.groups() else { return };
-        gateway.allow_notices(groups.agreement.get().supports(Feature::ListenerNotices));
         let shards = service.map().shards.iter().filter(|_| gateway.holds_writes());
         let moved: Vec<_> = shards.map(|shard| ![0, groups.node].contains(&shard.leader)).collect();
         let mut host = NodeHost {

@@ -6,7 +6,7 @@ use super::tasks::Task;
 use super::transfer::Transfer;
 use crate::value::Value;
 
-/// See the module.
+/// A command under way that holds up the later ones of its connection.
 #[derive(Debug)]
 pub(super) enum Barrier {
     None,

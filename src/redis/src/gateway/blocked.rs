@@ -20,7 +20,8 @@ use generation_proto::format::Feature;
 use super::pipeline::{Entry, Pipeline};
 use super::queries;
 use super::requests::calls::ConnectionId;
-use super::shared::{Shared, Wait, WaitedKey};
+use super::requests::{Wait, WaitedKey};
+use super::shared::Shared;
 use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking;
 use crate::command::{Command, Kind};
@@ -174,9 +175,8 @@ impl Blocked {
         shared: &mut Shared,
     ) -> Result<Box<Self>, Error> {
         let plan = Plan::new((command, blocking), args, database, shared)?;
-        shared.waiters += 1;
         let mut blocked = Box::new(Self {
-            waiter: shared.waiters << 32 | connection as u64,
+            waiter: shared.requests.draw_name() << 32 | connection as u64,
             command,
             blocking,
             database,
@@ -229,7 +229,7 @@ impl Blocked {
                         if let Err(error) = self.follow_placement(shared) {
                             break error.into();
                         }
-                        let shard_of = |slot| shared.calls.shard_of(slot);
+                        let shard_of = |slot| shared.requests.calls().shard_of(slot);
                         self.phase = self.plan.search(|slot| wake == Wake::Ready { shard: shard_of(slot) });
                     }
                     None if self.is_late(shared) => break Value::NilArray,
@@ -260,7 +260,7 @@ impl Blocked {
     pub(super) fn leave(&self, shared: &mut Shared) -> Streak {
         if self.has_waited {
             shared.counters.blocked -= 1;
-            shared.waits.push(self.wait(Vec::new()));
+            shared.requests.waits().push(self.wait(Vec::new()));
             self.timer().map(|timer| shared.timers.remove(&timer));
         }
         match self.phase {
@@ -413,7 +413,7 @@ impl Blocked {
                 condition,
             })
         });
-        shared.waits.push(self.wait(keys.collect()));
+        shared.requests.waits().push(self.wait(keys.collect()));
         // A leader looks at the keys again when it gets this, so an earlier wake-up is not needed.
         self.wake = None;
         if !std::mem::replace(&mut self.has_waited, true) {

@@ -7,6 +7,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use generation_proto::glob::Glob;
 
 use super::Gateway;
+use super::host::Host;
 use super::introspection::clients::{Action, Filter};
 use super::messages::outbox::{
     ASK_SILENCE, Broadcast, CLIENTS, COUNT, DELIVER, FLAGS, HOLD, LABELS, LIBRARIES, LISTENERS, LOOK_UP, MATCH,
@@ -14,7 +15,6 @@ use super::messages::outbox::{
 };
 use super::messages::registry::{Audience, Topic};
 use super::requests::calls::ConnectionId;
-use super::shared::Host;
 use crate::message::Message;
 use crate::procedure::program::{put_string, take_string};
 use crate::scan::GLOB_STEPS;
@@ -34,17 +34,21 @@ impl Gateway {
     /// The next request for other cores. Their answers must be given to [`Gateway::broadcast_ended`], in bounded time.
     #[inline]
     pub fn next_broadcast(&mut self) -> Option<Broadcast> {
-        self.shared.outbox.has_work().then(|| self.shared.outbox.next())?
+        self.shared
+            .messages
+            .outbox()
+            .has_work()
+            .then(|| self.shared.messages.outbox_mut().next())?
     }
 
     /// Asks for a batch of messages, even an empty one.
     pub fn flush_messages(&mut self) {
-        self.shared.outbox.flush(false);
+        self.shared.messages.outbox_mut().flush(false);
     }
 
     /// Whether every message of this core has been delivered, or its loss reported.
     pub const fn has_delivered_all(&self) -> bool {
-        self.shared.outbox.is_delivered()
+        self.shared.messages.outbox().is_delivered()
     }
 
     /// Executes a broadcast's request on this core, and returns the answer. One that cannot be read has an empty one. `None`: it takes more
@@ -63,16 +67,23 @@ impl Gateway {
                     self.visit_clients(&filter, &mut answer);
                 }
             }
-            [LIBRARIES] => self.shared.functions.drop_lease(),
-            [MONITOR, request @ ..] => self.answer_monitor(request, &mut answer),
-            [LABELS, labels @ ..] => self.take_labels(labels),
+            [LIBRARIES] => self.shared.requests.functions().drop_lease(),
+            [MONITOR, request @ ..] if self.shared.introspection.answer(request, self.shared.now, &mut answer) => {
+                self.follow_recorder();
+            }
+            [LABELS, labels @ ..] => {
+                let incomplete = self.shared.messages.take_labels(labels, self.shared.now);
+                if incomplete != 0 {
+                    self.close_subscribers(|reach| reach.notifications & incomplete != 0);
+                }
+            }
             [verb @ (REDIRECT | REDIRECT_REMOTE), rest @ ..] => {
                 self.take_redirected(*verb == REDIRECT_REMOTE, rest, &mut answer);
             }
             [verb @ (LISTENERS | HOLD | ASK_SILENCE | WITHDRAW), rest @ ..] => {
                 self.answer_notice(*verb, rest, &mut answer);
             }
-            [FLAGS, flags @ ..] if flags != self.shared.events.followed.0.to_le_bytes() => answer.push(1),
+            [FLAGS, flags @ ..] if flags != self.shared.messages.events().followed.0.to_le_bytes() => answer.push(1),
             _ => {}
         }
         Some(answer)
@@ -80,7 +91,7 @@ impl Gateway {
 
     /// Takes the concatenated answers to a broadcast.
     pub fn broadcast_ended(&mut self, id: u64, answers: &[u8], host: &mut dyn Host) {
-        match self.shared.outbox.ended(id) {
+        match self.shared.messages.outbox_mut().ended(id) {
             Some(Waiting::Publishers(count)) => self.published(&receivers(answers, count)),
             Some(Waiting::Entry(connection, seq, question)) => {
                 if let Some(reply) = self.conclude((connection, seq), question, answers, host) {
@@ -100,7 +111,11 @@ impl Gateway {
                 self.touch(connection);
             }
             Some(Waiting::Redirect(connection)) => self.redirected(connection, !answers.is_empty()),
-            Some(Waiting::Notice(notice)) => self.notice_ended(notice, answers, host),
+            Some(Waiting::Notice(notice)) => {
+                if self.shared.messages.notice_ended(notice, answers, host) {
+                    self.open_gate(false);
+                }
+            }
             Some(Waiting::Monitor(connection, number)) => self.feed_monitor((connection, number), answers, host),
             Some(Waiting::Nobody) | None => {}
         }
@@ -125,13 +140,14 @@ impl Gateway {
             Question::Redirect(options) => {
                 let client = &mut self.connections[id].client;
                 self.shared
-                    .tracking
+                    .messages
+                    .tracking_mut()
                     .start(id, client.identity.clone().unwrap_or_default(), options);
                 client.modes.set_tracking(true);
                 Value::OK
             }
             Question::Flags(flags, until) if !answers.is_empty() && self.shared.now < until => {
-                self.shared.outbox.confirm_flags((id, seq), flags, until);
+                self.shared.messages.outbox_mut().confirm_flags((id, seq), flags, until);
                 return None;
             }
             Question::ActOnClients { .. } | Question::Flags(..) | Question::KillScript => Value::OK,
@@ -143,7 +159,7 @@ impl Gateway {
 
     /// Lists the subscriptions that a request names. Those that its client cannot see cost it neither steps nor bytes.
     fn list(&self, verb: u8, topic: Topic, mut rest: &[u8], answer: &mut Vec<u8>) -> Option<()> {
-        let audiences = self.shared.registry.audiences(topic);
+        let audiences = self.shared.messages.registry().audiences(topic);
         if verb == LOOK_UP {
             let names = std::iter::from_fn(|| take_string(&mut rest));
             for (name, audience) in names.filter_map(|name| audiences.get_key_value(name)) {
@@ -227,7 +243,7 @@ impl Gateway {
 
     fn published(&mut self, counts: &[u64]) {
         self.shared.counters.published += counts.len() as u64;
-        for (publication, counts) in self.shared.outbox.delivered(counts) {
+        for (publication, counts) in self.shared.messages.outbox_mut().delivered(counts) {
             let reply = match publication.reply {
                 Some(reply) => Value::Encoded(with_counts(&reply, &publication.messages, &counts).into()),
                 None => Value::count(counts[0]),

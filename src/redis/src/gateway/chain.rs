@@ -72,8 +72,8 @@ pub(super) fn build(
         return None;
     }
     let asks = Asks {
-        wants_events: shared.is_labelling(),
-        wants_reads: shared.tracking.wants_reads(id, first)
+        wants_events: shared.messages.is_labelling(),
+        wants_reads: shared.messages.tracking().wants_reads(id, first)
             && shared.supports(Feature::ReadReports)
             && !active(Mutant::ScriptReadsUnreported),
         needs_counts: needs_counts && shared.supports(Feature::QueueCommands),
@@ -98,7 +98,8 @@ pub(super) fn build(
     };
     Some((
         shared
-            .frames
+            .requests
+            .frames()
             .request(Operation::Job(procedure), RequestOptions::default()),
         count,
     ))
@@ -107,7 +108,7 @@ pub(super) fn build(
 /// Whether the reads of a connection join its chains.
 fn takes_reads(id: ConnectionId, shared: &Shared) -> bool {
     // The replies of a chain cannot wait for memory, and do not tell tracking which of its writes each read has seen.
-    shared.supports(Feature::MixedChains) && !shared.pressure.is_short() && shared.tracking.get(id).is_none()
+    shared.supports(Feature::MixedChains) && !shared.pressure.is_short() && shared.messages.tracking().get(id).is_none()
 }
 
 /// Whether a read may lead a chain. It does not while it overlaps an earlier one, or if its own node answers it without a round trip.

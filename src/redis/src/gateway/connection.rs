@@ -25,6 +25,7 @@ use super::barrier::Barrier;
 use super::chain;
 use super::dispatch::{Client, Dispatcher, Progress};
 use super::gather::Gathers;
+use super::host::Host;
 use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::intake::Intake;
 use super::messages::backlog::Backlog;
@@ -38,7 +39,7 @@ use super::render::{Render, transaction};
 use super::requests::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::requests::overtakers::Overtakers;
 use super::route::legacy::Split;
-use super::shared::{Host, LegacyProcedure, Shared};
+use super::shared::{LegacyProcedure, Shared};
 use super::tasks::Advance;
 use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::query::is_long;
@@ -341,9 +342,9 @@ impl Connection {
         let (first, mut input) = (self.pipeline.seqs().end, std::mem::take(&mut self.input));
         let (used, count);
         if let Some(taken) = input.take_if_long(&self.parser) {
-            shared.frames.input = Some(taken.clone());
+            shared.requests.frames().input = Some(taken.clone());
             (used, count) = self.start_commands(&taken, shared, host);
-            shared.frames.input = None;
+            shared.requests.frames().input = None;
             input = Input::left_of(taken, used);
         } else {
             (used, count) = self.start_commands(input.rest(), shared, host);
@@ -477,9 +478,7 @@ impl Connection {
             && !self.client.is_busy()
             && !self.client.gathers.has_unsent_parts()
         {
-            shared
-                .usage
-                .time(command, (shared.clock)().saturating_duration_since(since));
+            shared.introspection.time(command, since);
             self.client.timed = None;
         }
     }
@@ -646,28 +645,31 @@ impl Connection {
             })
         {
             let (slot, next) = (entry.slot, entry.next);
-            let deadline = if entry.is_late { shared.now } else { shared.deadline };
+            let deadline = if entry.is_late {
+                shared.now
+            } else {
+                shared.requests.deadline()
+            };
             let may_chain = match entry.class {
                 Class::Read => next != 0 && self.pipeline.may_write_after(seq),
                 Class::Write => next != 0 || matches!(entry.state, State::HeldProcedure(_)),
             };
-            let (id, times) = (self.client.id, (shared.now, deadline));
+            let id = self.client.id;
             self.pending += 1;
             if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, (id, seq), shared) {
-                let target = if slot == NO_SLOT {
-                    Target::Node
-                } else {
-                    Target::Slot(slot)
-                };
-                return shared
-                    .calls
-                    .start((id, Owner::Chain(seq, count)), target, frame.into(), times);
+                return shared.requests.start_until(
+                    id,
+                    Owner::Chain(seq, count),
+                    target_of(slot),
+                    frame.into(),
+                    deadline,
+                );
             }
             match self.pipeline.begin(seq) {
                 Some(State::Held(request)) => {
                     shared
-                        .calls
-                        .start((id, Owner::Entry(seq)), Target::Slot(slot), request, times);
+                        .requests
+                        .start_until(id, Owner::Entry(seq), Target::Slot(slot), request, deadline);
                 }
                 Some(State::HeldProcedure(unit)) => shared.legacy_procedures.push(LegacyProcedure {
                     unit,
@@ -793,8 +795,9 @@ impl Connection {
             Some(Ok(frame)) => {
                 entry.state = State::Split(split);
                 self.pending += 1;
-                let (owner, times) = ((self.client.id, Owner::Part(seq)), (shared.now, shared.deadline));
-                shared.calls.start(owner, Target::Slot(entry.slot), frame.into(), times);
+                shared
+                    .requests
+                    .start(self.client.id, Owner::Part(seq), Target::Slot(entry.slot), frame.into());
             }
             Some(Err(error)) => self.fail(
                 seq,
@@ -825,18 +828,23 @@ impl Connection {
             Advance::Calls(calls, deadline) => {
                 for (shard, frame) in calls {
                     self.pending += 1;
-                    let owner = (self.client.id, Owner::Task(shard));
-                    shared
-                        .calls
-                        .start(owner, Target::Shard(shard), frame.into(), (shared.now, deadline));
+                    shared.requests.start_until(
+                        self.client.id,
+                        Owner::Task(shard),
+                        Target::Shard(shard),
+                        frame.into(),
+                        deadline,
+                    );
                 }
             }
             Advance::Confirm(flags) => {
                 (self.client.barrier, self.client.awaits_idle) = (Barrier::None, true);
                 self.pending += 1;
-                shared
-                    .outbox
-                    .confirm_flags((self.client.id, self.pipeline.reserve(0)), flags, shared.deadline);
+                shared.messages.outbox_mut().confirm_flags(
+                    (self.client.id, self.pipeline.reserve(0)),
+                    flags,
+                    shared.requests.deadline(),
+                );
             }
             Advance::Done(value) => {
                 self.client.barrier = Barrier::None;
@@ -845,5 +853,13 @@ impl Connection {
                 }
             }
         }
+    }
+}
+
+/// The destination of an entry with this slot.
+const fn target_of(slot: u16) -> Target {
+    match slot {
+        NO_SLOT => Target::Node,
+        slot => Target::Slot(slot),
     }
 }

@@ -1,6 +1,7 @@
 //! Whether the changes of a database's shards are followed at this node's replicas.
 
-use super::shared::{Feed, Host, Shared};
+use super::host::{Feed, Host};
+use super::shared::Shared;
 use crate::value::Error;
 
 /// The worst state among some shards.

@@ -59,12 +59,12 @@ impl Gateway {
     /// have missed an invalidation from another node drop everything.
     pub fn messages_missed(&mut self) {
         self.flush_remote_targets();
-        let has_labels = self.shared.is_labelling();
+        let has_labels = self.shared.messages.is_labelling();
         self.close_subscribers(|reach| reach.messages | reach.partial != 0 || (has_labels && reach.notifications != 0));
     }
 
     pub(super) fn close_subscribers(&mut self, has_missed: impl Fn(Reach) -> bool) {
-        let subscribers = self.shared.registry.subscribers().iter();
+        let subscribers = self.shared.messages.registry().subscribers().iter();
         let missing =
             subscribers.filter(|(id, subscriber)| has_missed(subscriber.reach) && self.connections[**id].is_open());
         for id in missing.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -82,7 +82,7 @@ impl Gateway {
             is_dry,
             answer: Vec::new(),
         };
-        if self.shared.registry.subscribers().is_empty() || self.advance_batch(&mut batch) {
+        if self.shared.messages.registry().subscribers().is_empty() || self.advance_batch(&mut batch) {
             return Some(batch.answer);
         }
         self.deliveries.unfinished.push_back(batch);
@@ -101,19 +101,19 @@ impl Gateway {
                 self.deliveries.unfinished.push_back(batch);
             }
         }
-        if self.sequencer.shed() {
+        if self.shared.messages.shed_events() {
             self.close_subscribers(|reach| reach.notifications != 0);
         }
         self.deliveries.work = 0;
         while self.deliveries.work < WORK_PER_TURN
-            && let Some(due) = self.sequencer.next_due()
+            && let Some(due) = self.shared.messages.next_event()
         {
             let source = Source::Change {
                 is_own: self.shared.announces(due.database, due.shard),
                 key: due.event().key,
             };
             self.deliveries.work += 1;
-            for (channel, payload) in self.shared.events.current.messages(due.event()) {
+            for (channel, payload) in self.shared.messages.events().current.messages(due.event()) {
                 self.offer(
                     Offer {
                         database: due.database,
@@ -131,7 +131,7 @@ impl Gateway {
     /// Closes the subscribers that are furthest behind, of the identity that is furthest behind, while all backlogs together hold too much.
     pub(super) fn bound_backlogs(&mut self) {
         let limit = self.shared.pressure.tolerated_bytes / 2;
-        if self.shared.registry.held().get() <= limit {
+        if self.shared.messages.registry().held().get() <= limit {
             return;
         }
         let mut identities = BTreeMap::<Option<Rc<str>>, (usize, Vec<(usize, ConnectionId)>)>::new();
@@ -147,7 +147,7 @@ impl Gateway {
         for (_, behind) in identities.values_mut() {
             behind.sort_unstable();
         }
-        while self.shared.registry.held().get() > limit
+        while self.shared.messages.registry().held().get() > limit
             && let Some((total, behind)) = identities.values_mut().max_by_key(|(total, _)| *total)
             && let Some((len, id)) = behind.pop()
         {
@@ -198,7 +198,7 @@ impl Gateway {
     /// Returns how many subscriptions have got a message, or without a payload how many would.
     fn offer(&mut self, offer: Offer<'_>, payload: Option<&[u8]>) -> u32 {
         let (shared, mut receivers, mut body) = (&mut self.shared, 0, None);
-        let (registry, work) = (&shared.registry, &mut self.deliveries.work);
+        let (registry, work) = (shared.messages.registry(), &mut self.deliveries.work);
         *work += MESSAGE_WORK;
         for (found, audience) in registry.matching(offer, work) {
             let mut heads: [Option<Rc<Chunk>>; 2] = Default::default();

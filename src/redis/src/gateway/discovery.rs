@@ -1,8 +1,11 @@
-//! The nodes that clients can be sent to, and the master of each shard. [`super::view`] makes the view of a database
+//! The nodes that clients can be sent to, and the master of each shard. [`self::view`] makes the view of a database
 //! from them.
 //!
 //! A master follows from the shards' leaders and from which nodes are up, and never from the node that is asked. So all
 //! nodes name the same one, apart from the moments that they take to learn of a change.
+
+pub(super) mod events;
+pub(super) mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -35,7 +38,7 @@ struct Shard {
     mastered_at: Option<Instant>,
 }
 
-/// See the module.
+/// The nodes that are up, and the master of each shard.
 #[derive(Debug)]
 pub(super) struct Discovery {
     node: u64,

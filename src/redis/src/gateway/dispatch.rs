@@ -36,12 +36,13 @@ use generation_proto::submission::Submission;
 use super::barrier::Barrier;
 use super::blocked::Blocked;
 use super::gather::{self, Gather};
+use super::host::Host;
 use super::pipeline::{Entry, NO_SLOT, Pipeline};
 use super::pressure::LEAST_ARGUMENTS;
 use super::queries;
 use super::render::Render;
 use super::route::{self, Form, Outline, Route};
-use super::shared::{Host, Shared};
+use super::shared::Shared;
 use super::tasks::Task;
 use super::transfer::Transfer;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
@@ -115,7 +116,7 @@ impl Dispatcher<'_> {
 
     #[inline]
     fn count(&mut self, command: Command) {
-        self.shared.usage.count(command);
+        self.shared.introspection.count(command);
         self.client.last_command = Some(command);
         if self.client.timed.is_none() && command.spec().blocking.is_none() {
             self.client.timed = Some((command, self.pipeline.seqs().end, self.shared.now));
@@ -193,7 +194,7 @@ impl Dispatcher<'_> {
         {
             return Ok(progress);
         }
-        if (self.shared.gate.is_narrowed() || self.client.held_since.is_some()) && self.is_held(command)? {
+        if (self.shared.messages.gate().is_narrowed() || self.client.held_since.is_some()) && self.is_held(command)? {
             return Ok(Progress::Postponed);
         }
         if self.shared.lacks(Command::NEWEST_FEATURE) && self.shared.lacks(command.feature(args)) {
@@ -212,7 +213,7 @@ impl Dispatcher<'_> {
             let mut input = None;
             if self.shared.context.has_long_argument(args) {
                 block.allow(args.len_bytes().min(self.shared.config.long_request_bytes));
-                input = self.shared.frames.input.as_ref();
+                input = self.shared.requests.input();
             }
             let room = (self.shared.config.max_request_bytes, !self.client.modes.is_tracking());
             block.add(command, (args, input), is_unsharded, room)?;
@@ -396,7 +397,7 @@ impl Dispatcher<'_> {
         if !self.is_idle {
             return Ok(Progress::Postponed);
         }
-        let calls = &self.shared.calls;
+        let calls = self.shared.requests.calls();
         if self.shared.supports(Feature::ShardMoves) && calls.shard_of(from_slot) == calls.shard_of(to_slot) {
             self.client.awaits_idle = true;
             return self.procedure(Unit::of_move(database, command, args), from_slot);

@@ -62,7 +62,10 @@ impl Flush {
             let count = |shard| {
                 (
                     shard,
-                    shared.frames.in_database(0, Operation::Count { shard, databases }),
+                    shared
+                        .requests
+                        .frames()
+                        .in_database(0, Operation::Count { shard, databases }),
                 )
             };
             return new.map(count).collect();
@@ -114,6 +117,6 @@ impl Flush {
             cursor,
             prefix: &[],
         });
-        (shard, shared.frames.in_database(database, step))
+        (shard, shared.requests.frames().in_database(database, step))
     }
 }

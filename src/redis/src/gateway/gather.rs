@@ -53,7 +53,7 @@ impl Part {
         if let Some(entry) = long_put(step, place, shared) {
             return Self::Entry(Box::new(entry));
         }
-        match shared.frames.steps(place, &[*step], &shared.context.limits) {
+        match shared.requests.frames().steps(place, &[*step], &shared.context.limits) {
             Ok(request) => Self::Request(request, shape, place),
             Err(error) => Self::Reply(without_request(step, shape, error)),
         }

@@ -7,9 +7,9 @@ use generation_proto::keyspace::KeyCounts;
 use generation_proto::reply::Stat;
 
 use super::discovery::run_id;
+use super::discovery::view::Role;
 use super::introspection::fill::{Fill, Holdings};
 use super::shared::Shared;
-use super::view::Role;
 pub(super) use crate::about::{REDIS_VERSION, sections};
 use crate::value::Value;
 
@@ -118,7 +118,7 @@ pub(super) fn info(
 
 fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
     let figure = |name| figures.get(name).to_string();
-    let uptime_s = shared.now.saturating_duration_since(shared.started).as_secs();
+    let uptime_s = shared.introspection.uptime_s(shared.now);
     let sample = shared.config.board.gauges().sum();
     let [commands, received, sent] = sample.rates;
     match section {

@@ -20,7 +20,7 @@ const GROWTH: usize = 8;
 /// Room for the arguments that follow a long one, in bytes.
 pub(super) const TAIL_BYTES: usize = 256;
 
-/// See the module.
+/// The bytes of a connection that are not executed yet.
 #[derive(Debug, Default)]
 pub(super) struct Input {
     bytes: Vec<u8>,

@@ -23,7 +23,7 @@ use crate::value::{Protocol, Value};
 impl Gateway {
     /// Passes on the invalidations of a connection that are due.
     pub(super) fn send_invalidations(&mut self, id: ConnectionId) {
-        let (connection, tracking) = (&mut self.connections[id], &mut self.shared.tracking);
+        let (connection, tracking) = (&mut self.connections[id], self.shared.messages.tracking_mut());
         if let Some(tracker) = tracking.get_mut(id) {
             tracker.joins_until.take_if(|until| *until <= self.shared.now);
             self.shared.timers.extend(tracker.joins_until.map(|until| (until, id)));
@@ -39,7 +39,7 @@ impl Gateway {
             Some(target) => {
                 let identity = tracker.identity().to_owned();
                 tracker.is_redirecting = true;
-                let (scope, mut request) = self.shared.redirect_request(target, &identity);
+                let (scope, mut request) = self.shared.messages.redirect_request(target, &identity);
                 for keys in messages {
                     let mut message = Vec::new();
                     for key in keys {
@@ -48,7 +48,10 @@ impl Gateway {
                     put_string(&mut request, &message);
                 }
                 connection.pending += 1;
-                self.shared.outbox.ask(scope, request, Waiting::Redirect(id));
+                self.shared
+                    .messages
+                    .outbox_mut()
+                    .ask(scope, request, Waiting::Redirect(id));
             }
             None => self.invalidate(id, messages),
         }
@@ -57,7 +60,7 @@ impl Gateway {
 
     /// Has the connections settled that are owed new invalidations.
     pub(super) fn wake_trackers(&mut self) {
-        while let Some(id) = self.shared.tracking.next_woken() {
+        while let Some(id) = self.shared.messages.tracking_mut().next_woken() {
             self.touch(id);
         }
     }
@@ -71,8 +74,8 @@ impl Gateway {
             return None;
         }
         answer.push(1);
-        if is_remote && self.shared.remote_targets.insert(id) {
-            self.shared.show_subscribers();
+        if is_remote {
+            self.shared.messages.add_remote_target(id);
         }
         let keys_of = |mut message| std::iter::from_fn(|| take_string(&mut message)).collect();
         let messages = std::iter::from_fn(|| take_string(&mut request)).map(keys_of);
@@ -83,7 +86,7 @@ impl Gateway {
 
     /// Has the targets of other nodes' redirects drop everything, because an invalidation may not have reached them.
     pub(super) fn flush_remote_targets(&mut self) {
-        for id in self.shared.remote_targets.clone() {
+        for id in self.shared.messages.remote_targets().clone() {
             self.invalidate(id, vec![Vec::new()]);
             self.touch(id);
         }
@@ -93,7 +96,7 @@ impl Gateway {
     pub(super) fn redirected(&mut self, id: ConnectionId, is_found: bool) {
         self.connections[id].pending -= 1;
         self.touch(id);
-        let Some(tracker) = self.shared.tracking.get_mut(id) else {
+        let Some(tracker) = self.shared.messages.tracking_mut().get_mut(id) else {
             return;
         };
         (tracker.is_redirecting, tracker.is_broken) = (false, !is_found);
@@ -115,7 +118,7 @@ impl Gateway {
     fn invalidate(&mut self, id: ConnectionId, messages: Vec<Vec<&[u8]>>) {
         let head = match self.connections[id].protocol() {
             Protocol::Resp3 => vec![Value::bulk("invalidate")],
-            Protocol::Resp2 if self.shared.registry.count(id, Topic::Channel) == 0 => return,
+            Protocol::Resp2 if self.shared.messages.registry().count(id, Topic::Channel) == 0 => return,
             Protocol::Resp2 => vec![Value::bulk("message"), Value::bulk(CHANNEL)],
         };
         let messages = messages.into_iter().map(|keys| {
@@ -134,7 +137,7 @@ impl Gateway {
         for message in messages {
             message.encode(connection.protocol(), &mut bytes);
         }
-        let chunk = Chunk::new(bytes, shared.registry.held());
+        let chunk = Chunk::new(bytes, shared.messages.registry().held());
         if connection.is_open() && !connection.deliver(&[&chunk], shared.config.max_output_bytes) {
             shared.counters.overloading += 1;
         }

@@ -43,7 +43,7 @@ enum Purpose {
     },
 }
 
-/// See the module.
+/// A listing of keys that is under way.
 #[derive(Debug)]
 pub(super) struct Listing {
     purpose: Purpose,
@@ -189,7 +189,7 @@ impl Listing {
             Purpose::Slot { slot, .. } => vec![
                 shared
                     .home_shard(self.database)
-                    .unwrap_or_else(|| shared.calls.shard_of(slot)),
+                    .unwrap_or_else(|| shared.requests.calls().shard_of(slot)),
             ],
             _ => shared.listed_shards(self.database, self.is_per_master),
         };
@@ -228,7 +228,7 @@ impl Listing {
         let request = |shard| {
             (
                 shard,
-                shared.frames.in_database(
+                shared.requests.frames().in_database(
                     self.database,
                     Operation::Scan(Scan {
                         shard,

@@ -8,7 +8,7 @@ const SHORT_INTERVAL: u64 = 8;
 const LONG_INTERVAL: u64 = 256;
 const MAX_DOUBLINGS: u8 = 12;
 
-/// See the module. Commands are counted by the sequence numbers of the connection's pipeline.
+/// The schedule of a connection's reviews for a move to another core. Commands are counted by the sequence numbers of the connection's pipeline.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mobility {
     review_at: u64,

@@ -40,7 +40,8 @@ impl Gateway {
 
     /// Whether a connection can be [exported](Self::export) now.
     pub fn is_movable(&self, id: ConnectionId) -> bool {
-        self.connections.get(id).is_some_and(Connection::is_movable) && !self.shared.remote_targets.contains(&id)
+        self.connections.get(id).is_some_and(Connection::is_movable)
+            && !self.shared.messages.remote_targets().contains(&id)
     }
 
     /// The shard of a connection's database, if that is unsharded.
@@ -82,7 +83,10 @@ impl Gateway {
         connection.client.restore(moved.settings);
         connection.set_protocol(moved.protocol);
         connection.mobility = moved.mobility;
-        connection.client.modes.set_recorded(self.shared.recorder.is_on());
+        connection
+            .client
+            .modes
+            .set_recorded(self.shared.introspection.is_recording());
         self.connections.insert(connection);
         self.numbers.insert(number, id);
         self.imported += 1;

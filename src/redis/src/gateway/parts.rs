@@ -99,7 +99,7 @@ impl Parts {
         let next = self.next.filter(|_| !self.is_asking && self.bytes < max_bytes)?;
         self.is_asking = true;
         let parcel = match &self.source {
-            Source::Query(query) => return Some(shared.frames.resumed(query, next)),
+            Source::Query(query) => return Some(shared.requests.frames().resumed(query, next)),
             Source::Parcel(parcel, _) => *parcel,
         };
         let mut program = ProgramWriter::default();
@@ -112,7 +112,8 @@ impl Parts {
         };
         Some(
             shared
-                .frames
+                .requests
+                .frames()
                 .request(Operation::Job(procedure), RequestOptions::default()),
         )
     }

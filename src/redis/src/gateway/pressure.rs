@@ -71,7 +71,7 @@ struct Waiter {
     since: Instant,
 }
 
-/// See the module.
+/// The memory limits of a core's connections, and their shared pool.
 #[derive(Debug)]
 pub(super) struct Pressure {
     /// Bytes of unread replies, and of unanswered commands, at which a connection waits.

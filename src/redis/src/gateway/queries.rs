@@ -52,8 +52,7 @@ pub(super) fn entry(
 #[inline]
 pub(super) fn procedure(mut unit: Unit, place: (u16, u8), shared: &mut Shared) -> Result<Entry, Error> {
     if unit.is_parcel() || (unit.len_bytes() > Unit::MAX_WHOLE_BYTES && shared.context.has_large_units()) {
-        shared.last_parcel = shared.last_parcel.wrapping_add(1);
-        unit.make_parcel(shared.last_parcel);
+        unit.make_parcel(shared.requests.draw_name());
     }
     Entry::of_procedure(unit, place)
 }

@@ -69,7 +69,7 @@ pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route>
         return may_gather.then_some(Route::Gather);
     };
     let Outline { database, steps, .. } = outline;
-    let (frames, limits) = (&mut shared.frames, &shared.context.limits);
+    let (frames, limits) = (shared.requests.frames(), &shared.context.limits);
     let request = match outline.form {
         Form::Command => frames.steps((slot, database), steps, limits).ok(),
         Form::Transaction(compares) => frames
@@ -106,6 +106,6 @@ fn short_query(
     // Its keys are in it twice.
     (2 * program.len() < max_bytes).then(|| {
         let query = Query::new(command.keys(args), &program, &mut keys);
-        shared.frames.query(database, query).into()
+        shared.requests.frames().query(database, query).into()
     })
 }

@@ -102,7 +102,11 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
         ),
         ("maxmemory", fill.max_bytes.to_string(), budget),
         ("maxmemory-policy", eviction_policy(figures), policy),
-        ("notify-keyspace-events", shared.events.current.to_string(), events),
+        (
+            "notify-keyspace-events",
+            shared.messages.events().current.to_string(),
+            events,
+        ),
         ("port", config.port.to_string(), Edit("redis.listen")),
         (
             "proto-max-bulk-len",

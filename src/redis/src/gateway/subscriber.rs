@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::events::Masters;
+use super::discovery::events::Masters;
 use super::messages::outbox::Publication;
 use super::pipeline::{Entry, Pipeline, State};
 

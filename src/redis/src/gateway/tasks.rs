@@ -14,15 +14,16 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::{Frame, Opcode, Operation, Reply};
 
+use super::discovery::view::Role;
 use super::flush::Flush;
+use super::host::Host;
 use super::info::{self, Figures};
 use super::introspection::slot_stats::SlotStats;
 use super::listing::{Listing, UNREADABLE};
 use super::requests::calls::{ConnectionId, Ending};
 use super::settings;
-use super::shared::{Host, Shared};
+use super::shared::Shared;
 use super::slowlog::Slowlog;
-use super::view::Role;
 use crate::command::Command;
 use crate::notifications::KeyspaceEvents;
 use crate::parser::Args;
@@ -189,7 +190,7 @@ impl Task {
         };
         let frames = operations
             .into_iter()
-            .map(|(shard, database, operation)| (shard, shared.frames.in_database(database, operation)));
+            .map(|(shard, database, operation)| (shard, shared.requests.frames().in_database(database, operation)));
         let frames = frames.collect();
         self.proceed(frames, shared)
     }
@@ -231,7 +232,14 @@ impl Task {
         if self.calls > 0 {
             // Libraries send INFO when they connect, so it does not wait for a shard that is unavailable.
             let is_urgent = matches!(self.goal, Goal::Info(_));
-            return Advance::Calls(calls, if is_urgent { shared.now } else { shared.deadline });
+            return Advance::Calls(
+                calls,
+                if is_urgent {
+                    shared.now
+                } else {
+                    shared.requests.deadline()
+                },
+            );
         }
         Advance::Done(match (&mut self.goal, self.error.take()) {
             (Goal::Info(sections), error) => {
@@ -270,7 +278,7 @@ impl Task {
             }
             _ => {
                 self.figures.read(reply.body);
-                shared.report_usage();
+                shared.introspection.report_usage(&shared.config.board);
                 Ok(Vec::new())
             }
         }

@@ -17,7 +17,7 @@ use generation_proto::keyspace::KeyCounts;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
 use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
 
-use super::events::Masters;
+use super::discovery::events::Masters;
 use crate::{
     Chunks, Config, ConnectionId, Endpoint, Endpoints, Gateway, Host, Moment, Node, Sharing, State, Submission,
     Topology,
@@ -651,7 +651,11 @@ fn a_lost_master_is_reported_down_as_a_replica_however_long_the_election_takes()
             };
             shared.now += Duration::from_millis(100);
             shared.discovery.update(topology, shared.now);
-            events.extend(masters.get_or_insert_with(|| Masters::new(shared)).catch_up(shared));
+            events.extend(
+                masters
+                    .get_or_insert_with(|| Masters::new(shared.views(), shared.now))
+                    .catch_up(shared.views(), shared.now),
+            );
         }
         events.retain(|(channel, text)| *channel == "+sdown" && text.starts_with("slave lost:2 lost 2 @ db0 "));
         assert_eq!(events.len(), 1, "{election_ticks}");

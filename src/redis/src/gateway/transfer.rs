@@ -51,7 +51,7 @@ struct Place {
     version: u64,
 }
 
-/// See the module.
+/// A `MOVE` or `COPY` between shards that is under way.
 #[derive(Debug)]
 pub(super) struct Transfer {
     source: Place,
@@ -127,7 +127,10 @@ impl Transfer {
         }
         let (source, limits) = (&self.source, shared.context.limits);
         let read = [Step::new(&source.key, Action::Get)];
-        let frame = shared.frames.transaction(source.database, &[], &read, &limits);
+        let frame = shared
+            .requests
+            .frames()
+            .transaction(source.database, &[], &read, &limits);
         let entry = frame.map(|frame| Entry::of_request(frame.into(), Render::Version, source.slot(shared)));
         Next::Ask(Phase::Watching, entry)
     }

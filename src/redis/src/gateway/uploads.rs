@@ -54,7 +54,7 @@ struct Queue {
     granted_bytes: usize,
 }
 
-/// See the module.
+/// The queue of long commands that wait to be read.
 #[derive(Debug, Default)]
 pub(super) struct Uploads {
     by_connection: BTreeMap<ConnectionId, Upload>,

@@ -52,7 +52,7 @@ impl Connection {
     ) {
         // What may be committed may have published.
         if *ending == Ending::InDoubt || (self.is_ended() && !self.salvage_messages(first, count, reply, ending)) {
-            shared.outbox.flush(true);
+            shared.messages.outbox_mut().flush(true);
         }
         let (mut seq, mut rest, protocol) = (first, Rest::default(), self.pipeline.protocol);
         for (place, outcome) in chain::outcomes(reply).take(count).enumerate() {
@@ -97,7 +97,7 @@ impl Connection {
                 }
                 (Ending::Executed, UnitOutcome::Refused(error)) => Some(error.into()),
                 (Ending::Executed, UnitOutcome::Forgotten) => {
-                    shared.outbox.flush(true);
+                    shared.messages.outbox_mut().flush(true);
                     None
                 }
                 (Ending::Executed, _) if entry.resends == MAX_RESENDS => Some(NOT_RUN.into()),

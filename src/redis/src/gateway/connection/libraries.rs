@@ -29,7 +29,7 @@ impl Connection {
             _ if self.is_ended() => {}
             (CatalogRequest::Read(reading), answer) => {
                 let answer = answer.unwrap_or(Err(UNREAD));
-                let taken = answer.and_then(|answer| shared.functions.end_reading(reading, answer));
+                let taken = answer.and_then(|answer| shared.requests.functions().end_reading(reading, answer));
                 (self.client.fetched.libraries, self.client.libraries_failure) = (true, taken.err().map(Box::new));
             }
             (CatalogRequest::Change(_), None) => {
@@ -42,7 +42,10 @@ impl Connection {
             }
             (CatalogRequest::Change(value), Some(Ok(_))) => {
                 let waiting = Waiting::Entry(self.client.id, self.pipeline.reserve(0), Question::Libraries(value));
-                shared.outbox.ask(Scope::Cluster, vec![LIBRARIES], waiting);
+                shared
+                    .messages
+                    .outbox_mut()
+                    .ask(Scope::Cluster, vec![LIBRARIES], waiting);
                 self.client.awaits_idle = true;
                 self.pending += 1;
             }

@@ -118,13 +118,13 @@ impl Connection {
     pub(super) fn send_events(&mut self, shared: &Shared) -> bool {
         let is_ready = self.is_open() && self.is_idle() && !self.client.is_busy() && self.unsent() == 0;
         let masters = self.client.subscriptions.masters().filter(|_| is_ready);
-        for (channel, text) in masters.map_or_else(Vec::new, |masters| masters.catch_up(shared)) {
+        for (channel, text) in masters.map_or_else(Vec::new, |masters| masters.catch_up(shared.views(), shared.now)) {
             let offer = Offer {
                 database: 0,
                 channel: channel.as_bytes(),
                 source: Source::Sentinel,
             };
-            let matching = shared.registry.matching(offer, &mut 0).into_iter();
+            let matching = shared.messages.registry().matching(offer, &mut 0).into_iter();
             for (found, _) in matching.filter(|(_, audience)| audience.members.contains_key(&self.client.id)) {
                 let mut parts = match found {
                     Match::Channel => vec![Value::bulk("message")],
@@ -163,7 +163,8 @@ impl Connection {
         self.pending += 1;
         let waiting = Waiting::Counts(self.client.id, seq, channels.to_vec());
         shared
-            .outbox
+            .messages
+            .outbox_mut()
             .ask(Scope::Subscribers, [&[COUNT], channels].concat(), waiting);
     }
 
@@ -208,7 +209,7 @@ impl Connection {
             // A command whose connection has ended is not executed. What is committed must be published.
             if publication.reply.is_some() || self.phase != Phase::Ended {
                 self.pending += 1;
-                shared.outbox.publish(publication);
+                shared.messages.outbox_mut().publish(publication);
             }
         }
     }

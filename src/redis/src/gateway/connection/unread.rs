@@ -23,7 +23,7 @@ impl Connection {
         let is_unread = self.phase == Phase::Open && self.sending > 0 && self.sent_at + START_AFTER <= shared.now;
         if !is_unread {
             // The end of a held connection's input comes behind its commands.
-            let is_held = self.client.held_since.is_some() && shared.gate.hold.is_on();
+            let is_held = self.client.held_since.is_some() && shared.messages.gate().hold.is_on();
             self.input_limit = if is_held {
                 shared.pressure.request_bytes.max(BACKLOG_BYTES)
             } else {

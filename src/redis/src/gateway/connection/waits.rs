@@ -3,13 +3,13 @@
 
 use generation_proto::{Frame, Reply};
 
-use super::{Connection, MAX_RESENDS, Phase};
+use super::{Connection, MAX_RESENDS, Phase, target_of};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::introspection::clients::Interruption;
 use crate::gateway::parts::{Parts, Source};
 use crate::gateway::pipeline::{NO_SLOT, State};
 use crate::gateway::queries;
-use crate::gateway::requests::calls::{Ending, Owner, Target};
+use crate::gateway::requests::calls::{Ending, Owner};
 use crate::gateway::shared::Shared;
 use crate::procedure::query::is_long;
 use crate::value::{Error, Value};
@@ -101,14 +101,11 @@ impl Connection {
             (has_room.then(|| parts.take(max_bytes)).flatten(), max_bytes)
         };
         if let Some(frame) = parts.request((entry.slot != NO_SLOT).then_some(entry.slot), max_bytes, shared) {
-            let target = if entry.slot == NO_SLOT {
-                Target::Node
-            } else {
-                Target::Slot(entry.slot)
-            };
+            let target = target_of(entry.slot);
             self.pending += 1;
-            let (owner, times) = ((self.client.id, Owner::Part(seq)), (shared.now, shared.deadline));
-            shared.calls.start(owner, target, frame.into(), times);
+            shared
+                .requests
+                .start(self.client.id, Owner::Part(seq), target, frame.into());
         }
         match part {
             Some((last, true)) => self.finish(seq, &Value::Encoded(last.into()), shared),
@@ -123,9 +120,9 @@ impl Connection {
         match &mut self.client.barrier {
             // An attempt is a write.
             Barrier::Blocked(blocked)
-                if blocked.is_waiting() && shared.gate.hold.is_on() && self.phase == Phase::Open =>
+                if blocked.is_waiting() && shared.messages.gate().hold.is_on() && self.phase == Phase::Open =>
             {
-                shared.gate.add_waiter(self.client.id);
+                shared.messages.add_waiter(self.client.id);
             }
             Barrier::Blocked(_) => self.advance_blocked(shared),
             Barrier::Transfer(transfer) => {

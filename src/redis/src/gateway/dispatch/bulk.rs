@@ -7,7 +7,7 @@ use crate::command::{Command, Kind};
 use crate::parser::Args;
 use crate::procedure::program::put_command;
 
-/// See the module.
+/// Consecutive edits of collections, encoded as the items of a unit.
 #[derive(Debug, Default)]
 pub(super) struct Bulk {
     items: Vec<u8>,

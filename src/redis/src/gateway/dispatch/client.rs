@@ -28,7 +28,7 @@ pub(in crate::gateway) struct Fetched {
     pub(in crate::gateway) libraries: bool,
 }
 
-/// See the module. What outlasts a command is in its [`Settings`], or [keeps it on its core](Client::has_only_settings).
+/// The state that commands see of their connection. What outlasts a command is in its [`Settings`], or [keeps it on its core](Client::has_only_settings).
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(in crate::gateway) struct Client {

@@ -1,6 +1,6 @@
 //! The Redis Cluster port: `CLUSTER`, and redirects.
 //!
-//! `CLUSTER` prints the [view](crate::gateway::view) of the selected database. A command is redirected only once the
+//! `CLUSTER` prints the [view](crate::gateway::discovery::view) of the selected database. A command is redirected only once the
 //! connection's earlier ones are answered, so that its repetition elsewhere cannot overtake them.
 
 use std::fmt::Write as _;
@@ -13,9 +13,9 @@ use super::{Dispatcher, Progress, only_slot};
 use crate::command::{Command, Kind, Word, integer};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::discovery::run_id;
+use crate::gateway::discovery::view::Group;
 use crate::gateway::introspection::slot_stats::SlotStats;
 use crate::gateway::tasks::Task;
-use crate::gateway::view::{Group, View};
 use crate::parser::Args;
 use crate::topology::Endpoint;
 use crate::value::{Error, PAGE, Value, shown};
@@ -63,7 +63,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         let (is_cut_off, own) = (self.host.is_cut_off(), self.shared.node.id);
-        let groups = || View::of(self.client.database, self.shared).groups();
+        let groups = || self.shared.views().of(self.client.database).groups();
         let value = match (Word::new(args.at(1)).as_str(), args.len()) {
             ("countkeysinslot", 3) | ("getkeysinslot", 4) => return self.keys_in_slot(args),
             ("slot-stats", 4..) => return self.slot_stats(args),
@@ -90,7 +90,7 @@ impl Dispatcher<'_> {
         if !self.is_idle {
             return Ok(Progress::Postponed);
         }
-        let groups = View::of(self.client.database, self.shared).groups();
+        let groups = self.shared.views().of(self.client.database).groups();
         let owned = group_of(&groups, self.shared.node.id).map_or(&[][..], |group| &group.ranges);
         let task = Task::of_slots(SlotStats::new(args, owned)?, self.client.database, self.shared)?;
         self.client.barrier = Barrier::Task(Box::new(task));
@@ -131,7 +131,7 @@ impl Dispatcher<'_> {
         }
         let slot = only_slot(command.keys(args).map(slot_of)).filter(|slot| *slot < SLOTS)?;
         let home = self.shared.home_shard(self.client.database);
-        let shard = home.unwrap_or_else(|| self.shared.calls.shard_of(slot));
+        let shard = home.unwrap_or_else(|| self.shared.requests.calls().shard_of(slot));
         let endpoint = self.shared.discovery.redirect(shard)?;
         if !self.is_idle {
             return Some(Progress::Postponed);

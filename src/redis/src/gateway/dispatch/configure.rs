@@ -6,7 +6,7 @@
 use super::{Dispatcher, Progress};
 use crate::command::Word;
 use crate::gateway::barrier::Barrier;
-use crate::gateway::shared::Authority;
+use crate::gateway::host::Authority;
 use crate::gateway::tasks::Task;
 use crate::notifications::KeyspaceEvents;
 use crate::parser::Args;
@@ -31,7 +31,7 @@ impl Dispatcher<'_> {
             return Ok(None);
         }
         let asked: KeyspaceEvents = String::from_utf8_lossy(args.at(3)).parse().map_err(|_| INVALID)?;
-        let (id, current) = (self.client.id, self.shared.events.current);
+        let (id, current) = (self.client.id, self.shared.messages.events().current);
         let replaces = self.host.is_administrator(id);
         let flags = if replaces { asked } else { asked.union(current) };
         if flags == current {

@@ -24,9 +24,9 @@ const LOAD_WORK: usize = 500_000;
 impl Dispatcher<'_> {
     /// The library of the function that `FCALL` or `FCALL_RO` names, and the one of those commands that its leader is
     /// to run.
-    pub(super) fn function(&self, command: Command, args: Args<'_>) -> Result<(Command, Arc<Script>), Error> {
+    pub(super) fn function(&mut self, command: Command, args: Args<'_>) -> Result<(Command, Arc<Script>), Error> {
         self.check_libraries()?;
-        let callee = self.shared.functions.find(args.at(1));
+        let callee = self.shared.requests.functions().find(args.at(1));
         let callee = callee.ok_or(Error::new("ERR Function not found"))?;
         integer(args.at(2)).map_err(|_| Error::new("ERR Bad number of keys provided"))?;
         counted_keys(args)?;
@@ -41,7 +41,7 @@ impl Dispatcher<'_> {
 
     /// Reads the libraries unless the copy serves these commands. Returns whether they must be offered again.
     pub(super) fn fetches_functions<'c>(&mut self, commands: impl Iterator<Item = (Command, Args<'c>)>) -> bool {
-        let (functions, now) = (&self.shared.functions, self.shared.now);
+        let (functions, now) = (self.shared.requests.functions(), self.shared.now);
         let mut calls = commands.filter(|(command, _)| command.calls_function());
         calls.any(|(_, args)| !functions.is_leased(now) || functions.find(args.at(1)).is_none())
             && self.fetches_libraries()
@@ -120,7 +120,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         self.check_libraries()?;
-        let libraries = self.shared.functions.libraries();
+        let libraries = self.shared.requests.functions().libraries();
         let value = match verb {
             "list" => list(libraries, args)?,
             "dump" => Value::bulk(libraries.dump()),
@@ -134,7 +134,7 @@ impl Dispatcher<'_> {
         if self.client.fetched.libraries {
             return false;
         }
-        let reading = self.shared.functions.begin_reading(self.shared.now);
+        let reading = self.shared.requests.functions().begin_reading(self.shared.now);
         self.send(&Request::Read(reading.tag()), CatalogRequest::Read(reading));
         true
     }
@@ -156,10 +156,12 @@ impl Dispatcher<'_> {
         };
         let shared = &mut *self.shared;
         let frame = shared
-            .frames
+            .requests
+            .frames()
             .request(Operation::Job(procedure), RequestOptions::default());
-        let (owner, times) = ((self.client.id, Owner::Libraries), (shared.now, shared.deadline));
-        shared.calls.start(owner, Target::Slot(SLOT), frame.into(), times);
+        shared
+            .requests
+            .start(self.client.id, Owner::Libraries, Target::Slot(SLOT), frame.into());
         (self.client.barrier, self.client.has_asked) = (Barrier::Libraries(Box::new(purpose)), true);
     }
 }

@@ -29,7 +29,7 @@ impl Dispatcher<'_> {
             return Err(error);
         }
         (self.client.held_since, self.client.is_throttled) = (Some(since), true);
-        self.shared.gate.add_waiter(self.client.id);
+        self.shared.messages.add_waiter(self.client.id);
         Ok(true)
     }
 
@@ -44,20 +44,19 @@ impl Dispatcher<'_> {
 
     /// Clients of the Redis Cluster port follow redirects, and keep their connections.
     fn awaits_move(&self, command: Command) -> bool {
-        self.shared.gate.hold.is_on() && !self.client.is_cluster() && self.starts(command, may_write)
+        self.shared.messages.gate().hold.is_on() && !self.client.is_cluster() && self.starts(command, may_write)
     }
 
     fn awaits_withdrawal(&mut self, command: Command) -> bool {
-        let may_publish = if self.shared.is_labelling() {
+        let may_publish = if self.shared.messages.is_labelling() {
             may_write
         } else {
             may_publish
         };
-        if self.shared.gate.silence.may_publish() || !self.starts(command, may_publish) {
+        if self.shared.messages.gate().silence.may_publish() || !self.starts(command, may_publish) {
             return false;
         }
-        self.shared.gate.silence.want_to_publish(self.shared.now);
-        self.shared.withdraw_if_due(self.host);
+        self.shared.messages.want_to_publish(self.shared.now, self.host);
         // A node that is cut off refuses `PUBLISH` anyway.
         !(command.publishes() && self.host.is_cut_off())
     }

@@ -9,7 +9,7 @@
 use super::Dispatcher;
 use super::labels::LIBRARY;
 use crate::command::Word;
-use crate::gateway::view::{Role, View};
+use crate::gateway::discovery::view::Role;
 use crate::parser::Args;
 use crate::topology::Port;
 
@@ -36,7 +36,7 @@ impl AskedRole {
 impl Dispatcher<'_> {
     /// The role that the client has asked for, if it is not the port's. `info` is the command, if that is `INFO`.
     pub(super) fn legacy_role(&self, info: Option<Args<'_>>) -> Option<Role> {
-        let (master, endpoints) = View::of(self.client.database, self.shared).master();
+        let (master, endpoints) = self.shared.views().of(self.client.database).master();
         let is_replica = self.client.asked_role == AskedRole::Replica
             || (master != self.shared.node.id && info.is_some_and(|args| self.asks_for_primary(args)));
         is_replica.then(|| Role::Replica(Some(endpoints.standalone.clone())))

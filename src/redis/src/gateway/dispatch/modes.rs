@@ -14,7 +14,7 @@ pub(super) enum Replies {
     SkipsLast,
 }
 
-/// See the module.
+/// The options that take a connection off the usual dispatch path.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(in crate::gateway) struct Modes {

@@ -10,11 +10,11 @@ use generation_proto::keyspace::databases_in;
 use super::{CUT_OFF, Dispatcher, Progress};
 use crate::command::{Command, Word};
 use crate::gateway::coverage::Coverage;
-use crate::gateway::events::Masters;
+use crate::gateway::discovery::events::Masters;
+use crate::gateway::host::Feed;
 use crate::gateway::messages::outbox::{LOOK_UP, MATCH, MATCH_WITHIN, Publication, Question, Scope, Waiting};
 use crate::gateway::messages::registry::{Reach, Topic};
 use crate::gateway::messages::tracking;
-use crate::gateway::shared::Feed;
 use crate::message::{Message, check_channel, is_sentinel_channel, is_sentinel_pattern};
 use crate::notifications;
 use crate::parser::Args;
@@ -77,7 +77,7 @@ impl Dispatcher<'_> {
 
     /// Ends all subscriptions, without confirmations.
     pub(super) fn forget_subscriptions(&mut self) {
-        self.shared.registry.forget(self.client.id);
+        self.shared.messages.registry_mut().forget(self.client.id);
         self.note_subscriptions();
     }
 
@@ -87,7 +87,7 @@ impl Dispatcher<'_> {
         if !self.may_keep_tracking() {
             return Progress::Quit;
         }
-        let Some(own) = self.shared.registry.subscribers().get(&self.client.id) else {
+        let Some(own) = self.shared.messages.registry().subscribers().get(&self.client.id) else {
             return Progress::Taken;
         };
         let of_topic = |topic| {
@@ -179,16 +179,19 @@ impl Dispatcher<'_> {
     /// Asks other cores, as a barrier.
     pub(super) fn ask(&mut self, scope: Scope, request: Vec<u8>, question: Question) -> Progress {
         let waiting = Waiting::Entry(self.client.id, self.pipeline.reserve(request.len()), question);
-        self.shared.outbox.ask(scope, request, waiting);
+        self.shared.messages.outbox_mut().ask(scope, request, waiting);
         (self.client.awaits_idle, self.client.has_asked) = (true, true);
         Progress::Taken
     }
 
     fn subscribe(&mut self, command: Command, topic: Topic, args: Args<'_>) -> Result<Progress, Error> {
         let (id, identity) = (self.client.id, self.client.identity.clone().unwrap_or_default());
-        self.shared.registry.check_room(id, &identity, topic, args.len() - 1)?;
+        self.shared
+            .messages
+            .registry()
+            .check_room(id, &identity, topic, args.len() - 1)?;
         if self.client.modes.port() == Port::Sentinel
-            && self.shared.registry.count(id, topic) + args.len() - 1 > MAX_OF_SENTINEL
+            && self.shared.messages.registry().count(id, topic) + args.len() - 1 > MAX_OF_SENTINEL
         {
             return Err(format!(
                 "ERR a client of the Sentinel's port may have {MAX_OF_SENTINEL} channels, and as many patterns"
@@ -203,10 +206,15 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         if wants_events {
-            self.client.subscriptions.follow_masters(|| Masters::new(self.shared));
+            self.client
+                .subscriptions
+                .follow_masters(|| Masters::new(self.shared.views(), self.shared.now));
         }
         for (name, reach) in args.from(1).zip(reaches) {
-            self.shared.registry.add((id, &identity), topic, name, reach);
+            self.shared
+                .messages
+                .registry_mut()
+                .add((id, &identity), topic, name, reach);
             self.confirm(command, topic, Value::bulk(name));
         }
         Ok(Progress::Taken)
@@ -214,14 +222,14 @@ impl Dispatcher<'_> {
 
     fn unsubscribe(&mut self, command: Command, topic: Topic, args: Args<'_>) -> Progress {
         let names = match args.len() {
-            1 => self.shared.registry.names(self.client.id, topic),
+            1 => self.shared.messages.registry().names(self.client.id, topic),
             _ => args.from(1).map(Into::into).collect(),
         };
         if names.is_empty() {
             self.confirm(command, topic, Value::Nil);
         }
         for name in names {
-            self.shared.registry.remove(self.client.id, topic, &name);
+            self.shared.messages.registry_mut().remove(self.client.id, topic, &name);
             self.confirm(command, topic, Value::bulk(&name[..]));
         }
         Progress::Taken
@@ -291,7 +299,7 @@ impl Dispatcher<'_> {
         if databases != 0 && is_cluster && self.awaits_topology() {
             return Ok(true);
         }
-        for database in databases_in(databases).filter(|_| self.shared.events.current.is_on()) {
+        for database in databases_in(databases).filter(|_| self.shared.messages.events().current.is_on()) {
             match Coverage::of(database, self.shared, self.host).for_port(is_cluster) {
                 Feed::Ready => {}
                 Feed::Starting => is_waiting = true,
@@ -304,7 +312,7 @@ impl Dispatcher<'_> {
     }
 
     fn confirm(&mut self, command: Command, topic: Topic, name: Value<'static>) {
-        let count = |topic| self.shared.registry.count(self.client.id, topic);
+        let count = |topic| self.shared.messages.registry().count(self.client.id, topic);
         let count = match topic {
             Topic::ShardChannel => count(topic),
             Topic::Channel | Topic::Pattern => count(Topic::Channel) + count(Topic::Pattern),
@@ -317,7 +325,7 @@ impl Dispatcher<'_> {
     }
 
     fn note_subscriptions(&mut self) {
-        let (id, registry) = (self.client.id, &mut self.shared.registry);
+        let (id, registry) = (self.client.id, self.shared.messages.registry_mut());
         if registry
             .subscribers()
             .get(&id)
@@ -325,9 +333,9 @@ impl Dispatcher<'_> {
         {
             registry.set_prefixes(id, self.host.watchable(id));
         }
-        let own = self.shared.registry.subscribers().get(&self.client.id);
+        let own = self.shared.messages.registry().subscribers().get(&self.client.id);
         self.client.subscriptions.resize(own.map_or(0, |own| own.bytes));
-        self.shared.show_subscribers();
+        self.shared.messages.show_subscribers();
     }
 }
 

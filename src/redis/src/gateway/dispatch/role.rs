@@ -2,8 +2,8 @@
 
 use super::legacy::AskedRole;
 use super::{Dispatcher, Progress};
+use crate::gateway::discovery::view::Role;
 use crate::gateway::info::sections;
-use crate::gateway::view::{Role, View, master_names};
 use crate::parser::Args;
 use crate::topology::Port;
 use crate::value::Value;
@@ -11,7 +11,7 @@ use crate::value::Value;
 impl Dispatcher<'_> {
     pub(super) fn role_command(&mut self) -> Progress {
         if self.client.is_at_sentinel() {
-            let names = Value::Array(master_names(self.shared).map(Value::bulk).collect());
+            let names = Value::Array(self.shared.views().master_names().map(Value::bulk).collect());
             return self.reply(&Value::Array(vec![Value::bulk("sentinel"), names]));
         }
         if self.role_needs_topology() && self.awaits_topology() {
@@ -22,7 +22,7 @@ impl Dispatcher<'_> {
 
     /// This node's role for the client. `info` is the command, if that is `INFO`.
     pub(super) fn role(&self, info: Option<Args<'_>>) -> Role {
-        let view = View::of(self.client.database, self.shared);
+        let view = self.shared.views().of(self.client.database);
         let of_port = || view.role(self.shared.node.id, self.client.modes.port());
         self.legacy_role(info).unwrap_or_else(of_port)
     }

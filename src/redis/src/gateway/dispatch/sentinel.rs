@@ -1,4 +1,4 @@
-//! The Sentinel's port and `SENTINEL`, which prints the [views](crate::gateway::view).
+//! The Sentinel's port and `SENTINEL`, which prints the [views](crate::gateway::discovery::view).
 //!
 //! Every node serves every key. A client that keeps its connection after a master has moved only pays for the
 //! forwarding.
@@ -9,10 +9,10 @@ use generation_proto::glob::Glob;
 
 use super::{CUT_OFF, Dispatcher, Progress, handshake};
 use crate::command::{Command, Flags, Kind, Word, integer};
+use crate::gateway::discovery::view::View;
 use crate::gateway::discovery::{Listed, run_id};
 use crate::gateway::info::REDIS_VERSION;
 use crate::gateway::shared::Shared;
-use crate::gateway::view::{View, master_names};
 use crate::parser::Args;
 use crate::topology::{Endpoint, Port};
 use crate::value::{Error, Value};
@@ -103,15 +103,15 @@ impl Dispatcher<'_> {
         };
         let value = match (verb.as_str(), args.len()) {
             ("get-master-addr-by-name" | "get-primary-addr-by-name", 3) => {
-                let Endpoint { host, port } = &View::named(name(), shared).master().1.standalone;
+                let Endpoint { host, port } = &shared.views().named(name()).master().1.standalone;
                 Value::Array(vec![Value::bulk(host.as_str()), Value::bulk(port.to_string())])
             }
             ("master" | "primary", 3) => sentinel.describe_master(name()),
             ("masters" | "primaries", 2) => {
-                let names = master_names(shared);
+                let names = shared.views().master_names();
                 Value::Array(names.map(|name| sentinel.describe_master(name.as_bytes())).collect())
             }
-            ("replicas" | "slaves", 3) => sentinel.describe_replicas(View::named(name(), shared)),
+            ("replicas" | "slaves", 3) => sentinel.describe_replicas(shared.views().named(name())),
             ("sentinels", 3) => {
                 // A client may ask this before it subscribes, and nothing else.
                 name();
@@ -119,7 +119,7 @@ impl Dispatcher<'_> {
                 Value::Array(sentinel.others().map(describe).collect())
             }
             ("myid", 2) => Value::bulk(run_id(shared.node.id)),
-            ("ckquorum", 3) if !View::named(args.at(2), shared).has_leader() => return Err(NO_QUORUM),
+            ("ckquorum", 3) if !shared.views().named(args.at(2)).has_leader() => return Err(NO_QUORUM),
             ("ckquorum", 3) => {
                 let count = sentinel.others().count() + 1;
                 Value::Status(
@@ -162,7 +162,7 @@ impl<'a> Sentinel<'a> {
     }
 
     fn describe_master(self, name: &[u8]) -> Value<'static> {
-        let view = View::named(name, self.shared);
+        let view = self.shared.views().named(name);
         let (node, endpoints) = view.master();
         let more = [
             ["role-reported", "master"],
@@ -189,8 +189,8 @@ impl<'a> Sentinel<'a> {
     /// elections.
     fn is_master_down(self, args: Args<'_>) -> Result<Value<'static>, Error> {
         let (port, _epoch) = (integer(args.at(3))?, integer(args.at(4))?);
-        let is_down = master_names(self.shared).any(|name| {
-            let (node, endpoints) = View::named(name.as_bytes(), self.shared).master();
+        let is_down = self.shared.views().master_names().any(|name| {
+            let (node, endpoints) = self.shared.views().named(name.as_bytes()).master();
             let address = &endpoints.standalone;
             (address.host.as_bytes(), i64::from(address.port)) == (args.at(2), port)
                 && self.shared.discovery.member(node).is_none()
@@ -203,7 +203,7 @@ impl<'a> Sentinel<'a> {
     fn info_cache(self, args: Args<'_>) -> Value<'static> {
         let is_asked = |name: &String| args.len() == 2 || args.from(2).any(|asked| asked == name.as_bytes());
         let describe = |name: String| {
-            let view = View::named(name.as_bytes(), self.shared);
+            let view = self.shared.views().named(name.as_bytes());
             let nodes = [view.master().0].into_iter();
             let sections = nodes.chain(self.replicas(view).map(|(node, _)| node)).map(|node| {
                 let text = format!("# Replication\r\n{}", view.role(node, Port::Role).lines());
@@ -211,7 +211,14 @@ impl<'a> Sentinel<'a> {
             });
             [Value::bulk(name.as_str()), Value::Array(sections.collect())]
         };
-        Value::Array(master_names(self.shared).filter(is_asked).flat_map(describe).collect())
+        Value::Array(
+            self.shared
+                .views()
+                .master_names()
+                .filter(is_asked)
+                .flat_map(describe)
+                .collect(),
+        )
     }
 
     /// `SENTINEL CONFIG GET`.
@@ -246,11 +253,11 @@ impl<'a> Sentinel<'a> {
              tcp_port:{}\r\n\r\n# Sentinel\r\nsentinel_masters:{}\r\nsentinel_tilt:0\r\n",
             run_id(self.shared.node.id),
             self.address().port,
-            master_names(self.shared).count()
+            self.shared.views().master_names().count()
         );
         let sentinels = self.others().count() + 1;
-        for (place, name) in master_names(self.shared).enumerate() {
-            let view = View::named(name.as_bytes(), self.shared);
+        for (place, name) in self.shared.views().master_names().enumerate() {
+            let view = self.shared.views().named(name.as_bytes());
             let (address, replicas) = (&view.master().1.standalone, self.replicas(view).count());
             let _ = write!(
                 text,

@@ -33,7 +33,7 @@ impl Dispatcher<'_> {
             let serves_data = self.client.identity.is_some() && self.client.modes.port() != Port::Sentinel;
             if let Some(command) = command.filter(|_| self.client.modes.is_recorded() && serves_data) {
                 let (unix_ms, client) = (self.shared.context.unix_ms, (self.client.database, self.client.remote));
-                self.shared.recorder.record(unix_ms, client, command, args);
+                self.shared.introspection.record(unix_ms, client, command, args);
             }
             let (is_client, modes) = (command == Some(Command::Client), &mut self.client.modes);
             modes.has_chosen &= is_client || self.client.transaction.block().is_some();

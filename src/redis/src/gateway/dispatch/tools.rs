@@ -62,7 +62,10 @@ impl Dispatcher<'_> {
 
     pub(super) fn stop_monitoring(&mut self) {
         self.client.modes.set_monitor(false);
-        self.shared.monitors.remove(self.client.id, &mut self.shared.outbox);
+        self.shared
+            .introspection
+            .monitors()
+            .remove(self.client.id, self.shared.messages.outbox_mut());
     }
 
     /// The cores whose connections a command is about. Redis Cluster clients ask every master.
@@ -147,7 +150,8 @@ impl Client {
         shared: &Shared,
     ) -> String {
         let [name, library, version] = &self.labels;
-        let [channels, patterns, shard_channels] = Topic::ALL.map(|topic| shared.registry.count(self.id, topic));
+        let [channels, patterns, shard_channels] =
+            Topic::ALL.map(|topic| shared.messages.registry().count(self.id, topic));
         format!(
             "id={} addr={} name={name} age={} idle={} flags={} capa={} db={} sub={channels} psub={patterns} ssub={shard_channels} multi={} \
              watch={} qbuf={input} omem={output} cmd={} user={} resp={} lib-name={library} lib-ver={version}\n",

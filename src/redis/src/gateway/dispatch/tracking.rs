@@ -7,9 +7,9 @@ use generation_proto::keyspace::databases_in;
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Kind, Word, integer, selected};
 use crate::gateway::coverage::Coverage;
+use crate::gateway::host::Feed;
 use crate::gateway::messages::outbox::Question;
 use crate::gateway::messages::tracking::{Mode, Options, Tracker};
-use crate::gateway::shared::Feed;
 use crate::parser::Args;
 use crate::topology::Port;
 use crate::value::{Error, Value, shown};
@@ -22,7 +22,12 @@ impl Dispatcher<'_> {
     /// `CLIENT TRACKING`, when all earlier commands are answered.
     pub(super) fn switch_tracking(&mut self, args: Args<'_>) -> Result<Progress, Error> {
         let switch = Word::new(args.get(2).ok_or_else(|| Error::arity("client|tracking"))?);
-        let current = self.shared.tracking.get(self.client.id).map(Tracker::options);
+        let current = self
+            .shared
+            .messages
+            .tracking()
+            .get(self.client.id)
+            .map(Tracker::options);
         let mut options = match switch.as_str() {
             "on" => options(args, current)?,
             "off" => {
@@ -46,22 +51,25 @@ impl Dispatcher<'_> {
         }
         let identity = self.client.identity.clone().unwrap_or_default();
         if let Some(target) = options.redirect {
-            let (scope, request) = self.shared.redirect_request(target, &identity);
+            let (scope, request) = self.shared.messages.redirect_request(target, &identity);
             return Ok(self.ask(scope, request, Question::Redirect(options)));
         }
-        self.shared.tracking.start(self.client.id, identity, options);
+        self.shared
+            .messages
+            .tracking_mut()
+            .start(self.client.id, identity, options);
         self.client.modes.set_tracking(true);
         Ok(self.reply(&Value::OK))
     }
 
     pub(super) fn stop_tracking(&mut self) {
-        self.shared.tracking.stop(self.client.id);
+        self.shared.messages.tracking_mut().stop(self.client.id);
         self.client.modes.set_tracking(false);
     }
 
     /// Whether the connection may go on tracking after it has authenticated again.
     pub(super) fn may_keep_tracking(&mut self) -> bool {
-        let tracker = self.shared.tracking.get(self.client.id);
+        let tracker = self.shared.messages.tracking().get(self.client.id);
         let Some(tracker) = tracker.filter(|_| self.client.modes.port() != Port::Sentinel) else {
             return true;
         };
@@ -76,7 +84,8 @@ impl Dispatcher<'_> {
     pub(super) fn choose_caching(&mut self, answer: &[u8]) -> Result<Value<'static>, Error> {
         let mode = self
             .shared
-            .tracking
+            .messages
+            .tracking()
             .get(self.client.id)
             .map(|tracker| tracker.options().mode);
         match (mode, Word::new(answer).as_str()) {
@@ -99,7 +108,7 @@ impl Dispatcher<'_> {
 
     /// `CLIENT GETREDIR`.
     pub(super) fn redirect_target(&self) -> Value<'static> {
-        let tracker = self.shared.tracking.get(self.client.id);
+        let tracker = self.shared.messages.tracking().get(self.client.id);
         tracker.map_or(Value::Integer(-1), |tracker| {
             Value::count(tracker.options().redirect.unwrap_or(0))
         })
@@ -107,7 +116,7 @@ impl Dispatcher<'_> {
 
     /// `CLIENT TRACKINGINFO`.
     pub(super) fn describe_tracking(&self) -> Value<'static> {
-        let tracker = self.shared.tracking.get(self.client.id);
+        let tracker = self.shared.messages.tracking().get(self.client.id);
         let (options, has_chosen) = (tracker.map(Tracker::options), self.client.modes.has_chosen);
         let is = |mode| options.is_some_and(|options| options.mode == mode);
         let flags = [
@@ -154,7 +163,7 @@ impl Dispatcher<'_> {
 
     fn track_keys(&mut self, command: Command, args: Args<'_>, database: u8) -> bool {
         let (id, shared, kind) = (self.client.id, &mut *self.shared, command.spec().kind);
-        let Some(&Options { mode, databases, .. }) = shared.tracking.get(id).map(Tracker::options) else {
+        let Some(&Options { mode, databases, .. }) = shared.messages.tracking().get(id).map(Tracker::options) else {
             return true;
         };
         let is_cached = match mode {
@@ -170,23 +179,26 @@ impl Dispatcher<'_> {
             {
                 return false;
             }
-            shared.tracking.track_script(id);
+            shared.messages.tracking_mut().track_script(id);
         }
         for key in command.keys(args).filter(|key| !key.is_empty()) {
             if kind == Kind::Write {
-                shared.tracking.overwrite(id, database, key);
+                shared.messages.tracking_mut().overwrite(id, database, key);
             }
             if !is_cached || !matches!(kind, Kind::Read | Kind::Script) || !self.host.may_read(id, database, key) {
                 continue;
             }
             let shard = shared
-                .calls
+                .requests
+                .calls()
                 .shard_of(shared.context.routing.placement.slot_of(database, key));
             match (self.host.feed(database, shard), mode) {
                 (Feed::Starting, _) => return false,
                 (Feed::Ready, Mode::Broadcast) if databases >> database & 1 == 1 => {}
-                (Feed::Unavailable, _) | (_, Mode::Broadcast) => shared.tracking.refuse(id, database, key),
-                (Feed::Ready, _) => shared.tracking.track(id, (database, shard), key),
+                (Feed::Unavailable, _) | (_, Mode::Broadcast) => {
+                    shared.messages.tracking_mut().refuse(id, database, key)
+                }
+                (Feed::Ready, _) => shared.messages.tracking_mut().track(id, (database, shard), key),
             }
         }
         true

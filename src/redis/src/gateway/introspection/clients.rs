@@ -110,7 +110,7 @@ pub(crate) enum Action {
     Unblock(Interruption),
 }
 
-/// See the module.
+/// The connections that a command names, and what it does to them.
 #[derive(Debug)]
 pub(crate) struct Filter<'a> {
     pub(crate) asker: u64,

@@ -229,7 +229,11 @@ impl Round<'_> {
         }
         let steps: Vec<_> = keys.iter().map(|key| Step::get(key)).collect();
         let (database, limits) = (procedure.unit.parse().database, self.shared.context.limits);
-        let frame = self.shared.frames.transaction(database, &[], &steps, &limits);
+        let frame = self
+            .shared
+            .requests
+            .frames()
+            .transaction(database, &[], &steps, &limits);
         self.call(frame, procedure.deadline, Phase::Reading(keys));
     }
 
@@ -262,10 +266,14 @@ impl Round<'_> {
         if changes.is_empty() {
             return self.finish(Ok(reply.to_vec()));
         }
-        let (database, frames) = (procedure.unit.parse().database, &mut self.shared.frames);
+        let (database, frames) = (procedure.unit.parse().database, self.shared.requests.frames());
         let frame = frames.transaction(database, &view.compares(), &changes, &cx.limits);
         // A commit that is in doubt needs time to find out, however long its procedure has waited.
-        self.call(frame, self.shared.deadline, Phase::Committing(reply.to_vec()));
+        self.call(
+            frame,
+            self.shared.requests.deadline(),
+            Phase::Committing(reply.to_vec()),
+        );
     }
 
     fn call(&mut self, frame: Result<Frame, Error>, deadline: Instant, phase: Phase) {
@@ -275,8 +283,13 @@ impl Round<'_> {
         };
         let LegacyProcedure { connection, slot, .. } = self.queue.procedures[0];
         self.connections[connection].pending += 1;
-        let (owner, times) = ((connection, Owner::Round(slot)), (self.shared.now, deadline));
-        self.shared.calls.start(owner, Target::Slot(slot), frame.into(), times);
+        self.shared.requests.start_until(
+            connection,
+            Owner::Round(slot),
+            Target::Slot(slot),
+            frame.into(),
+            deadline,
+        );
         self.queue.phase = phase;
     }
 

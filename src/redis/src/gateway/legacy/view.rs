@@ -36,7 +36,7 @@ struct Record {
     change: Change,
 }
 
-/// See the module.
+/// The keys that a script has read, with its changes to them.
 #[derive(Debug)]
 pub(super) struct View {
     records: BTreeMap<Bytes, Record>,

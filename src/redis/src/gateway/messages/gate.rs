@@ -13,7 +13,7 @@ use super::hold::Hold;
 use super::silence::Silence;
 use crate::gateway::requests::calls::ConnectionId;
 
-/// See the module.
+/// The conditions under which commands may not start.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     pub(crate) hold: Hold,
@@ -21,7 +21,7 @@ pub(crate) struct Gate {
     is_placing: bool,
     is_narrowed: bool,
     /// The connections that are woken when a hold or a promise ends. Some may have gone since.
-    waiters: BTreeSet<ConnectionId>,
+    pub(super) waiters: BTreeSet<ConnectionId>,
 }
 
 impl Gate {
@@ -43,13 +43,5 @@ impl Gate {
     /// Follows a change of the hold or of the promise.
     pub(crate) const fn update(&mut self) {
         self.is_narrowed = self.is_placing || self.hold.is_on() || !self.silence.may_publish();
-    }
-
-    pub(crate) fn add_waiter(&mut self, id: ConnectionId) {
-        self.waiters.insert(id);
-    }
-
-    pub(crate) fn take_waiters(&mut self) -> BTreeSet<ConnectionId> {
-        std::mem::take(&mut self.waiters)
     }
 }

@@ -47,7 +47,7 @@ enum State {
     Resting,
 }
 
-/// See the module.
+/// The pause of a core's writes during a planned move.
 #[derive(Debug, Default)]
 pub(crate) struct Hold(State);
 

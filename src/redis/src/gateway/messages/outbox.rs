@@ -231,7 +231,7 @@ pub(crate) enum Waiting {
     Nobody,
 }
 
-/// See the module.
+/// The broadcasts that are due or under way, and who waits for each.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     publications: VecDeque<Queued>,

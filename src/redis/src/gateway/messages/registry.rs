@@ -150,7 +150,7 @@ pub(crate) enum Match<'a> {
     Unknown,
 }
 
-/// See the module.
+/// The subscriptions of a core, indexed by connection and by name.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     subscribers: BTreeMap<ConnectionId, Subscriber>,

@@ -188,7 +188,7 @@ fn preludes(place: (u8, u16), key: &[u8], had_expired: bool, is_new: bool) -> im
         })
 }
 
-/// See the module.
+/// The keyspace events that wait for their labels or for delivery.
 #[derive(Debug, Default)]
 pub(crate) struct Sequencer {
     lanes: BTreeMap<(u8, u16), Lane>,

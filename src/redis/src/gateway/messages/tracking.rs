@@ -218,7 +218,7 @@ impl Tracker {
     }
 }
 
-/// See the module.
+/// The keys and prefixes that connections cache, and their pending invalidations.
 #[derive(Debug, Default)]
 pub(crate) struct Tracking {
     trackers: BTreeMap<ConnectionId, Tracker>,

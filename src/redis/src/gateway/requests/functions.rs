@@ -62,7 +62,7 @@ pub(crate) enum CatalogRequest {
     Change(Value<'static>),
 }
 
-/// See the module.
+/// A core's leased copy of the libraries of functions.
 #[derive(Debug, Default)]
 pub(crate) struct Functions {
     known: Arc<Known>,

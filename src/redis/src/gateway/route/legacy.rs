@@ -80,7 +80,7 @@ impl Split {
         let limits = shared.context.limits;
         let steps = plain_steps(&self.whole, &limits).unwrap_or_default();
         let next = steps.get(self.results.len()..)?.chunks(self.stride).next()?;
-        Some(shared.frames.transaction(database, &[], next, &limits))
+        Some(shared.requests.frames().transaction(database, &[], next, &limits))
     }
 
     /// Takes the reply to the last request. Returns the bytes that it keeps of it.

@@ -45,7 +45,7 @@ pub(super) struct Read {
     pub(super) number: u64,
 }
 
-/// See the module.
+/// Tracked reads that are answered together.
 #[derive(Debug)]
 pub(super) struct Group {
     /// Its commands have no earlier entry in the connection's pipeline, and once that is known, none from the end on.

@@ -10,7 +10,7 @@ use siphasher::sip::SipHasher13;
 /// Keys that share a cell count as changed together.
 const CELLS: usize = 4_096;
 
-/// See the module.
+/// The recent changes of keys.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     now: u64,

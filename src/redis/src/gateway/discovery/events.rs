@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use generation_proto::keyspace::DATABASES;
 
-use super::shared::Shared;
-use super::view::{View, database_of, master_names};
+use super::view::{Views, database_of};
 use crate::topology::{Endpoint, Endpoints};
 
 /// For how long a replica is down before its clients are sent on. A node that is cut off takes about so long to notice
@@ -22,7 +21,7 @@ type Event = (&'static str, String);
 
 /// What a subscriber has been told.
 #[derive(Debug)]
-pub(super) struct Masters {
+pub(crate) struct Masters {
     /// The master of each database.
     by_database: [(u64, Endpoints); DATABASES as usize],
     /// The other nodes, each with its address as a replica and since when it is down.
@@ -32,28 +31,28 @@ pub(super) struct Masters {
 }
 
 impl Masters {
-    pub(super) fn new(shared: &Shared) -> Self {
+    pub(crate) fn new(views: Views<'_>, now: Instant) -> Self {
         let mut masters = Self {
             by_database: std::array::from_fn(|database| {
-                let (node, endpoints) = View::of(database as u8, shared).master();
+                let (node, endpoints) = views.of(database as u8).master();
                 (node, endpoints.clone())
             }),
             nodes: BTreeMap::new(),
-            names: shared.config.board.master_names(),
+            names: views.config.board.master_names(),
         };
-        masters.follow_nodes(shared);
+        masters.follow_nodes(views, now);
         masters
     }
 
     /// The events about the masters and the replicas that have changed.
-    pub(super) fn catch_up(&mut self, shared: &Shared) -> Vec<Event> {
-        if shared.discovery.is_cut_off() {
+    pub(crate) fn catch_up(&mut self, views: Views<'_>, now: Instant) -> Vec<Event> {
+        if views.discovery.is_cut_off() {
             self.nodes.values_mut().for_each(|(_, since)| *since = None);
             return Vec::new();
         }
-        let mut events = self.follow_masters(shared);
-        for (channel, node, replica) in self.follow_nodes(shared) {
-            for name in self.names(shared) {
+        let mut events = self.follow_masters(views);
+        for (channel, node, replica) in self.follow_nodes(views, now) {
+            for name in self.names(views) {
                 let (master, endpoints) = &self.by_database[usize::from(database_of(name.as_bytes()))];
                 if *master != node {
                     events.push((channel, describe_replica(&replica, &name, &endpoints.standalone)));
@@ -63,17 +62,17 @@ impl Masters {
         events
     }
 
-    fn follow_masters(&mut self, shared: &Shared) -> Vec<Event> {
+    fn follow_masters(&mut self, views: Views<'_>) -> Vec<Event> {
         let mut events = Vec::new();
         for database in 0..DATABASES {
-            let (node, endpoints) = View::of(database, shared).master();
+            let (node, endpoints) = views.of(database).master();
             let (told, new) = (&mut self.by_database[usize::from(database)], &endpoints.standalone);
             if told.1.standalone == *new {
                 continue;
             }
             let (former, ports) = std::mem::replace(told, (node, endpoints.clone()));
-            let (old, is_down) = (&ports.standalone, shared.discovery.member(former).is_none());
-            let names = self.names(shared).into_iter();
+            let (old, is_down) = (&ports.standalone, views.discovery.member(former).is_none());
+            let names = self.names(views).into_iter();
             for name in names.filter(|name| database_of(name.as_bytes()) == database) {
                 if is_down {
                     events.push(("+sdown", format!("master {name} {} {}", old.host, old.port)));
@@ -90,9 +89,9 @@ impl Masters {
     }
 
     /// Returns the nodes that have come or gone, each after the channel of its event.
-    fn follow_nodes(&mut self, shared: &Shared) -> Vec<(&'static str, u64, Endpoint)> {
+    fn follow_nodes(&mut self, views: Views<'_>, now: Instant) -> Vec<(&'static str, u64, Endpoint)> {
         let mut changes = Vec::new();
-        for (node, endpoints) in shared.discovery.others() {
+        for (node, endpoints) in views.discovery.others() {
             let current = endpoints.role_or_standalone();
             if let Some((_, since)) = self.nodes.get_mut(&node).filter(|(known, _)| known == current) {
                 *since = None;
@@ -102,16 +101,16 @@ impl Masters {
             }
         }
         let lost = self.nodes.extract_if(.., |node, (_, since)| {
-            shared.discovery.member(*node).is_none() && *since.get_or_insert(shared.now) + DOWN_FOR <= shared.now
+            views.discovery.member(*node).is_none() && *since.get_or_insert(now) + DOWN_FOR <= now
         });
         changes.extend(lost.map(|(node, (endpoint, _))| ("+sdown", node, endpoint)));
         changes
     }
 
     /// Every name that the subscriber may use.
-    fn names(&self, shared: &Shared) -> BTreeSet<Arc<str>> {
-        let asked = self.names.iter().cloned().chain(shared.config.board.master_names());
-        asked.chain(master_names(shared).map(Arc::from)).collect()
+    fn names(&self, views: Views<'_>) -> BTreeSet<Arc<str>> {
+        let asked = self.names.iter().cloned().chain(views.config.board.master_names());
+        asked.chain(views.master_names().map(Arc::from)).collect()
     }
 }
 

@@ -15,31 +15,77 @@
 use std::fmt::Write as _;
 
 use generation_proto::keyspace::DATABASES;
+use generation_proto::placement::Placement;
 
-use super::discovery::{Listed, Member};
-use super::shared::Shared;
+use super::Discovery;
+use super::{Listed, Member};
+use crate::config::Config;
+use crate::gateway::requests::calls::Calls;
 use crate::topology::{Endpoint, Port};
 use crate::value::Value;
 
-/// See the module.
+/// The views of all databases.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a> {
-    shared: &'a Shared,
+pub(crate) struct Views<'a> {
+    pub(super) discovery: &'a Discovery,
+    placement: &'a Placement,
+    calls: &'a Calls,
+    pub(super) config: &'a Config,
+}
+
+impl<'a> Views<'a> {
+    pub(crate) const fn new(
+        discovery: &'a Discovery,
+        placement: &'a Placement,
+        calls: &'a Calls,
+        config: &'a Config,
+    ) -> Self {
+        Self {
+            discovery,
+            placement,
+            calls,
+            config,
+        }
+    }
+
+    pub(crate) fn of(self, database: u8) -> View<'a> {
+        let Self { discovery, calls, .. } = self;
+        let home = self.placement.home(database).map(|slot| calls.shard_of(slot));
+        View { discovery, calls, home }
+    }
+
+    /// The view of the database that a Sentinel's master name stands for.
+    pub(crate) fn named(self, name: &[u8]) -> View<'a> {
+        self.of(database_of(name))
+    }
+
+    /// The names that `SENTINEL MASTERS` lists.
+    pub(crate) fn master_names(self) -> impl Iterator<Item = String> {
+        let databases = (0..DATABASES).map(|database| format!("db{database}"));
+        databases.chain(self.config.master_names.iter().cloned())
+    }
+}
+
+/// The master and the replicas of one database.
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    discovery: &'a Discovery,
+    calls: &'a Calls,
     /// The shard of an unsharded database.
     home: Option<u16>,
 }
 
 /// A master of Redis Cluster.
-pub(super) struct Group<'a> {
+pub(crate) struct Group<'a> {
     /// The master, and then its replicas.
-    pub(super) nodes: Vec<Listed<'a>>,
+    pub(crate) nodes: Vec<Listed<'a>>,
     /// Its slots, as inclusive ranges.
-    pub(super) ranges: Vec<[u16; 2]>,
+    pub(crate) ranges: Vec<[u16; 2]>,
 }
 
 /// The role that a node reports.
 #[derive(Debug, Clone)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// With its replicas.
     Master(Vec<Endpoint>),
     /// With its master, unless the node is cut off and knows none.
@@ -47,40 +93,30 @@ pub(super) enum Role {
 }
 
 impl<'a> View<'a> {
-    pub(super) fn of(database: u8, shared: &'a Shared) -> Self {
-        let home = shared.home_shard(database);
-        Self { shared, home }
-    }
-
-    /// The view of the database that a Sentinel's master name stands for.
-    pub(super) fn named(name: &[u8], shared: &'a Shared) -> Self {
-        Self::of(database_of(name), shared)
-    }
-
-    pub(super) fn master(self) -> Member<'a> {
-        self.shared.discovery.master(self.home.unwrap_or(0))
+    pub(crate) fn master(self) -> Member<'a> {
+        self.discovery.master(self.home.unwrap_or(0))
     }
 
     /// Whether its shard has a leader that clients can be sent to.
-    pub(super) fn has_leader(self) -> bool {
-        self.shared.discovery.leader(self.home.unwrap_or(0)).is_some()
+    pub(crate) fn has_leader(self) -> bool {
+        self.discovery.leader(self.home.unwrap_or(0)).is_some()
     }
 
     /// Every node but the master.
-    pub(super) fn replicas(self) -> impl Iterator<Item = Member<'a>> {
+    pub(crate) fn replicas(self) -> impl Iterator<Item = Member<'a>> {
         let (master, _) = self.master();
-        self.shared.discovery.members().filter(move |(node, _)| *node != master)
+        self.discovery.members().filter(move |(node, _)| *node != master)
     }
 
     /// The masters for Redis Cluster clients.
-    pub(super) fn groups(self) -> Vec<Group<'a>> {
-        let discovery = &self.shared.discovery;
+    pub(crate) fn groups(self) -> Vec<Group<'a>> {
+        let discovery = self.discovery;
         let empty = |nodes| Group {
             nodes,
             ranges: Vec::new(),
         };
         let mut groups: Vec<_> = discovery.groups(self.home).into_iter().map(empty).collect();
-        for range in self.shared.calls.ranges() {
+        for range in self.calls.ranges() {
             let master = discovery.cluster_master(self.home.unwrap_or(range.shard));
             let Ok(place) = groups.binary_search_by_key(&master, |group| Some(group.nodes[0].0)) else {
                 continue;
@@ -95,11 +131,11 @@ impl<'a> View<'a> {
     }
 
     /// The role of a node on one of the ports that serve data.
-    pub(super) fn role(self, node: u64, port: Port) -> Role {
+    pub(crate) fn role(self, node: u64, port: Port) -> Role {
         match port {
             Port::Cluster => self.role_in_cluster(node),
             // The majority has a master of its own.
-            Port::Role if self.shared.discovery.is_cut_off() => Role::Replica(None),
+            Port::Role if self.discovery.is_cut_off() => Role::Replica(None),
             Port::Role if self.master().0 != node => Role::Replica(Some(self.master().1.role_or_standalone().clone())),
             Port::Standalone | Port::Sentinel => Role::Master(Vec::new()),
             Port::Role => Role::Master(
@@ -111,7 +147,7 @@ impl<'a> View<'a> {
     }
 
     fn role_in_cluster(self, own: u64) -> Role {
-        let mut groups = self.shared.discovery.groups(self.home).into_iter();
+        let mut groups = self.discovery.groups(self.home).into_iter();
         let group = groups.find(|group| group.iter().any(|(node, _)| *node == own));
         match group.unwrap_or_default().split_first() {
             Some((&(master, endpoint), _)) if master != own => Role::Replica(Some(endpoint.clone())),
@@ -124,7 +160,7 @@ impl<'a> View<'a> {
 /// Any node's read sees every acknowledged write, so no replica lags, and all offsets are 0.
 impl Role {
     /// The name in `HELLO`.
-    pub(super) const fn name(&self) -> &'static str {
+    pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::Master(_) => "master",
             Self::Replica(_) => "replica",
@@ -132,7 +168,7 @@ impl Role {
     }
 
     /// The reply to `ROLE`.
-    pub(super) fn reply(&self) -> Value<'static> {
+    pub(crate) fn reply(&self) -> Value<'static> {
         let replica = |Endpoint { host, port }: &Endpoint| {
             Value::Array([host.as_str(), &port.to_string(), "0"].map(Value::bulk).into())
         };
@@ -156,7 +192,7 @@ impl Role {
     }
 
     /// The lines of the section `Replication` in `INFO`.
-    pub(super) fn lines(&self) -> String {
+    pub(crate) fn lines(&self) -> String {
         match self {
             Self::Master(replicas) => {
                 let mut text = format!("role:master\r\nconnected_slaves:{}\r\n", replicas.len());
@@ -184,14 +220,8 @@ fn address(master: Option<&Endpoint>) -> (&str, u16) {
     master.map_or(("?", 0), |master| (&master.host, master.port))
 }
 
-/// The names that `SENTINEL MASTERS` lists.
-pub(super) fn master_names(shared: &Shared) -> impl Iterator<Item = String> {
-    let databases = (0..DATABASES).map(|database| format!("db{database}"));
-    databases.chain(shared.config.master_names.iter().cloned())
-}
-
 /// The database that a master name stands for. Any name but `db0` to `db15` stands for database 0.
-pub(super) fn database_of(name: &[u8]) -> u8 {
+pub(crate) fn database_of(name: &[u8]) -> u8 {
     let is_named = |database: &u8| name == format!("db{database}").as_bytes();
     (0..DATABASES).find(is_named).unwrap_or(0)
 }
