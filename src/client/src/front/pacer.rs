@@ -2,13 +2,17 @@
 //!
 //! A request that has been handed to QUIC cannot be taken back, and the node does not see how long it waits there. One that waits here
 //! can still fail as not sent. Without overload, a request only reads a flag.
+//!
+//! Whoever makes room admits all the requests that fit. If each passed the turn to the next, a busy runtime would admit one in each pass
+//! over its tasks, and leave the node idle.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use generation_proto::overload::{REQUEST_BYTES, Sample, Window, latest_start, target_of};
-use tokio::sync::Notify;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 #[derive(Debug, Default)]
@@ -16,6 +20,31 @@ struct State {
     window: Window<Instant>,
     /// The bytes of all [`Place`]s.
     in_flight_bytes: usize,
+    queue: VecDeque<Waiter>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    bytes: usize,
+    since: Instant,
+    deadline: Instant,
+    admit: oneshot::Sender<()>,
+}
+
+impl State {
+    /// Admits the requests that fit, and refuses those before them whose answers would be late by the present delay.
+    fn advance(&mut self) {
+        let now = Instant::now();
+        while let Some(first) = self.queue.pop_front() {
+            if first.admit.is_closed() || latest_start(first.since, first.deadline, self.window.delay()) < now {
+                continue;
+            }
+            if !self.window.admits(now, self.in_flight_bytes) {
+                return self.queue.push_front(first);
+            }
+            self.in_flight_bytes += first.admit.send(()).map_or(0, |()| first.bytes);
+        }
+    }
 }
 
 /// The window of one kind of request, and the tasks that wait for it.
@@ -25,15 +54,14 @@ pub(super) struct Pacer {
     is_observing: AtomicBool,
     is_active: AtomicBool,
     state: Mutex<State>,
-    /// Tasks queue for it, and the one that holds it waits for `changed`.
-    turn: tokio::sync::Mutex<()>,
-    changed: Notify,
 }
 
 /// A request's room in the window.
 pub(super) struct Place<'p> {
     pacer: &'p Pacer,
     bytes: usize,
+    /// `None` once it is known to be admitted.
+    admission: Option<oneshot::Receiver<()>>,
 }
 
 impl Pacer {
@@ -45,16 +73,36 @@ impl Pacer {
 
     /// Waits for room for a request that has been `allowed` the time up to `deadline`. `None`: its answer would be late.
     pub(super) async fn enter(&self, len_bytes: usize, deadline: Instant, allowed: Duration) -> Option<Place<'_>> {
-        let delay = self.lock().window.delay();
-        let until = latest_start(deadline - allowed, deadline, delay);
-        let entered = async {
-            let (_turn, bytes) = (self.turn.lock().await, len_bytes + REQUEST_BYTES);
-            while !self.take(bytes) {
-                self.changed.notified().await;
-            }
-            Place { pacer: self, bytes }
+        let (bytes, since, (admit, admission)) = (len_bytes + REQUEST_BYTES, deadline - allowed, oneshot::channel());
+        let mut place = Place {
+            pacer: self,
+            bytes,
+            admission: None,
         };
-        timeout_at(until, entered).await.ok()
+        let until = {
+            let state = &mut *self.lock();
+            if state.queue.is_empty() && state.window.admits(Instant::now(), state.in_flight_bytes) {
+                state.in_flight_bytes += bytes;
+                return Some(place);
+            }
+            state.queue.push_back(Waiter {
+                bytes,
+                since,
+                deadline,
+                admit,
+            });
+            latest_start(since, deadline, state.window.delay())
+        };
+        timeout_at(until, place.admission.insert(admission)).await.ok()?.ok()?;
+        place.admission = None;
+        Some(place)
+    }
+
+    /// Sets a limit before any answer is late, because so much is unanswered that more might not be answered in time.
+    pub(super) fn engage(&self, allowed: Duration) {
+        if !self.is_active() {
+            self.observe(0, Duration::ZERO, allowed, true);
+        }
     }
 
     /// Learns from an attempt that has had so many bytes executed after `delay`, or was refused for overload.
@@ -89,14 +137,7 @@ impl Pacer {
         self.is_observing.store(!state.window.is_idle(), Ordering::Relaxed);
         self.is_active
             .store(state.window.limit_bytes().is_some(), Ordering::Relaxed);
-        self.changed.notify_one();
-    }
-
-    fn take(&self, bytes: usize) -> bool {
-        let state = &mut *self.lock();
-        let is_admitted = state.window.admits(Instant::now(), state.in_flight_bytes);
-        state.in_flight_bytes += if is_admitted { bytes } else { 0 };
-        is_admitted
+        state.advance();
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -106,8 +147,15 @@ impl Pacer {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.pacer.lock().in_flight_bytes -= self.bytes;
-        self.pacer.changed.notify_one();
+        let mut state = self.pacer.lock();
+        if self
+            .admission
+            .take()
+            .is_none_or(|mut admission| admission.try_recv().is_ok())
+        {
+            state.in_flight_bytes -= self.bytes;
+        }
+        state.advance();
     }
 }
 
@@ -129,5 +177,19 @@ mod tests {
         assert!(start.elapsed() < SECOND);
         let (next, ()) = tokio::join!(enter(), async { drop(first) });
         assert!(next.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn room_goes_to_all_that_fit_without_their_tasks_and_comes_back_if_they_have_gone() {
+        use futures_util::FutureExt as _;
+        let pacer = Pacer::default();
+        pacer.engage(SECOND);
+        let enter = |len| Box::pin(pacer.enter(len, Instant::now() + SECOND, SECOND));
+        let (first, mut waiting) = (enter(1 << 20).await, [0; 8].map(enter));
+        assert!(waiting.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
+        drop(first);
+        assert!(matches!((&mut waiting[7]).now_or_never(), Some(Some(_))));
+        drop(waiting);
+        assert_eq!(pacer.lock().in_flight_bytes, 0);
     }
 }
