@@ -35,7 +35,8 @@
 //!
 //! [`Client::cache`] is a typed read-through cache, whose [`Cache::get_or_load`] loads a value once for all processes.
 //! [`Client::transaction`] and [`Client::update`] change several keys atomically, and [`Client::lock`] is a distributed lock.
-//! [`Client::collection`] and [`Client::load_collection`] carry the hashes, sets, sorted sets, lists and streams of Redis clients.
+//! [`Client::command`] runs any Redis command, and [`Client::subscribe`] receives messages.
+//! [`Client::collection`] and [`Client::load_collection`] carry whole hashes, sets, sorted sets, lists and streams.
 //!
 //! Programs without an async runtime use [`blocking::Client`], which has the same operations.
 //!
@@ -105,7 +106,7 @@ pub use self::front::{
     probed_udp_payload,
 };
 #[cfg(feature = "_front")]
-pub use self::front::{blocking, cache, cache::Cache};
+pub use self::front::{blocking, cache, cache::Cache, command};
 pub use generation_proto::Map;
 pub use generation_proto::collection::{Kind as CollectionKind, stream};
 pub use generation_proto::trace::{ParseTraceError, TraceContext};

@@ -12,6 +12,7 @@
 pub mod breaker;
 pub mod choice;
 pub mod collection;
+pub mod command;
 pub mod consistency;
 pub mod error;
 pub mod hedge;

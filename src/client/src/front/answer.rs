@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use generation_proto::Frame;
 use generation_proto::reply::ReplyError;
+use generation_proto::{Frame, Status};
 
 use super::connection::Connection;
 use super::streams::Loss;
@@ -77,6 +77,24 @@ pub(crate) fn keep(part: &Bytes) -> Bytes {
 pub(crate) struct Failure {
     pub(crate) error: Error,
     pub(crate) redirected: bool,
+}
+
+impl Failure {
+    /// The same failure of a request that cannot have written, so that nothing is in doubt.
+    pub(super) fn without_effect(self) -> Self {
+        let error = match self.error {
+            Error::InDoubt(InDoubt::Timeout { after }) => NotSent::Timeout { after }.into(),
+            Error::InDoubt(InDoubt::ConnectionLost { peer, reason }) => NotSent::ConnectionLost { peer, reason }.into(),
+            Error::InDoubt(InDoubt::Unknown { peer, message }) => NotSent::Other {
+                peer,
+                code: Status::InDoubt.code(),
+                message,
+            }
+            .into(),
+            other => other,
+        };
+        Self { error, ..self }
+    }
 }
 
 impl From<Error> for Failure {

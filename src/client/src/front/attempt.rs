@@ -10,7 +10,8 @@ use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use generation_proto::reply::MultiResult;
 use generation_proto::trace::TraceContext;
 use generation_proto::{
-    Class, Consistency as Kind, Frame, Opcode, Operation, Reply, Request, RequestOptions, Status, forward, overload,
+    Class, Consistency as Kind, Frame, Opcode, Operation, Reply, Request, RequestOptions, Status, command, forward,
+    overload,
 };
 use tokio::time::Instant;
 
@@ -82,6 +83,9 @@ impl Inner {
         check_value(&operation, &connection)?;
         let (mut sent, is_write) = (Instant::now(), operation.opcode().is_write());
         let (pacer, mut place) = (to.shard().map(|_| connection.pacer(is_write)), None);
+        if let Some(pacer) = pacer.filter(|_| len < LARGE_REQUEST_BYTES && connection.is_crowded(len)) {
+            pacer.engage(allowed);
+        }
         if let Some(pacer) = pacer.filter(|pacer| pacer.is_active()) {
             let entered = Box::pin(pacer.enter(len, deadline, allowed)).await;
             place = Some(entered.ok_or_else(|| overloaded(&connection, deadline))?);
@@ -498,6 +502,14 @@ pub(super) fn check_value(operation: &Operation<'_>, connection: &Connection) ->
             }
             .into());
         }
+    }
+    if connection.peer.minor < command::MINOR
+        && matches!(operation, Operation::Job(job) if command::is_program(job.program))
+    {
+        let peer = &connection.peer.addr;
+        let message =
+            format!("{peer} runs a release that takes no commands over the native protocol: upgrade all nodes");
+        return Err(Rejected::InvalidArgument(message).into());
     }
     if let Operation::Load(load) = operation {
         let limit = connection.peer.limits.max_value_len;

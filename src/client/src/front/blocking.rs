@@ -44,6 +44,7 @@ use tokio::time::sleep;
 
 pub use self::atomic::{Election, Lock, LockGuard, Observer};
 pub use self::cache::Cache;
+pub use self::command::Subscription;
 use super::client::ClientBuilder;
 use super::events::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
@@ -385,6 +386,7 @@ macro_rules! send {
 mod atomic;
 mod cache;
 mod collection;
+mod command;
 
 /// What a request on several keys does when it is sent.
 macro_rules! send_all {

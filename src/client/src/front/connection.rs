@@ -14,6 +14,7 @@
 //!   stopped in good order, which it does only after it has answered what it took (close code `shutting down`).
 
 mod transfer;
+mod waits;
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -47,6 +48,8 @@ const IN_FLIGHT: usize = 8192;
 const PERMIT_BYTES: usize = 4096;
 /// Most permits one request takes, so that the largest does not need the connection to itself.
 const MAX_PERMITS: usize = IN_FLIGHT / 4;
+/// Permits that may be taken before requests of several permits are paced.
+const UNPACED_PERMITS: usize = IN_FLIGHT / 16;
 /// Room made in the buffer at a time.
 const BUFFER_BYTES: usize = 16 << 10;
 /// Pieces of the stream taken from QUIC at a time.
@@ -116,6 +119,8 @@ pub(crate) struct Connection {
     /// What is heard of the node while it owes answers.
     hearing: AtomicU8,
     hearing_changed: Notify,
+    /// Notified while the node is [gone](Hearing::Gone).
+    gone: Notify,
     mailbox: Arc<Mailbox>,
 }
 
@@ -216,6 +221,7 @@ impl Connection {
             sweeper: Notify::new(),
             open: AtomicBool::new(true),
             hearing: AtomicU8::new(Hearing::Heard as u8),
+            gone: Notify::new(),
             hearing_changed: Notify::new(),
             mailbox,
         });
@@ -300,6 +306,9 @@ impl Connection {
         waker: &Waker,
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Option<InFlight<'_>> {
+        if len >= PERMIT_BYTES && self.is_crowded(len) {
+            return None;
+        }
         let permit = self.permits.try_acquire_many(permits_for(len)).ok()?;
         self.enqueue(Some(shard), permit, times, Some(waker.clone()), encode)
             .ok()
@@ -317,6 +326,11 @@ impl Connection {
     /// Permits that are taken: at least one for each request that is unanswered or not yet written.
     pub(crate) fn permits_taken(&self) -> usize {
         IN_FLIGHT - self.permits.available_permits()
+    }
+
+    /// Whether so much is unanswered that a request of `len` bytes has to be paced.
+    pub(super) fn is_crowded(&self, len: usize) -> bool {
+        self.permits_taken() >= if len < PERMIT_BYTES { IN_FLIGHT } else { UNPACED_PERMITS }
     }
 
     /// Ends the connection; unanswered requests learn it.
@@ -592,6 +606,7 @@ impl Connection {
         if hearing >= Hearing::Silent {
             // Each time: a request may have been on its way to this connection when others were looked at.
             self.mailbox.silent(self.peer.node);
+            self.end_waits(hearing);
         }
     }
 }

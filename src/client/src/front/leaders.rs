@@ -43,7 +43,7 @@ impl Inner {
     }
 
     /// Whether another node than `target` leads the shard, and has not just failed this client: the target may stand in for that one.
-    fn has_successor(&self, shard: u16, target: Target) -> bool {
+    pub(super) fn has_successor(&self, shard: u16, target: Target) -> bool {
         let leader = self.read_routes().leader(shard);
         leader.is_some_and(|leader| leader.node != target.node && !self.health.of(leader.node).is_in_trouble())
     }

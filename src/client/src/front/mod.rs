@@ -10,7 +10,7 @@
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
-//! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`blocking`] |
+//! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`command`], [`blocking`] |
 
 mod acknowledgements;
 mod announcements;
@@ -21,6 +21,7 @@ pub mod blocking;
 pub mod cache;
 mod client;
 mod collection;
+pub mod command;
 mod config;
 mod connection;
 mod crypto;

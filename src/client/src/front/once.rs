@@ -11,7 +11,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use generation_proto::{Operation, RequestOptions, ShardSession, Status};
+use generation_proto::{Operation, RequestOptions, ShardSession};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -19,11 +19,11 @@ use super::answer::{Answer, Failure};
 use super::attempt::{To, request_len};
 use super::sessions::{Begun, Number, Sessions};
 use super::state::Inner;
-use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
+use crate::core::error::{Error, NotSent, Rejected, State};
 use crate::core::retry::{Attempts, Causes, Doubt};
 
 /// How long an attempt waits for its reply before the write is sent again: longer than a node that is well ever takes.
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 /// How long the closing of sessions may take all in all.
 const CLOSING: Duration = Duration::from_secs(1);
 
@@ -123,7 +123,7 @@ impl Inner {
                         if failure.error.state() != State::NotSent {
                             *id = self.session_id()?;
                         }
-                        not_opened(failure)
+                        failure.without_effect()
                     }
                 }
             } else {
@@ -178,6 +178,55 @@ impl Inner {
         }
     }
 
+    /// Takes a number for a command, with one attempt to open the session if need be. `None`: the client may not write, and so may
+    /// open none. Its command may still be a read.
+    pub(super) async fn number(
+        self: &Arc<Self>,
+        sessions: &Sessions,
+        shard: u16,
+        attempts: &Attempts,
+        (deadline, allowed): (Instant, Duration),
+    ) -> Result<Option<Number>, Failure> {
+        let (cell, late) = (sessions.of_shard(shard), || {
+            Error::from(NotSent::Timeout { after: allowed })
+        });
+        loop {
+            let _opening = match cell.begin(1) {
+                Begun::Numbered(number) => return Ok(Some(number)),
+                Begun::Queued(turn) => match before(deadline, turn).await.ok_or_else(late)? {
+                    Ok(number) => return Ok(Some(number)),
+                    Err(_) => continue,
+                },
+                Begun::Closed if self.closing.is_raised() => return Err(Error::from(NotSent::Closed).into()),
+                Begun::Closed => before(deadline, cell.opening.lock()).await.ok_or_else(late)?,
+            };
+            if cell.is_open() {
+                continue;
+            }
+            let (id, times) = (self.session_id()?, (deadline, deadline.min(Instant::now() + PATIENCE)));
+            let (open, plain) = (
+                Operation::OpenSession(ShardSession { id, shard }),
+                RequestOptions::default(),
+            );
+            let opened = self.try_once(
+                To::Shard(shard),
+                attempts,
+                open,
+                request_len(&open),
+                plain,
+                times,
+                allowed,
+            );
+            match Box::pin(opened).await {
+                Ok(_) => cell.opened(id),
+                Err(failure) if matches!(failure.error, Error::Rejected(Rejected::PermissionDenied(_))) => {
+                    return Ok(None);
+                }
+                Err(failure) => return Err(failure.without_effect()),
+            }
+        }
+    }
+
     /// One attempt, at whoever is thought to lead.
     #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in two places")]
     async fn try_once(
@@ -218,20 +267,4 @@ const fn is_outcome(error: &Error) -> bool {
                 | Rejected::WrongType
         )
     )
-}
-
-/// Of a write whose session could not be opened nothing is in doubt.
-fn not_opened(failure: Failure) -> Failure {
-    let error = match failure.error {
-        Error::InDoubt(InDoubt::Timeout { after }) => NotSent::Timeout { after }.into(),
-        Error::InDoubt(InDoubt::ConnectionLost { peer, reason }) => NotSent::ConnectionLost { peer, reason }.into(),
-        Error::InDoubt(InDoubt::Unknown { peer, message }) => NotSent::Other {
-            peer,
-            code: Status::InDoubt.code(),
-            message,
-        }
-        .into(),
-        other => other,
-    };
-    Failure { error, ..failure }
 }

@@ -123,6 +123,11 @@ impl Open {
 }
 
 impl Number {
+    /// Notes that the shard does not know its session.
+    pub(super) fn expired(&self) {
+        self.cell.expired(self.session.id);
+    }
+
     /// The option for the next attempt.
     pub(super) fn again(&self) -> Session {
         match &*self.cell.lock() {

@@ -1,0 +1,173 @@
+//! Converts replies to Rust's types.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher, Hash};
+
+use bytes::Bytes;
+
+use super::error::CommandError;
+use super::value::{Value, parse};
+
+/// A type that a reply can be converted to.
+///
+/// Numbers also convert from their decimal text, and to [`String`]. A map also converts to a sequence of pairs, and back. `()` takes any
+/// reply that has no error.
+pub trait FromValue: Sized {
+    /// Converts a reply, unless it is of another type.
+    fn from_value(value: &Value) -> Option<Self>;
+}
+
+impl Value {
+    /// Converts it. An error within it is reported as such, unless `T` can hold it.
+    pub fn convert<T: FromValue>(self) -> Result<T, CommandError> {
+        if let Self::Error(error) = self {
+            return Err(error.into());
+        }
+        T::from_value(&self).ok_or_else(|| match self.first_error() {
+            Some(error) => error.clone().into(),
+            None => CommandError::Type {
+                expected: std::any::type_name::<T>(),
+                reply: self,
+            },
+        })
+    }
+}
+
+macro_rules! conversions {
+    ($($kind:ty),+ => $arms:tt) => {
+        $(impl FromValue for $kind {
+            fn from_value(value: &Value) -> Option<Self> {
+                match value $arms
+            }
+        })+
+    };
+}
+
+conversions!(i8, i16, i32, i128, isize, u16, u32, u64, u128, usize => {
+    Value::Integer(number) => Self::try_from(*number).ok(),
+    other => parse(String::from_value(other)?.as_bytes()),
+});
+conversions!(i64 => {
+    Value::Integer(number) => Some(*number),
+    other => parse(String::from_value(other)?.as_bytes()),
+});
+conversions!(f64 => {
+    Value::Double(number) => Some(*number),
+    other => parse(String::from_value(other)?.as_bytes()),
+});
+conversions!(bool => {
+    Value::Boolean(false) | Value::Integer(0) | Value::Nil => Some(false),
+    Value::Boolean(true) | Value::Integer(1) => Some(true),
+    Value::Bytes(status) if status == "OK" => Some(true),
+    _ => None,
+});
+conversions!(Bytes, Vec<u8> => {
+    Value::Bytes(bytes) => Some(Self::from(bytes.clone())),
+    _ => None,
+});
+conversions!(String => {
+    Value::Bytes(bytes) => Self::from_utf8(bytes.to_vec()).ok(),
+    Value::Integer(number) => Some(number.to_string()),
+    Value::Double(number) => Some(number.to_string()),
+    _ => None,
+});
+
+impl FromValue for Value {
+    fn from_value(value: &Value) -> Option<Self> {
+        Some(value.clone())
+    }
+}
+
+impl FromValue for () {
+    fn from_value(value: &Value) -> Option<Self> {
+        value.first_error().is_none().then_some(())
+    }
+}
+
+impl<T: FromValue> FromValue for Option<T> {
+    fn from_value(value: &Value) -> Option<Self> {
+        match value {
+            Value::Nil => Some(None),
+            other => T::from_value(other).map(Some),
+        }
+    }
+}
+
+fn collect<T: FromValue, C: FromIterator<T>>(value: &Value) -> Option<C> {
+    let of_pair = |pair: &(Value, Value)| T::from_value(&Value::Array(<[_; 2]>::from(pair.clone()).into()));
+    match value {
+        Value::Array(items) => items.iter().map(T::from_value).collect(),
+        Value::Map(pairs) => pairs.iter().map(of_pair).collect(),
+        _ => None,
+    }
+}
+
+/// The same for pairs, which the scans and the entries of streams give as alternating names and values.
+fn collect_pairs<K: FromValue, V: FromValue, C: FromIterator<(K, V)>>(value: &Value) -> Option<C> {
+    let pair = |[name, value]: &[Value; 2]| K::from_value(name).zip(V::from_value(value));
+    collect(value).or_else(|| match value {
+        Value::Array(items) if items.len().is_multiple_of(2) => items.as_chunks().0.iter().map(pair).collect(),
+        _ => None,
+    })
+}
+
+macro_rules! collections {
+    ($($collect:ident: [$($bounds:tt)+] $kind:ty;)+) => {
+        $(impl<$($bounds)+> FromValue for $kind {
+            fn from_value(value: &Value) -> Option<Self> {
+                $collect(value)
+            }
+        })+
+    };
+}
+
+collections! {
+    collect: [T: FromValue] Vec<T>;
+    collect: [T: FromValue + Ord] BTreeSet<T>;
+    collect: [T: FromValue + Eq + Hash, S: BuildHasher + Default] HashSet<T, S>;
+    collect_pairs: [K: FromValue + Ord, V: FromValue] BTreeMap<K, V>;
+    collect_pairs: [K: FromValue + Eq + Hash, V: FromValue, S: BuildHasher + Default] HashMap<K, V, S>;
+}
+
+macro_rules! tuples {
+    () => {};
+    ($first:ident $($kind:ident)*) => {
+        impl<$first: FromValue, $($kind: FromValue),*> FromValue for ($first, $($kind,)*) {
+            fn from_value(value: &Value) -> Option<Self> {
+                let Value::Array(items) = value else { return None };
+                let mut items = items.iter();
+                let tuple = ($first::from_value(items.next()?)?, $($kind::from_value(items.next()?)?,)*);
+                items.next().is_none().then_some(tuple)
+            }
+        }
+        tuples!($($kind)*);
+    };
+}
+
+tuples!(A B C D E F G H);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn to<T: FromValue>(reply: &str) -> Result<T, CommandError> {
+        Value::decode(reply.replace(';', "\r\n").as_bytes()).unwrap().convert()
+    }
+
+    #[test]
+    fn pairs_convert_from_each_of_their_shapes() {
+        for reply in ["%1;+a;+1;", "*2;+a;:1;", "*1;*2;+a;,1;"] {
+            assert_eq!(to(reply), Ok(BTreeMap::from([("a".to_owned(), 1_u32)])));
+        }
+    }
+
+    #[test]
+    fn nothing_is_rounded_cut_or_ignored() {
+        for reply in [":-1;", ",1.5;", "_;", "+x;"] {
+            assert!(matches!(to::<u32>(reply), Err(CommandError::Type { .. })), "{reply}");
+        }
+        assert!(to::<(i64,)>("*2;:1;:2;").is_err());
+        assert!(matches!(to::<()>("*2;:1;-OOM full;"), Err(CommandError::Server(error)) if error.code() == "OOM"));
+        assert_eq!(to::<Vec<Value>>("*2;:1;-OOM full;").unwrap().len(), 2);
+    }
+}

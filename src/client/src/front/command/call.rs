@@ -1,0 +1,295 @@
+//! Drives the [`Exchange`] of a command: its connection, its number in a session, its retries and its timeout.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use generation_proto::command::{RUNNING_HOLD, WAITING_HOLD};
+use generation_proto::keyspace::DATABASES;
+use generation_proto::limits::SLOTS;
+use generation_proto::{Opcode, Request, RequestOptions};
+use tokio::time::Instant;
+
+use crate::core::command::{Exchange, Step};
+use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
+use crate::core::retry::{Attempts, Causes};
+use crate::core::routing::Target;
+use crate::front::answer::{Answer, Failure, lost};
+use crate::front::attempt::{To, deadline_ms, encode, request_len};
+use crate::front::connection::{Connection, LARGE_REQUEST_BYTES};
+use crate::front::handle::Client;
+use crate::front::once::PATIENCE;
+use crate::front::placement::is_misrouted;
+use crate::front::pool::Key;
+use crate::front::sessions::Number;
+
+/// The retries since a command's last progress, which share one timeout.
+struct Retries {
+    start: Instant,
+    attempts: Attempts,
+    causes: Causes,
+    /// The error that has left the command in doubt.
+    doubt: Option<InDoubt>,
+}
+
+/// A command on its way. Dropping it cancels its exchange.
+pub(super) struct Call<'c> {
+    client: &'c Client,
+    pub(super) exchange: Exchange<'c>,
+    allowed: Duration,
+    began: Instant,
+    /// The shard of its slot when it got its number, or else when its exchange began.
+    shard: u16,
+    number: Option<Number>,
+    /// Where its exchange is open.
+    link: Option<(Arc<Connection>, Target)>,
+    /// It has listened, so another exchange would hide that messages were missed.
+    has_listened: bool,
+    buffer: Vec<u8>,
+}
+
+impl<'c> Call<'c> {
+    /// Prepares a command. Without a key it goes to the leader of any slot.
+    pub(super) async fn new(
+        client: &'c Client,
+        commands: &'c [u8],
+        flags: u8,
+        key: Option<&[u8]>,
+        timeout: Option<Duration>,
+    ) -> Result<Self, Error> {
+        let (inner, database) = (&client.inner, client.database);
+        if database >= DATABASES {
+            return Err(Rejected::InvalidArgument(format!("there is no database {database}; they are 0 to 15")).into());
+        }
+        let mut allowed = inner.allowed(timeout);
+        if !inner.first_map.is_known() {
+            allowed = Box::pin(inner.wait_for_map(timeout)).await?;
+        }
+        let placement = inner.placement();
+        let slot = key.map_or_else(
+            || placement.home(database),
+            |key| Some(placement.slot_of(database, key)),
+        );
+        let slot = slot.unwrap_or_else(|| inner.random() as u16 % SLOTS);
+        Ok(Self {
+            client,
+            exchange: Exchange::new(commands, flags, database, slot),
+            allowed,
+            began: Instant::now(),
+            shard: 0,
+            number: None,
+            link: None,
+            has_listened: false,
+            buffer: Vec::new(),
+        })
+    }
+
+    /// Goes on until the reply is complete, or a subscription has listened once more.
+    pub(super) async fn advance(&mut self) -> Result<Step, Error> {
+        let mut retries = self.retries();
+        loop {
+            let (was_waiting, deadline) = (self.exchange.is_waiting(), retries.start + self.allowed);
+            let failure = match self.send(&retries.attempts, deadline).await {
+                Err(failure) => failure,
+                Ok(answer) => {
+                    let step = self.exchange.replied(&answer.body());
+                    self.link.take_if(|_| !self.exchange.is_open());
+                    let peer = || answer.peer().to_owned();
+                    match step.map_err(|error| answer.malformed(&error))? {
+                        step @ (Step::Done | Step::Listening) => {
+                            self.has_listened = step == Step::Listening;
+                            return Ok(step);
+                        }
+                        Step::Unknown(message) => {
+                            let unknown = || InDoubt::Unknown { peer: peer(), message };
+                            return Err(retries.doubt.unwrap_or_else(unknown).into());
+                        }
+                        Step::Gone => self.ended(peer(), "the node has ended the exchange"),
+                        Step::Continue if self.is_stranded() => {
+                            self.exchange.lost(true);
+                            self.ended(peer(), "the shard has a new leader")
+                        }
+                        step => {
+                            self.number.take_if(|_| matches!(step, Step::Waiting | Step::Renumber));
+                            if was_waiting || matches!(step, Step::Waiting | Step::Advanced) {
+                                retries = self.retries();
+                            }
+                            continue;
+                        }
+                    }
+                }
+            };
+            self.cancel();
+            if self.has_listened {
+                return Err(failure.error);
+            } else if was_waiting {
+                retries = self.retries();
+            } else {
+                Box::pin(self.prepare_retry(failure, &mut retries)).await?;
+            }
+        }
+    }
+
+    fn retries(&self) -> Retries {
+        let inner = &self.client.inner;
+        inner.budget.deposit();
+        let attempts = Attempts::new(self.allowed, true).of_write(self.allowed);
+        Retries {
+            start: Instant::now(),
+            attempts: attempts.tolerating_mismatches(inner.mismatches(To::Any)),
+            causes: Causes::default(),
+            doubt: None,
+        }
+    }
+
+    /// The failure of an exchange that cannot go on. The next one begins at once.
+    fn ended(&self, peer: String, reason: &str) -> Failure {
+        let reason = reason.to_owned();
+        let error = if self.exchange.is_in_doubt() {
+            InDoubt::ConnectionLost { peer, reason }.into()
+        } else {
+            NotSent::ConnectionLost { peer, reason }.into()
+        };
+        Failure {
+            error,
+            redirected: true,
+        }
+    }
+
+    /// Whether a numbered command is still running at a node that has lost the lead to one that can be reached.
+    fn is_stranded(&self) -> bool {
+        let link = self.link.as_ref().filter(|_| self.number.is_some());
+        link.is_some_and(|(_, target)| self.client.inner.has_successor(self.shard, *target))
+    }
+
+    /// Waits until the next exchange is due, or returns the command's error.
+    async fn prepare_retry(&mut self, mut failure: Failure, retries: &mut Retries) -> Result<(), Error> {
+        let (inner, elapsed) = (&self.client.inner, retries.start.elapsed());
+        let is_expired = failure.error == Rejected::SessionExpired.into();
+        if let Some(number) = self.number.as_ref().filter(|_| is_expired) {
+            number.expired();
+        }
+        if self.exchange.is_in_doubt() {
+            retries.doubt.get_or_insert_with(|| match &failure.error {
+                Error::InDoubt(doubt) => doubt.clone(),
+                Error::NotSent(NotSent::ConnectionLost { peer, reason }) => InDoubt::ConnectionLost {
+                    peer: peer.clone(),
+                    reason: reason.clone(),
+                },
+                _ => InDoubt::Timeout { after: self.allowed },
+            });
+        } else if is_expired
+            || (is_misrouted(&failure.error) && inner.relearn(self.shard, retries.start + self.allowed).await)
+        {
+            self.exchange.renumber();
+            self.number = None;
+            return Ok(());
+        } else {
+            (failure, retries.doubt) = (failure.without_effect(), None);
+        }
+        let Failure { error, redirected } = failure;
+        let (policy, random) = (&inner.settings.retry, inner.random());
+        let Some(delay) = retries
+            .attempts
+            .after(&error, redirected, elapsed, policy, &inner.budget, random)
+        else {
+            let cause = std::mem::take(&mut retries.causes).explain(error);
+            return Err(retries.doubt.take().map_or(cause, Error::from));
+        };
+        retries.causes.note(&error, delay, self.allowed.saturating_sub(elapsed));
+        tracing::debug!(%error, ?delay, "beginning another exchange");
+        inner.counters.note_attempt(delay);
+        if !delay.is_zero() {
+            inner.pause(Some(self.shard), &error, delay).await;
+        }
+        Ok(())
+    }
+
+    /// Sends the next request. A failure has ended the exchange.
+    async fn send(&mut self, attempts: &Attempts, deadline: Instant) -> Result<Answer, Failure> {
+        let (inner, allowed) = (&self.client.inner, self.allowed);
+        let mut options = RequestOptions::default();
+        if self.number.is_none() {
+            self.shard = inner.read_routes().shard_of_slot(self.exchange.slot());
+        }
+        if let Some(sessions) = self.client.sessions.as_ref().filter(|_| self.exchange.needs_number()) {
+            if self.number.is_none() {
+                let number = inner.number(sessions, self.shard, attempts, (deadline, allowed)).await;
+                self.number = number.inspect_err(|_| self.exchange.refused())?;
+            }
+            options.session = self.number.as_ref().map(Number::again);
+        }
+        // Giving up early helps only if a repetition can find out the result.
+        let patience = self.number.as_ref().map_or(allowed, |_| RUNNING_HOLD + PATIENCE);
+        let times = (deadline, deadline.min(Instant::now() + patience));
+        if let Some((connection, target)) = self.link.clone() {
+            return Box::pin(self.send_on(connection, target, options, times)).await;
+        }
+        let to = To::Shard(self.shard);
+        let target = inner.target(to, Opcode::Job, attempts.retries())?;
+        let operation = self
+            .exchange
+            .request(inner.random(), self.began.elapsed(), &mut self.buffer);
+        let answer = inner
+            .attempt(to, target, operation, request_len(&operation), options, times, allowed)
+            .await;
+        match &answer {
+            Ok(answer) => self.link = Some((Arc::clone(&answer.connection), target)),
+            Err(failure) => self.exchange.lost(failure.error.state() == State::InDoubt),
+        }
+        answer
+    }
+
+    /// Sends a request of an exchange that is open.
+    async fn send_on(
+        &mut self,
+        connection: Arc<Connection>,
+        target: Target,
+        mut options: RequestOptions,
+        (deadline, until): (Instant, Instant),
+    ) -> Result<Answer, Failure> {
+        let (inner, allowed, now) = (&self.client.inner, self.allowed, Instant::now());
+        let (to, is_waiting) = (To::Shard(self.shard), self.exchange.is_waiting());
+        options.deadline_ms = Some(deadline_ms(deadline.saturating_duration_since(now)));
+        let operation = self.exchange.request(0, Duration::ZERO, &mut self.buffer);
+        let len = request_len(&operation);
+        let write = |id, out: &mut _| encode(&Request { id, options, operation }, out);
+        let frame = if is_waiting {
+            connection.wait(now + WAITING_HOLD + allowed.max(PATIENCE), write).await
+        } else if len >= LARGE_REQUEST_BYTES {
+            connection
+                .request_alone(len, (deadline, deadline), || false, write)
+                .await
+        } else {
+            connection
+                .request(Some(self.shard), len, (deadline, until), write)
+                .await
+        };
+        let frame = frame.map_err(|loss| {
+            let error = lost(loss, &connection.peer.addr, true, allowed);
+            self.exchange.lost(error.state() == State::InDoubt);
+            inner.silent(to, target);
+            Failure {
+                error,
+                redirected: true,
+            }
+        })?;
+        let answer = inner.read(to, target, Key::of(target), &operation, connection, frame, allowed);
+        answer.inspect_err(|failure| match failure.error.state() {
+            State::InDoubt => self.exchange.lost(true),
+            State::NotSent | State::Rejected => self.exchange.refused(),
+        })
+    }
+
+    /// Tells the node that its exchange is not needed. One that is not told ends it after a while.
+    fn cancel(&mut self) {
+        if let Some((connection, _)) = self.link.take() {
+            connection.tell(self.exchange.cancellation(&mut self.buffer));
+        }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.cancel();
+    }
+}

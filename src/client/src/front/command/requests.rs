@@ -1,0 +1,217 @@
+//! The builders of commands, blocks and pipelines.
+
+use std::time::Duration;
+
+use generation_proto::command::Program;
+use generation_proto::reply::ReplyError;
+
+use super::call::Call;
+use crate::core::command::{Command, CommandError, FromValue, Step, ToArg, Value};
+use crate::core::error::{Error, Rejected};
+use crate::front::answer::protocol_error;
+use crate::front::handle::Client;
+
+impl Client {
+    /// Begins a Redis command; see [`crate::command`].
+    pub fn command(&self, name: impl ToArg) -> Request<'_> {
+        self.call(Command::new(name))
+    }
+
+    /// The same for a command that has been put together already.
+    pub const fn call(&self, command: Command) -> Request<'_> {
+        Request {
+            client: self,
+            command,
+            timeout: None,
+        }
+    }
+
+    /// Runs commands as a `MULTI` block, which is atomic if its keys are in one slot.
+    pub fn block(&self, commands: impl IntoIterator<Item = Command>) -> Batch<'_> {
+        Batch {
+            is_block: true,
+            ..self.pipeline(commands)
+        }
+    }
+
+    /// Runs commands in one request, those of each slot in their order. None may block. An exactly-once client sends them one after
+    /// the other instead.
+    pub fn pipeline(&self, commands: impl IntoIterator<Item = Command>) -> Batch<'_> {
+        Batch {
+            client: self,
+            commands: commands.into_iter().collect(),
+            is_block: false,
+            timeout: None,
+        }
+    }
+
+    /// Sends a command or a block that is encoded in RESP to the leader of `key`. This is for adapters and tools.
+    pub const fn encoded<'c>(&'c self, commands: &'c [u8], key: Option<&'c [u8]>) -> Encoded<'c> {
+        Encoded {
+            client: self,
+            commands,
+            key,
+            flags: 0,
+            timeout: None,
+        }
+    }
+
+    /// Whether it was made by [`Client::exactly_once`].
+    pub const fn is_exactly_once(&self) -> bool {
+        self.sessions.is_some()
+    }
+}
+
+macro_rules! timeout {
+    () => {
+        /// The timeout, including retries. The wait of a blocking command does not count, and each piece of a long command or reply
+        /// has the whole time.
+        pub const fn timeout(mut self, timeout: Duration) -> Self {
+            self.timeout = Some(timeout);
+            self
+        }
+    };
+}
+
+/// A command of a client; see [`Client::command`].
+#[derive(Debug)]
+#[must_use = "nothing is sent before `fetch` or `run`"]
+pub struct Request<'c> {
+    client: &'c Client,
+    command: Command,
+    timeout: Option<Duration>,
+}
+
+impl Request<'_> {
+    timeout!();
+
+    /// As [`Command::key`].
+    pub fn key(self, key: impl ToArg) -> Self {
+        Self {
+            command: self.command.key(key),
+            ..self
+        }
+    }
+
+    /// As [`Command::arg`].
+    pub fn arg(self, argument: impl ToArg) -> Self {
+        Self {
+            command: self.command.arg(argument),
+            ..self
+        }
+    }
+
+    /// As [`Command::args`].
+    pub fn args(self, arguments: impl IntoIterator<Item = impl ToArg>) -> Self {
+        Self {
+            command: self.command.args(arguments),
+            ..self
+        }
+    }
+
+    /// Sends it, and converts its reply.
+    pub async fn fetch<T: FromValue>(self) -> Result<T, CommandError> {
+        let reply = send(self.client, &[self.command], 0, self.timeout).await?;
+        Value::decode(&reply).map_err(malformed)?.convert()
+    }
+
+    /// Sends it, and ignores a reply that is no error.
+    pub async fn run(self) -> Result<(), CommandError> {
+        self.fetch().await
+    }
+}
+
+/// A block or a pipeline; see [`Client::block`] and [`Client::pipeline`].
+#[derive(Debug)]
+#[must_use = "nothing is sent before `fetch` or `run`"]
+pub struct Batch<'c> {
+    client: &'c Client,
+    commands: Vec<Command>,
+    is_block: bool,
+    timeout: Option<Duration>,
+}
+
+impl Batch<'_> {
+    timeout!();
+
+    /// Sends it, and converts the array of its replies, for example to a tuple. A command that fails does not undo the others.
+    /// `Vec<Value>` shows each one's reply or error.
+    pub async fn fetch<T: FromValue>(mut self) -> Result<T, CommandError> {
+        let (client, count) = (self.client, self.commands.len());
+        let mut reply = format!("*{count}\r\n").into_bytes();
+        if self.is_block {
+            self.commands.insert(0, Command::new("MULTI"));
+            self.commands.push(Command::new("EXEC"));
+            reply = send(client, &self.commands, 0, self.timeout).await?;
+        } else if client.is_exactly_once() {
+            for (done, command) in self.commands.chunks(1).enumerate() {
+                let sent = send(client, command, 0, self.timeout).await;
+                reply.extend(sent.map_err(|error| error.after_commands(done))?);
+            }
+        } else if count > 0 {
+            reply.extend(send(client, &self.commands, Program::PIPELINE, self.timeout).await?);
+        }
+        Value::decode(&reply).map_err(malformed)?.convert()
+    }
+
+    /// Sends it, and ignores the replies that are no errors.
+    pub async fn run(self) -> Result<(), CommandError> {
+        self.fetch().await
+    }
+}
+
+/// Commands in RESP; see [`Client::encoded`].
+#[derive(Debug)]
+#[must_use = "nothing is sent before `send`"]
+pub struct Encoded<'c> {
+    client: &'c Client,
+    commands: &'c [u8],
+    key: Option<&'c [u8]>,
+    flags: u8,
+    timeout: Option<Duration>,
+}
+
+impl Encoded<'_> {
+    timeout!();
+
+    /// Asks for replies in RESP2 instead of RESP3.
+    pub const fn resp2(mut self) -> Self {
+        self.flags |= Program::RESP2;
+        self
+    }
+
+    /// Allows several commands, each with its reply. They use no session, so they may end in doubt on any client.
+    pub const fn pipeline(mut self) -> Self {
+        self.flags |= Program::PIPELINE;
+        self
+    }
+
+    /// Sends them, and returns the reply in RESP, which may be an error.
+    pub async fn send(self) -> Result<Vec<u8>, Error> {
+        let mut call = Call::new(self.client, self.commands, self.flags, self.key, self.timeout).await?;
+        if call.advance().await? == Step::Listening {
+            let message = "a subscription has no single reply: use `Client::subscribe` of the Rust client";
+            return Err(Rejected::InvalidArgument(message.to_owned()).into());
+        }
+        Ok(std::mem::take(call.exchange.reply()))
+    }
+}
+
+async fn send(client: &Client, commands: &[Command], flags: u8, timeout: Option<Duration>) -> Result<Vec<u8>, Error> {
+    let mut bytes = Vec::new();
+    for command in commands {
+        command.encode(&mut bytes);
+    }
+    let encoded = client.encoded(&bytes, commands.iter().find_map(Command::first_key));
+    Encoded {
+        flags,
+        timeout,
+        ..encoded
+    }
+    .send()
+    .await
+}
+
+pub(super) fn malformed(error: ReplyError) -> Error {
+    protocol_error("the node", true, &error.to_string())
+}

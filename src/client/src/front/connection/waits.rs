@@ -1,0 +1,52 @@
+//! Requests that take no permit: those that the node holds until something happens, and those whose reply nobody reads. The node limits
+//! the exchanges to which they belong.
+
+use bytes::BytesMut;
+use generation_proto::{Frame, Operation, Request, RequestOptions};
+use tokio::time::Instant;
+
+use super::{Connection, PROBE};
+use crate::core::silence::Hearing;
+use crate::front::streams::Loss;
+
+impl Connection {
+    /// Sends a short request, and waits for its reply while the node is heard.
+    pub(crate) async fn wait(&self, deadline: Instant, encode: impl FnOnce(u64, &mut BytesMut)) -> Result<Frame, Loss> {
+        let none = self
+            .permits
+            .try_acquire_many(0)
+            .map_err(|_| Loss::NotExecuted(self.closed_reason()))?;
+        let reply = self.enqueue(None, none, (deadline, deadline), None, encode)?;
+        tokio::select! {
+            biased;
+            reply = reply => reply,
+            () = self.gone.notified() => Err(Loss::Lost("the node stopped responding".into())),
+        }
+    }
+
+    /// Sends a short request, and ignores its reply.
+    pub(crate) fn tell(&self, operation: Operation<'_>) {
+        let mut state = self.lock();
+        if state.closed.is_none() {
+            let options = RequestOptions::default();
+            Request {
+                id: PROBE,
+                options,
+                operation,
+            }
+            .encode(&mut state.out);
+        }
+        let writer = state.writer.take();
+        drop(state);
+        if let Some(writer) = writer {
+            writer.wake();
+        }
+    }
+
+    /// Ends the waits if the node is gone.
+    pub(super) fn end_waits(&self, hearing: Hearing) {
+        if hearing == Hearing::Gone {
+            self.gone.notify_waiters();
+        }
+    }
+}
