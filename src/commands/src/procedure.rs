@@ -9,6 +9,7 @@ pub mod calls;
 mod element;
 pub mod events;
 pub mod follower;
+pub mod numbered;
 pub mod parcels;
 pub mod program;
 mod publish;

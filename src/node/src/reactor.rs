@@ -146,7 +146,7 @@ impl Core {
     /// Has the core serve Redis clients too. `config` is the one that it was opened with.
     pub fn serve_redis(&mut self, listener: RedisListener, config: &CoreConfig) {
         let (_, arrivals) = self.listener.get_or_init(|| (listener.config.clone(), Rc::default()));
-        if let Some(control) = &self.control {
+        if let Some(control) = self.control.as_ref().filter(|_| listener.config.has_listener()) {
             let arrivals = Rc::clone(arrivals);
             control
                 .context()
@@ -401,7 +401,7 @@ impl Core {
         if first != 1 {
             self.read_pipes(moment);
         }
-        if first == 0 {
+        if first == 0 || self.service.has_commands() {
             self.read_redis(moment);
         }
         let driver = &self.socket.driver;
@@ -424,6 +424,8 @@ impl Core {
     fn read_redis(&mut self, moment: Moment) {
         if let Some(redis) = &mut self.redis {
             redis.read(&mut self.service, moment);
+        } else if self.service.has_commands() {
+            self.service.pass_commands();
         }
     }
 
@@ -447,11 +449,13 @@ impl Core {
 
     /// Has the front ends take their output.
     fn write(&mut self, now: Instant) {
+        let early = self.redis.as_mut().filter(|redis| redis.has_proxies());
+        let is_written = early.map(|redis| redis.write(&mut self.service)).is_some();
         self.connections.write(context!(self, now));
         if let Some(pipes) = &mut self.pipes {
             pipes.write(&mut self.service);
         }
-        if let Some(redis) = &mut self.redis {
+        if let Some(redis) = self.redis.as_mut().filter(|_| !is_written) {
             redis.write(&mut self.service);
         }
     }

@@ -75,6 +75,11 @@ impl Config {
     /// The memory of the node's script cache, in bytes.
     pub const SCRIPT_CACHE_BYTES: usize = CACHE_BYTES;
 
+    /// Whether Redis clients can connect. Otherwise the gateway serves only native clients.
+    pub const fn has_listener(&self) -> bool {
+        self.max_connections > 0
+    }
+
     /// The least that a core must be able to buffer, so that one connection may use its limits.
     pub fn min_buffer_bytes(&self) -> usize {
         2 * self.max_request_bytes.max(self.max_output_bytes)

@@ -17,6 +17,7 @@ mod coverage;
 mod delivery;
 mod discovery;
 mod dispatch;
+mod exchanges;
 mod flush;
 mod gather;
 mod host;
@@ -31,6 +32,7 @@ mod messages;
 mod mobility;
 mod monitoring;
 mod moves;
+mod native;
 mod notices;
 mod oversized;
 mod paged;
@@ -73,6 +75,7 @@ pub use self::messages::outbox::{Broadcast, Scope};
 use self::messages::registry::Topic;
 use self::mobility::Mobility;
 pub use self::moves::MovedClient;
+pub use self::native::{Refusal, Standing, Terms};
 pub use self::pressure::Memory;
 pub use self::requests::calls::ConnectionId;
 use self::requests::calls::{Ending, Owner};
@@ -142,6 +145,9 @@ pub struct Gateway {
     /// Connections whose core is to be reviewed, and the number of those that have come from other cores.
     candidates: Vec<ConnectionId>,
     imported: usize,
+    /// The connections that serve native clients, and how many connections of any kind there have been.
+    natives: usize,
+    opened: u64,
     /// Commands that this turn has started.
     commands: usize,
     /// The sum of what the connections last reported to hold, in bytes.
@@ -163,6 +169,8 @@ impl Gateway {
             ticked: BTreeSet::new(),
             candidates: Vec::new(),
             imported: 0,
+            natives: 0,
+            opened: 0,
             commands: 0,
             buffered: 0,
         };
@@ -193,25 +201,32 @@ impl Gateway {
         let Shared {
             config, node, counters, ..
         } = &mut self.shared;
-        if self.connections.len() - self.imported >= config.max_connections.div_ceil(node.cores.into()) {
+        if self.connections.len() - self.imported - self.natives >= config.max_connections.div_ceil(node.cores.into()) {
             counters.refused += 1;
             return None;
         }
-        let of_node = messages::outbox::first_number(node.id);
-        let number = of_node + counters.accepted * u64::from(node.cores) + u64::from(node.core) + 1;
         counters.accepted += 1;
+        let mobility = Mobility::new(node.cores);
+        let id = self.insert(remote);
+        self.connections[id].mobility = mobility;
+        Some(id)
+    }
+
+    fn insert(&mut self, remote: SocketAddr) -> ConnectionId {
+        let node = &self.shared.node;
+        let of_node = messages::outbox::first_number(node.id);
+        let number = of_node + self.opened * u64::from(node.cores) + u64::from(node.core) + 1;
+        self.opened += 1;
         let entry = self.connections.vacant_entry();
         let id = entry.key();
-        let mobility = Mobility::new(node.cores);
         let connection = entry.insert(Connection::new(id, number, remote, self.shared.now));
-        connection.mobility = mobility;
         connection
             .client
             .modes
             .set_recorded(self.shared.introspection.is_recording());
         self.numbers.insert(number, id);
         self.touch(id);
-        Some(id)
+        id
     }
 
     /// Counts a connection that the node has refused.
@@ -388,7 +403,8 @@ impl Gateway {
     /// # Panics
     /// Unless it is the one reply to a request of this gateway.
     pub fn replied(&mut self, reply: &Reply<'_>) {
-        let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned();
+        let now = self.shared.now;
+        let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned(reply, now);
         let Some((call, ending)) = self
             .shared
             .requests
@@ -477,6 +493,7 @@ impl Gateway {
     /// Forgets a connection that is [`State::Closed`].
     pub fn release(&mut self, id: ConnectionId) {
         let connection = self.connections.remove(id);
+        self.natives -= usize::from(connection.client.modes.is_native());
         self.imported -= usize::from(connection.mobility.has_moved());
         self.ticked.remove(&id);
         self.shared.long_turn.take_if(|holder| *holder == id);
@@ -584,7 +601,7 @@ impl Gateway {
     /// This core's counters.
     pub fn counters(&self) -> Counters {
         Counters {
-            connections: self.connections.len() as u64,
+            connections: (self.connections.len() - self.natives) as u64,
             subscribers: self.shared.messages.registry().subscribers().len() as u64,
             channels: self.shared.messages.registry().audiences(Topic::Channel).len() as u64,
             patterns: self.shared.messages.registry().audiences(Topic::Pattern).len() as u64,

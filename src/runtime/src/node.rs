@@ -384,7 +384,7 @@ impl Node {
         let listener = Listener::bind(config, (&written.advertised(core.node), core.addr), cores, &redis_tls)?;
         let redis = listener.clone().map(|listener| (listener, redis_tls));
         let http = http.map(Unstarted::start).transpose()?;
-        let data = directory.path().to_owned();
+        let (data, gateway) = (directory.path().to_owned(), config.redis.gateway());
         let executors = Executors::open(
             idle,
             port,
@@ -393,13 +393,15 @@ impl Node {
                 let mut core = core.clone();
                 core.mtu_discovery = !env.may_fragment();
                 let peers = Peers::new(&env.handle(), &core);
-                let (listener, data) = (listener.clone(), data.clone());
+                let (listener, data, gateway) = (listener.clone(), data.clone(), gateway.clone());
                 async move {
                     let opened = generation_node::open(env.handle(), core.clone(), peers).await;
                     let mut opened = opened.map_err(|error| NodeError::of_core(&data, env.core(), error))?;
-                    if let Some(listener) = listener {
-                        opened.serve_redis(listener.open(&env)?, &core);
-                    }
+                    let listener = listener.map(|listener| listener.open(&env)).transpose()?;
+                    opened.serve_redis(
+                        listener.unwrap_or_else(|| generation_node::RedisListener::unbound(gateway)),
+                        &core,
+                    );
                     Ok::<_, NodeError>(opened.run())
                 }
             },

@@ -514,7 +514,7 @@ pub(super) struct Program<'a> {
     pub(super) protocol: Protocol,
     pub(super) asks: Asks<'a>,
     pub(super) is_followers: bool,
-    sources: &'a [u8],
+    pub(super) sources: &'a [u8],
     /// Strings.
     pub(super) units: &'a [u8],
 }
@@ -587,9 +587,18 @@ pub fn parcel_bytes(program: &[u8]) -> usize {
 }
 
 /// A program with the mark of a [retry](is_retry). Leaders of format 6 pass over it.
-pub fn as_retry(mut program: &[u8]) -> Option<Vec<u8>> {
-    let mut out = vec![*program.split_off_first()?];
-    put_string(&mut out, &[RETRY, take_string(&mut program)?].concat());
+pub fn as_retry(program: &[u8]) -> Option<Vec<u8>> {
+    with_source(program, RETRY)
+}
+
+/// A program with another first source.
+pub(super) fn with_source(mut program: &[u8], source: &[u8]) -> Option<Vec<u8>> {
+    let mut out = Vec::with_capacity(program.len() + source.len());
+    out.push(*program.split_off_first()?);
+    let start = begin_string(&mut out);
+    out.extend_from_slice(source);
+    out.extend_from_slice(take_string(&mut program)?);
+    end_string(&mut out, start);
     out.extend_from_slice(program);
     Some(out)
 }

@@ -86,7 +86,7 @@ impl Pipes {
             pipe.is_queued = match service.intake(pipe.channel) {
                 Intake::Open(mut submitter) => {
                     for (frame, arrival) in pipe.pending.drain(..pipe.pending.len().min(REQUESTS_PER_PIPE)) {
-                        submitter.submit(frame, arrival);
+                        submitter.submit_frame(frame, arrival);
                     }
                     !pipe.pending.is_empty()
                 }

@@ -431,7 +431,7 @@ impl Connections {
             decoder.feed(chunk);
             loop {
                 match decoder.next_frame() {
-                    Ok(Some(frame)) => submitter.submit(frame, arrival),
+                    Ok(Some(frame)) => submitter.submit_frame(frame, arrival),
                     Ok(None) => break,
                     Err(error) => {
                         failure = Some(error);

@@ -1,5 +1,6 @@
 //! The Redis front end: TCP sockets on one side of a [`Gateway`], and the service's channels on the other. Each authenticated connection
-//! is one client with one direct channel, whose replies reach the gateway while the service executes.
+//! is one client with one direct channel, whose replies reach the gateway while the service executes. The gateway also runs the
+//! commands of [native clients](native), so a node without a Redis listener has it too.
 
 pub(crate) mod broadcast;
 mod directory;
@@ -10,9 +11,11 @@ mod handshakes;
 mod listener;
 mod load;
 mod mover;
+mod native;
 mod peers;
 mod sharing;
 mod socket;
+mod unbound;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
@@ -42,6 +45,7 @@ use self::directory::Directory;
 use self::feeds::Feeds;
 use self::handshakes::Handshakes;
 use self::mover::Mover;
+use self::native::Proxies;
 use self::peers::{Peers, Seat};
 use self::sharing::Exchanges;
 use self::socket::Socket;
@@ -66,6 +70,20 @@ pub struct RedisListener {
     pub tls: Option<Arc<ServerConfig>>,
     /// Limits and timeouts.
     pub config: Config,
+}
+
+impl RedisListener {
+    /// One without sockets, whose gateway serves only native clients.
+    pub fn unbound(config: Config) -> Self {
+        Self {
+            tcp: Rc::new(unbound::Unbound),
+            tls: None,
+            config: Config {
+                max_connections: 0,
+                ..config
+            },
+        }
+    }
 }
 
 /// Borrows what a move works with, and leaves the mover free.
@@ -105,6 +123,7 @@ pub(crate) struct RedisFrontend {
     broadcasts: Broadcasts,
     mover: Mover,
     handshakes: Handshakes,
+    proxies: Proxies,
     /// Channels with deferred requests.
     stalled: Vec<ChannelRef>,
     touched: Vec<ChannelRef>,
@@ -158,6 +177,7 @@ impl RedisFrontend {
         Self {
             broadcasts,
             mover,
+            proxies: Proxies::new(),
             handshakes: Handshakes::default(),
             gateway: Rc::new(RefCell::new(Gateway::new(
                 listener.config,
@@ -219,6 +239,18 @@ impl RedisFrontend {
         if !self.handshakes.is_empty() {
             self.advance_handshakes(gateway, service);
         }
+        if service.has_commands() {
+            service.set_listener(Rc::clone(&self.gateway) as Rc<dyn Listener>);
+            let (peers, cluster) = (&mut self.peers, &mut self.cluster);
+            self.proxies.read(
+                gateway,
+                &mut NodeHost {
+                    service,
+                    peers,
+                    cluster,
+                },
+            );
+        }
         gateway.advance(&mut NodeHost {
             service,
             peers: &mut self.peers,
@@ -254,6 +286,7 @@ impl RedisFrontend {
             node_free_bytes: room.node_bytes,
         });
         seats.set_limit(room.seats(seats.used(), CONNECTION_BYTES, LEAST_CONNECTIONS, self.peers.most_seats));
+        self.proxies.follow_pool(room);
     }
 
     /// Handles a message of another core's front end.
@@ -289,6 +322,12 @@ impl RedisFrontend {
     #[inline]
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.gateway.borrow().next_deadline()
+    }
+
+    /// Whether [`Self::write`] may give the other front ends output.
+    #[inline]
+    pub(crate) const fn has_proxies(&self) -> bool {
+        !self.proxies.is_empty()
     }
 
     /// Gives the sockets their output.
@@ -376,6 +415,7 @@ impl RedisFrontend {
                 service.set_follows_leaders(client);
             }
         }
+        self.proxies.tick(gateway, service, now, self.cluster.is_stopping);
         gateway.tick();
         gateway.sample(|| (service.used_bytes(), service.count_libraries()));
         self.mover.tick(&mover_context!(self, gateway, service));
@@ -564,6 +604,11 @@ impl RedisFrontend {
 
     fn update_sockets(&mut self, gateway: &mut Gateway, service: &mut Service) {
         while let Some(connection) = gateway.poll_changed() {
+            if self.proxies.has(connection) {
+                self.proxies
+                    .update(connection, gateway, service, &mut self.peers, self.cluster.now);
+                continue;
+            }
             let open = &mut self.peers.connections[connection].socket;
             if let Some(socket) = open {
                 socket.send(connection, gateway, &*self.tcp);

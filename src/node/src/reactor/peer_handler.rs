@@ -296,7 +296,8 @@ impl Handler for PeerHandler {
                 request.reply(scripts.unwrap_or_default().into());
             }
             (Some(Kind::Endpoints), CONTROLLER) => {
-                let endpoints = self.listener.get().map(|(config, _)| config.endpoints.encode());
+                let listener = self.listener.get().filter(|(config, _)| config.has_listener());
+                let endpoints = listener.map(|(config, _)| config.endpoints.encode());
                 request.reply(endpoints.unwrap_or_default().into());
             }
             (Some(Kind::Broadcast), CONTROLLER) => {

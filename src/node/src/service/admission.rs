@@ -15,7 +15,9 @@ use generation_proto::procedure::Procedure;
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
 use generation_proto::shares::Holder;
-use generation_proto::{Limits, MAJOR, MINOR, OpcodeKind, Operation, ReplyOptions, Request, Status, close_code};
+use generation_proto::{
+    Limits, MAJOR, MINOR, OpcodeKind, Operation, ReplyOptions, Request, Status, close_code, command,
+};
 use generation_redis::libraries;
 use generation_redis::procedure::is_followers;
 
@@ -141,6 +143,8 @@ impl Admission {
         } else if cx.stopping {
             cx.stats.requests_shutting_down += 1;
             (Status::ShuttingDown, "the node is stopping")
+        } else if matches!(operation, Operation::Job(procedure) if command::is_program(procedure.program)) {
+            (Status::Busy, "a command has to wait for the reply to Hello")
         } else if client.frontend == Frontend::Quic
             && matches!(operation, Operation::Job(procedure) if !is_for_tools(procedure))
         {
@@ -152,6 +156,7 @@ impl Admission {
             )
         } else if request.options.idempotency.is_some()
             && client.frontend != Frontend::Bridge
+            && !client.is_proxy
             && !client.principal.grants.has(Permission::Admin)
         {
             // It would name an owner of its own choice.

@@ -478,6 +478,14 @@ impl Channels {
         Room::Here(&mut found.output)
     }
 
+    /// Where a reply of so many bytes goes that has been counted and paid for on another channel.
+    pub(super) fn reply_uncounted(&mut self, channel: ChannelRef, bytes: usize) -> Option<&mut BytesMut> {
+        let found = find(&mut self.slab, channel)?;
+        found.in_flight = found.in_flight.saturating_sub(1);
+        found.left += bytes;
+        self.push(channel)
+    }
+
     /// Where an unsolicited reply is encoded. The caller checks that the channel has room.
     pub(super) fn push(&mut self, channel: ChannelRef) -> Option<&mut BytesMut> {
         self.touch(channel);

@@ -42,6 +42,7 @@ pub(crate) struct ClientId {
 
 /// A connected client.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Client {
     serial: u32,
     pub(crate) frontend: Frontend,
@@ -54,6 +55,8 @@ pub(crate) struct Client {
     pub(crate) forwards: bool,
     /// It stays with this node whichever node leads, so its requests count towards the shards' leader affinity.
     pub(super) is_sticky: bool,
+    /// It runs the [commands](super::commands) of another client.
+    pub(super) is_proxy: bool,
     /// Set if it does not follow splits.
     old: Option<OldClient>,
 }
@@ -126,6 +129,7 @@ impl Clients {
             is_greeted: frontend != Frontend::Quic,
             forwards: forwards && self.is_replicated,
             is_sticky: forwards && self.is_replicated && self.tracks_affinity,
+            is_proxy: false,
             old: None,
         }) as u32;
         ClientId { index, serial }
@@ -172,7 +176,11 @@ impl Clients {
     /// Appends the number of clients of each front end. The nodes' own are left out.
     pub(crate) fn encode_stats(&self, core: CoreId, out: &mut BytesMut) {
         let mut counts = [0; Frontend::COUNT];
-        for (_, client) in self.slab.iter().filter(|(_, client)| !client.principal.is_node()) {
+        for (_, client) in self
+            .slab
+            .iter()
+            .filter(|(_, client)| !client.principal.is_node() && !client.is_proxy)
+        {
             counts[client.frontend as usize] += 1;
         }
         for (frontend, name) in [

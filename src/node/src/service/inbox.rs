@@ -1,5 +1,6 @@
 //! The requests of the next turn, and the bound on how much one turn takes on.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,9 @@ pub(super) const WORK: usize = 4 << 20;
 
 /// The work of one page, which examines thousands of entries.
 pub(super) const PAGE_WORK: usize = 64 << 10;
+
+/// The work of a command beside its bytes.
+const COMMAND_WORK: usize = 4 << 10;
 
 /// Deferred requests of one channel that are retried in a turn.
 const RETRIED: usize = 64;
@@ -123,6 +127,21 @@ impl Incoming {
     }
 }
 
+/// A request with a [command](generation_proto::command), which the gateway takes before the turn is executed.
+#[derive(Debug)]
+pub(crate) struct CommandRequest {
+    pub(crate) channel: ChannelRef,
+    pub(crate) frame: Frame,
+    pub(crate) arrival: Instant,
+}
+
+/// The commands that the gateway has not taken, and their bytes.
+#[derive(Debug, Default)]
+struct Commands {
+    queue: VecDeque<CommandRequest>,
+    work: usize,
+}
+
 /// Whether a channel takes requests.
 pub(crate) enum Intake<'a> {
     Open(Submitter<'a>),
@@ -139,10 +158,26 @@ pub(crate) struct Submitter<'a> {
     channel: &'a mut Channel,
     submitted: &'a mut u64,
     limited: &'a mut Vec<Range<usize>>,
+    commands: &'a mut Commands,
     before: usize,
 }
 
 impl Submitter<'_> {
+    /// Submits a request of the native protocol, which may have a command.
+    #[inline]
+    pub(crate) fn submit_frame(&mut self, frame: Frame, arrival: Instant) {
+        if !generation_proto::command::is_in(&frame) {
+            return self.submit(frame, arrival);
+        }
+        self.channel.expect_replies(1);
+        self.commands.work += COMMAND_WORK + frame.payload.len();
+        self.commands.queue.push_back(CommandRequest {
+            channel: self.reference,
+            frame,
+            arrival,
+        });
+    }
+
     #[inline]
     pub(crate) fn submit(&mut self, request: impl Into<Submission>, arrival: Instant) {
         self.requests
@@ -166,6 +201,7 @@ impl Drop for Submitter<'_> {
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     requests: Vec<Incoming>,
+    commands: Commands,
     /// Requests of other cores and nodes beyond this turn's work.
     excess: Vec<Incoming>,
     /// The places of the requests that identities with limits have submitted in this turn, ascending.
@@ -253,7 +289,7 @@ impl Inbox {
     pub(super) fn has_room(&mut self) -> bool {
         self.work += self.requests[self.counted..].iter().map(Incoming::work).sum::<usize>();
         self.counted = self.requests.len();
-        self.requests.len() < self.limit && self.work < WORK
+        self.requests.len() < self.limit && self.work + self.commands.work < WORK
     }
 
     /// Retries a channel's deferred requests, or lets it submit new ones.
@@ -283,7 +319,20 @@ impl Inbox {
             channel,
             submitted: &mut self.submitted,
             limited: &mut self.limited,
+            commands: &mut self.commands,
         })
+    }
+
+    #[inline]
+    pub(super) const fn has_commands(&self) -> bool {
+        self.commands.work > 0
+    }
+
+    /// Takes a command. Its work counts from then on as that of the gateway's requests.
+    pub(super) fn next_command(&mut self) -> Option<CommandRequest> {
+        let request = self.commands.queue.pop_front()?;
+        self.commands.work -= COMMAND_WORK + request.frame.payload.len();
+        Some(request)
     }
 
     pub(super) fn requests(&self) -> &[Incoming] {

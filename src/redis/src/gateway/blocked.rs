@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use generation_mutants::{Mutant, active};
+use generation_proto::command::Outcome;
 use generation_proto::format::Feature;
 
 use super::pipeline::{Entry, Pipeline};
@@ -61,6 +63,14 @@ enum Phase {
     Waiting,
 }
 
+/// Whether a client that is woken may be given an element. A native client is asked first, since it may have stopped waiting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Consent {
+    Always,
+    Once,
+    Lacking,
+}
+
 /// Why a client is to go on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {
@@ -92,6 +102,7 @@ pub(super) struct Blocked {
     decisive: Option<(usize, Vec<u8>)>,
     wake: Option<Wake>,
     has_waited: bool,
+    consent: Consent,
 }
 
 /// The attempts of a command under one placement of its database.
@@ -188,6 +199,7 @@ impl Blocked {
             decisive: None,
             wake: None,
             has_waited: false,
+            consent: Consent::Always,
         });
         let takes = command.spec().kind != Kind::Read;
         blocked.phase = match streak.backlog() {
@@ -196,6 +208,30 @@ impl Blocked {
             None => Phase::Probing(0..blocked.plan.attempts.len()),
         };
         Ok(blocked)
+    }
+
+    /// Makes it a native client's, which has `waited` elsewhere already. Its first attempt needs no probe.
+    pub(super) fn ask_before_attempts(&mut self, waited: Duration, now: Instant) {
+        self.deadline = self
+            .deadline
+            .map(|deadline| deadline.checked_sub(waited).unwrap_or(now));
+        self.phase = self.first_phase();
+        if self.command.spec().kind != Kind::Read && !active(Mutant::WaitTakesElement) {
+            self.consent = Consent::Once;
+        }
+    }
+
+    pub(super) const fn allow_attempt(&mut self) {
+        self.consent = Consent::Once;
+    }
+
+    /// What its native client is told.
+    pub(super) const fn outcome(&self) -> Outcome {
+        match (&self.phase, self.consent, self.wake) {
+            (Phase::Waiting, Consent::Lacking, Some(_)) => Outcome::Ready,
+            (Phase::Waiting, Consent::Lacking | Consent::Always, _) => Outcome::Waiting,
+            _ => Outcome::More,
+        }
     }
 
     /// The memory that it holds, in bytes.
@@ -221,7 +257,7 @@ impl Blocked {
         let reply = loop {
             match self.phase {
                 Phase::Waiting if is_gone => return false,
-                Phase::Waiting => match self.wake.take() {
+                Phase::Waiting => match self.wake.take_if(|_| self.consent != Consent::Lacking) {
                     Some(Wake::Crowded) => {
                         break Error::new("ERR too many clients are blocked on keys of this shard").into();
                     }
@@ -402,6 +438,9 @@ impl Blocked {
     }
 
     fn begin_waiting(&mut self, shared: &mut Shared) {
+        if self.consent == Consent::Once {
+            self.consent = Consent::Lacking;
+        }
         let keys = self.plan.attempts.iter().flat_map(|(slot, args)| {
             let conditions = self
                 .command
@@ -439,7 +478,7 @@ impl Blocked {
     }
 }
 
-fn is_nil(reply: &[u8]) -> bool {
+pub(super) fn is_nil(reply: &[u8]) -> bool {
     matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
 }
 

@@ -8,6 +8,7 @@ mod long_commands;
 mod memory;
 mod messages;
 mod moving;
+mod native;
 mod reads;
 mod unread;
 mod waits;
@@ -241,8 +242,11 @@ impl Connection {
     }
 
     /// Whether its requests are not to be sent again. A pop that outlasts a failover would take an element for a client that has gone.
-    pub(super) fn is_abandoned(&self) -> bool {
-        self.is_ended() || (self.phase == Phase::Draining && self.client.barrier.is_blocked())
+    pub(super) fn is_abandoned(&self, refusal: &Reply<'_>, now: Instant) -> bool {
+        let native = self.client.native.as_ref();
+        native.is_some_and(|native| !self.is_open() || native.leaves_retry(refusal, now))
+            || self.is_ended()
+            || (self.phase == Phase::Draining && self.client.barrier.is_blocked())
     }
 
     /// Whether its socket can be closed.
@@ -534,6 +538,9 @@ impl Connection {
         if matches!(ending, Ending::TimedOut(_)) && reply.options.message == Some(NODE_REMOVED) {
             self.end_input(false);
         }
+        if self.client.native.is_some() {
+            self.native_call_ended(call.owner, reply, &ending);
+        }
         match call.owner {
             Owner::Entry(seq) => self.entry_ended(seq, call.request, reply, ending, shared),
             Owner::Chain(first, count) => {
@@ -657,13 +664,19 @@ impl Connection {
             let id = self.client.id;
             self.pending += 1;
             if may_chain && let Some((frame, count)) = chain::build(&mut self.pipeline, (id, seq), shared) {
-                return shared.requests.start_until(
-                    id,
-                    Owner::Chain(seq, count),
-                    target_of(slot),
-                    frame.into(),
-                    deadline,
-                );
+                let (target, frame) = match self
+                    .client
+                    .native
+                    .as_ref()
+                    .filter(|native| native.written_slot().is_some())
+                {
+                    // It takes no session of the gateway.
+                    Some(native) => (Target::Node, native.adopt(&frame, shared.requests.frames(), shared.now)),
+                    None => (target_of(slot), frame),
+                };
+                return shared
+                    .requests
+                    .start_until(id, Owner::Chain(seq, count), target, frame.into(), deadline);
             }
             match self.pipeline.begin(seq) {
                 Some(State::Held(request)) => {

@@ -15,6 +15,7 @@ mod help;
 mod labels;
 mod legacy;
 mod modes;
+mod native;
 mod pubsub;
 mod role;
 mod scripts;
@@ -219,6 +220,12 @@ impl Dispatcher<'_> {
             block.add(command, (args, input), is_unsharded, room)?;
             return Ok(self.reply(&Value::Encoded(b"+QUEUED\r\n".into())));
         }
+        if let Some(slot) = self.client.written_slot()
+            && command.spec().kind == Kind::Write
+            && command.spec().blocking.is_none()
+        {
+            return self.command_procedure(command, args, slot);
+        }
         match command.spec().kind {
             Kind::Read | Kind::Write if args.len() > LEAST_ARGUMENTS => self.wide(command, args),
             Kind::Read | Kind::Write | Kind::Constant => self.data(command, args),
@@ -366,8 +373,11 @@ impl Dispatcher<'_> {
                 return Ok(Progress::Postponed);
             }
             let owner = (self.client.id, database, self.client.streak);
-            self.client.barrier =
-                Barrier::Blocked(Blocked::new((command, blocking), args, owner, timeout, self.shared)?);
+            let mut blocked = Blocked::new((command, blocking), args, owner, timeout, self.shared)?;
+            if let Some(native) = &self.client.native {
+                blocked.ask_before_attempts(native.terms.waited, self.shared.now);
+            }
+            self.client.barrier = Barrier::Blocked(blocked);
             return Ok(Progress::Taken);
         }
         let Some(slot) = first else {

@@ -9,6 +9,7 @@ mod broken_links;
 mod catch_up;
 mod chains;
 mod changes;
+mod commands;
 mod common;
 mod databases;
 mod disk;

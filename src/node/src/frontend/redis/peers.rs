@@ -81,6 +81,12 @@ impl Peers {
         };
     }
 
+    /// Adds a connection without a socket and a seat.
+    pub(super) fn insert_proxy(&mut self, service: &mut Service, connection: ConnectionId, client: ClientId) {
+        *place(&mut self.connections, connection) = Peer::default();
+        self.connect(service, connection, client);
+    }
+
     pub(super) fn client(&self, connection: ConnectionId) -> ClientId {
         let (client, _) = self.connections[connection]
             .client
@@ -144,7 +150,7 @@ impl Peers {
 }
 
 /// An element of a table that grows on demand.
-fn place<T: Default>(table: &mut Vec<T>, index: usize) -> &mut T {
+pub(super) fn place<T: Default>(table: &mut Vec<T>, index: usize) -> &mut T {
     if table.len() <= index {
         table.resize_with(index + 1, T::default);
     }

@@ -18,6 +18,7 @@ use generation_env::types::origin::Origin;
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
 use generation_redis::libraries;
+use generation_redis::procedure::numbered::{NUMBER_USED, is_numbered};
 use generation_redis::procedure::{Finished, is_retry, spans_slots, statuses, stopped, visit_uses};
 
 use super::draft::{FULL_KEYS, Fate, Work};
@@ -159,6 +160,11 @@ impl Round {
         if terms.is_read_only && (must_log || procedure.is_load || procedure.need.is_some()) {
             let replies = &mut *turn.tools.executor.replies;
             replies.not_executed(terms.shard, procedure.origin, Refused::ReadOnly);
+            return None;
+        }
+        if standing == Some(Standing::Decided) && is_numbered(&procedure.program) {
+            let replies = &mut *turn.tools.executor.replies;
+            replies.refuse(procedure.origin, Status::InvalidArgument, NUMBER_USED);
             return None;
         }
         if standing == Some(Standing::Decided) {

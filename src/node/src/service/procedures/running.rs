@@ -9,6 +9,7 @@ use generation_engine::session::SessionWrite;
 use generation_engine::{Mark, Unit, Version};
 use generation_env::types::time::ShardTime;
 use generation_raft::runtime::current;
+use generation_redis::procedure::numbered::has_published;
 use generation_redis::procedure::{Finished, Run, Runner};
 
 use super::Queued;
@@ -152,7 +153,8 @@ impl Running {
     /// Logs the units that it has kept, unless it needs no entry. Then evicts what they have left the shard with above its limits.
     pub(super) fn log(&mut self, entry: &mut Entry<'_>, terms: Terms, finished: &Finished) -> Landing<Token> {
         let (token, work) = (Token::Write(self.procedure.origin), &mut *self.work);
-        if work.effects.changes() == 0 && !self.must_log && !work.has_met_expiry {
+        let has_effect = work.effects.changes() > 0 || has_published(&self.procedure.program, &finished.results);
+        if !has_effect && !self.must_log && !work.has_met_expiry {
             let reply = Reply::Atomic(Answer::of_reads(finished.units, &finished.results));
             return Landing {
                 token,
@@ -161,7 +163,7 @@ impl Running {
             };
         }
         let room_bytes = terms.room_bytes(entry).saturating_sub(work.effects.len_bytes());
-        let kept = kept_results(&self.procedure, finished, work.effects.changes() > 0, room_bytes);
+        let kept = kept_results(&self.procedure, finished, has_effect, room_bytes);
         let stage = if terms.has_long_units {
             Stage::Whole
         } else {

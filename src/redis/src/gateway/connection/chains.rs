@@ -51,7 +51,9 @@ impl Connection {
         shared: &mut Shared,
     ) {
         // What may be committed may have published.
-        if *ending == Ending::InDoubt || (self.is_ended() && !self.salvage_messages(first, count, reply, ending)) {
+        if (*ending == Ending::InDoubt && self.may_have_published(shared))
+            || (self.is_ended() && !self.salvage_messages(first, count, reply, ending))
+        {
             shared.messages.outbox_mut().flush(true);
         }
         let (mut seq, mut rest, protocol) = (first, Rest::default(), self.pipeline.protocol);

@@ -158,6 +158,10 @@ impl Block {
         self.long_bytes = self.long_bytes.max(len_bytes);
     }
 
+    pub(super) const fn is_spoiled(&self) -> bool {
+        self.is_spoiled
+    }
+
     pub(super) fn spoil(&mut self) {
         *self = Self {
             is_spoiled: true,
@@ -307,7 +311,7 @@ impl Dispatcher<'_> {
     }
 
     /// The slot of all keys of a block, if they have the same one.
-    fn slot_of_block(&self, block: &Block, watches: &Watches) -> Option<u16> {
+    pub(super) fn slot_of_block(&self, block: &Block, watches: &Watches) -> Option<u16> {
         let (placement, mut database) = (&self.shared.context.routing.placement, self.client.database);
         let watched = watches
             .versions()
@@ -373,6 +377,7 @@ impl Dispatcher<'_> {
         let watched = (!watches.is_empty()).then(|| watches.database());
         let database = watched.or_else(|| databases.next()).unwrap_or_default();
         let is_transaction = is_steps
+            && self.client.written_slot().is_none()
             && databases.all(|other| other == database)
             && watches.guard() == Guard::None
             && !self.checks_absences(watches);

@@ -14,6 +14,7 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::blocked::Streak;
 use crate::gateway::gather::Gathers;
 use crate::gateway::introspection::clients::Interruption;
+use crate::gateway::native::Native;
 use crate::gateway::requests::calls::ConnectionId;
 use crate::gateway::subscriber::{Publications, Subscriptions};
 use crate::topology::Port;
@@ -38,6 +39,8 @@ pub(in crate::gateway) struct Client {
     pub(in crate::gateway) remote: SocketAddr,
     pub(in crate::gateway) since: Instant,
     pub(in crate::gateway) modes: Modes,
+    /// Its current or last exchange, if it serves a native client.
+    pub(in crate::gateway) native: Option<Box<Native>>,
     pub(in crate::gateway) identity: Option<Rc<str>>,
     pub(in crate::gateway) anonymous_since: Instant,
     pub(in crate::gateway) subscriptions: Subscriptions,
@@ -92,6 +95,12 @@ pub(in crate::gateway) struct Settings {
 }
 
 impl Client {
+    /// The slot of its write, if it is a native client whose write has to be one procedure.
+    #[inline]
+    pub(super) fn written_slot(&self) -> Option<u16> {
+        self.native.as_ref()?.written_slot()
+    }
+
     pub(in crate::gateway) fn new(id: ConnectionId, number: u64, remote: SocketAddr, now: Instant) -> Self {
         Self {
             id,
@@ -99,6 +108,7 @@ impl Client {
             remote,
             since: now,
             modes: Modes::new(),
+            native: None,
             identity: None,
             anonymous_since: now,
             subscriptions: Subscriptions::default(),

@@ -1,4 +1,4 @@
-//! What changes how every command of a connection is dispatched: the Sentinel's port, `CLIENT REPLY`, `CLIENT TRACKING`
+//! What changes how every command of a connection is dispatched: a native client, the Sentinel's port, `CLIENT REPLY`, `CLIENT TRACKING`
 //! and `MONITOR`. A connection with none of them pays one branch.
 
 use crate::topology::Port;
@@ -25,6 +25,7 @@ pub(in crate::gateway) struct Modes {
     /// Its core records commands for a monitor.
     is_recorded: bool,
     is_monitor: bool,
+    is_native: bool,
     /// The memory of its tracked keys, as of when it was last settled.
     tracked_bytes: usize,
     /// `CLIENT CACHING` applies to its next command or block.
@@ -40,6 +41,7 @@ impl Modes {
             is_tracking: false,
             is_recorded: false,
             is_monitor: false,
+            is_native: false,
             tracked_bytes: 0,
             has_chosen: false,
         }
@@ -106,9 +108,22 @@ impl Modes {
         self.update();
     }
 
+    pub(in crate::gateway) const fn is_native(&self) -> bool {
+        self.is_native
+    }
+
+    pub(in crate::gateway) fn set_native(&mut self) {
+        self.is_native = true;
+        self.update();
+    }
+
     /// Whether it has a mode that its own client has chosen.
     pub(super) fn any_own(&self) -> bool {
-        self.port == Port::Sentinel || self.replies != Replies::All || self.is_tracking || self.is_monitor
+        self.port == Port::Sentinel
+            || self.replies != Replies::All
+            || self.is_tracking
+            || self.is_monitor
+            || self.is_native
     }
 
     fn update(&mut self) {

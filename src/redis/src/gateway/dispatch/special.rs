@@ -19,6 +19,7 @@ impl Dispatcher<'_> {
         }
         let (command, replies) = (Command::of(args).ok(), self.client.modes.replies());
         let progress = match command {
+            _ if self.client.modes.is_native() => self.dispatch_native(command, args),
             Some(command) if self.client.modes.port() == Port::Sentinel => {
                 let progress = self.as_sentinel(command, args);
                 self.conclude(progress)

@@ -1,0 +1,124 @@
+//! A connection that serves the exchanges of a [native client](crate::gateway::native).
+
+use generation_mutants::{Mutant, active};
+use generation_proto::Reply;
+use generation_proto::command::{Outcome, Program};
+
+use super::{Connection, Phase};
+use crate::command::Kind;
+use crate::gateway::barrier::Barrier;
+use crate::gateway::blocked::is_nil;
+use crate::gateway::chain::{self, UnitOutcome};
+use crate::gateway::native::{Native, Standing, Terms};
+use crate::gateway::requests::calls::{Ending, Owner};
+use crate::gateway::shared::Shared;
+use crate::procedure::parcels::Reference;
+use crate::procedure::program::UnitResult;
+use crate::value::{Error, Protocol, Value};
+
+const UNFINISHED: Error =
+    Error::new("ERR the request ends within a command or a block: send MULTI, its commands and EXEC together");
+
+impl Connection {
+    pub(in crate::gateway) fn begin_exchange(&mut self, terms: Terms) {
+        let native = Native::new(terms);
+        self.pipeline.protocol = if native.has(Program::RESP2) {
+            Protocol::Resp2
+        } else {
+            Protocol::Resp3
+        };
+        self.pipeline.output.clear();
+        self.client.database = terms.database;
+        match &mut self.client.native {
+            Some(last) => **last = native,
+            none => *none = Some(Box::new(native)),
+        }
+    }
+
+    /// Whether it can serve another exchange.
+    pub(in crate::gateway) fn is_reusable(&self) -> bool {
+        self.is_open()
+            && self.has_run_all()
+            && self.sending == 0
+            && !self.client.subscriptions.any()
+            && !self.is_amid_command()
+    }
+
+    fn has_run_all(&self) -> bool {
+        self.is_starved && self.is_idle() && !self.client.is_busy()
+    }
+
+    fn is_amid_command(&self) -> bool {
+        !self.input.is_empty() || self.refusal.is_some() || self.client.transaction.block().is_some()
+    }
+
+    pub(in crate::gateway) fn standing(&mut self) -> Standing {
+        let (has_run_all, is_amid_command) = (self.has_run_all(), self.is_amid_command());
+        let (wants_input, has_output) = (self.wants_input(), self.has_output());
+        let Some(native) = &mut self.client.native else {
+            return Standing::Lost;
+        };
+        let is_complete = has_run_all && (native.is_whole || self.phase != Phase::Open);
+        if is_complete && native.effect.is_none() && native.has(Program::REPEATED) && self.phase != Phase::Ended {
+            native.end_unknown("the reply was lost, and this node has refused to read the command again");
+        }
+        if let Some(verdict) = &native.verdict {
+            return verdict.clone();
+        }
+        if let (Barrier::Blocked(blocked), Phase::Open) = (&self.client.barrier, self.phase) {
+            return Standing::Open(blocked.outcome());
+        }
+        Standing::Open(match self.phase {
+            // The second case is an error of the protocol.
+            Phase::Halted if native.is_cut_short || (native.effect.is_none() && has_output) => Outcome::Done,
+            Phase::Draining | Phase::Halted | Phase::Ended => return Standing::Lost,
+            Phase::Open if !native.is_whole && wants_input => Outcome::Next,
+            Phase::Open if self.client.subscriptions.any() => Outcome::Listening,
+            Phase::Open if !is_complete => Outcome::More,
+            Phase::Open => {
+                if (is_amid_command || !native.has(Program::PIPELINE))
+                    && !std::mem::replace(&mut native.is_started, true)
+                    && !has_output
+                {
+                    self.pipeline.push_reply(&UNFINISHED.into());
+                }
+                Outcome::Done
+            }
+        })
+    }
+
+    /// Whether a procedure of it that is in doubt may have published.
+    pub(super) fn may_have_published(&self, shared: &Shared) -> bool {
+        let command = self.client.native.as_ref().and_then(|native| native.command);
+        shared.messages.is_labelling() || command.is_none_or(|command| command.spec().kind != Kind::Write)
+    }
+
+    /// Follows the end of a call, before its owner does.
+    pub(super) fn native_call_ended(&mut self, owner: Owner, reply: &Reply<'_>, ending: &Ending) {
+        let Some(native) = &mut self.client.native else { return };
+        if native.is_recovering || matches!(owner, Owner::Entry(_) | Owner::Chain(..)) {
+            native.call_ended(reply, ending);
+        }
+        if !native.is_recovering || native.verdict.is_some() {
+            return;
+        }
+        let blocks = native.command.is_some_and(|command| command.spec().blocking.is_some());
+        let (bytes, messages) = match chain::outcomes(reply).next().filter(|_| *ending == Ending::Executed) {
+            None => return native.verdict = Some(Standing::Lost),
+            Some(UnitOutcome::Refused(error)) => return self.pipeline.push_reply(&error.into()),
+            Some(UnitOutcome::Result(UnitResult::Reply(bytes))) => (Some(bytes), &[][..]),
+            Some(UnitOutcome::Result(UnitResult::Published { reply, messages })) => (Some(reply), messages),
+            Some(UnitOutcome::Forgotten) => (None, &[][..]),
+            Some(_) => return native.verdict = Some(Standing::Ended(Outcome::Void, Vec::new())),
+        };
+        match bytes.filter(|bytes| Reference::decode(bytes).is_none()) {
+            None => native.end_unknown("the command was executed, but its reply was too long to be kept"),
+            Some(bytes) if blocks && is_nil(bytes) => native.verdict = Some(Standing::Ended(Outcome::Void, Vec::new())),
+            Some(bytes) if active(Mutant::RepeatPublishes) && !messages.is_empty() => {
+                let seq = self.pipeline.reserve(0);
+                self.hold_messages(seq, bytes, messages);
+            }
+            Some(bytes) => self.pipeline.push_reply(&Value::Encoded(bytes.into())),
+        }
+    }
+}

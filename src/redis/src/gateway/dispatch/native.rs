@@ -1,0 +1,168 @@
+//! Dispatches the commands of a [native client](crate::gateway::native): refuses those that keep state, and finds out what the others do.
+
+use generation_proto::command::{Outcome, Program};
+
+use super::block::Block;
+use super::{Dispatcher, Progress, only_slot};
+use crate::command::{Command, Flags, Kind, Word};
+use crate::gateway::native::{Effect, Native, Standing};
+use crate::gateway::pipeline::NO_SLOT;
+use crate::gateway::requests::calls::{Owner, Target};
+use crate::parser::Args;
+use crate::value::Error;
+
+const SEVERAL_SLOTS: Error = Error::new(
+    "CROSSSLOT A write is executed exactly once only if its keys are in one slot: give them the same {tag}, or send one command for each",
+);
+
+const NO_RECEIPT: Error =
+    Error::new("ERR Idempotency-Key needs a command with a key: send this one without the header");
+
+impl Dispatcher<'_> {
+    pub(super) fn dispatch_native(&mut self, command: Option<Command>, args: Args<'_>) -> Progress {
+        let is_pipeline = self.native().has(Program::PIPELINE);
+        if !is_pipeline && self.client.transaction.block().is_some_and(Block::is_spoiled) {
+            self.native().is_cut_short = true;
+            return Progress::Quit;
+        }
+        let before = self.pipeline.output.len();
+        let progress = match command.map_or(Ok(None), |command| self.screen(command, args)) {
+            Ok(None) => self.dispatch_plainly(args),
+            Ok(Some(progress)) => progress,
+            Err(error) => {
+                self.client.transaction.refuse(command);
+                self.reply(&error.into())
+            }
+        };
+        if progress == Progress::Taken && !is_pipeline {
+            match self.client.transaction.block() {
+                // `MULTI` and the commands that are queued have no reply.
+                Some(block) if !block.is_spoiled() => self.pipeline.output.truncate(before),
+                _ => self.native().is_started = true,
+            }
+        }
+        progress
+    }
+
+    fn native(&mut self) -> &mut Native {
+        self.client.native.as_mut().expect("invariant: its mode says so")
+    }
+
+    /// Returns what became of a command, unless it is to be dispatched as usual.
+    fn screen(&mut self, command: Command, args: Args<'_>) -> Result<Option<Progress>, Error> {
+        let is_in_block = self.client.transaction.block().is_some();
+        let (name, is_pipeline) = (command.spec().name, self.native().has(Program::PIPELINE));
+        if !(is_stateless(command) || (is_in_block && command == Command::Select)) {
+            let cure = match command {
+                Command::Watch | Command::Unwatch => "use a script or a transaction with conditions",
+                Command::Select => "choose the database in the client or the request",
+                _ => "send it to the Redis listener",
+            };
+            return Err(format!("ERR '{name}' needs a Redis connection of its own: {cure}").into());
+        }
+        if self.native().is_started {
+            return Err(Error::new("ERR only a pipeline may have several commands"));
+        }
+        if command == Command::Multi || (is_in_block && command != Command::Exec) {
+            return Ok(None);
+        }
+        let blocks = || {
+            command
+                .spec()
+                .blocking
+                .is_some_and(|blocking| blocking.timeout(args).is_some())
+        };
+        if is_pipeline && (command.subscribes() || blocks()) {
+            return Err(format!("ERR '{name}' may wait, so it cannot be in a pipeline: send it by itself").into());
+        }
+        let effect = match self.effect(command, args) {
+            effect if effect == Effect::Reads || !is_pipeline => effect,
+            _ => Effect::Other,
+        };
+        let native = self.native();
+        (native.effect, native.command) = (Some(effect), (!is_pipeline).then_some(command));
+        let (terms, is_repeated) = (native.terms, native.has(Program::REPEATED));
+        match (effect, terms.session) {
+            (Effect::Reads, _) => return Ok(None),
+            (Effect::WritesSlots, Some(_)) => return Err(SEVERAL_SLOTS),
+            (Effect::Other, _) if terms.idempotency.is_some() => return Err(NO_RECEIPT),
+            (Effect::WritesSlot(slot), Some(_)) if slot != terms.slot => {
+                native.verdict = Some(Standing::Ended(Outcome::OtherSlot, slot.to_le_bytes().into()));
+            }
+            _ if !is_repeated => return Ok(None),
+            (Effect::WritesSlot(_), Some(_)) => self.recover(),
+            _ => {
+                native.end_unknown("the reply was lost, and the command has no number by which to find it");
+                return Ok(Some(Progress::Quit));
+            }
+        }
+        self.client.transaction.clear();
+        Ok(Some(Progress::Taken))
+    }
+
+    /// Asks for the result of the exchange's number.
+    fn recover(&mut self) {
+        let (Some(native), requests) = (&mut self.client.native, &mut self.shared.requests) else {
+            return;
+        };
+        let frame = native.recovery(requests.frames(), self.shared.now);
+        requests.start(self.client.id, Owner::Nobody, Target::Node, frame.into());
+        (native.is_recovering, self.client.has_asked) = (true, true);
+    }
+
+    fn effect(&self, command: Command, args: Args<'_>) -> Effect {
+        let (transaction, placement) = (&self.client.transaction, &self.shared.context.routing.placement);
+        let slot = match (transaction.block(), command.spec().kind) {
+            (Some(block), _) if block.has(may_change) => self.slot_of_block(block, transaction.watches()),
+            _ if !may_change(command) => return Effect::Reads,
+            (_, Kind::Script) => self.common_slot(command.keys(args)),
+            (_, Kind::Write) if command.target(args).is_none() => self.common_slot(command.keys(args)),
+            (_, Kind::Write) => {
+                let uses = command.uses(args, self.client.database);
+                only_slot(uses.map(|(database, key, _)| placement.slot_of(database, key)))
+            }
+            _ => match (command, Word::new(args.get(1).unwrap_or_default()).as_str()) {
+                (Command::Script, "load" | "exists")
+                | (Command::Function, "list" | "dump")
+                | (Command::Config, "get") => {
+                    return Effect::Reads;
+                }
+                _ => return Effect::Other,
+            },
+        };
+        match slot {
+            Some(NO_SLOT) => Effect::Other,
+            Some(slot) => Effect::WritesSlot(slot),
+            None => Effect::WritesSlots,
+        }
+    }
+}
+
+/// Whether a command leaves nothing in its connection that outlasts its exchange.
+fn is_stateless(command: Command) -> bool {
+    use Command as C;
+    command.spec().kind != Kind::Server
+        || command.is_keyspace()
+        || may_change(command)
+        || matches!(
+            command,
+            C::Multi | C::Exec | C::Subscribe | C::Psubscribe | C::Ssubscribe | C::Pubsub
+        )
+        || matches!(
+            command,
+            C::Info | C::Describe | C::Slowlog | C::Latency | C::LastSave | C::Acl | C::Wait | C::WaitAof
+        )
+}
+
+fn may_change(command: Command) -> bool {
+    match command.spec().kind {
+        Kind::Read | Kind::Constant => false,
+        Kind::Write => true,
+        Kind::Script => !matches!(command, Command::EvalRo | Command::EvalShaRo | Command::FcallRo),
+        Kind::Server => {
+            command.has(Flags::FLUSHES)
+                || command.publishes()
+                || matches!(command, Command::Script | Command::Function | Command::Config)
+        }
+    }
+}
