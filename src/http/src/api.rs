@@ -3,6 +3,7 @@
 mod batch;
 mod body;
 mod collection;
+mod command;
 mod conditions;
 mod document;
 mod element;
@@ -23,6 +24,7 @@ mod watch;
 use axum::Router;
 use axum::routing::{get, post};
 
+pub use self::command::CommandResult;
 pub use self::document::{TransactionResults, parse_transaction};
 pub use self::item::JsonItem;
 use crate::state::AppState;
@@ -43,6 +45,7 @@ pub(crate) fn routes() -> Router<AppState> {
     router
         .route("/v1/batch", post(batch::batch))
         .route("/v1/txn", post(txn::txn))
+        .route("/v1/command", post(command::command))
         .route("/v1/console/element", post(element::change))
         .route("/v1/keys", get(scan::keys).delete(prefix::delete_prefix))
         .route("/v1/entries", get(scan::entries))

@@ -33,7 +33,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// A refusal that asks for a wait of this length is answered 429.
-const LONG_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// How long after its deadline a write's reply is awaited. The node usually says by then that it was not executed.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
@@ -223,6 +223,29 @@ impl Caller {
             sleep(wait).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
+    }
+
+    /// Sends an operation without retries.
+    pub(crate) async fn call_once(
+        &self,
+        deadline: Instant,
+        operation: Operation<'_>,
+        options: RequestOptions,
+    ) -> Result<Answer, ApiError> {
+        self.attempt(
+            deadline,
+            &mut Request {
+                id: 0,
+                options,
+                operation,
+            },
+        )
+        .await
+    }
+
+    /// A number that no other request on its pipe gets.
+    pub(crate) fn unique_id(&self) -> u64 {
+        self.pipe.unique_id()
     }
 
     async fn attempt(&self, deadline: Instant, request: &mut Request<'_>) -> Result<Answer, ApiError> {

@@ -36,7 +36,7 @@ mod trace;
 mod values;
 mod watchers;
 
-pub use api::{JsonItem, TransactionResults, parse_transaction};
+pub use api::{CommandResult, JsonItem, TransactionResults, parse_transaction};
 pub use caller::Caller;
 pub use collector::Collector;
 pub use error::{ApiError, Outcome};

@@ -224,6 +224,12 @@ impl Pipe {
         .await
     }
 
+    pub(crate) fn unique_id(&self) -> u64 {
+        let mut calls = lock(&self.calls);
+        calls.last_id += 1;
+        calls.last_id
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         matches!(*self.phase.borrow(), Phase::Closed(_))
     }

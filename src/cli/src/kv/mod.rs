@@ -4,6 +4,7 @@
 //! of a request, see [`crate::Exit`]. Routing, retries and the meaning of errors belong to the client library.
 
 pub(crate) mod bulk;
+mod call;
 mod change;
 mod collection;
 mod export;
@@ -58,8 +59,6 @@ pub struct Args {
 #[derive(Debug, Subcommand)]
 enum KvCommand {
     /// Print the value of a key, or the items of a collection; exit code 3 if it does not exist.
-    ///
-    /// A string that is longer than `max_value`, 8 MiB by default, is refused. `kv export` prints it.
     Get(Get),
     /// Store a value, replacing any previous value and time to live.
     Put(change::Put),
@@ -71,6 +70,8 @@ enum KvCommand {
     Touch(change::Touch),
     /// Execute a transaction: compare, then change several keys atomically.
     Txn(txn::Args),
+    /// Run a Redis command, such as HSET, LPUSH, BLPOP, PUBLISH or FCALL.
+    Call(call::Args),
     /// Print the values of several keys.
     Mget(Mget),
     /// List keys.
@@ -285,6 +286,7 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
         KvCommand::Incr(args) => args.run(connection, json, out).await,
         KvCommand::Touch(args) => args.run(connection, json, out).await,
         KvCommand::Txn(args) => txn::run(args, connection, json, out).await,
+        KvCommand::Call(args) => call::run(args, connection, json, out).await,
         KvCommand::Keys(args) => {
             let consistency = args.read.consistency()?;
             let client = args.bulk.connect(connection).await?;

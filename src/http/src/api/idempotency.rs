@@ -82,6 +82,13 @@ impl Keyed {
         self.writes.update(&encoded(0, operation, options));
     }
 
+    /// The same for Redis commands in RESP.
+    pub(super) fn add_commands(&mut self, database: u8, commands: &[u8]) {
+        // No frame begins with this length.
+        self.writes.update(&[0xff, 0xff, 0xff, 0xff, database]);
+        self.writes.update(commands);
+    }
+
     /// Adds the read at this place of a batch. Its consistency may differ between attempts.
     pub(super) fn add_read(&mut self, place: usize, operation: Operation<'_>, options: RequestOptions) {
         self.reads

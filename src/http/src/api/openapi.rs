@@ -12,7 +12,7 @@ use utoipa::openapi::{
 };
 
 use super::params::{KEY, KEY_B64, Kind, Param};
-use super::{batch, collection, kv, prefix, scan, status, txn, watch};
+use super::{batch, collection, command, kv, prefix, scan, status, txn, watch};
 
 const ERRORS: &[(&str, &str)] = &[
     ("400", "The request is invalid."),
@@ -57,6 +57,7 @@ const WRITE_ERRORS: &[(&str, &str)] = &[
         collection::items,
         batch::batch,
         txn::txn,
+        command::command,
         scan::keys,
         prefix::delete_prefix,
         scan::entries,
@@ -142,6 +143,7 @@ fn params_of(operation: &str) -> &'static [Param] {
         "items" => collection::PARAMS,
         "batch" => batch::PARAMS,
         "txn" => txn::PARAMS,
+        "command" => command::PARAMS,
         "delete_prefix" => prefix::PARAMS,
         "keys" | "entries" => scan::PARAMS,
         "watch" => watch::PARAMS,

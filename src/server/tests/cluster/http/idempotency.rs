@@ -57,6 +57,14 @@ fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_r
         ("PUT /v1/kv/long?previous=true&ttl=1h", "short".to_owned()),
         ("POST /v1/incr/long", String::new()),
         ("POST /v1/incr/n", String::new()),
+        (
+            "POST /v1/command?database=3",
+            json!(["RPUSH", "list", 1, 2]).to_string(),
+        ),
+        (
+            "POST /v1/command?database=3",
+            json!(["BLMPOP", 1, 1, "list", "LEFT"]).to_string(),
+        ),
         ("POST /v1/incr/limit?ttl=1h", String::new()),
         ("POST /v1/incr/limit?max=1", String::new()),
         ("POST /v1/touch/a?ttl=2h", String::new()),
@@ -72,7 +80,10 @@ fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_r
     };
     let first: Vec<Response> = (0..requests.len()).map(|n| send(&api, n, n)).collect();
     let statuses: Vec<u16> = first.iter().map(|response| response.status).collect();
-    assert_eq!(statuses, [200, 200, 409, 200, 200, 409, 200, 200, 404, 200, 200, 200]);
+    assert_eq!(
+        statuses,
+        [200, 200, 409, 200, 200, 200, 200, 409, 200, 200, 404, 200, 200, 200]
+    );
     assert_eq!(first[1].json()["previous_value"].as_str().unwrap().len(), 100_000);
     let results = &first[10].json()["results"];
     assert!(results[0]["ttl_ms"].is_u64() && results[0]["value"].as_str().unwrap().len() == 100_000);

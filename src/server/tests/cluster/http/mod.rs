@@ -2,6 +2,7 @@
 
 mod api;
 mod atomic;
+mod commands;
 mod conditions;
 mod databases;
 mod faults;
