@@ -292,8 +292,8 @@ pub trait Connector: Send + Sync {
 /// How long a connection may take to stand.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The operation that all targets but RESP lack.
-const COMMANDS: &str = "--command, which needs a redis:// or rediss:// target";
+/// The operation that all targets but RESP and the native client lack.
+const COMMANDS: &str = "--command, which needs a redis://, rediss:// or generation-client target";
 
 fn no_commands(name: &str) -> TargetError {
     TargetError::Unsupported {

@@ -4,6 +4,7 @@
 //! client's.
 
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use generation_client::{
@@ -13,7 +14,8 @@ use generation_client::{
 
 use super::options::{ClientOptions, ReadLevel};
 use super::tasks::Tasks;
-use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve};
+use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve, resp};
+use crate::workload::WorkloadSpec;
 
 /// Where a cluster is: its `client.toml`.
 #[derive(Clone, Debug)]
@@ -31,6 +33,10 @@ impl Connector for NativeConnector {
 
     fn name(&self) -> String {
         "generation-client".to_owned()
+    }
+
+    fn check(&self, _: &WorkloadSpec) -> Result<(), TargetError> {
+        Ok(())
     }
 
     fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
@@ -72,6 +78,7 @@ impl Connector for NativeConnector {
             exactly_once,
             submitted: Vec::new(),
             tasks,
+            first_refusal: Arc::default(),
         }))
     }
 }
@@ -83,6 +90,7 @@ struct NativeTarget {
     /// Requests that have no task yet, with their connections.
     submitted: Vec<(usize, Token, Call)>,
     tasks: Tasks,
+    first_refusal: Arc<OnceLock<String>>,
 }
 
 /// A [`Request`] that owns its bytes.
@@ -99,18 +107,31 @@ enum Call {
     Transaction(Transaction),
     Incr(Vec<u8>),
     MultiGet(Vec<Vec<u8>>),
+    Command {
+        key: Vec<u8>,
+        encoded: Vec<u8>,
+        first_refusal: Arc<OnceLock<String>>,
+    },
 }
 
 impl Call {
-    fn of(request: &Request<'_>) -> Result<Self, TargetError> {
+    fn of(request: &Request<'_>, first_refusal: &Arc<OnceLock<String>>) -> Self {
         let put = |key: &[u8], value: &[u8], ttl_ms, version| Self::Put {
             key: key.to_vec(),
             value: value.to_vec(),
             ttl_ms,
             version,
         };
-        Ok(match *request {
-            Request::Command(_) => return Err(super::no_commands("generation-client")),
+        match *request {
+            Request::Command(words) => {
+                let mut encoded = Vec::new();
+                resp::push_command(&mut encoded, words.iter());
+                Self::Command {
+                    key: words.key().to_vec(),
+                    encoded,
+                    first_refusal: Arc::clone(first_refusal),
+                }
+            }
             Request::Get { key, version: true } => Self::GetVersion(key.to_vec()),
             Request::Get { key, .. } => Self::Get(key.to_vec()),
             Request::Put { key, value, ttl_ms } => put(key, value, ttl_ms, None),
@@ -126,7 +147,7 @@ impl Call {
             ),
             Request::Incr { key } => Self::Incr(key.to_vec()),
             Request::MultiGet { keys, key_len } => Self::MultiGet(keys.chunks(key_len).map(<[u8]>::to_vec).collect()),
-        })
+        }
     }
 
     async fn make(self, client: &Client) -> Outcome {
@@ -153,6 +174,22 @@ impl Call {
                 Ok(_) => Outcome::Conflict,
                 Err(error) => failed(&error),
             },
+            Self::Command {
+                key,
+                encoded,
+                first_refusal,
+            } => {
+                let key = Some(&key[..]).filter(|key| !key.is_empty());
+                let (outcome, refusal) = match Box::pin(client.encoded(&encoded, key).resp2().send()).await {
+                    Ok(reply) => resp::outcome_of(&reply),
+                    Err(error @ Error::Rejected(_)) => (failed(&error), Some(error.to_string())),
+                    Err(error) => (failed(&error), None),
+                };
+                if let Some(text) = refusal {
+                    first_refusal.get_or_init(|| text);
+                }
+                outcome
+            }
             Self::Incr(key) => written(client.incr(key, 1).await),
             Self::MultiGet(keys) => {
                 let (mut hits, mut misses) = (0, 0);
@@ -175,8 +212,13 @@ impl Target for NativeTarget {
     }
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-        self.submitted.push((connection, token, Call::of(request)?));
+        self.submitted
+            .push((connection, token, Call::of(request, &self.first_refusal)));
         Ok(())
+    }
+
+    fn first_refusal(&self) -> Option<String> {
+        self.first_refusal.get().cloned()
     }
 
     /// The client sends while its runtime runs, which is in [`Target::poll`].

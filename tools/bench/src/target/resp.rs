@@ -67,7 +67,7 @@ fn push_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-fn push_command<'a>(out: &mut Vec<u8>, words: impl ExactSizeIterator<Item = &'a [u8]>) {
+pub(super) fn push_command<'a>(out: &mut Vec<u8>, words: impl ExactSizeIterator<Item = &'a [u8]>) {
     out.push(b'*');
     push_number(out, words.len() as u64);
     out.extend_from_slice(b"\r\n");
@@ -160,6 +160,16 @@ impl StreamProtocol for Resp {
         };
         Ok(Some((length, outcome)))
     }
+}
+
+/// The outcome of a whole reply, with its text if it is an error.
+pub(super) fn outcome_of(reply: &[u8]) -> (Outcome, Option<String>) {
+    let mut session = Resp::default();
+    let decoded = session.decode(reply).ok().flatten();
+    (
+        decoded.map_or(Outcome::Failed(Failure::Rejected), |(_, outcome)| outcome),
+        session.first_refusal,
+    )
 }
 
 impl Resp {

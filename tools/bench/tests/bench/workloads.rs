@@ -160,15 +160,17 @@ fn commands_are_loaded_weighted_and_reported_one_by_one() {
     let node = Node::start(&[]);
     let (read, write) = ("HGET h:__key__ f", "HSET h:__key__ f __data__");
 
-    let run = node.run_well(
-        &node.redis(),
-        &format!("--command '9:{read}' --command '{write}' --load-command '{write}' --require hget.p99<1h"),
-    );
-    assert_eq!(labels(&run), [read, write]);
-    assert!((165..195).contains(&run.hits), "{}", run.hits);
-    let run = node.run(&node.redis(), "--command 'GET h:__key__' --require p50<1h", 3);
-    assert_eq!((run.failures["rejected"], run.thresholds[0].met), (200, false));
-    assert!(run.first_refusal.unwrap().starts_with("WRONGTYPE"));
+    for target in ["generation-client", &node.redis()] {
+        let run = node.run_well(
+            target,
+            &format!("--command '9:{read}' --command '{write}' --load-command '{write}' --require hget.p99<1h"),
+        );
+        assert_eq!(labels(&run), [read, write]);
+        assert!((165..195).contains(&run.hits), "{}", run.hits);
+        let run = node.run(target, "--command 'GET h:__key__' --require p50<1h", 3);
+        assert_eq!((run.failures["rejected"], run.thresholds[0].met), (200, false));
+        assert!(run.first_refusal.unwrap().starts_with("WRONGTYPE"));
+    }
 }
 
 #[test]
@@ -204,7 +206,6 @@ fn mistakes_are_explained_without_secrets() {
     let (redis, http) = (node.redis(), node.http());
     for (target, options, code, cause) in [
         ("generation", "--command PING", 2, "needs a redis://"),
-        ("generation-client", "--command PING --no-load", 2, "needs a redis://"),
         (&http, "--command PING", 2, "needs a redis://"),
         ("generation", "--reads session", 2, "generation-client"),
         ("generation", "--database 16", 2, "0 to 15"),
