@@ -135,11 +135,13 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-node",
             "generation-proto",
             "generation-quic",
+            "generation-redis-rs",
             "generation-runtime",
             "generation-testkit",
         ],
     ),
     ("generation-client", &["generation-proto"]),
+    ("generation-redis-rs", &["generation-client"]),
     // Not the node: an edit there must not recompile it, nor the reverse. The console edits collections with a Redis procedure.
     (
         "generation-http",
@@ -232,6 +234,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-proto",
             "generation-rdb",
             "generation-redis",
+            "generation-redis-rs",
             "generation-sim",
         ],
     ),

@@ -38,6 +38,10 @@ pub struct ClientGuide;
 pub struct CacheGuide;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/commands.md")]
+pub struct CommandGuide;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/atomic.md")]
 pub struct AtomicGuide;
 

@@ -1,6 +1,9 @@
 //! The Rust client as applications use it: the typed cache, long values, a start without the cluster, and the fixture for tests.
 
+mod adapter;
 mod cache;
+mod commands;
+mod jobs;
 mod loaders;
 mod outages;
 mod processes;

@@ -1,0 +1,78 @@
+//! Jobs and messages of native clients while nodes die and freeze.
+
+#[path = "../../../../client/examples/job_worker.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod example;
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use generation_client::Client;
+use rustix::process::{Signal, kill_process};
+use tokio::sync::Semaphore;
+
+use super::commands::{ask, payload};
+use super::until;
+use crate::load::{block_on, connect};
+use crate::processes::{Cluster, wait_until};
+
+const JOBS: usize = 10_000;
+const WORKERS: usize = 50;
+
+/// Pushes a job for each permit of `allowed`, and pops all.
+async fn work(client: &Client, allowed: &Semaphore, popped: &Mutex<Vec<usize>>) {
+    let push = async |worker| {
+        for job in (worker..JOBS).step_by(WORKERS) {
+            allowed.acquire().await.unwrap().forget();
+            ask::<u64>(client, &format!("RPUSH jobs {job}")).await;
+        }
+    };
+    let pop = async |_| {
+        for _ in 0..JOBS / WORKERS {
+            let (_, job): (String, usize) = ask(client, "BLPOP jobs 120").await;
+            popped.lock().unwrap().push(job);
+        }
+    };
+    tokio::join!(join_all((0..WORKERS).map(push)), join_all((0..WORKERS).map(pop)));
+}
+
+#[test]
+fn jobs_arrive_once_and_a_subscription_resumes_while_leaders_fail() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    let (config, allowed, popped) = (cluster.config(), Semaphore::new(0), Mutex::new(Vec::new()));
+    let application = async {
+        let client = connect(&config).await.exactly_once();
+        example::run(&client).await.unwrap();
+        let mut news = client.subscribe("news").await.unwrap();
+        work(&client, &allowed, &popped).await;
+        assert_eq!(ask::<u64>(&client, "LLEN jobs").await, 0);
+        assert_eq!(payload(&mut news).await, None);
+        until(async || {
+            client.publish("news", "again").await.is_ok_and(|count| count > 0) && payload(&mut news).await.is_some()
+        })
+        .await;
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for round in 0..4 {
+                cluster.wait_until_alike(3);
+                let leader = cluster.leader(0);
+                allowed.add_permits(JOBS / 4);
+                wait_until("jobs", || popped.lock().unwrap().len() > round * JOBS / 4 + 200);
+                if round == 1 {
+                    kill_process(cluster.pid(leader), Signal::STOP).unwrap();
+                    std::thread::sleep(Duration::from_secs(2));
+                    kill_process(cluster.pid(leader), Signal::CONT).unwrap();
+                } else {
+                    cluster.kill(&[leader]);
+                    cluster.restart_well(leader);
+                }
+            }
+        });
+        block_on(Box::pin(application));
+    });
+    let mut popped = popped.into_inner().unwrap();
+    popped.sort_unstable();
+    assert!(popped.into_iter().eq(0..JOBS));
+}
