@@ -444,6 +444,9 @@ def normalize(command: Command, reply: Any) -> Any:
             # Valkey prints the scores of its two encodings differently.
             reply = [reply[0], [float(item) if at % 2 else item for at, item in enumerate(reply[1])]]
         return reply[0], ordered(reply[1], 2 if name in ("HSCAN", "ZSCAN") else 1)
+    if name in ("SORT", "SORT_RO") and "ALPHA" in command and isinstance(reply, list):
+        # Valkey compares texts only up to a zero byte.
+        return [item.partition(b"\0")[0] if isinstance(item, bytes) else item for item in reply]
     if name in ("HTTL", "HPTTL") and isinstance(reply, list):
         return [min(left, 1) for left in reply]
     if name == "XPENDING" and len(command) > 3 and isinstance(reply, list):

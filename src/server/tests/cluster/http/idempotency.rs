@@ -85,11 +85,11 @@ fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_r
         [200, 200, 409, 200, 200, 200, 200, 409, 200, 200, 404, 200, 200, 200]
     );
     assert_eq!(first[1].json()["previous_value"].as_str().unwrap().len(), 100_000);
-    let results = &first[10].json()["results"];
+    let results = &first[12].json()["results"];
     assert!(results[0]["ttl_ms"].is_u64() && results[0]["value"].as_str().unwrap().len() == 100_000);
     assert!(results[1]["found"] == false && results[3]["value"] == "1");
     assert_eq!(results[3]["version"], results[2]["version"]);
-    assert_eq!(first[11].json()["count"], 2);
+    assert_eq!(first[13].json()["count"], 2);
 
     let check = |api: &Api| {
         for (n, first) in first.iter().enumerate() {
