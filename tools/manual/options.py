@@ -53,4 +53,4 @@ def meaning(description: str) -> str:
 
 def page(program: Path, guide: str) -> str:
     introduction = f"This page has the `--help` of every command. [The guide]({guide}) shows them in use."
-    return "\n\n".join([f"# {program.name}", introduction, *describe(program, [], set())])
+    return "\n\n".join([f"# Options of {program.name}", introduction, *describe(program, [], set())])
