@@ -214,14 +214,30 @@ fn a_cluster_of_format_7_opens_whole_with_its_long_values_and_keeps_its_format_w
     assert_eq!(output(&site, "kv get held").trim(), "yes");
 }
 
+#[test]
+fn a_cluster_of_format_8_keeps_its_functions_expiring_fields_and_flushes_through_its_upgrade() {
+    let mut site = answers_as_its_release_did(8);
+    site.start(3);
+    wait_until("the newest format on every disk", || {
+        let mark = |id: usize| fs::read(site.path(&format!("node-{id}/core-0/journal/identity"))).unwrap()[8];
+        [1, 2, 3].map(mark) == [generation_node::format::NEWEST; 3]
+    });
+    assert_replies(8);
+}
+
 /// Returns the site, on which nodes 1 and 2 run.
 fn answers_as_its_release_did(format: u8) -> Site {
     let (mut site, expected) = unpack(format);
-    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-{format}/{name}")).unwrap();
     site.start(1);
     site.start(2);
     assert_eq!(entries(&output(&site, "kv entries --json")), expected);
+    assert_replies(format);
+    site
+}
 
+/// Node 1 must answer the queries of a fixture as the release that wrote it did.
+fn assert_replies(format: u8) {
+    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-{format}/{name}")).unwrap();
     let mut socket = TcpStream::connect(format!("127.54.{format}.1:7379")).unwrap();
     let commands = format!("AUTH secret\n{}QUIT\n", fixture("queries.redis"));
     socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
@@ -231,5 +247,4 @@ fn answers_as_its_release_did(format: u8) -> Site {
         replies.replace('\r', ""),
         format!("+OK\n{}+OK\n", fixture("replies.txt"))
     );
-    site
 }

@@ -208,6 +208,18 @@ fn a_backup_of_23301a76_is_restored_with_its_long_values_databases_and_policy() 
     );
 }
 
+#[test]
+fn a_backup_of_178794c9_is_restored_with_its_functions_expiring_fields_and_long_values() {
+    let cluster = Cluster::start(&["--shards", "2"]);
+    let restored = json(
+        &cluster,
+        &format!("backup restore {DATA}/backup-178794c9 --timeout 60s"),
+    );
+    assert_eq!(restored[0]["restored"], 159);
+    assert!(entries(&cluster) == entries_of_fixture(8));
+    assert_replies(&cluster, "format-8");
+}
+
 /// The cluster must answer the queries of a fixture as the release that wrote it did.
 fn assert_replies(cluster: &Cluster, directory: &str) {
     let fixture = |name: &str| fs::read_to_string(format!("{DATA}/{directory}/{name}")).unwrap();
