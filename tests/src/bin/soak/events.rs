@@ -1,5 +1,8 @@
 //! What happens to the cluster, and when.
 
+mod schedule;
+mod surges;
+
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,13 +24,16 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 type Event = fn(&Site) -> Result<(), LoadError>;
 
 /// Each with the part of the time at which it is due.
-const EVENTS: [(f64, &str, Event); 8] = [
+const EVENTS: [(f64, &str, Event); 11] = [
     (0.06, "kill 1", |site| kill(site, 0)),
+    (0.09, "reconnections", surges::reconnect),
     (0.12, "kill 2", |site| kill(site, 1)),
     (0.18, "rolling restart", restart_all),
+    (0.22, "overload", surges::overload),
     (0.26, "wipe 3", |site| wipe(site, 2)),
     (0.33, "backup and restore", back_up_and_restore),
     (0.40, "split", split),
+    (0.44, "scheduled backup", schedule::back_up_long_values),
     (0.48, "kill 3", |site| kill(site, 2)),
     (0.53, "flush", flush),
 ];

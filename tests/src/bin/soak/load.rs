@@ -3,9 +3,11 @@
 
 mod cache;
 mod counters;
+mod leases;
 mod novelties;
 mod queue;
 mod tally;
+mod watches;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,12 +27,14 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// A name, and what runs until the load is over.
 type Application = (&'static str, fn(&Shared<'_>, &mut Tally));
 
-pub(crate) const APPLICATIONS: [Application; 10] = [
+pub(crate) const APPLICATIONS: [Application; 12] = [
     ("cache, native", cache::native),
     ("cache, Redis", cache::redis),
     ("counters, native", counters::native),
     ("sessions", counters::sessions),
     ("long scripts", counters::long_scripts),
+    ("watches", watches::run),
+    ("leases", leases::run),
     ("queue", queue::run),
     ("new scripts", novelties::scripts),
     ("new channels", novelties::channels),

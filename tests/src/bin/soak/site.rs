@@ -25,6 +25,10 @@ pub(crate) const SESSIONS: u8 = 2;
 /// One that is written once and backed up, and the one that it is restored into.
 pub(crate) const ARCHIVE: u8 = 3;
 pub(crate) const RESTORED: u8 = 4;
+/// The database of the long values that a scheduled backup holds.
+pub(crate) const LONG_VALUES: u8 = 5;
+/// A database that is read on leases, and does not evict.
+pub(crate) const LEASED: u8 = 6;
 
 /// Half of a round trip between two nodes.
 const DELAY_US: u64 = 500;
@@ -134,9 +138,10 @@ impl Site {
         (0..NODES).try_for_each(|node| site.start_node(node))?;
         site.command("cluster init --join-seeds --wait 2m")?;
         site.command(&format!("database set {QUEUES} --unsharded --policy no-evict"))?;
-        for database in [SESSIONS, ARCHIVE, RESTORED] {
+        for database in [SESSIONS, ARCHIVE, RESTORED, LONG_VALUES] {
             site.command(&format!("database set {database} --policy no-evict"))?;
         }
+        site.command(&format!("database set {LEASED} --policy no-evict --lease on"))?;
         let printed = site.command("access token create app --role client")?;
         printed.trim().clone_into(&mut site.token);
         site.wait_until_whole()?;
@@ -152,7 +157,7 @@ impl Site {
         self.client_config().with_file_name("ca.pem")
     }
 
-    fn admin_config(&self) -> PathBuf {
+    pub(crate) fn admin_config(&self) -> PathBuf {
         self.program.directory.join(CLUSTER).join("admin/client.toml")
     }
 
@@ -209,6 +214,18 @@ impl Site {
             thread::sleep(Duration::from_millis(20));
         }
         Ok(())
+    }
+
+    /// Appends a section to the file of a running node, and has the node read it.
+    pub(crate) fn reload_with(&self, node: usize, section: &str) -> Result<(), LoadError> {
+        let node = &self.nodes[node];
+        let reload = || -> io::Result<()> {
+            let path = &node.plan.config;
+            fs::write(path, format!("{}\n{section}\n", fs::read_to_string(path)?))?;
+            let pid = node.process().as_ref().map(Pid::from_child);
+            Ok(kill_process(pid.ok_or(io::ErrorKind::NotFound)?, Signal::HUP)?)
+        };
+        reload().map_err(LoadError::system("cannot reload a node's configuration"))
     }
 
     /// Removes the data of a node that does not run.
