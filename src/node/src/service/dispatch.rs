@@ -33,8 +33,8 @@ use generation_proto::options::Idempotency;
 use generation_proto::request::{Scan, Scope, ShardSession};
 use generation_proto::trace::TraceContext;
 use generation_proto::{
-    Condition as WireCondition, Consistency, Frame, Limits, Operation, Request, RequestOptions, Session, Side, Status,
-    Watch, credit,
+    Condition as WireCondition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session, Side,
+    Status, Watch, credit,
 };
 use generation_redis::{Chunks, Submission};
 
@@ -387,7 +387,7 @@ impl<'t> Dispatcher<'_, 't> {
         let Some(shard) = admitted.shard.filter(|_| is_forwardable(operation.opcode())) else {
             return self.execute(admitted);
         };
-        let is_atomic = needs_atomic_format(operation.opcode());
+        let is_atomic = Opcode::from_code(admitted.incoming.request.opcode()).is_some_and(needs_atomic_format);
         if self.exists(shard, admitted.origin) && (!is_atomic || self.has_atomics(admitted.origin)) {
             self.forward_to_leader(admitted, shard);
         }

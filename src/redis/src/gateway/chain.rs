@@ -8,7 +8,7 @@ use bytes::BytesMut;
 use generation_mutants::{Mutant, active};
 use generation_proto::format::Feature;
 use generation_proto::procedure::{Procedure, ProcedureReply};
-use generation_proto::submission::Submission;
+use generation_proto::submission::{Submission, Verb};
 use generation_proto::txn::{Outcome, Program};
 use generation_proto::{Consistency, Frame, Operation, Reply, RequestOptions};
 
@@ -132,17 +132,23 @@ fn add_request(
 ) -> Option<()> {
     let (database, limits) = (entry.database, &shared.context.limits);
     match (request, &entry.render) {
-        (Submission::Plain(plain), Render::Command(shape)) if shared.supports(Feature::MixedChains) => {
+        (Submission::Plain(plain), Render::Command(shape))
+            if shared.supports(Feature::MixedChains) && !matches!(plain.verb(), (Verb::Inspect { .. }, _)) =>
+        {
             program.add_plain(database, plain, *shape);
         }
-        // Leaders below format 8 take it as a transaction.
+        // Leaders below format 8 take it as a transaction, and all leaders take an inspection so.
         (Submission::Plain(plain), _) => {
             let steps = Program {
                 continue_on_error: true,
                 then: &[plain.step()],
                 ..Program::default()
             };
-            program.add_transaction(database, steps.build(limits, buffer).ok()?.body());
+            let body = steps.build(limits, buffer).ok()?.body();
+            match entry.class {
+                Class::Read => program.add_read_only_transaction(database, body),
+                Class::Write => program.add_transaction(database, body),
+            }
         }
         // Its connection needs more of the reply than a chain passes on.
         (_, Render::Watch(..)) => return None,

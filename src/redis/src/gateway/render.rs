@@ -58,11 +58,16 @@ impl Render {
             return Some(error.into());
         }
         let unix_ms = reply.meta.server_time_ms;
-        if let Self::Command(shape) = self
-            && reply.opcode != Opcode::Txn.code()
-            && reply.opcode != Opcode::TxnRead.code()
-        {
-            return Some(shape.render(&[plain_result(reply)], unix_ms));
+        if let Self::Command(shape) = self {
+            let is_transaction = reply.opcode == Opcode::Txn.code() || reply.opcode == Opcode::TxnRead.code();
+            let result = if is_transaction && reply.meta.status != Status::NotFound.code() {
+                StepResult::from_body(reply.body)
+            } else {
+                Some(plain_result(reply))
+            };
+            if let Some(result) = result {
+                return Some(shape.render(&[result], unix_ms));
+            }
         }
         if let Self::Query = self {
             return QueryReply::decode(reply.body)

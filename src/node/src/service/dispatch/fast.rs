@@ -139,7 +139,7 @@ impl<'t> Dispatcher<'_, 't> {
 #[inline]
 fn simple_plain(plain: &Plain) -> Option<Simple<'_>> {
     let (value, ttl_ms, session) = match plain.verb() {
-        (Verb::Get, 0) => (None, 0, None),
+        (Verb::Get | Verb::Inspect { .. }, 0) => (None, 0, None),
         (Verb::Put, ttl_ms) => (Some(plain.value()), ttl_ms, plain.session()),
         _ => return None,
     };

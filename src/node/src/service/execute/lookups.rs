@@ -9,7 +9,8 @@ use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{Page, PageEntry, ReplyTemplate};
 use generation_proto::request::Scan;
-use generation_proto::{Consistency, ReplyOptions, Status};
+use generation_proto::txn::StepResult;
+use generation_proto::{Consistency, Opcode, ReplyOptions, Status};
 
 use super::{Executor, NOT_A_STRING};
 use crate::service::batcher::Reader;
@@ -40,6 +41,28 @@ impl Freshness {
     /// The age to put into a reply. Only stale reads get one.
     pub(super) fn reported(self, consistency: u8) -> Option<u32> {
         (consistency == Consistency::Stale { max_age_ms: 0 }.code()).then_some(self.age_ms())
+    }
+}
+
+/// Whether a lookup is an [inspection](generation_proto::submission::Verb::Inspect). No other transaction becomes one.
+#[inline]
+const fn is_inspection(origin: Origin) -> bool {
+    matches!(origin, Origin::Channel { opcode, .. } | Origin::Mesh { opcode, .. } if opcode == Opcode::TxnRead.code())
+}
+
+/// The result of inspecting an entry that expires at this wall-clock time. It does not say whether the entry is pinned.
+#[inline]
+fn inspected(entry: &EntryRef<'_>, expires_at_ms: u64) -> StepResult<'static> {
+    StepResult {
+        previous_version: entry.version.get(),
+        version: entry.version.get(),
+        expires_at_ms,
+        number: if entry.is_collection {
+            -i64::from(entry.kind())
+        } else {
+            (entry.value.len() as u64).cast_signed()
+        },
+        ..StepResult::default()
     }
 }
 
@@ -75,12 +98,18 @@ impl Executor<'_> {
             if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
                 return late.push((place, version));
             }
-            if value.len() > longest {
-                return replies.too_long(shard, reader.origin, value.len());
-            }
-            if entry.is_some_and(|entry| entry.is_collection) {
-                return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
-            }
+            let description;
+            let value = match entry {
+                Some(entry) if is_inspection(reader.origin) => {
+                    description = inspected(&entry, time.to_wall(expires_at_ms)).to_body();
+                    Text::Flat(&description)
+                }
+                _ if value.len() > longest => return replies.too_long(shard, reader.origin, value.len()),
+                Some(entry) if entry.is_collection => {
+                    return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
+                }
+                _ => value,
+            };
             let done = match (reader.origin, value) {
                 (Origin::Channel { channel, id, opcode }, Text::Flat(value))
                     if reader.consistency == 0 && expires_at_ms == 0 =>

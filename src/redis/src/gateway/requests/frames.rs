@@ -76,10 +76,16 @@ impl Frames {
             Expiry::Keep | Expiry::At(_) => None,
         };
         let (verb, argument, value) = match (step.action, step.condition, step.returns_value) {
-            (Action::Get, Test::Always, true) => match self.routing.consistency(database) {
-                Consistency::Linearizable => (Verb::Get, 0, &[][..]),
-                _ => (Verb::Get, self.routing.node, &[][..]),
-            },
+            (Action::Get, Test::Always, returns_value) => {
+                let is_leased = self.leased >> database & 1 == 1;
+                let verb = if returns_value {
+                    Verb::Get
+                } else {
+                    Verb::Inspect { is_leased }
+                };
+                let is_linearizable = matches!(self.routing.consistency(database), Consistency::Linearizable);
+                (verb, if is_linearizable { 0 } else { self.routing.node }, &[][..])
+            }
             (Action::Put { value, expiry, .. }, Test::Always, false) => (Verb::Put, ttl_ms(expiry)?, value),
             (Action::Put { value, expiry, .. }, Test::Absent, false) => (Verb::PutIfAbsent, ttl_ms(expiry)?, value),
             (Action::Delete, Test::Always, false) => (Verb::Delete, 0, &[][..]),
