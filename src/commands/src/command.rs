@@ -85,6 +85,12 @@ impl Outline {
 const UNSUPPORTED: &[(&str, &str)] = &[("modules", "module")];
 
 impl Command {
+    /// Whether a read or write takes any number of keys, and is the same step on each.
+    #[inline]
+    pub fn has_step_for_each_key(self) -> bool {
+        matches!(self.spec().keys, Keys::All | Keys::Pairs | Keys::CountedPairs) && self.spec().handler.is_none()
+    }
+
     #[inline]
     pub fn spec(self) -> &'static Spec {
         &SPECS[self as usize]

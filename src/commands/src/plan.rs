@@ -350,6 +350,9 @@ impl Each {
     }
 
     fn checked(self, args: Args<'_>, cx: Context) -> Result<Self, Error> {
+        if args.len_bytes() <= cx.limits.max_key_len && !matches!(self.action, Action::Put { .. }) {
+            return Ok(self);
+        }
         for step in (0..self.len).map(|index| self.step(args, index)) {
             if let Action::Put { value, .. } = step.action {
                 cx.value(value)?;

@@ -353,9 +353,18 @@ fn put_shared(out: &mut Vec<u8>, inserts: &mut Vec<Insert>, string: Bytes) {
 
 #[inline]
 fn put_number(out: &mut Vec<u8>, marker: u8, number: i64) {
-    out.push(marker);
-    put_i64(out, number);
-    out.extend_from_slice(b"\r\n");
+    let digit = |number: u16| b'0' + (number % 10) as u8;
+    // Most lengths and counts are small, and a line of known length is appended at once.
+    match u16::try_from(number) {
+        Ok(n @ 0..10) => out.extend_from_slice(&[marker, digit(n), b'\r', b'\n']),
+        Ok(n @ 10..100) => out.extend_from_slice(&[marker, digit(n / 10), digit(n), b'\r', b'\n']),
+        Ok(n @ 100..1_000) => out.extend_from_slice(&[marker, digit(n / 100), digit(n / 10), digit(n), b'\r', b'\n']),
+        _ => {
+            out.push(marker);
+            put_i64(out, number);
+            out.extend_from_slice(b"\r\n");
+        }
+    }
 }
 
 /// The text may be a client's, and a line break in it would forge a reply.

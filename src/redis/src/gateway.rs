@@ -89,6 +89,7 @@ use crate::config::{Config, Node};
 use crate::procedure::Runner;
 use crate::script::{Clock, ScriptOwner};
 use crate::topology::{Port, Topology};
+use crate::value::put_bulk;
 
 /// Commands that one turn starts.
 const COMMANDS_PER_TURN: usize = 4_096;
@@ -403,6 +404,13 @@ impl Gateway {
     /// # Panics
     /// Unless it is the one reply to a request of this gateway.
     pub fn replied(&mut self, reply: &Reply<'_>) {
+        if !self.take_value(reply, reply.body.len(), |out| put_bulk(out, reply.body)) {
+            self.end_call(reply);
+        }
+    }
+
+    /// Gives a reply to the owner of its call, unless the call is repeated.
+    fn end_call(&mut self, reply: &Reply<'_>) {
         let now = self.shared.now;
         let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned(reply, now);
         let Some((call, ending)) = self

@@ -643,7 +643,14 @@ impl Connection {
 
     /// Starts an entry if it may, with those of its slot that can go with it.
     #[inline]
-    fn start(&mut self, mut seq: u64, shared: &mut Shared) {
+    fn start(&mut self, seq: u64, shared: &mut Shared) {
+        if let Some(State::Held(_) | State::HeldProcedure(_)) = self.pipeline.get(seq).map(|entry| &entry.state) {
+            self.start_until(seq, shared.requests.deadline(), shared);
+        }
+    }
+
+    /// Starts an entry likewise, whose request is repeated until `deadline`.
+    fn start_until(&mut self, mut seq: u64, deadline: Instant, shared: &mut Shared) {
         while let Some(entry) = self.pipeline.get(seq)
             && matches!(entry.state, State::Held(_) | State::HeldProcedure(_))
             && self.pipeline.blocker(entry).is_none_or(|previous| {
@@ -652,11 +659,7 @@ impl Connection {
             })
         {
             let (slot, next) = (entry.slot, entry.next);
-            let deadline = if entry.is_late {
-                shared.now
-            } else {
-                shared.requests.deadline()
-            };
+            let deadline = if entry.is_late { shared.now } else { deadline };
             let may_chain = match entry.class {
                 Class::Read => next != 0 && self.pipeline.may_write_after(seq),
                 Class::Write => next != 0 || matches!(entry.state, State::HeldProcedure(_)),

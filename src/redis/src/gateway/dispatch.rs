@@ -38,7 +38,7 @@ use super::barrier::Barrier;
 use super::blocked::Blocked;
 use super::gather::{self, Gather};
 use super::host::Host;
-use super::pipeline::{Entry, NO_SLOT, Pipeline};
+use super::pipeline::{Entry, MAX_DEPTH, NO_SLOT, Pipeline};
 use super::pressure::LEAST_ARGUMENTS;
 use super::queries;
 use super::render::Render;
@@ -227,7 +227,9 @@ impl Dispatcher<'_> {
             return self.command_procedure(command, args, slot);
         }
         match command.spec().kind {
-            Kind::Read | Kind::Write if args.len() > LEAST_ARGUMENTS => self.wide(command, args),
+            Kind::Read | Kind::Write if args.len() > 2 && command.has_step_for_each_key() => {
+                self.each_key(command, args)
+            }
             Kind::Read | Kind::Write | Kind::Constant => self.data(command, args),
             Kind::Script if self.fetches(std::iter::once((command, args))) => Ok(Progress::Postponed),
             Kind::Script => {
@@ -328,11 +330,13 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Starts a command with so many arguments that a step for each key would hold up the core.
-    #[cold]
-    fn wide(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+    /// Starts a command with the same step for each key. Its steps are listed only if they may fit one transaction.
+    #[inline(never)]
+    fn each_key(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         let (database, context) = (self.client.database, self.shared.context);
-        let is_usual = context.has_large_units() && !context.has_long_argument(args);
+        let slot = self.common_slot(command.keys(args));
+        let is_wide = args.len() > LEAST_ARGUMENTS && context.has_large_units();
+        let is_usual = (slot.is_none() || is_wide) && !context.has_long_argument(args);
         let Some(each) = is_usual
             .then(|| Each::new(command, args, context))
             .flatten()
@@ -341,7 +345,7 @@ impl Dispatcher<'_> {
             return self.data(command, args);
         };
         let outline = Outline {
-            slot: self.common_slot(command.keys(args)),
+            slot,
             database,
             form: Form::Unit,
             steps: &[],
@@ -350,11 +354,15 @@ impl Dispatcher<'_> {
         if let Route::Procedure(slot) = route::choose(outline, self.shared).ok_or(Error::CROSS_SLOT)? {
             return self.command_procedure(command, args, slot);
         }
-        Ok(self.gather(true, |_| {
-            let mut gather = Gather::new(None);
-            gather.add_keys(database, each, args);
-            gather
-        }))
+        let is_barrier = each.len > MAX_DEPTH || command.spec().kind == Kind::Write;
+        if is_barrier && !self.is_idle {
+            return Ok(Progress::Postponed);
+        }
+        self.client.awaits_idle |= is_barrier;
+        self.client
+            .gathers
+            .start_keys(database, each, args, self.pipeline, self.shared);
+        Ok(Progress::Taken)
     }
 
     /// Starts a command that runs as a function on its keys. One that blocks is a barrier.

@@ -59,6 +59,19 @@ impl Part {
         }
     }
 
+    /// Adds it to a pipeline.
+    #[inline]
+    fn enter(self, pipeline: &mut Pipeline) {
+        match self {
+            Self::Reply(value) => pipeline.push_reply(&value),
+            Self::Entry(entry) => pipeline.push(*entry),
+            Self::Request(request, shape, place) => {
+                pipeline.push(Entry::of_request(request, Render::Command(shape), place));
+            }
+            Self::Keys(_) => unreachable!("invariant: those are taken one by one"),
+        }
+    }
+
     /// The memory of its request, in bytes.
     #[inline]
     fn size(&self) -> usize {
@@ -106,6 +119,50 @@ impl Gathers {
     pub(super) fn start(&mut self, mut gather: Gather, pipeline: &mut Pipeline, shared: &mut Shared) {
         pipeline.push_mark();
         gather.refill(pipeline, shared);
+        self.bytes += gather.size();
+        self.queue.push_back(gather);
+    }
+
+    /// Adds the gather of one command. The requests for its keys are made only as the pipeline takes them.
+    pub(super) fn start_keys(
+        &mut self,
+        database: u8,
+        each: Each,
+        args: Args<'_>,
+        pipeline: &mut Pipeline,
+        shared: &mut Shared,
+    ) {
+        let next = each.len.min(MAX_DEPTH);
+        pipeline.push_mark();
+        for index in 0..next {
+            if each.shape == Shape::Values
+                && let key = args.at(1 + index)
+                && let place = (shared.context.routing.placement.slot_of(database, key), database)
+                && let Some(get) = shared.requests.frames().plain(place, &Step::get(key))
+            {
+                pipeline.push(Entry::of_request(
+                    Submission::Plain(get),
+                    Render::Command(Shape::ValueOrNil),
+                    place,
+                ));
+            } else {
+                Part::of_step(&each.step(args, index), (database, each.shape), shared).enter(pipeline);
+            }
+        }
+        let mut gather = Gather {
+            awaited: next,
+            ..Gather::default()
+        };
+        gather.add_steps(each.shape, each.len, each.step(args, 0).writes());
+        if next < each.len {
+            let args = args.owned();
+            gather.push(Part::Keys(Box::new(Keys {
+                database,
+                each,
+                args,
+                next,
+            })));
+        }
         self.bytes += gather.size();
         self.queue.push_back(gather);
     }
@@ -190,18 +247,6 @@ impl Gather {
         }
     }
 
-    /// Adds a command with so many keys that their requests are made only as the pipeline takes them.
-    pub(super) fn add_keys(&mut self, database: u8, each: Each, args: Args<'_>) {
-        self.add_steps(each.shape, each.len, each.step(args, 0).writes());
-        let (args, next) = (args.owned(), 0);
-        self.push(Part::Keys(Box::new(Keys {
-            database,
-            each,
-            args,
-            next,
-        })));
-    }
-
     fn add_command(&mut self, part: Part) {
         self.commands.push_back((None, 1, false));
         self.push(part);
@@ -224,8 +269,19 @@ impl Gather {
         size_of::<Self>() + self.reply.len() + self.part_bytes + self.parts.capacity() * size_of::<Part>()
     }
 
-    /// Takes the replies that the pipeline has, and refills it. Returns whether the whole reply is in its output.
+    /// Takes the replies that the pipeline has, and refills it. Returns whether the gather has ended.
     fn advance(&mut self, pipeline: &mut Pipeline, max_bytes: usize, shared: &mut Shared) -> bool {
+        // The values of a lone `MGET` that are all there follow its head to the output, without a copy here.
+        if self.commands == [(Some(Shape::Values), self.awaited, false)]
+            && self.reply.is_empty()
+            && self.too_long.is_none()
+            && pipeline
+                .len_of_values(self.awaited)
+                .is_some_and(|len| len <= max_bytes.min(KEPT_BYTES))
+        {
+            put_length(&mut pipeline.output, b'*', self.awaited);
+            return true;
+        }
         loop {
             while self.awaited > 0
                 && let Some(reply) = pipeline.take_first()
@@ -259,14 +315,7 @@ impl Gather {
             && let Some(part) = self.next_part(shared)
         {
             self.awaited += 1;
-            match part {
-                Part::Reply(value) => pipeline.push_reply(&value),
-                Part::Entry(entry) => pipeline.push(*entry),
-                Part::Request(request, shape, place) => {
-                    pipeline.push(Entry::of_request(request, Render::Command(shape), place));
-                }
-                Part::Keys(_) => unreachable!("invariant: those are taken one by one"),
-            }
+            part.enter(pipeline);
         }
         if self.parts.is_empty() {
             self.parts = VecDeque::new();

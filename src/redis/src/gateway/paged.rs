@@ -1,37 +1,40 @@
-//! Takes a string that a shard of this core holds as pages, and copies it only into its client's output.
+//! Copies the string that a read has found straight into its client's output, also if a shard holds it as pages.
 
 use generation_proto::{Opcode, Reply, Status};
 
 use super::Gateway;
 use super::requests::calls::Owner;
 use crate::rope::LongString;
+use crate::value::put_long_bulk;
 
 impl Gateway {
     /// Like [`Gateway::replied`], for a reply whose body is `value`.
     pub fn replied_paged(&mut self, head: &Reply<'_>, value: &dyn LongString) {
-        let ((id, owner), len) = (self.shared.requests.calls().owner_of(head), value.len_bytes());
-        if let Owner::Entry(seq) = owner
-            && (head.opcode, head.meta.status) == (Opcode::Get.code(), Status::Ok.code())
+        let len = value.len_bytes();
+        if !self.take_value(head, len, |out| put_long_bulk(out, value)) {
+            let mut body = Vec::new();
+            value.read(0..len, &mut body);
+            self.end_call(&Reply { body: &body, ..*head });
+        }
+    }
+
+    /// Answers an entry with the string of `len` bytes that `put` appends, if that is all there is to do for a reply.
+    #[inline]
+    pub(super) fn take_value(&mut self, head: &Reply<'_>, len: usize, put: impl FnOnce(&mut Vec<u8>)) -> bool {
+        if (head.opcode, head.meta.status) == (Opcode::Get.code(), Status::Ok.code())
+            && let (id, Owner::Entry(seq)) = self.shared.requests.calls().owner_of(head)
             && self.connections[id].admits_value(seq, head, len, &mut self.shared)
         {
-            let Some((call, _)) = self
-                .shared
-                .requests
-                .calls_mut()
-                .replied(head, self.shared.now, |_| false)
-            else {
-                return;
-            };
+            let call = self.shared.requests.calls_mut().end_read(head);
             if !self.shared.messages.tracking().is_empty() {
                 self.shared
                     .messages
                     .observe(&call, head, &self.shared.context, self.shared.now);
             }
-            self.connections[id].finish_value(seq, head, value, &mut self.shared);
-            return self.touch(id);
+            self.connections[id].finish_value(seq, head, put, &mut self.shared);
+            self.touch(id);
+            return true;
         }
-        let mut body = Vec::new();
-        value.read(0..len, &mut body);
-        self.replied(&Reply { body: &body, ..*head });
+        false
     }
 }

@@ -314,6 +314,16 @@ impl Pipeline {
         self.flush(Vec::extend_from_slice);
     }
 
+    /// The length of the first `count` replies, if all are there and none is an error.
+    pub(super) fn len_of_values(&self, count: usize) -> Option<usize> {
+        self.entries
+            .range(..count)
+            .try_fold(0, |len, entry| match &entry.state {
+                State::Done(reply) if self.parked[reply.start] != b'-' => Some(len + reply.len()),
+                _ => None,
+            })
+    }
+
     /// Removes the first entry if it is done, and returns its reply.
     pub(super) fn take_first(&mut self) -> Option<&[u8]> {
         let State::Done(reply) = &self.entries.front()?.state else {

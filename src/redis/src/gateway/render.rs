@@ -43,11 +43,9 @@ impl Render {
     /// The reply, or `None` if it is not known.
     #[inline]
     pub(super) fn reply<'r>(&self, reply: &Reply<'r>) -> Option<Value<'r>> {
-        const GET: u8 = Opcode::Get.code();
         const PUT: u8 = Opcode::Put.code();
         const OK: u8 = Status::Ok.code();
         match (self, reply.opcode, reply.meta.status) {
-            (Self::Command(Shape::Value), GET, OK) => Some(Value::Bulk(reply.body.into())),
             (Self::Command(Shape::Ok), PUT, OK) => Some(Value::OK),
             _ => self.other_reply(reply),
         }

@@ -61,7 +61,12 @@ impl Executor<'_> {
                 }
                 is_kept
             });
-            for place in (0..batch.keys.len()).rev().filter(|_| is_direct) {
+            let placed = databases.placed() | state.placed_databases();
+            let is_placed = |reader: &Reader| placed >> reader.database & 1 == 1;
+            if !is_direct || !(state.was_split() || batch.readers.iter().any(is_placed)) {
+                return;
+            }
+            for place in (0..batch.keys.len()).rev() {
                 if !databases.admits((shard, state), batch.readers[place].database, batch.keys[place]) {
                     batch.keys.remove(place);
                     batch.hashes.remove(place);

@@ -5,11 +5,11 @@ use generation_proto::submission::Submission;
 
 use super::Connection;
 use crate::gateway::pipeline::{Class, State};
+use crate::gateway::pressure::LONG_REPLY_BYTES;
 use crate::gateway::render::Render;
+use crate::gateway::requests::calls::{Ending, Owner};
 use crate::gateway::shared::Shared;
 use crate::plan::Shape;
-use crate::rope::LongString;
-use crate::value::put_long_bulk;
 
 /// How often a read is repeated together with its predecessor. After that it waits for its own turn.
 const MAX_JOINT_REPEATS: u8 = 3;
@@ -27,6 +27,8 @@ impl Connection {
     }
 
     /// Whether a string of this length answers an entry at once, as it is. If so, it has taken its room in the pool.
+    #[expect(clippy::inline_always, reason = "every GET passes here")]
+    #[inline(always)]
     pub(in crate::gateway) fn admits_value(&self, seq: u64, head: &Reply<'_>, len: usize, shared: &mut Shared) -> bool {
         self.pipeline.get(seq).is_some_and(|entry| {
             entry.class == Class::Read
@@ -34,20 +36,24 @@ impl Connection {
                 && head.meta.index >= entry.min_index
                 && self.pipeline.blocker(entry).is_none()
                 && self.has_room_for_read(seq, shared)
-                && shared.pressure.admits_reply(self.client.identity.as_deref(), len)
+                && (len < LONG_REPLY_BYTES || shared.pressure.admits_reply(self.client.identity.as_deref(), len))
         })
     }
 
     /// Ends the call of an entry with a string that it has [admitted](Self::admits_value).
+    #[inline]
     pub(in crate::gateway) fn finish_value(
         &mut self,
         seq: u64,
         head: &Reply<'_>,
-        value: &dyn LongString,
+        put: impl FnOnce(&mut Vec<u8>),
         shared: &mut Shared,
     ) {
         self.pending -= 1;
-        let next = self.pipeline.finish_with(seq, |_, out| put_long_bulk(out, value));
+        if self.client.native.is_some() {
+            self.native_call_ended(Owner::Entry(seq), head, &Ending::Executed);
+        }
+        let next = self.pipeline.finish_with(seq, |_, out| put(out));
         if next != 0 {
             self.note_read_before(next, head);
             self.start(next, shared);

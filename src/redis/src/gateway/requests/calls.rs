@@ -159,12 +159,18 @@ impl Calls {
             Target::Slot(slot) => Some(self.shard_of(slot)),
             Target::Node => None,
         });
-        let call = Call {
+        let (shard, vacant) = (shard.flatten(), self.slab.vacant_entry());
+        let key = vacant.key();
+        if shard.is_none() {
+            self.requests
+                .push((connection, request.attempt(key as u32, None, &mut self.chunks)));
+        }
+        vacant.insert(Call {
             connection,
             owner,
             request,
             deadline,
-            shard: shard.flatten(),
+            shard,
             slot: if let Target::Slot(slot) = target {
                 Some(slot)
             } else {
@@ -173,9 +179,16 @@ impl Calls {
             ticket: None,
             attempts: 0,
             is_in_doubt: false,
-        };
-        let key = self.slab.insert(call);
-        self.attempt(key, now);
+        });
+        if shard.is_some() {
+            self.attempt(key, now);
+        }
+    }
+
+    /// Ends the call of a read that was executed.
+    #[inline]
+    pub(in crate::gateway) fn end_read(&mut self, reply: &Reply<'_>) -> Call {
+        self.slab.remove(reply.id as usize)
     }
 
     /// Handles a reply. Returns its call if that has ended. The calls of an abandoned connection are not retried.
@@ -254,6 +267,7 @@ impl Calls {
     }
 
     /// Who waits for a reply.
+    #[inline]
     pub(crate) fn owner_of(&self, reply: &Reply<'_>) -> (ConnectionId, Owner) {
         let call = &self.slab[reply.id as usize];
         (call.connection, call.owner)

@@ -68,8 +68,9 @@ impl Frames {
     }
 
     /// The plain request that does what a step does.
-    #[inline]
-    fn plain(&mut self, (slot, database): (u16, u8), step: &Step<'_>) -> Option<Plain> {
+    #[expect(clippy::inline_always, reason = "a caller that knows the step is left with one arm")]
+    #[inline(always)]
+    pub(in crate::gateway) fn plain(&mut self, (slot, database): (u16, u8), step: &Step<'_>) -> Option<Plain> {
         let ttl_ms = |expiry| match expiry {
             Expiry::Never => Some(0),
             Expiry::After(ms) => Some(ms),
