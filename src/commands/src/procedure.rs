@@ -1,4 +1,5 @@
-//! A *procedure* is what a shard's leader runs on its own state: one connection's scripts, blocks and writes for one slot.
+//! A *procedure* is what a shard's leader runs on its own state: one connection's scripts, blocks and writes for one slot,
+//! or a batch of single commands for the shard.
 //!
 //! It is a list of *units*. Each is one command, block or script, and takes effect as a whole, with versions and events of its own. The
 //! leader may stop after any unit, and the gateway then sends the rest again.
@@ -27,7 +28,8 @@ use generation_proto::{Limits, Status};
 pub use self::element::ElementChange;
 use self::program::UnitResult;
 pub use self::program::{
-    commands_in, is_followers, is_retry, parcel_bytes, program_of_load, program_of_load_piece, spans_slots,
+    Member, batch_len, commands_in, is_followers, is_retry, parcel_bytes, program_of_load, program_of_load_piece,
+    spans_slots,
 };
 pub use self::query::{Answered, Unanswered, answer};
 pub use self::run::BRIEF_REPLY_BYTES;
@@ -128,6 +130,12 @@ pub trait Draft {
     /// Whether a key may have been written by a log entry after `index`, also if it has gone since.
     fn may_be_written_after(&self, _database: u8, _key: &[u8], _index: u64) -> bool {
         true
+    }
+
+    /// Makes the current unit a batch's member. Returns whether it can run at once: the shard has its slot, and no long
+    /// unit has locked that.
+    fn admit_member(&mut self, _member: Member) -> bool {
+        false
     }
 
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.

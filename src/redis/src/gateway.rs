@@ -8,6 +8,7 @@
 //! - Neither a turn nor a tick visits an idle connection.
 
 mod barrier;
+mod batch;
 mod blocked;
 mod broadcasts;
 mod chain;
@@ -65,10 +66,11 @@ use generation_proto::{Limits, Reply};
 use slab::Slab;
 
 use self::barrier::Barrier;
+use self::batch::Batches;
 pub use self::blocked::Wake;
 use self::connection::Connection;
 use self::delivery::Deliveries;
-pub use self::host::{Authority, CROWDED, Feed, Host, NO_POLICY_YET};
+pub use self::host::{Authority, CROWDED, Feed, Host, NO_POLICY_YET, Sender};
 use self::legacy::Rounds;
 pub use self::messages::notices::Preparation;
 pub use self::messages::outbox::{Broadcast, Scope};
@@ -137,6 +139,7 @@ pub struct Gateway {
     shared: Shared,
     deliveries: Deliveries,
     rounds: Rounds,
+    batches: Batches,
     speedometer: Speedometer,
     /// Connections that can start commands, and those whose output or state may have changed.
     runnable: VecDeque<ConnectionId>,
@@ -165,6 +168,7 @@ impl Gateway {
             speedometer: Speedometer::new(moment.now),
             rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
             shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
+            batches: Batches::default(),
             runnable: VecDeque::new(),
             changed: Vec::new(),
             ticked: BTreeSet::new(),
@@ -348,8 +352,11 @@ impl Gateway {
     #[inline]
     pub fn advance(&mut self, host: &mut dyn Host) {
         self.follow_session_reads();
-        if self.has_work() || self.next_deadline().is_some_and(|deadline| deadline <= self.shared.now) {
+        if self.has_due() || self.next_deadline().is_some_and(|deadline| deadline <= self.shared.now) {
             self.start_due(host);
+        }
+        if self.shared.requests.calls().has_candidates() {
+            self.send_batches(host);
         }
     }
 
@@ -438,6 +445,8 @@ impl Gateway {
             {
                 self.touch(id);
             }
+        } else if let Owner::Batch(key) = call.owner {
+            self.batch_ended(key, reply, &ending);
         } else {
             self.connections[id].call_ended(call, reply, ending, &mut self.shared);
         }
@@ -547,6 +556,11 @@ impl Gateway {
     /// Whether [`Gateway::advance`] has something to do at once.
     #[inline]
     pub fn has_work(&self) -> bool {
+        self.has_due() || self.shared.requests.calls().has_candidates()
+    }
+
+    #[inline]
+    fn has_due(&self) -> bool {
         !self.runnable.is_empty()
             || !self.shared.legacy_procedures.is_empty()
             || self.rounds.has_work()

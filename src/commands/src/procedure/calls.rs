@@ -46,7 +46,7 @@ pub(super) enum Halt {
     NeedsFullProcedure,
     NeedsSlot(u16),
     NeedsCounts(Vec<u8>),
-    /// It is not the brief read that it was sent as.
+    /// It is not the brief read that it was sent as, or it would hold up its batch.
     NotBrief,
 }
 

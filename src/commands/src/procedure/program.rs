@@ -19,6 +19,7 @@
 //!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
 //!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
 //!          5 move         from format 9 on, and alone in its program: one item, whose target is in another slot of the shard
+//!          6 member       from format 9 on, and only beside others of its kind: u16 slot, u64 connection, one item
 //! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1,
 //!                and from format 8 on a function by the SHA-1 of its library and its own name, as one word
 //!          u8 1, u8 database: SELECT
@@ -66,6 +67,7 @@ const BLOCK: u8 = 2;
 const LOAD: u8 = 3;
 const PIECE: u8 = 4;
 const MOVE: u8 = 5;
+const MEMBER: u8 = 6;
 
 /// Added to the kind of a brief read.
 const BRIEF: u8 = 128;
@@ -111,6 +113,15 @@ pub enum Guard {
     Probe,
     /// A leader has read them unconfirmed, so they hold only in its term, which this names.
     Term(u64),
+}
+
+/// The place and the sender of a unit in a [batch](super::run), which stand in for those of its procedure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Member {
+    /// The slot of its keys.
+    pub slot: u16,
+    /// A hash of its client's address, as in a procedure's caller.
+    pub connection: u64,
 }
 
 /// What a procedure asks of its leader beside running its units.
@@ -424,6 +435,24 @@ impl ProgramWriter {
         });
     }
 
+    /// Adds the unit of one command that [never pauses](Command::never_pauses) to a batch.
+    #[inline]
+    pub fn add_member(&mut self, unit: &Unit, member: Member) {
+        self.add_unit((MEMBER, unit.bytes[1]), |out| {
+            out.extend_from_slice(&member.slot.to_le_bytes());
+            out.extend_from_slice(&member.connection.to_le_bytes());
+            out.extend_from_slice(&unit.bytes[2..]);
+        });
+    }
+
+    /// A writer with memory for so many bytes of units.
+    pub fn with_capacity(len_bytes: usize) -> Self {
+        Self {
+            units: Vec::with_capacity(len_bytes),
+            ..Self::default()
+        }
+    }
+
     #[inline]
     fn add_unit(&mut self, (kind, database): (u8, u8), fill: impl FnOnce(&mut Vec<u8>)) {
         let start = begin_string(&mut self.units);
@@ -574,6 +603,12 @@ pub fn spans_slots(program: &[u8]) -> bool {
     Program::parse(program).is_some_and(|program| program.units.get(4) == Some(&MOVE))
 }
 
+/// The number of a program's units if it is a [batch](super::run).
+pub fn batch_len(program: &[u8]) -> Option<usize> {
+    let mut units = Program::parse(program)?.units;
+    (units.get(4) == Some(&MEMBER)).then(|| std::iter::from_fn(|| take_string(&mut units)).count())
+}
+
 /// Whether an earlier attempt of a procedure may have been executed, or may be yet.
 pub fn is_retry(program: &[u8]) -> bool {
     Program::parse(program).is_some_and(|program| program.sources.starts_with(RETRY))
@@ -629,6 +664,8 @@ pub struct Parsed<'a> {
     pub kind: Kind<'a>,
     /// It is a [brief read](super::run).
     pub(crate) is_brief: bool,
+    /// `Some` for a unit of a batch.
+    pub member: Option<Member>,
     /// The items, or the transaction's body.
     pub rest: &'a [u8],
 }
@@ -678,10 +715,16 @@ impl<'a> Watches<'a> {
 impl<'a> Parsed<'a> {
     pub(super) fn new(mut rest: &'a [u8]) -> Option<Self> {
         let (kind, database) = (*rest.split_off_first()?, take_database(&mut rest)?);
-        let is_brief = kind & BRIEF != 0;
+        let (is_brief, mut member) = (kind & BRIEF != 0, None);
         let kind = match kind & !BRIEF {
             TRANSACTION => Kind::Transaction,
             COMMAND | MOVE => Kind::Command,
+            MEMBER => {
+                let slot = u16::from_le_bytes(generation_proto::wire::take_array(&mut rest)?);
+                let connection = u64::from_le_bytes(generation_proto::wire::take_array(&mut rest)?);
+                member = Some(Member { slot, connection });
+                Kind::Command
+            }
             LOAD => Kind::Load,
             BLOCK => Kind::Block(Watches::take(&mut rest)?),
             _ => return None,
@@ -690,6 +733,7 @@ impl<'a> Parsed<'a> {
             database,
             kind,
             is_brief,
+            member,
             rest,
         })
     }
@@ -796,6 +840,7 @@ impl<'a> UnitResult<'a> {
                 (3, &slot[..])
             }
         };
+        out.reserve(5 + bytes.len());
         out.push(kind);
         put_string(out, bytes);
     }

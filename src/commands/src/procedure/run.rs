@@ -3,6 +3,9 @@
 //! A *brief read* is a unit that its gateway could also send as a request of its own. The results of a procedure that writes are logged, so
 //! the procedure ends before a brief read that turns out to have a long reply, or to need more than one slice. If only such reads have run,
 //! nothing is logged, and it ends after the long reply instead.
+//!
+//! A *batch* is a procedure whose units, its *members*, have slots and connections of their own. No member may hold up the
+//! others, so the batch ends before one that would wait or pause, or that has a long reply.
 
 mod following;
 
@@ -315,6 +318,7 @@ impl Runner {
             run,
             bytes: source,
             program,
+            is_batch: false,
         };
         let has_ended = slice.units();
         let work = slice.calls.work;
@@ -425,6 +429,7 @@ struct Slice<'a> {
     calls: Calls<'a>,
     bytes: &'a [u8],
     program: Program<'a>,
+    is_batch: bool,
 }
 
 impl<'a> Slice<'a> {
@@ -440,6 +445,7 @@ impl<'a> Slice<'a> {
             };
             let halt = match ended {
                 Ok(true) => continue,
+                Ok(false) if self.is_batch => Halt::NotBrief,
                 Ok(false) => return false,
                 Err(halt) => halt,
             };
@@ -486,6 +492,12 @@ impl<'a> Slice<'a> {
         let parsed = Parsed::new(unit).ok_or_else(Halt::malformed)?;
         (self.calls.database, self.calls.is_brief) = (parsed.database, parsed.is_brief);
         self.run.may_have_written |= !parsed.is_brief;
+        if let Some(member) = parsed.member {
+            (self.calls.slot, self.is_batch) = (Some(member.slot), true);
+            if !self.calls.draft.admit_member(member) {
+                return Err(Halt::NotBrief);
+            }
+        }
         let is_block = match parsed.kind {
             _ if self.program.is_followers => return self.begin_following(parsed),
             Kind::Transaction => {
@@ -824,6 +836,9 @@ impl<'a> Slice<'a> {
                 return Err(Halt::NotBrief);
             }
             self.run.has_paused = true;
+        }
+        if len > FULL_RESULT_BYTES && self.is_batch {
+            return Err(Halt::NotBrief);
         }
         self.calls.draft.keep()?;
         self.calls.work += len / 16;

@@ -36,7 +36,7 @@ use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_proto::shares::Holder;
 use generation_redis::{
-    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Memory, Node, Port, Sharing, State,
+    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Memory, Node, Port, Sender, Sharing, State,
 };
 use rustls::{ServerConfig, ServerConnection};
 
@@ -746,6 +746,11 @@ impl Host for NodeHost<'_> {
 
     fn may_read(&self, connection: ConnectionId, database: u8, key: &[u8]) -> bool {
         self.service.may_read(self.peers.client(connection), database, key)
+    }
+
+    fn sender(&self, connection: ConnectionId, database: u8) -> Option<Sender> {
+        self.service
+            .sender(self.peers.connections[connection].client?.0, database)
     }
 
     fn authority(&self) -> Authority {

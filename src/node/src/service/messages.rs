@@ -1,13 +1,17 @@
-//! Access control and rate limits for what a Redis client does without a request: publishing, subscribing, and closing connections.
+//! Access control and rate limits for what a Redis client does without a request of its own: joining a batch,
+//! publishing, subscribing, and closing connections.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Instant;
 
 use generation_access::Permission;
 use generation_env::types::mesh::Spent;
 use generation_proto::keyspace::databases_in;
+use generation_redis::Sender;
 
 use super::Service;
+use super::access::Caller;
 use super::clients::{ClientId, Frontend};
 use super::principal::Principal;
 
@@ -56,6 +60,17 @@ impl Service {
             .into_iter()
             .map(|(prefix, databases)| (databases, prefix.to_vec()))
             .collect()
+    }
+
+    /// Describes a client whose commands on a database may join batches. One with a rate limit pays request by request.
+    pub(crate) fn sender(&self, client: ClientId, database: u8) -> Option<Sender> {
+        let client = self.clients.get(client)?;
+        (client.principal.ended.is_none() && !client.account.allowance.is_limited()).then(|| Sender {
+            identity: Rc::as_ptr(&client.account).addr(),
+            is_restricted: !client.principal.grants.in_database(database).is_unrestricted(),
+            is_sticky: client.is_sticky,
+            connection: Caller::connection_at(client.remote),
+        })
     }
 
     /// Whether a client may read a key.

@@ -86,13 +86,16 @@ pub(super) struct Queued {
     pub(super) is_long: bool,
     /// It is a native request, whose client learns of a lack of room from the answer's head.
     pub(super) is_load: bool,
+    /// Its units after the first, if it is a batch. Each counts as a request of its own.
+    pub(super) batched: u16,
 }
 
 impl Queued {
+    /// The keys whose lock it waits for. A batch has none, because it ends before a member whose slot is locked.
     fn scope(&self) -> Scope {
         Scope {
             slot: self.slot.unwrap_or_default(),
-            databases: self.databases,
+            databases: if self.batched == 0 { self.databases } else { 0 },
         }
     }
 }
@@ -182,9 +185,10 @@ impl Procedures {
             .queues
             .entry(shard)
             .or_insert_with(|| Queue::new(Lines::new(Rc::clone(&self.queued))));
+        let requests = 1 + usize::from(procedure.batched);
         match queue.lines.push(procedure, self.queue_limit_bytes) {
             Some(refused) => replies.busy(refused.origin),
-            None => queue.arrived += 1,
+            None => queue.arrived += requests,
         }
     }
 
@@ -467,7 +471,7 @@ impl Procedures {
             queue.round = Some(Box::new(round));
             return;
         }
-        member.close_entry((now, cx.executor.time.now_ms), round.landings, round.chained);
+        member.close_entry((now, cx.executor.time.now_ms), round.landings, round.extra);
         if round.loan_bytes > 0 {
             cx.budgets.borrow(shard, round.loan_bytes, now);
         }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use generation_env::types::ids::CoreId;
 use generation_proto::request::Scope;
 use generation_proto::{Operation, Request};
+use generation_redis::procedure::batch_len;
 
 use super::parts::Parts;
 use super::router::Router;
@@ -43,7 +44,10 @@ impl StickyRequests {
         let database = request.options.database;
         if let Operation::Job(procedure) = request.operation {
             if let Some(slot) = procedure.slot {
-                self.count(router.shard_of_slot(slot), 1);
+                self.count(
+                    router.shard_of_slot(slot),
+                    batch_len(procedure.program).unwrap_or(1) as u32,
+                );
             }
             return;
         }

@@ -460,8 +460,9 @@ impl<K> Proposer<K> {
         machine.writing(|machine, history| Some(work(&mut self.writer.page(machine, history)?)))
     }
 
-    /// Adds the backlog to the open entry, in which these procedures have run, and proposes that.
-    pub(crate) fn close(&mut self, cx: &Context<'_>, procedures: Vec<Landing<K>>) {
+    /// Adds the backlog to the open entry, in which these procedures have run, and proposes that. Their batches
+    /// answer `batched` more requests.
+    pub(crate) fn close(&mut self, cx: &Context<'_>, procedures: Vec<Landing<K>>, batched: usize) {
         self.writer.add_procedures(procedures);
         if self.expire(cx.now) {
             (cx.wake)();
@@ -473,6 +474,7 @@ impl<K> Proposer<K> {
         self.follows_control = false;
         if open.is_needed() {
             self.flights.send_executed(cx, leader, open);
+            self.flights.count_batched(batched);
             self.beat.strike(Traffic::Writes, cx.now);
         } else {
             let index = cx.replica.machine().with(|machine| machine.executed_index());
@@ -648,7 +650,7 @@ impl<K> Proposer<K> {
                 page.entry.trim(applied.saturating_sub(budget_bytes.unwrap_or(applied)));
             });
         }
-        self.close(cx, Vec::new());
+        self.close(cx, Vec::new(), 0);
         if let Some(control) = self.writer.pop_if(|front| control.and(front.control).is_some()) {
             self.flights.send_control(cx, control);
             (self.follows_control, self.retry_at) = (true, None);

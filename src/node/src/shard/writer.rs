@@ -134,6 +134,15 @@ pub(crate) struct Landing<K> {
     pub(crate) reply: Reply,
 }
 
+/// The units of an entry's procedures beyond the first of each.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ExtraUnits {
+    /// Those of chains, which one client has sent together.
+    pub(crate) chained: usize,
+    /// Those of batches, each of which stands for a request.
+    pub(crate) batched: usize,
+}
+
 /// An entry that is being written.
 #[derive(Debug)]
 pub(crate) struct Open<K> {

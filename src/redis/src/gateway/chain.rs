@@ -46,7 +46,7 @@ pub(super) fn build(
         _ if shared.lacks(Feature::Procedures) && slot != NO_SLOT => return None,
         _ => 1,
     };
-    let (mut program, mut buffer) = (ProgramWriter::default(), BytesMut::new());
+    let (mut program, mut buffer) = (ProgramWriter::with_capacity(256), BytesMut::new());
     let (mut seq, mut count, mut needs_counts, mut has_write) = (first, 0, false, false);
     while let Some(entry) = pipeline.get(seq)
         && (count == 0 || (count < most && !entry.is_alone && program.len_bytes() + entry.size() <= MAX_BYTES))

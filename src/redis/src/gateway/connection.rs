@@ -1,5 +1,6 @@
 //! One connection: its input and flow control, and the start and the end of its pipeline's entries.
 
+mod batches;
 mod chains;
 mod describe;
 mod held;
@@ -531,7 +532,7 @@ impl Connection {
         self.pipeline.get(seq).is_some()
     }
 
-    /// Handles the end of a call that is not a round's.
+    /// Handles the end of a call that is neither a round's nor a batch's.
     #[inline]
     pub(super) fn call_ended(&mut self, call: Call, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
         // Clients look for another node only when their connection ends.
@@ -561,7 +562,7 @@ impl Connection {
             }
             Owner::Libraries => self.catalog_request_ended(reply, ending, shared),
             Owner::Nobody => {}
-            Owner::Round(_) => unreachable!("invariant: the gateway hands those to the rounds"),
+            Owner::Round(_) | Owner::Batch(_) => unreachable!("invariant: the gateway ends those itself"),
         }
     }
 
@@ -658,6 +659,9 @@ impl Connection {
                 overlaps && matches!(previous.state, State::Started)
             })
         {
+            if entry.may_batch && self.fits_batch(entry, shared) {
+                return self.await_batch(seq, shared);
+            }
             let (slot, next) = (entry.slot, entry.next);
             let deadline = if entry.is_late { shared.now } else { deadline };
             let may_chain = match entry.class {

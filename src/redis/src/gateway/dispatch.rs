@@ -395,7 +395,8 @@ impl Dispatcher<'_> {
         if let Some(other) = slots.find(|other| *other != slot) {
             return self.transfer(command, args, slot, other);
         }
-        let entry = queries::entry((command, args), (slot, database), self.pipeline.protocol, self.shared)?;
+        let mut entry = queries::entry((command, args), (slot, database), self.pipeline.protocol, self.shared)?;
+        entry.may_batch = command.spec().kind == Kind::Write && command.never_pauses(args);
         self.pipeline.push(entry);
         Ok(Progress::Taken)
     }

@@ -88,6 +88,11 @@ pub trait Host {
         false
     }
 
+    /// Describes a connection whose commands on a database may share a request with others.
+    fn sender(&self, _id: ConnectionId, _database: u8) -> Option<Sender> {
+        None
+    }
+
     /// Who decides the settings that all nodes share.
     fn authority(&self) -> Authority {
         Authority::Node
@@ -114,6 +119,19 @@ pub enum Authority {
     Files,
     /// This node, which is the only one.
     Node,
+}
+
+/// The properties of a connection that decide which others it may share a request with.
+#[derive(Debug, Clone, Copy)]
+pub struct Sender {
+    /// A number that exactly the open connections of one identity have. Only its equality means anything.
+    pub identity: usize,
+    /// Some keys are denied to it, so its requests must carry its own grants and address.
+    pub is_restricted: bool,
+    /// Its requests count towards the shards' leader affinity.
+    pub is_sticky: bool,
+    /// The number under which a shard credits it with the jobs that it takes.
+    pub connection: u64,
 }
 
 /// Whether the changes of a database in a shard are followed.

@@ -42,7 +42,7 @@ pub(super) enum State {
     Held(Submission),
     HeldProcedure(Box<Unit>),
     Started,
-    /// In a chain, and held again if the chain does not run it.
+    /// In a chain or batch, and held again if that does not run it.
     Chained(Submission),
     ChainedProcedure(Box<Unit>),
     Split(Box<Split>),
@@ -78,6 +78,7 @@ impl State {
 }
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Entry {
     pub(super) state: State,
     pub(super) render: Render,
@@ -90,6 +91,8 @@ pub(super) struct Entry {
     pub(super) skips_chains: bool,
     /// The most units of a chain that it leads.
     pub(super) max_chain_len: u16,
+    /// It joins a [batch](super::batch), unless it leads a chain.
+    pub(super) may_batch: bool,
     /// Its predecessor timed out, so it gets one attempt.
     pub(super) is_late: bool,
     /// How often it has led a chain that ran nothing, or was read again with its predecessor.
@@ -121,6 +124,7 @@ impl Entry {
             is_alone: false,
             skips_chains: false,
             max_chain_len: u16::MAX,
+            may_batch: false,
             is_late: false,
             resends: 0,
             min_index: 0,

@@ -10,7 +10,7 @@ use crate::common::{Cluster, Mutant, guards_against, replication};
 const DISTANCE: Duration = Duration::from_millis(1);
 
 /// Three nodes with one shard, and its leader. Database 1 is unsharded.
-fn cluster(format: u8) -> (Cluster, usize) {
+pub(crate) fn cluster(format: u8) -> (Cluster, usize) {
     let mut setup = NodeSetup {
         cores: 1,
         shards: 1,
@@ -36,19 +36,19 @@ fn cluster(format: u8) -> (Cluster, usize) {
 }
 
 /// A connection whose node has opened its session.
-fn connect(sim: &mut Sim, node: usize, database: u8) -> RespConnection {
+pub(crate) fn connect(sim: &mut Sim, node: usize, database: u8) -> RespConnection {
     let connection = RespConnection::open(sim, 0, node, 0);
     replies(sim, connection, 1);
     call(sim, connection, &[format!("SELECT {database}"), "DEL none".to_owned()]);
     connection
 }
 
-fn send(sim: &mut Sim, connection: RespConnection, commands: &[String]) {
+pub(crate) fn send(sim: &mut Sim, connection: RespConnection, commands: &[String]) {
     let commands: Vec<Vec<_>> = commands.iter().map(|command| command.split(' ').collect()).collect();
     connection.send_all(sim, &commands);
 }
 
-fn replies(sim: &mut Sim, connection: RespConnection, count: usize) -> Vec<Resp> {
+pub(crate) fn replies(sim: &mut Sim, connection: RespConnection, count: usize) -> Vec<Resp> {
     let mut next = || {
         sim.until(|sim| {
             let reply = connection.reply(sim);
@@ -59,7 +59,7 @@ fn replies(sim: &mut Sim, connection: RespConnection, count: usize) -> Vec<Resp>
     (0..count).map(|_| next()).collect()
 }
 
-fn call(sim: &mut Sim, connection: RespConnection, commands: &[String]) -> Vec<Resp> {
+pub(crate) fn call(sim: &mut Sim, connection: RespConnection, commands: &[String]) -> Vec<Resp> {
     send(sim, connection, commands);
     replies(sim, connection, commands.len())
 }

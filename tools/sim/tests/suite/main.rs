@@ -4,6 +4,7 @@ mod affinity;
 mod backups;
 mod bad_input;
 mod bad_peers;
+mod batches;
 mod beat;
 mod broken_links;
 mod catch_up;

@@ -51,6 +51,23 @@ pub(in crate::procedure) struct Sliced {
     events: Option<(Edits, OwnedArgs)>,
 }
 
+#[inline]
+fn has_short_arguments(args: Args<'_>) -> bool {
+    args.len() <= WINDOW && args.len_bytes() <= SHORT_BYTES
+}
+
+impl Command {
+    /// Whether the function of a write runs in one piece, whatever its keys hold.
+    #[inline]
+    pub fn never_pauses(self, args: Args<'_>) -> bool {
+        match self.spec().price {
+            Price::Short => has_short_arguments(args),
+            Price::Counted => args.len() == 2 && has_short_arguments(args),
+            Price::Long => false,
+        }
+    }
+}
+
 impl Function {
     #[inline]
     fn keys(self, args: Args<'_>, database: u8) -> Vec<(u8, &[u8], Access)> {
@@ -63,13 +80,10 @@ impl Function {
     /// The budget with which it is tried in one piece, if it is.
     #[inline]
     fn budget(self, args: Args<'_>) -> Option<usize> {
-        let spec = self.command?.spec();
-        match spec.price {
-            _ if args.len() > WINDOW || args.len_bytes() > SHORT_BYTES => None,
-            _ if spec.kind == Kind::Read => Some(SHORT_WORK),
-            Price::Short => Some(usize::MAX),
-            Price::Counted => (args.len() == 2).then_some(usize::MAX),
-            Price::Long => None,
+        let command = self.command?;
+        match command.spec().kind {
+            Kind::Read => has_short_arguments(args).then_some(SHORT_WORK),
+            _ => command.never_pauses(args).then_some(usize::MAX),
         }
     }
 

@@ -42,12 +42,8 @@ impl Caller {
         let grants = || databases_in(databases).map(|database| principal.grants.in_database(database));
         let mut out = Vec::with_capacity(12 + principal.name.len());
         if names_connection {
-            let hash = match remote.ip() {
-                IpAddr::V4(ip) => mix(remote.port().into(), &ip.octets()),
-                IpAddr::V6(ip) => mix(remote.port().into(), &ip.octets()),
-            };
             out.put_slice(&CONNECTION);
-            out.put_u64_le(hash);
+            out.put_u64_le(Self::connection_at(remote));
         }
         put_string(&mut out, principal.name.as_bytes());
         if grants().all(generation_access::Grants::is_unrestricted) {
@@ -65,6 +61,14 @@ impl Caller {
         out
     }
 
+    /// The number that stands for the connection of a client with this address.
+    pub(in crate::service) fn connection_at(remote: SocketAddr) -> u64 {
+        match remote.ip() {
+            IpAddr::V4(ip) => mix(remote.port().into(), &ip.octets()),
+            IpAddr::V6(ip) => mix(remote.port().into(), &ip.octets()),
+        }
+    }
+
     /// Removes the connection from what was appended to a procedure. Before format 8, all connections are 0.
     pub(in crate::service) fn take_connection(bytes: &mut Bytes) -> u64 {
         if !bytes.starts_with(&CONNECTION) {
@@ -76,7 +80,11 @@ impl Caller {
 
     /// Whom the jobs are credited to that a connection of an identity takes.
     pub(in crate::service) fn claimant(name: &str, connection: u64) -> Claimant {
-        let identity = mix(0, name.as_bytes());
+        Self::claimant_of(mix(0, name.as_bytes()), connection)
+    }
+
+    /// The claimant for a connection of the identity with this hash.
+    pub(in crate::service) const fn claimant_of(identity: u64, connection: u64) -> Claimant {
         Claimant {
             identity,
             connection: identity ^ connection,

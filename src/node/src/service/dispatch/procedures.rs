@@ -12,7 +12,9 @@ use generation_proto::overload::latest_start;
 use generation_proto::procedure::Procedure;
 use generation_proto::{Frame, Status};
 use generation_redis::libraries;
-use generation_redis::procedure::{follower, is_followers, is_retry, program_of_load, program_of_load_piece, units_in};
+use generation_redis::procedure::{
+    batch_len, follower, is_followers, is_retry, program_of_load, program_of_load_piece, units_in,
+};
 
 use super::{Admitted, Dispatcher};
 use crate::service::access::Caller;
@@ -93,6 +95,7 @@ impl Dispatcher<'_, '_> {
                 need: None,
                 is_long: false,
                 is_load: false,
+                batched: batch_len(procedure.program).map_or(0, |len| len.saturating_sub(1) as u16),
             };
             self.procedures.submit(shard, queued, self.replies);
         }
@@ -134,6 +137,7 @@ impl Dispatcher<'_, '_> {
                 need: None,
                 is_long: false,
                 is_load: true,
+                batched: 0,
             };
             self.procedures.submit(Some(shard), queued, self.replies);
         }

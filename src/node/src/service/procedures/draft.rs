@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
+use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS, Scope};
 use generation_engine::databases::KeyRole;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Claim, Cursor, DATABASES, Held, Misfit, Need, Pages, Shard, Unit};
@@ -11,7 +11,9 @@ use generation_env::types::stats::NodeStats;
 use generation_env::types::time::ShardTime;
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
-use generation_redis::procedure::{Access as KeyAccess, Draft, Keyspace, Listing, LongString, out_of_memory, stopped};
+use generation_redis::procedure::{
+    Access as KeyAccess, Draft, Keyspace, Listing, LongString, Member, out_of_memory, stopped,
+};
 
 use super::Queued;
 use crate::cluster::databases::KnownDatabases;
@@ -368,6 +370,19 @@ impl Draft for ProcedureDraft<'_, '_> {
     fn may_be_written_after(&self, database: u8, key: &[u8], index: u64) -> bool {
         let entry = self.entry.as_ref();
         entry.is_none_or(|entry| entry.machine.shard().may_be_written_after(database, key, index))
+    }
+
+    fn admit_member(&mut self, Member { slot, connection }: Member) -> bool {
+        let Queued {
+            databases, claimant, ..
+        } = *self.procedure;
+        self.work
+            .unit
+            .set_claimant(Caller::claimant_of(claimant.identity, connection));
+        self.entry.as_ref().is_some_and(|entry| {
+            let shard = entry.machine.shard();
+            shard.ownership().has(slot) && !shard.is_scope_locked(Scope { slot, databases })
+        })
     }
 
     fn admit_to_reserve(&mut self) {

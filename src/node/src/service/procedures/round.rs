@@ -31,7 +31,7 @@ use crate::service::execute::BULK_BYTES;
 use crate::shard::entry::Entry;
 use crate::shard::group::{Refused, Token};
 use crate::shard::timing::Described;
-use crate::shard::writer::{Landing, Page};
+use crate::shard::writer::{ExtraUnits, Landing, Page};
 
 /// Procedures of a round, and the bytes of their results after which it takes no more.
 const MAX_PROCEDURES: usize = 1_024;
@@ -62,8 +62,7 @@ pub(super) struct Turn<'a, 'b, 's> {
 #[derive(Default)]
 pub(super) struct Round {
     pub(super) landings: Vec<Landing<Token>>,
-    /// The units of those procedures beyond the first of each.
-    pub(super) chained: u64,
+    pub(super) extra: ExtraUnits,
     result_bytes: usize,
     /// When its first procedure came, and what that has written.
     first: Option<(Instant, Option<Described>)>,
@@ -263,18 +262,21 @@ impl Round {
                 if running.procedure.is_load && statuses(&finished.results).contains(&Status::OutOfMemory) {
                     landing.reply = Reply::Atomic(Answer::of_no_room());
                 }
+                let extra = finished.units.saturating_sub(1);
+                let batched = extra.min(running.procedure.batched);
                 *if landing.ordinal.is_some() {
                     &mut executor.stats.writes
                 } else {
                     &mut executor.stats.reads
-                } += 1;
+                } += 1 + u64::from(batched);
                 if (landing.ordinal.is_none() && finished.is_hint())
                     || (active(Mutant::WaiterAnsweredEarly) && is_blocking_pop(running.run.program()))
                 {
                     answer_at_once(running.procedure.origin, finished, executor.replies);
                 } else {
                     self.result_bytes += finished.results.len();
-                    self.chained += u64::from(finished.units.saturating_sub(1));
+                    self.extra.chained += usize::from(extra - batched);
+                    self.extra.batched += usize::from(batched);
                     self.landings.push(landing);
                 }
             }

@@ -7,7 +7,7 @@ use generation_engine::format::{self, Feature};
 use super::Member;
 use crate::shard::group::Token;
 use crate::shard::proposer::Proposer;
-use crate::shard::writer::{Landing, Page};
+use crate::shard::writer::{ExtraUnits, Landing, Page};
 
 impl Member {
     /// Whether all of the shard's replicas know long units, and leave it to their leader to check that a procedure fits.
@@ -53,16 +53,22 @@ impl Member {
         }
     }
 
-    /// Adds the other writes that wait to the open entry, in which these procedures have run, and ends it. `chained` counts their
-    /// units beyond the first of each.
-    pub(crate) fn close_entry(&mut self, (now, now_ms): (Instant, u64), procedures: Vec<Landing<Token>>, chained: u64) {
+    /// Adds the other writes that wait to the open entry, in which these procedures have run, and ends it.
+    pub(crate) fn close_entry(
+        &mut self,
+        (now, now_ms): (Instant, u64),
+        procedures: Vec<Landing<Token>>,
+        extra: ExtraUnits,
+    ) {
         match self {
             Self::Elsewhere => {}
             Self::Standalone(standalone) => standalone.close(now, procedures),
             Self::Group(group) => {
-                group.meter.count(procedures.len() as u64);
-                group.meter.count_chained(chained);
-                group.proposing((now, now_ms), |proposer, cx| proposer.close(cx, procedures));
+                group.meter.count((procedures.len() + extra.batched) as u64);
+                group.meter.count_chained(extra.chained as u64);
+                group.proposing((now, now_ms), |proposer, cx| {
+                    proposer.close(cx, procedures, extra.batched)
+                });
             }
         }
     }

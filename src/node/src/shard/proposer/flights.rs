@@ -28,6 +28,8 @@ struct Flight<K> {
     index: Option<u64>,
     len_bytes: usize,
     landings: Vec<Landing<K>>,
+    /// The requests that it answers beyond one for each landing.
+    batched: usize,
     arrival: Arrival,
     ahead_bytes: usize,
     queued: Queueing,
@@ -193,6 +195,13 @@ impl<K> Flights<K> {
         );
     }
 
+    /// Notes that the last entry answers so many more requests than it has landings.
+    pub(super) fn count_batched(&mut self, batched: usize) {
+        if let Some(flight) = self.flying.back_mut() {
+            flight.batched = batched;
+        }
+    }
+
     /// Proposes a change of the configuration.
     pub(super) fn send_control(&mut self, cx: &Context<'_>, control: Gathered<K>) {
         let time_ms = cx.replica.machine().with(|machine| machine.shard().shard_time_ms());
@@ -233,7 +242,7 @@ impl<K> Flights<K> {
             };
             match outcome {
                 Outcome::Applied { log_id, replies } => {
-                    let answered = applied.map_or(0, |(_, answered)| answered) + flight.landings.len();
+                    let answered = applied.map_or(0, |(_, answered)| answered) + flight.landings.len() + flight.batched;
                     applied = Some((flight.proposed, answered));
                     self.mishaps += u64::from(flight.index.is_some_and(|index| index != log_id.index));
                     let commit = Commit {
@@ -284,6 +293,7 @@ impl<K> Flights<K> {
         queued: Queueing,
     ) {
         self.flying.push_back(Flight {
+            batched: 0,
             number: self.next,
             index,
             len_bytes,

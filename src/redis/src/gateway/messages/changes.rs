@@ -117,7 +117,7 @@ impl Messages {
         let entries = match call.owner {
             Owner::Entry(seq) | Owner::Part(seq) => seq..=seq,
             Owner::Chain(first, _) => first..=u64::MAX,
-            Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
+            Owner::Batch(_) | Owner::Round(_) | Owner::Task(_) | Owner::Libraries | Owner::Nobody => return,
         };
         // The reads of a legacy round have no reply of their own, so those of other commands say nothing about them.
         let index = if self.supports(Feature::Procedures) {
@@ -147,7 +147,9 @@ impl Messages {
         if !call.request.is_write() || meta.status() != Some(Status::Ok) {
             return;
         }
-        self.tracking.written(call.connection, (meta.shard, meta.version));
+        if !matches!(call.owner, Owner::Batch(_)) {
+            self.tracking.written(call.connection, (meta.shard, meta.version));
+        }
         let (limits, wanted) = (cx.limits, self.events.labelled);
         let request = self.is_labelling().then(|| call.request.decode(&limits).ok());
         let Some(request) = request.flatten() else { return };

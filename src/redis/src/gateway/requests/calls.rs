@@ -38,6 +38,8 @@ pub(crate) enum Owner {
     Entry(u64),
     /// So many entries of one slot, from this one on.
     Chain(u64, usize),
+    /// The members of the batch with this key, which may be of other connections too.
+    Batch(usize),
     /// A part of an entry that was split.
     Part(u64),
     /// The connection's task, for this shard.
@@ -48,6 +50,13 @@ pub(crate) enum Owner {
     Round(u16),
     /// Nobody: it only lets a shard forget the replies that its session has kept.
     Nobody,
+}
+
+/// An entry that waits to join a batch.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::gateway) struct Candidate {
+    pub(in crate::gateway) connection: ConnectionId,
+    pub(in crate::gateway) seq: u64,
 }
 
 /// Where a call goes.
@@ -92,6 +101,7 @@ pub(crate) struct Call {
 pub(crate) struct Calls {
     slab: Slab<Call>,
     requests: Vec<(ConnectionId, Submission)>,
+    candidates: Vec<Candidate>,
     waiting: BinaryHeap<Reverse<(Instant, usize)>>,
     /// `None` on a standalone node, where no write is ever in doubt.
     sessions: Option<Sessions>,
@@ -106,6 +116,7 @@ impl Calls {
         Self {
             slab: Slab::new(),
             requests: Vec::new(),
+            candidates: Vec::new(),
             waiting: BinaryHeap::new(),
             sessions: node.is_replicated.then(|| Sessions::new(node.shards, node.seed)),
             pacing: Pacing::default(),
@@ -123,6 +134,15 @@ impl Calls {
 
     pub(crate) fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
         &mut self.requests
+    }
+
+    /// The entries whose calls start when the turn has read all its commands.
+    pub(in crate::gateway) const fn candidates(&mut self) -> &mut Vec<Candidate> {
+        &mut self.candidates
+    }
+
+    pub(in crate::gateway) const fn has_candidates(&self) -> bool {
+        !self.candidates.is_empty()
     }
 
     #[inline]
@@ -212,7 +232,7 @@ impl Calls {
             Ending::Executed
         } else {
             let call = &self.slab[key];
-            let may_retry = matches!(call.owner, Owner::Round(_)) || !is_abandoned(call.connection);
+            let may_retry = matches!(call.owner, Owner::Round(_) | Owner::Batch(_)) || !is_abandoned(call.connection);
             self.unsettled(key, reply, now, may_retry)?
         };
         let call = self.slab.remove(key);
@@ -396,6 +416,8 @@ impl Calls {
                 attempt.may_resend(is_write, session.is_some())
             }
         };
+        // The reason for refusing a batch may concern only one member, so each goes on by itself.
+        let may_retry = may_retry && (call.is_in_doubt || !matches!(call.owner, Owner::Batch(_)));
         if is_transient && may_retry && now < call.deadline {
             let backoff = (FIRST_PAUSE * (1 << call.attempts.min(10))).min(LONGEST_PAUSE);
             let asked = Duration::from_millis(reply.options.retry_after_ms.unwrap_or(0).into());
