@@ -6,6 +6,7 @@
 
 mod cache;
 mod convert;
+mod copies;
 mod counts;
 mod library;
 mod registration;
@@ -21,6 +22,7 @@ use generation_lua::{Event, Machine, Stack};
 
 pub use self::cache::{CACHE_BYTES, ScriptOwner, Tenure};
 pub use self::cache::{ScriptCache, Sharing};
+pub use self::copies::CoreScripts;
 pub use self::registration::Function;
 pub use self::source::{Digest, Script};
 use self::task::Host;

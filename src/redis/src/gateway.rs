@@ -536,6 +536,7 @@ impl Gateway {
         {
             self.follow_recorder();
         }
+        self.shared.scripts.refresh();
         self.tick_uploads();
         self.shared.config.board.resume_session_reads(self.shared.now);
         let granted: usize = self.ticked.iter().map(|id| self.connections[*id].granted_bytes()).sum();

@@ -17,7 +17,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use siphasher::sip::SipHasher13;
@@ -79,6 +79,8 @@ pub struct Sharing {
 #[derive(Debug, Clone)]
 pub struct ScriptCache {
     scripts: Arc<RwLock<Scripts>>,
+    /// Grows whenever scripts are dropped, which outdates the [cores' copies](super::CoreScripts).
+    epoch: Arc<AtomicU64>,
     max_bytes: usize,
 }
 
@@ -218,6 +220,7 @@ impl ScriptCache {
     pub(crate) fn within(max_bytes: usize) -> Self {
         Self {
             scripts: Arc::default(),
+            epoch: Arc::default(),
             max_bytes,
         }
     }
@@ -285,6 +288,7 @@ impl ScriptCache {
         }
         while (scripts.count > MAX_SCRIPTS || scripts.bytes > self.max_bytes) && scripts.evict(self.max_bytes).is_some()
         {
+            self.epoch.fetch_add(1, Ordering::Release);
         }
         script
     }
@@ -292,6 +296,7 @@ impl ScriptCache {
     /// Drops the scripts of this node that belong to nobody but `owner`.
     pub fn drop_part(&self, owner: ScriptOwner) {
         let mut scripts = self.scripts.write().unwrap_or_else(PoisonError::into_inner);
+        self.epoch.fetch_add(1, Ordering::Release);
         for tenure in [Tenure::Passing, Tenure::Loaded] {
             while scripts.drop_oldest((tenure, owner)).is_some() {}
         }
@@ -306,8 +311,13 @@ impl ScriptCache {
         let mut scripts = self.scripts.write().unwrap_or_else(PoisonError::into_inner);
         let old = std::mem::take(&mut *scripts);
         scripts.flushes = old.flushes.max(flushes);
+        self.epoch.fetch_add(1, Ordering::Release);
         // The scripts are freed after the lock is released.
         drop(scripts);
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
     }
 
     fn flushes(&self) -> u64 {
@@ -410,5 +420,33 @@ mod tests {
             .digest;
         old.answer(&restarted.announce_flush().0.message);
         assert!(old.get(digest.as_bytes()).is_none());
+    }
+
+    #[test]
+    fn a_core_uses_its_copy_until_the_node_drops_a_script() {
+        let (cache, owner) = (ScriptCache::within(12), ScriptOwner::of(None));
+        let mut core = crate::script::CoreScripts::new(cache.clone());
+        let script = || Script::new(b"return 1").unwrap();
+        let digest = script().digest;
+        let drops: [&dyn Fn(); 3] = [&|| cache.clear(), &|| cache.drop_part(owner), &|| {
+            cache.adopt(b"return 2", owner);
+            cache.adopt(b"return 3", owner);
+        }];
+        for drop_script in drops {
+            core.insert(script(), owner, Tenure::Loaded);
+            let copy = Arc::clone(core.get(digest.as_bytes()).unwrap());
+            assert!(!Arc::ptr_eq(&copy, &cache.get(digest.as_bytes()).unwrap()));
+            core.insert(script(), owner, Tenure::Passing);
+
+            // A lookup in the node's cache would find nothing meanwhile.
+            let hidden = std::mem::take(&mut *cache.scripts.write().unwrap());
+            assert!(core.get(digest.as_bytes()).is_some());
+            assert!(Arc::ptr_eq(&copy, &core.insert(script(), owner, Tenure::Passing)));
+            assert_eq!(cache.size(), (0, 0));
+            *cache.scripts.write().unwrap() = hidden;
+
+            drop_script();
+            assert!(core.get(digest.as_bytes()).is_none());
+        }
     }
 }

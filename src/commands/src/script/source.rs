@@ -98,7 +98,7 @@ impl Flags {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Script {
     pub digest: Digest,
     source: Vec<u8>,

@@ -18,7 +18,7 @@ use crate::config::{Config, Node};
 use crate::parser::Args;
 use crate::plan::Context;
 use crate::procedure::program::Unit;
-use crate::script::{Clock, Interpreter};
+use crate::script::{Clock, CoreScripts, Interpreter};
 use crate::value::Protocol;
 
 /// The work on scripts after which a turn starts no more of it, in Lua instructions.
@@ -103,6 +103,7 @@ pub(super) struct Shared {
     pub(super) legacy_procedures: Vec<LegacyProcedure>,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
+    pub(super) scripts: CoreScripts,
     /// Compiles new scripts.
     pub(super) interpreter: Interpreter,
     /// The interpreter's count at the start of this turn.
@@ -128,6 +129,7 @@ impl Shared {
             requests: Requests::new(&node, now),
             messages: Messages::new(&config, &node),
             discovery: Discovery::new(node.id, config.endpoints.clone()),
+            scripts: CoreScripts::new(config.scripts.clone()),
             interpreter: Interpreter::new(Rc::clone(&clock)),
             introspection: Introspection::new(node.cores, clock, now, unix_ms),
             counters: Counters::default(),

@@ -20,15 +20,11 @@ impl Dispatcher<'_> {
     /// The script that `EVAL` or one of its variants names.
     pub(super) fn script(&mut self, command: Command, args: Args<'_>) -> Result<Arc<Script>, Error> {
         counted_keys(args)?;
-        match command {
-            Command::Eval | Command::EvalRo => self.load_script(args.at(1), Tenure::Passing),
-            _ => self
-                .shared
-                .config
-                .scripts
-                .get(args.at(1))
-                .ok_or(Error::new("NOSCRIPT No matching script. Please use EVAL.")),
+        if matches!(command, Command::Eval | Command::EvalRo) {
+            return self.load_script(args.at(1), Tenure::Passing);
         }
+        let script = self.shared.scripts.get(args.at(1)).cloned();
+        script.ok_or(Error::new("NOSCRIPT No matching script. Please use EVAL."))
     }
 
     /// Asks for the scripts and functions that these commands name and this core lacks. Returns whether they must be
@@ -47,7 +43,8 @@ impl Dispatcher<'_> {
             };
             args.from(first).take(count)
         });
-        let request = self.shared.config.scripts.request_missing(named);
+        let unknown = named.filter(|hex| self.shared.scripts.get(hex).is_none());
+        let request = self.shared.config.scripts.request_missing(unknown);
         // A request that is full has not looked at all commands.
         has_calls |= request.is_some();
         request.is_some_and(|request| !self.client.fetched.scripts && self.share(&request, None))
@@ -133,10 +130,11 @@ impl Dispatcher<'_> {
     fn load_script(&mut self, source: &[u8], tenure: Tenure) -> Result<Arc<Script>, Error> {
         let script = Script::new(source)?;
         self.shared.work += source.len() / 2;
-        if self.shared.config.scripts.get(script.digest.as_bytes()).is_none() {
+        if self.shared.scripts.get(script.digest.as_bytes()).is_none() {
             self.shared.interpreter.check(&script)?;
         }
-        Ok(self.shared.config.scripts.insert(script, self.owner(), tenure))
+        let owner = self.owner();
+        Ok(self.shared.scripts.insert(script, owner, tenure))
     }
 
     fn owner(&self) -> ScriptOwner {
