@@ -10,6 +10,7 @@ pub mod calls;
 mod element;
 pub mod events;
 pub mod follower;
+pub mod moves;
 pub mod numbered;
 pub mod parcels;
 pub mod program;
@@ -18,6 +19,7 @@ pub mod query;
 mod run;
 #[cfg(test)]
 mod tests;
+pub mod transfer;
 mod uses;
 
 use std::rc::Rc;
@@ -136,6 +138,11 @@ pub trait Draft {
     /// unit has locked that.
     fn admit_member(&mut self, _member: Member) -> bool {
         false
+    }
+
+    /// Executes a step of a move between shards as a part of the current unit, and returns its reply.
+    fn move_step(&mut self, _database: u8, _step: moves::MoveStep<'_>) -> Result<i64, String> {
+        Err(NEEDS_UPGRADE.to_owned())
     }
 
     /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.

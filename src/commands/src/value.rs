@@ -55,6 +55,12 @@ pub enum ErrorKind {
 pub const EMPTY_KEY: &str = "ERR the empty key cannot be written: it is always absent";
 
 impl Error {
+    /// The error that an encoded reply is, if it is one.
+    pub fn of_reply(reply: &[u8]) -> Option<Self> {
+        let text = reply.strip_prefix(b"-")?.trim_ascii_end();
+        Some(String::from_utf8_lossy(text).into_owned().into())
+    }
+
     pub const SYNTAX: Self = Self::new("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Self = Self::new("ERR value is not an integer or out of range");
     pub(crate) const NOT_A_FLOAT: Self = Self::new("ERR value is not a valid float");

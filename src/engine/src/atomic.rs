@@ -220,6 +220,9 @@ impl<'a> Atomic<'a> {
             Request::Effects(Effects {
                 stage: Stage::Catalog, ..
             }) => Feature::Functions,
+            Request::Effects(Effects {
+                stage: Stage::Moves, ..
+            }) => Feature::RecordedMoves,
             Request::Effects(_) => Feature::LongUnits,
         }
     }

@@ -33,6 +33,7 @@ mod index;
 mod list;
 mod memo;
 mod memory;
+mod moves;
 mod progress;
 mod repack;
 mod segment;
@@ -68,6 +69,7 @@ pub use databases::Rule;
 pub use generation_mutants::{mutants, planted};
 pub use generation_proto::format;
 pub use memory::PlainChunk;
+pub use moves::{Departure, Moves};
 pub use progress::Progress;
 pub use repack::{IsSparse, Repack};
 pub use shard::{

@@ -10,6 +10,7 @@ mod flush;
 mod following;
 mod keyspace;
 mod long_units;
+mod moves;
 mod need;
 mod opened;
 mod ownership;
@@ -160,6 +161,7 @@ pub struct Shard {
     by_database: [DatabaseStats; DATABASES as usize],
     rules: Rules,
     catalog: Catalog,
+    moves: moves::HashedMoves,
     readers: Readers,
     ownership: Ownership,
     /// 0 exactly while it has the default.
@@ -214,6 +216,7 @@ impl Shard {
             by_database: Default::default(),
             rules: Rules::default(),
             catalog: Catalog::default(),
+            moves: moves::HashedMoves::default(),
             readers: Readers::default(),
             ownership: Ownership::default(),
             ownership_digest: 0,
@@ -819,6 +822,7 @@ impl Shard {
             has_databases: self.key_counts()[0].keys < self.store.len(),
             rules: self.rules.each,
             catalog: self.catalog.clone(),
+            moves: self.moves().clone(),
             ownership: self.ownership,
         })
     }

@@ -41,6 +41,8 @@ pub struct SnapshotHead {
     pub rules: [crate::Rule; crate::DATABASES as usize],
     /// The catalog.
     pub catalog: crate::Catalog,
+    /// The moves of keys from and to other shards.
+    pub moves: crate::Moves,
     /// Which slots the shard has.
     pub ownership: crate::split::Ownership,
 }

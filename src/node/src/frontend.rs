@@ -2,5 +2,6 @@
 
 pub(crate) mod bridge;
 pub(crate) mod quic;
+pub(crate) mod recovery;
 pub(crate) mod redis;
 mod unacknowledged;

@@ -40,6 +40,7 @@ use self::startup::{Groups, open_groups};
 use self::stop::Stop;
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
+use crate::frontend::recovery::MoveRecovery;
 use crate::frontend::redis::{RedisFrontend, RedisListener, SharedListener, draw_seed};
 use crate::service::{Moment, Service};
 use crate::shard::relocator::Relocator;
@@ -111,6 +112,7 @@ pub struct Core {
     connections: Connections,
     pipes: Option<Pipes>,
     redis: Option<Box<RedisFrontend>>,
+    recovery: MoveRecovery,
     listener: SharedListener,
     /// The front ends take turns to submit first, so that none starves another.
     first_frontend: u8,
@@ -190,6 +192,7 @@ impl Core {
             connections: Connections::new(config),
             pipes: config.bridge.clone().map(|bridge| Pipes::new(env.core(), bridge)),
             redis: None,
+            recovery: MoveRecovery::default(),
             first_frontend: 0,
             service: Service::new(config, (env.core(), env.cores()), &peers, shared, runner),
             control: groups.map(|groups| {
@@ -525,6 +528,7 @@ impl Core {
         self.clock.judge(verdict, &clock);
         self.service.set_clock_step(self.clock.held_ms());
         self.service.tick_watches(now);
+        self.recovery.tick(&mut self.service, now, stopping);
         if let Some(redis) = &mut self.redis {
             redis.tick(&mut self.service, now);
         }

@@ -14,6 +14,7 @@ use self::function::{Function, Sliced};
 use self::keyspace::Walk;
 use self::pieces::{Origin, Pieces};
 use super::events::Log;
+use super::moves::MoveStep;
 use super::program::Asks;
 use super::{Draft, stopped};
 use crate::about;
@@ -21,6 +22,7 @@ use crate::collections::fiber::SpareStack;
 use crate::collections::pace::SLICE_WORK;
 use crate::collections::{Access, load};
 use crate::command::{Change, Command, Flags, Kind, selected, unknown};
+use crate::notifications::Event;
 use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::{Context, Each, Plan, Shape, error_of, on_empty_key};
@@ -173,6 +175,26 @@ impl Calls<'_> {
             Halt::Failed(error) if self.is_brief && error.is(ErrorKind::NeedsPieces) => Halt::NotBrief,
             halt => halt,
         })
+    }
+
+    /// Runs a step of a move. If the command before it has failed, the whole block does.
+    #[cold]
+    pub(super) fn move_step(&mut self, bytes: &[u8], earlier_replies: &[u8]) -> Result<Value<'static>, Halt> {
+        if let Some(error) = Error::of_reply(earlier_replies) {
+            return Err(Halt::Failed(error));
+        }
+        let (step, database) = (MoveStep::decode(bytes).ok_or_else(Halt::malformed)?, self.database);
+        let reply = self.draft.move_step(database, step)?;
+        if let Some(name) = step.event(reply).filter(|_| self.asks.wants_events) {
+            self.messages.clear();
+            self.log().add(Event {
+                database,
+                class: b'g',
+                name: name.as_bytes(),
+                key: step.key,
+            });
+        }
+        Ok(Value::Integer(reply))
     }
 
     /// Starts to write a part of a collection.

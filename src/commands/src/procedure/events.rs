@@ -167,7 +167,7 @@ impl<'a> Log<'a> {
         }
     }
 
-    fn add(&mut self, event: Event<'_>) {
+    pub(super) fn add(&mut self, event: Event<'_>) {
         let is_wanted = match event.class {
             MISSING => true,
             SILENT => self.classes.has_collections(),

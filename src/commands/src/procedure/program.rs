@@ -27,6 +27,7 @@
 //!          u8 3, u8 shape with two i64, string: from format 8 on, a command as the body of a transaction with its steps
 //!          u8 4, a shape likewise, u8 verb, u64 argument, key and value as strings: from format 8 on, a plain request. The verbs
 //!          from 0 on are get, put, put if absent, delete, increment and touch.
+//!          u8 5, string: from format 9 on, a step of a [move between shards](super::moves)
 //! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
 //!          [messages](crate::message). After them, if the next unit could not run:
 //!          2 (empty) it needs a full procedure, or 3 (u16 slot) it uses a key although the procedure has no slot,
@@ -44,6 +45,7 @@ use generation_proto::collection::{Items, Load, LoadPiece};
 use generation_proto::submission::{Plain, Verb};
 use generation_proto::txn::Step;
 
+use super::moves::MoveStep;
 use super::parcels::{Piece, Reference};
 use crate::command::Command;
 use crate::parser::{Args, Span};
@@ -90,6 +92,7 @@ const ITEM_SELECT: u8 = 1;
 const ITEM_REPLY: u8 = 2;
 const ITEM_STEPS: u8 = 3;
 const ITEM_PLAIN: u8 = 4;
+const ITEM_MOVE: u8 = 5;
 
 /// By their codes.
 const VERBS: [Verb; 6] = [
@@ -288,6 +291,13 @@ impl Unit {
     /// Adds commands that are encoded already, and stay in their database.
     pub fn add_item(&mut self, item: &[u8]) {
         self.bytes.extend_from_slice(item);
+    }
+
+    pub(super) fn add_move_step(&mut self, step: MoveStep<'_>) {
+        self.bytes.push(ITEM_MOVE);
+        let start = begin_string(&mut self.bytes);
+        step.encode(&mut self.bytes);
+        end_string(&mut self.bytes, start);
     }
 
     /// Adds `EVAL` or one of its variants.
@@ -757,6 +767,8 @@ pub enum Item<'a> {
     /// With the body of a transaction.
     Steps(Shape, &'a [u8]),
     Plain(Shape, Step<'a>),
+    /// An encoded [`MoveStep`].
+    Move(&'a [u8]),
 }
 
 impl<'a> Item<'a> {
@@ -764,6 +776,7 @@ impl<'a> Item<'a> {
     pub fn take<'b: 'a>(rest: &mut &'b [u8], spans: &'a mut Vec<Span>) -> Option<Self> {
         match *rest.split_off_first()? {
             ITEM_SELECT => take_database(rest).map(Self::Select),
+            ITEM_MOVE => take_string(rest).map(Self::Move),
             ITEM_REPLY => take_string(rest).map(Self::Reply),
             ITEM_STEPS => Some(Self::Steps(
                 Shape::decode(rest.split_off(..Shape::LEN)?)?,

@@ -706,6 +706,7 @@ impl<'a> Slice<'a> {
                 .calls
                 .in_pieces(Origin::Steps(shape, body.to_vec()), self.program.protocol)?,
             Item::Plain(shape, step) => Some(self.calls.plain(step, shape)?),
+            Item::Move(step) => Some(self.calls.move_step(step, &unit.replies)?),
             Item::Select(database) => {
                 unit.database = database;
                 Some(Value::OK)

@@ -110,7 +110,7 @@ fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) ->
                         visit_steps(body, &limits, base, visit)?;
                         None
                     }
-                    Item::Reply(_) => None,
+                    Item::Reply(_) | Item::Move(_) => None,
                 };
                 let Some((command, args)) = found else { continue };
                 let spec = command.spec();
@@ -160,7 +160,7 @@ pub fn command_of_query(program: &[u8]) -> Option<&'static str> {
     let (mut rest, mut spans) = (program.get(1..).filter(|_| program[0] != 0)?, Vec::new());
     match Item::take(&mut rest, &mut spans)? {
         Item::Command(args) => Some(Command::of(args).ok()?.spec().name),
-        Item::Select(_) | Item::Reply(_) | Item::Steps(..) | Item::Plain(..) => None,
+        Item::Select(_) | Item::Reply(_) | Item::Steps(..) | Item::Plain(..) | Item::Move(_) => None,
     }
 }
 

@@ -10,6 +10,7 @@
 //!            From format 8 on, a part may have bytes of a long, encoded element in the place of a reply. They are *staged*.
 //! stage      u8 0 whole, 1 first part, 2 later part, 3 end, 4 abort; of a part: u16 slot, u16 databases
 //!            From format 8 on, 13 catalog: the shard's new catalog stands in the place of the units.
+//!            From format 9 on, 14 moves: likewise its new [`crate::Moves`].
 //! unit       u32 length, effects
 //! effect     u8 kind (0 delete, 1 write, 2 write of expiry and pin alone, 3 collection, 4 patched string), u8 database,
 //!            u16 key length, key,
@@ -83,6 +84,8 @@ pub enum Stage {
     Abort,
     /// All of a procedure that replaces the [catalog](crate::Catalog). Needs [`crate::format::Feature::Functions`].
     Catalog,
+    /// The shard's new [`crate::Moves`], behind the procedure that has changed them.
+    Moves,
 }
 
 /// A procedure's effects, checked from end to end. They hold only in the entry directly after the one that the procedure read.
@@ -188,8 +191,16 @@ impl<'a> Effects<'a> {
         }
     }
 
-    /// The new catalog, at [`Stage::Catalog`].
-    pub(crate) const fn catalog(&self) -> &'a [u8] {
+    /// The effects of replacing the shard's moves by those that are encoded in `bytes`.
+    pub const fn of_moves(bytes: &'a [u8], read_index: u64) -> Self {
+        Self {
+            bytes,
+            ..Self::empty(Stage::Moves, read_index, None)
+        }
+    }
+
+    /// The new catalog or the new moves, at their stages.
+    pub(crate) const fn record(&self) -> &'a [u8] {
         self.bytes
     }
 
@@ -204,7 +215,7 @@ impl<'a> Effects<'a> {
 
     /// The first key that it changes.
     pub fn first_key(&self) -> Option<(u8, &'a [u8])> {
-        let first = (self.stage != Stage::Catalog).then(|| self.all().next())?;
+        let first = (!matches!(self.stage, Stage::Catalog | Stage::Moves)).then(|| self.all().next())?;
         first.map(|effect| (effect.database, effect.key))
     }
 
@@ -239,6 +250,7 @@ impl<'a> Effects<'a> {
             Stage::End => out.push(3),
             Stage::Abort => out.push(4),
             Stage::Catalog => out.push(13),
+            Stage::Moves => out.push(14),
         }
         out.extend(self.read_index.to_le_bytes());
         out.extend(self.growth.0.to_le_bytes());
@@ -259,6 +271,7 @@ impl<'a> Effects<'a> {
             Some(Some(3)) => Stage::End,
             Some(Some(4)) => Stage::Abort,
             Some(Some(13)) => Stage::Catalog,
+            Some(Some(14)) => Stage::Moves,
             Some(_) => return None,
         };
         let (read_index, growth) = (reader.u64()?, (reader.u32()?, reader.u32()?));
@@ -268,6 +281,10 @@ impl<'a> Effects<'a> {
             1 => Some(counted(reader)?),
             _ => return None,
         };
+        if stage == Stage::Moves {
+            crate::Moves::decode(&mut Reader::new(units))?;
+            return reply.is_none().then(|| Self::of_moves(units, read_index));
+        }
         if stage == Stage::Catalog {
             return Some(Self::of_catalog(units, read_index, reply));
         }

@@ -99,7 +99,10 @@ impl Machine {
         let is_sealed_for = |attempt| sealed.is_some_and(|seal| seal.attempt <= attempt);
         match split {
             Split::Seal(attempt)
-                if next.is_settled() && attempt > next.decided && self.shard.long_since().is_none() =>
+                if next.is_settled()
+                    && attempt > next.decided
+                    && self.shard.long_since().is_none()
+                    && !self.shard.has_departure() =>
             {
                 next.seal = Some(Seal {
                     attempt,

@@ -15,7 +15,7 @@ const FILTER_WORDS: usize = 64;
 pub enum Obstacle {
     /// It may show a change that is not committed.
     Uncommitted,
-    /// A long unit has written to its slot, and has not ended.
+    /// A long unit has written to its slot and has not ended, or it is on its way to another shard.
     Locked,
 }
 
@@ -112,10 +112,10 @@ impl Before {
 }
 
 impl Shard {
-    /// Whether everything may be read: no change is uncommitted, and no long unit is open.
+    /// Whether everything may be read: no change is uncommitted, no long unit is open, and no key departs.
     #[inline]
     pub const fn is_settled(&self) -> bool {
-        self.ahead.committed.is_none() && self.long.is_none()
+        self.ahead.committed.is_none() && self.long.is_none() && !self.has_departure()
     }
 
     /// The shard time of the last committed entry.
@@ -125,7 +125,7 @@ impl Shard {
 
     /// What keeps a key from being read, if anything does.
     pub fn obstacle(&self, database: u8, key: &[u8]) -> Option<Obstacle> {
-        if self.is_in_long_unit(database, key) {
+        if self.is_in_long_unit(database, key) || self.is_departing(database, key) {
             return Some(Obstacle::Locked);
         }
         let (index, time_ms) = self.ahead.committed?;
@@ -152,6 +152,7 @@ impl Shard {
             .long
             .as_ref()
             .is_some_and(|long| self.covers(long.scope, databases))
+            || self.has_departure_in(databases)
         {
             return Some(Obstacle::Locked);
         }

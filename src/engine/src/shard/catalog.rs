@@ -95,6 +95,45 @@ mod tests {
         assert_eq!(restored.finish().unwrap().catalog().bytes(), b"first");
     }
 
+    #[test]
+    fn moves_are_taken_back_and_outlast_a_snapshot_beside_a_catalog() {
+        let departure = crate::Departure {
+            id: 1,
+            shard: 2,
+            timeout_ms: 3,
+            slot: 4,
+            database: 5,
+            target_slot: 6,
+            target_database: 7,
+            key: b"key".into(),
+        };
+        let moves = crate::Moves {
+            departure: Some(Box::new(departure)),
+            unlocked_index: 8,
+            arrivals: [(9, 10)].into(),
+            cancellations: 11,
+        };
+        let (mut machine, mut bytes) = (with_catalog(b"first"), Vec::new());
+        moves.encode(&mut bytes);
+        let before = machine.shard().state_hash();
+        execute(&mut machine, Request::Effects(Effects::of_moves(&bytes, 1)));
+        assert_ne!(machine.shard().state_hash(), before);
+        machine.rewind();
+        assert_eq!(
+            (machine.shard().has_lock(), machine.shard().state_hash()),
+            (false, before)
+        );
+
+        execute(&mut machine, Request::Effects(Effects::of_moves(&bytes, 1)));
+        machine.commit_entry();
+        let (head, mut state) = (machine.shard_mut().snapshot_begin().unwrap(), Vec::new());
+        encode_state(&head, &machine.head(), &mut state);
+        let restored = Shard::restore(ShardConfig::default(), decode_state(&state).unwrap().0);
+        let restored = restored.finish().unwrap();
+        assert_eq!(restored.moves(), &moves);
+        assert!(restored.is_locked(5, b"key") && !restored.is_locked(7, b"key"));
+    }
+
     crate::planted! {
         a_catalog_that_is_not_committed_is_taken_back: CatalogNotUndone,
     }

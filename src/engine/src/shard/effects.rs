@@ -51,7 +51,8 @@ impl Shard {
             }
             Stage::End => (version, applied) = (self.end_long(tell)?, 1),
             Stage::Abort => self.abort_part(),
-            Stage::Catalog => (version, applied) = (self.replace_catalog(effects.catalog()), 1),
+            Stage::Catalog => (version, applied) = (self.replace_catalog(effects.record()), 1),
+            Stage::Moves => self.replace_moves(effects.record()),
         }
         Some((Answer::of_procedure(version, applied, None, effects.reply), true))
     }

@@ -218,9 +218,15 @@ impl Shard {
         self.hold.is_some()
     }
 
-    /// Whether some slot takes no writes.
+    /// Whether some key takes no writes.
     #[inline]
     pub const fn has_lock(&self) -> bool {
+        self.has_slot_lock() || self.has_departure()
+    }
+
+    /// Whether some slot takes no writes.
+    #[inline]
+    pub const fn has_slot_lock(&self) -> bool {
         self.long.is_some() || self.hold.is_some()
     }
 
@@ -232,7 +238,9 @@ impl Shard {
 
     /// Whether a write to a key has to wait.
     pub fn is_locked(&self, database: u8, key: &[u8]) -> bool {
-        self.is_overdrawn() || self.locks().any(|lock| self.has_key(lock, database, key))
+        self.is_overdrawn()
+            || self.is_departing(database, key)
+            || self.locks().any(|lock| self.has_key(lock, database, key))
     }
 
     /// Whether a write to any keys of a database has to wait.

@@ -47,6 +47,7 @@ impl Shard {
     /// The state hash without the ownership.
     pub(crate) fn content_hash(&self) -> u128 {
         let beside = self.rules.digest.wrapping_add(self.catalog.digest());
+        let beside = beside.wrapping_add(self.moves.digest);
         digest::shard(self.digests.total().wrapping_add(beside), self.time_ms)
     }
 

@@ -48,6 +48,7 @@ impl Shard {
         shard.tolerated = head.tolerated;
         shard.rules.each = head.rules;
         shard.catalog = head.catalog.clone();
+        shard.moves = head.moves.clone().into();
         shard.set_ownership(head.ownership);
         shard.follow_rules();
         if !head.has_databases {

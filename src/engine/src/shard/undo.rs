@@ -60,6 +60,8 @@ pub(super) enum Old {
     Flushed,
     /// No key's record: the shard had the catalog in the record's bytes.
     Catalog,
+    /// No key's record: the shard had the moves in the record's bytes.
+    Moves,
 }
 
 #[derive(Debug, Clone)]
@@ -285,6 +287,7 @@ impl Shard {
                 }
                 Old::Flushed => shard.unflush(earlier.database, bytes),
                 Old::Catalog => shard.reinstate_catalog(bytes),
+                Old::Moves => shard.set_moves(bytes),
                 Old::Retimed => {
                     let Some(entry) = found else { return };
                     let entry = shard.store.set_lifetime(hash, entry, stamp.version, stamp.lifetime);

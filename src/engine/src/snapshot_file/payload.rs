@@ -13,6 +13,7 @@
 //!       [u8 69 and the rule of each database (`shard::rules`), if any was ever set]
 //!       [u8 77, the ownership (`crate::split`) and u64 the shard's index, if it took part in a split]
 //!       [u8 67 and the catalog (`crate::Catalog`), from format 8 on, if it was ever replaced]
+//!       [u8 75 and the moves (`crate::Moves`), from format 9 on, if it took part in one]
 //!       the rest of the state, as `crate::machine` has it
 //!
 //! entries chunk: one after the other
@@ -33,7 +34,7 @@ use crate::machine::{Head, HeadError};
 use crate::mutants::{Mutant, active};
 pub use crate::snapshot::record::{ENTRY_BYTES, decode_entry, encode_entry};
 use crate::split::Ownership;
-use crate::{Catalog, DATABASES, Rule, SnapshotHead, Tolerated};
+use crate::{Catalog, DATABASES, Moves, Rule, SnapshotHead, Tolerated};
 
 /// What the state chunk begins with.
 const STATE_BYTES: usize = 48;
@@ -50,6 +51,9 @@ const HAS_OWNERSHIP: u8 = 77;
 
 /// Precedes the catalog.
 const HAS_CATALOG: u8 = 67;
+
+/// Precedes the moves.
+const HAS_MOVES: u8 = 75;
 
 /// Appends the payload of the state chunk.
 pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
@@ -71,6 +75,10 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
     if entries.catalog.revision() > 0 {
         out.push(HAS_CATALOG);
         entries.catalog.encode(out);
+    }
+    if entries.moves != Moves::default() {
+        out.push(HAS_MOVES);
+        entries.moves.encode(out);
     }
     head.encode(out);
 }
@@ -105,6 +113,12 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
         catalog = Catalog::decode(&mut reader).ok_or(HeadError::Malformed)?;
         head = &rest[rest.len() - reader.remaining()..];
     }
+    let mut moves = Moves::default();
+    if let Some(rest) = head.strip_prefix(&[HAS_MOVES]) {
+        let mut reader = Reader::new(rest);
+        moves = Moves::decode(&mut reader).ok_or(HeadError::Malformed)?;
+        head = &rest[rest.len() - reader.remaining()..];
+    }
     let head = Head::decode(head)?;
     let index = head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?;
     let (ownership, index) = split.unwrap_or((Ownership::default(), index));
@@ -122,6 +136,7 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
         has_databases: marked.is_some(),
         rules,
         catalog,
+        moves,
     };
     Ok((entries, head))
 }

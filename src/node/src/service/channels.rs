@@ -218,7 +218,7 @@ impl Channel {
     pub(super) fn is_full_of_heavy(&self) -> bool {
         let most = match self.frontend {
             Frontend::Forwarder => HEAVY_FORWARDED,
-            Frontend::Quic | Frontend::Bridge => HEAVY,
+            Frontend::Quic | Frontend::Bridge | Frontend::Recovery => HEAVY,
             Frontend::Redis => HEAVY_REDIS,
         };
         self.heavy >= most

@@ -27,10 +27,12 @@ pub(crate) enum Frontend {
     Redis,
     /// The forwarder's own channel. Its requests were authorized on the node that received them.
     Forwarder,
+    /// The node itself, when it ends an interrupted move of a key. Its requests are forwarded.
+    Recovery,
 }
 
 impl Frontend {
-    pub(crate) const COUNT: usize = 4;
+    pub(crate) const COUNT: usize = 5;
 }
 
 /// Identifies a client. Indexes are reused; serials are not, before 2^32 clients.
@@ -117,7 +119,7 @@ impl Clients {
         let serial = self.serial;
         let forwards = match frontend {
             Frontend::Quic => self.forward_native,
-            Frontend::Bridge | Frontend::Redis => true,
+            Frontend::Bridge | Frontend::Redis | Frontend::Recovery => true,
             Frontend::Forwarder => false,
         };
         let index = self.slab.insert(Client {

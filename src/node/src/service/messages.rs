@@ -23,6 +23,23 @@ impl Service {
             .connect(Frontend::Redis, Principal::unchecked("notifier"), remote)
     }
 
+    /// Adds the client that ends an interrupted move of a key. The move's own client was authorized.
+    pub(crate) fn connect_recovery(&mut self) -> ClientId {
+        let remote = (std::net::Ipv4Addr::UNSPECIFIED, 0).into();
+        self.clients
+            .connect(Frontend::Recovery, Principal::unchecked("recovery"), remote)
+    }
+
+    /// The keys that are on their way out of the shards which this core leads.
+    pub(crate) fn departures(&mut self) -> Vec<generation_engine::Departure> {
+        let departures = self.shards.active().into_iter().filter_map(|shard| {
+            let member = self.shards.member_mut(shard);
+            let departure = member.with(|state| state.moves().departure.clone())??;
+            member.leading_term().map(|_| *departure)
+        });
+        departures.collect()
+    }
+
     /// The databases in which a client may watch every key or channel that begins with `start`, a bit for each.
     pub(crate) fn may_watch(&self, client: ClientId, start: &[u8]) -> u16 {
         let Some(client) = self.clients.get(client) else {

@@ -9,7 +9,7 @@
 //! - One identity's procedures on a slot run in the order of their arrival. Among identities, the one with the least recent script time is
 //!   next.
 //! - A shard's other writes go into the entries of its rounds, or between them, so none starves.
-//! - A core runs one [long] procedure at a time, and a slice of it in each turn.
+//! - A core runs one [long](long_running) procedure at a time, and a slice of it in each turn.
 //! - No procedure is answered before all that it has seen is committed. One whose entry goes astray is answered `Busy`.
 //!   The exception is a [hint](Finished::is_hint), which no client gets to see.
 //! - A shard whose disk is full still runs procedures, and refuses the units that write.
@@ -20,7 +20,7 @@
 //! | `round` | the procedures of one entry |
 //! | `running`, `draft` | one procedure, and the shard as it sees it |
 //! | `catalog` | a request about the libraries of functions |
-//! | `long`, `appetite` | a procedure that spans entries, and the memory that it takes |
+//! | `long_running`, `appetite` | a procedure that spans entries, and the memory that it takes |
 //!
 //! Not here: what a procedure's commands do (`generation_redis::procedure`).
 
@@ -371,7 +371,7 @@ impl Procedures {
             self.drop_outdated(queue, member, cx.executor);
         }
         let obstacles = (
-            member.with(|state| state.has_lock()) == Some(true),
+            member.with(|state| state.has_slot_lock()) == Some(true),
             self.permit.is_free(),
         );
         if std::mem::replace(&mut queue.parked_under, obstacles) != obstacles {
@@ -402,7 +402,7 @@ impl Procedures {
             Member::Elsewhere => (false, false),
             Member::Standalone(standalone) => {
                 cx.executor.resume_standalone(shard, standalone);
-                let has_changed = standalone.shard().has_lock() != queue.parked_under.0 && !queue.lines.is_empty();
+                let has_changed = standalone.shard().has_slot_lock() != queue.parked_under.0 && !queue.lines.is_empty();
                 (is_wanted || has_changed || standalone.has_work(), !standalone.is_idle())
             }
             Member::Group(group) => {

@@ -135,6 +135,11 @@ impl Replies {
         self.refuse(origin, Status::Busy, "a long script is running on the shard");
     }
 
+    /// Refuses a procedure that has met the lock of a move between shards.
+    pub(super) fn behind_move(&mut self, origin: Origin) {
+        self.refuse(origin, Status::Busy, "a key is being moved to another shard");
+    }
+
     /// Refuses another core's request for a shard that this core does not own. Passing it on could make it circle.
     pub(super) fn moving(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "the shard is moving to another core of the node");

@@ -273,7 +273,9 @@ impl Entry<'_> {
             }
             Operation::Atomic(Atomic { request, database, .. }) => match request {
                 Request::Txn(txn) => txn.program.keys().any(|key| shard.is_locked(*database, key)),
-                Request::DeletePrefix(_) => shard.is_database_locked(*database),
+                Request::DeletePrefix(_) => {
+                    shard.is_database_locked(*database) || shard.has_departure_in(1 << *database)
+                }
                 Request::Effects(_) => false,
             },
             _ => false,

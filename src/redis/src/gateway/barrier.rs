@@ -3,7 +3,7 @@
 use super::blocked::Blocked;
 use super::requests::functions::CatalogRequest;
 use super::tasks::Task;
-use super::transfer::Transfer;
+use crate::procedure::transfer::Transfer;
 use crate::value::Value;
 
 /// A command under way that holds up the later ones of its connection.

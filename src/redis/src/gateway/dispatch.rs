@@ -45,13 +45,14 @@ use super::render::Render;
 use super::route::{self, Form, Outline, Route};
 use super::shared::Shared;
 use super::tasks::Task;
-use super::transfer::Transfer;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
 use crate::parser::Args;
 use crate::plan::{Each, Plan, without_request};
 use crate::procedure::NEEDS_UPGRADE;
+use crate::procedure::moves::Place;
 use crate::procedure::program::Unit;
 use crate::procedure::query::without_keys;
+use crate::procedure::transfer::Transfer;
 use crate::value::{Error, Value};
 
 const NO_AUTH: Error = Error::new("NOAUTH Authentication required.");
@@ -421,7 +422,9 @@ impl Dispatcher<'_> {
             self.client.awaits_idle = true;
             return self.procedure(Unit::of_move(database, command, args), from_slot);
         }
-        self.client.barrier = Barrier::Transfer(Transfer::new(command, args, (database, target))?);
+        let [from, to] = [(from_slot, database), (to_slot, target)].map(|(slot, database)| Place { slot, database });
+        let transfer = Transfer::new(command, args, from, to, self.shared.requests.draw_name())?;
+        self.client.barrier = Barrier::Transfer(Box::new(transfer));
         Ok(Progress::Taken)
     }
 

@@ -49,7 +49,7 @@ pub(super) struct Requests {
     deadline: Instant,
     /// The waits that have begun or ended since the node last took them.
     waits: Vec<Wait>,
-    /// The last name of a parcel or a wait. The first is random.
+    /// The last name of a parcel, a wait or a move. The first is random.
     last_name: u64,
 }
 
@@ -89,7 +89,7 @@ impl Requests {
         self.calls.start((id, owner), target, request, (self.now, deadline));
     }
 
-    /// A new name for a parcel or a wait.
+    /// A new name for a parcel, a wait or a move.
     pub(super) const fn draw_name(&mut self) -> u64 {
         self.last_name = self.last_name.wrapping_add(1);
         self.last_name

@@ -24,6 +24,7 @@ mod gossip;
 mod histories;
 mod idempotency;
 mod in_place;
+mod key_moves;
 mod large;
 mod leaders;
 mod leases;

@@ -265,6 +265,23 @@ impl Unit {
         Ok(())
     }
 
+    /// Pins a key, if it is present and has an expiry.
+    pub fn pin(&mut self, shard: &mut Shard, database: u8, key: &[u8]) -> Result<(), UnitLimit> {
+        let opened = self.open(shard, (database, key), false);
+        let Some(entry) = opened.live() else { return Ok(()) };
+        Self::check_positions(shard, 1)?;
+        let (_, version) = self.touch(shard, opened.name(), opened.hash, opened.stored);
+        let expires_at_ms = shard.store.expires_at_ms(entry);
+        let lifetime = Lifetime {
+            expires_at_ms,
+            is_pinned: expires_at_ms != 0,
+        };
+        shard.in_database(database, |shard| {
+            shard.retime(opened.hash, entry, Stamp { version, lifetime })
+        });
+        Ok(())
+    }
+
     /// Gives a key the value and the expiry of another, if that is present. A move also takes its pin, and deletes it.
     pub fn copy(
         &mut self,

@@ -1,5 +1,7 @@
 //! A shard as one procedure may use it: checks the caller's rights to each key, and ends the procedure's units.
 
+mod moves;
+
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -11,10 +13,12 @@ use generation_env::types::stats::NodeStats;
 use generation_env::types::time::ShardTime;
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
+use generation_redis::procedure::moves::MoveStep;
 use generation_redis::procedure::{
     Access as KeyAccess, Draft, Keyspace, Listing, LongString, Member, out_of_memory, stopped,
 };
 
+use self::moves::Moving;
 use super::Queued;
 use crate::cluster::databases::KnownDatabases;
 use crate::service::access::{Access, Caller, UNKNOWN_ADDRESS};
@@ -62,6 +66,7 @@ pub(super) struct Work {
     pub(super) is_stretched: bool,
     /// The current unit repeats the writes of a server that its database follows.
     pub(super) is_follower: bool,
+    pub(super) moving: Moving,
 }
 
 impl Work {
@@ -196,7 +201,25 @@ impl ProcedureDraft<'_, '_> {
         if key.is_some_and(|key| !self.databases.admits((self.terms.shard, shard), database, key)) {
             return Err(format!("TRYAGAIN The command was not executed: {MISPLACED}"));
         }
+        if let Some(key) = key {
+            self.work.moving.check(shard, database, key)?;
+        }
         Ok((&mut self.work.unit, shard))
+    }
+
+    /// Checks that none of a request's further keys is locked by a move.
+    #[inline]
+    fn check_moves<'k, K: Iterator<Item = &'k [u8]>>(
+        &mut self,
+        database: u8,
+        keys: impl FnOnce() -> K,
+    ) -> Result<(), String> {
+        match self.entry.as_ref().map(|entry| entry.machine.shard()) {
+            Some(shard) if shard.has_departure() => {
+                keys().try_for_each(|key| self.work.moving.check(shard, database, key))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Hides the expired entries that a follower's unit has seen. It must precede any other use of the shard.
@@ -250,6 +273,7 @@ fn claim_of(unit: &Unit, databases: &KnownDatabases) -> Claim {
 impl Draft for ProcedureDraft<'_, '_> {
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
         let logged = atomic::txn(txn.as_body(), self.lengths, self.time);
+        self.check_moves(database, || logged.program.keys())?;
         let (unit, shard) = self.admit((database, Some(txn.key())), |caller| caller.check(database, txn))?;
         let answer = unit.execute(shard, database, &logged);
         Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
@@ -266,6 +290,7 @@ impl Draft for ProcedureDraft<'_, '_> {
             ..self.lengths
         };
         let (context, mut returned) = (atomic::step_context(database, lengths, self.time), None);
+        self.check_moves(database, || step.keys())?;
         let (unit, shard) = self.admit((database, Some(step.key)), |caller| caller.check_step(database, step))?;
         let result = unit.step(shard, context, step, |value| {
             returned = value.map(<[u8]>::to_vec);
@@ -385,6 +410,10 @@ impl Draft for ProcedureDraft<'_, '_> {
         })
     }
 
+    fn move_step(&mut self, database: u8, step: MoveStep<'_>) -> Result<i64, String> {
+        self.execute_move_step(database, step)
+    }
+
     fn admit_to_reserve(&mut self) {
         self.work.claim = Claim::Taking;
     }
@@ -414,7 +443,8 @@ impl Draft for ProcedureDraft<'_, '_> {
             }
             return Ok(());
         }
-        let mut max_bytes = self.terms.room_bytes(entry).saturating_sub(work.effects.len_bytes());
+        let taken_bytes = work.effects.len_bytes() + work.moving.reserved_bytes();
+        let mut max_bytes = self.terms.room_bytes(entry).saturating_sub(taken_bytes);
         if !self.terms.has_long_units {
             // No leader of format 6 logs a larger unit, so its replicas are not given one.
             let is_within = work.effects.changes() + work.unit.unlogged().0 <= MAX_EFFECTS;
@@ -469,6 +499,7 @@ impl Draft for ProcedureDraft<'_, '_> {
     }
 
     fn discard(&mut self) {
+        self.work.moving.discard();
         self.end_following();
         let (Some(entry), work) = (&mut self.entry, &mut *self.work) else {
             return;
@@ -484,7 +515,7 @@ impl Draft for ProcedureDraft<'_, '_> {
     }
 
     fn is_put_off(&self) -> bool {
-        matches!(self.work.fate, Fate::PutOff(_))
+        matches!(self.work.fate, Fate::PutOff(_)) || self.work.moving.is_blocked()
     }
 
     fn is_full(&self) -> bool {

@@ -233,6 +233,9 @@ impl Long {
         let (running, Some(finished)) = (&self.running, &self.finished) else {
             return Step::GoesOn;
         };
+        if tools.terms.room_bytes(entry) < running.work.moving.reserved_bytes() {
+            return Step::GoesOn;
+        }
         let end = |entry: &mut Entry<'_>, kept| {
             let end = Effects::empty(Stage::End, entry.shard().current_index() - 1, kept);
             entry.append(&of_procedure(end, session_of(&running.procedure)))
@@ -246,8 +249,11 @@ impl Long {
         let Ok((ordinal, reply)) = ended else {
             return Step::GoesOn;
         };
+        if matches!(reply, Reply::Effects(_)) {
+            self.running.work.moving.log(entry);
+        }
         Step::Landed(Landing {
-            token: Token::Write(running.procedure.origin),
+            token: Token::Write(self.running.procedure.origin),
             ordinal: Some(ordinal),
             reply: match reply {
                 Reply::Effects(answer) => Reply::Atomic(answer.with_reply(&finished.results)),

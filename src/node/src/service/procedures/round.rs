@@ -97,7 +97,7 @@ impl Round {
         while !is_starved && self.has_room(&page.entry, turn) && had_long == turn.long.is_some() {
             let is_locked = |procedure: &Queued| {
                 let shard = page.entry.machine.shard();
-                (shard.has_lock() && (shard.is_scope_locked(procedure.scope()) || spans_slots(&procedure.program)))
+                (shard.has_slot_lock() && (shard.is_scope_locked(procedure.scope()) || spans_slots(&procedure.program)))
                     || (procedure.is_long && !may_be_long(&page.entry, turn.permit))
             };
             let Some(procedure) = turn.lines.pop(turn.tools.executor.moment.now, is_locked) else {
@@ -244,6 +244,9 @@ impl Round {
             std::mem::take(&mut running.work.fate),
             turn.throttled.filter(|_| is_bulk),
         ) {
+            _ if finished.units == 0 && running.work.moving.is_blocked() => {
+                executor.replies.behind_move(running.procedure.origin);
+            }
             (Fate::PutOff(need), _) if finished.units == 0 => {
                 // Only parts are sure to fit the log.
                 running.procedure.is_long |= running.work.is_stretched && *need == Need::default();
@@ -290,7 +293,7 @@ impl Round {
 
 /// Whether a procedure that pauses now becomes long.
 fn may_be_long(entry: &Entry<'_>, permit: &Permit) -> bool {
-    permit.is_free() && !entry.machine.shard().has_lock()
+    permit.is_free() && !entry.machine.shard().has_slot_lock()
 }
 
 fn is_blocking_pop(program: &[u8]) -> bool {

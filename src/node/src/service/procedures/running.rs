@@ -61,7 +61,13 @@ impl Running {
         let (mut time, mut start) = (executor.time, Mark::default());
         work.effects.clear();
         work.unit.set_claimant(procedure.claimant);
-        (work.fate, work.has_met_expiry, work.claim, work.is_follower) = Default::default();
+        (
+            work.fate,
+            work.has_met_expiry,
+            work.claim,
+            work.is_follower,
+            work.moving,
+        ) = Default::default();
         (work.is_read_only, work.is_stretched) = (tools.terms.is_read_only, false);
         if let Some(entry) = entry {
             work.unit.begin(entry.shard());
@@ -133,6 +139,7 @@ impl Running {
     pub(super) fn cut(&mut self, entry: Option<&mut Entry<'_>>, error: Option<&str>) -> Finished {
         if let Some(entry) = entry {
             self.work.unit.discard(entry.shard());
+            self.work.moving.discard();
             if error.is_some() {
                 self.work.effects.add_empty_unit();
             }
@@ -154,7 +161,7 @@ impl Running {
     pub(super) fn log(&mut self, entry: &mut Entry<'_>, terms: Terms, finished: &Finished) -> Landing<Token> {
         let (token, work) = (Token::Write(self.procedure.origin), &mut *self.work);
         let has_effect = work.effects.changes() > 0 || has_published(&self.procedure.program, &finished.results);
-        if !has_effect && !self.must_log && !work.has_met_expiry {
+        if !has_effect && !self.must_log && !work.has_met_expiry && !work.moving.has_change() {
             let reply = Reply::Atomic(Answer::of_reads(finished.units, &finished.results));
             return Landing {
                 token,
@@ -180,6 +187,9 @@ impl Running {
         };
         let ordinal = entry.log(&of_procedure(effects, session));
         let ordinal = ordinal.expect("invariant: each unit was admitted to the entry's room");
+        if work.moving.has_change() {
+            work.moving.log(entry);
+        }
         if entry.needs_room((0, 0)) {
             entry.evict_excess(std::mem::take(&mut work.spared));
         }

@@ -152,7 +152,7 @@ impl Withheld {
             (
                 &mut self.locked,
                 Obstacle::Locked,
-                long != self.seen.1 || long.is_none(),
+                long != self.seen.1 || long.is_none() || state.moves().unlocked_index > index,
             ),
         ];
         for (reads, kind, has_changed) in lists {

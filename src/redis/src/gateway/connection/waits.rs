@@ -8,9 +8,9 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::introspection::clients::Interruption;
 use crate::gateway::parts::{Parts, Source};
 use crate::gateway::pipeline::{NO_SLOT, State};
-use crate::gateway::queries;
 use crate::gateway::requests::calls::{Ending, Owner};
 use crate::gateway::shared::Shared;
+use crate::gateway::{queries, transfer};
 use crate::procedure::query::is_long;
 use crate::value::{Error, Value};
 
@@ -127,7 +127,7 @@ impl Connection {
             Barrier::Blocked(_) => self.advance_blocked(shared),
             Barrier::Transfer(transfer) => {
                 self.pipeline.is_gathering = true;
-                if let Some(reply) = transfer.advance(&mut self.pipeline, shared) {
+                if let Some(reply) = transfer::advance(transfer, &mut self.pipeline, shared) {
                     (self.client.barrier, self.pipeline.is_gathering) = (Barrier::None, false);
                     self.pipeline.push_reply(&reply);
                 }
