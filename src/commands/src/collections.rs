@@ -195,23 +195,30 @@ pub(crate) enum End {
 /// How sets or sorted sets are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
+    /// The members of any key.
     Union,
+    /// The members of all keys.
     Intersection,
+    /// The members of only the first key.
     Difference,
 }
 
 /// A command's function.
 pub(crate) type Handler = fn(&mut Call<'_>) -> Outcome;
 
+/// The result of a command's function.
 pub type Outcome = Result<Reply, Error>;
 
+/// The reply of a command's function.
 #[derive(Debug)]
 pub enum Reply {
+    /// A complete reply.
     Value(Value<'static>),
     /// Elements of the first key, of which there may be too many for one piece.
     Span(Span),
 }
 
+/// Consecutive elements of a collection, which are encoded as the reply is sent.
 #[derive(Debug, Clone)]
 pub struct Span {
     ranks: Range<u64>,
@@ -250,6 +257,7 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// Whether values may be longer than one message.
     pub const fn has_long_values(self) -> bool {
         self.max_long_len > self.limits.max_value_len
     }

@@ -91,28 +91,34 @@ impl Command {
         matches!(self.spec().keys, Keys::All | Keys::Pairs | Keys::CountedPairs) && self.spec().handler.is_none()
     }
 
+    /// Its row in the table of commands.
     #[inline]
     pub fn spec(self) -> &'static Spec {
         &SPECS[self as usize]
     }
 
+    /// Whether its row has a flag.
     #[inline]
     pub fn has(self, flags: Flags) -> bool {
         self.spec().has(flags)
     }
 
+    /// Whether it is about all keys of a database.
     pub fn is_keyspace(self) -> bool {
         self.has(Flags::KEYSPACE)
     }
 
+    /// Whether it publishes a message.
     pub fn publishes(self) -> bool {
         self.has(Flags::PUBLISHES)
     }
 
+    /// Whether it changes subscriptions.
     pub fn subscribes(self) -> bool {
         self.has(Flags::SUBSCRIBES)
     }
 
+    /// Whether it is `FCALL` or `FCALL_RO`.
     pub const fn calls_function(self) -> bool {
         matches!(self, Self::Fcall | Self::FcallRo)
     }
@@ -172,6 +178,7 @@ impl Command {
         }
     }
 
+    /// Whether its arity allows so many arguments.
     #[inline]
     pub fn takes(self, count: usize) -> bool {
         let arity = self.spec().arity;
@@ -283,7 +290,9 @@ pub fn unknown(args: Args<'_>) -> Error {
 /// A command that is kept for later.
 #[derive(Debug, Clone)]
 pub struct Stored {
+    /// The command.
     pub command: Command,
+    /// The arguments, beginning with the name.
     pub args: OwnedArgs,
 }
 

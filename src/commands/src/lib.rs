@@ -6,7 +6,6 @@
 //! ```
 
 #![deny(unsafe_code)]
-#![allow(missing_docs)]
 #![expect(clippy::similar_names, reason = "`expire` and `expiry` are distinct terms")]
 
 pub mod about;

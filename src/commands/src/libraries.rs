@@ -56,9 +56,12 @@ impl From<String> for Refusal {
     }
 }
 
+/// A library of Redis functions.
 #[derive(Debug, Clone)]
 pub struct Library {
+    /// The source.
     pub script: Arc<Script>,
+    /// The functions that it registers.
     pub functions: Vec<Function>,
 }
 

@@ -32,14 +32,15 @@ const HEAD_BYTES: usize = 14;
 /// A message or an event, as it is encoded.
 #[derive(Debug, Clone, Copy)]
 pub struct Record<'a> {
-    pub kind: u8,
-    pub database: u8,
-    pub place: u32,
-    pub name: &'a [u8],
-    pub payload: &'a [u8],
+    pub(crate) kind: u8,
+    pub(crate) database: u8,
+    pub(crate) place: u32,
+    pub(crate) name: &'a [u8],
+    pub(crate) payload: &'a [u8],
 }
 
 impl<'a> Record<'a> {
+    /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend([self.kind, self.database]);
         out.extend(self.place.to_le_bytes());
@@ -70,16 +71,19 @@ impl<'a> Record<'a> {
     }
 }
 
-/// See the module.
+/// A published message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message<'a> {
+    /// It was sent with `SPUBLISH`.
     pub is_sharded: bool,
     /// Access to its channel is decided in this database.
     pub database: u8,
     /// In a block: where its reply, a count of 0 until it is delivered, starts after the first line of the block's.
     /// Among the counts that a procedure brings along: the count itself.
     pub count_at: Option<u32>,
+    /// The name of the channel.
     pub channel: &'a [u8],
+    /// The contents.
     pub payload: &'a [u8],
 }
 
@@ -117,6 +121,7 @@ impl<'a> Message<'a> {
         HEAD_BYTES + self.channel.len() + self.payload.len()
     }
 
+    /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let record = Record {
             kind: self.is_sharded.into(),
@@ -142,6 +147,7 @@ impl<'a> Message<'a> {
     }
 }
 
+/// Returns the name, if a channel may have it.
 pub fn check_channel(name: &[u8]) -> Result<&[u8], Error> {
     if (1..=MAX_CHANNEL_BYTES).contains(&name.len()) {
         Ok(name)

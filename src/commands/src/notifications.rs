@@ -28,8 +28,9 @@ const STRINGS: u16 = bits(b"$");
 const COLLECTIONS: u16 = bits(b"lshzt");
 const NEW: u16 = bits(b"n");
 
-/// The classes of a change that has no event, and of the record that stands for events that were left out.
+/// The class of a change that has no event.
 pub(crate) const SILENT: u8 = b'-';
+/// The class of the record that stands for events that were left out.
 pub const MISSING: u8 = b'!';
 
 /// The class of a record that names a key which a script has read.
@@ -51,6 +52,7 @@ const fn bits(flags: &[u8]) -> u16 {
 pub struct KeyspaceEvents(pub u16);
 
 impl KeyspaceEvents {
+    /// All flags.
     pub const ALL: Self = Self(u16::MAX);
 
     /// The name of the cluster's setting.
@@ -62,10 +64,12 @@ impl KeyspaceEvents {
         value.strip_prefix('+').filter(|_| name == Self::SETTING)?.parse().ok()
     }
 
+    /// Whether any event is announced.
     pub const fn is_on(self) -> bool {
         self.0 & const { bits(b"KE") } != 0 && self.0 & (ALL_CLASSES | NEW) != 0
     }
 
+    /// Whether it has the flag with this letter.
     pub const fn has(self, flag: u8) -> bool {
         self.0 & bits(&[flag]) != 0
     }
@@ -76,6 +80,7 @@ impl KeyspaceEvents {
         Self(self.0 | other.0)
     }
 
+    /// Whether it has the class of some type of collection.
     pub const fn has_collections(self) -> bool {
         self.0 & COLLECTIONS != 0
     }
@@ -94,6 +99,7 @@ impl KeyspaceEvents {
 
     /// The classes whose changes wait for a label. Only the events of all classes show that a script has made a key
     /// anew.
+    #[must_use]
     pub const fn awaited(self) -> Self {
         if self.0 & NEW == 0 {
             self
@@ -122,6 +128,7 @@ impl KeyspaceEvents {
 /// The flags as one core applies them.
 #[derive(Debug, Default)]
 pub struct Switches {
+    /// The flags in force.
     pub current: KeyspaceEvents,
     /// The classes of the labels that it makes; empty if it makes none.
     pub labelled: KeyspaceEvents,
@@ -130,12 +137,14 @@ pub struct Switches {
 }
 
 impl Switches {
+    /// Starts with the configured flags.
     pub fn new(flags: KeyspaceEvents) -> Self {
         let mut switches = Self::default();
         switches.set(flags);
         switches
     }
 
+    /// Puts other flags in force.
     pub const fn set(&mut self, flags: KeyspaceEvents) {
         (self.current, self.labelled) = (flags, flags.labelled());
     }
@@ -185,10 +194,13 @@ impl ChangeNote {
 /// What has happened to a key.
 #[derive(Debug, Clone, Copy)]
 pub struct Event<'a> {
+    /// The key's database.
     pub database: u8,
     /// The flag that switches it on.
     pub class: u8,
+    /// The name, such as `del`.
     pub name: &'a [u8],
+    /// The key that has changed.
     pub key: &'a [u8],
 }
 
@@ -210,6 +222,7 @@ impl<'a> Event<'a> {
         })
     }
 
+    /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let record = Record {
             kind: EVENT,
@@ -240,14 +253,18 @@ impl<'a> Event<'a> {
 /// The events of one request, and where its changes are in their shard's log.
 #[derive(Debug, Clone, Copy)]
 pub struct Label<'a> {
+    /// The shard that has executed the request.
     pub shard: u16,
     /// Bounds of the versions of its changes. Both are 0 if they have cancelled out.
     pub first: u64,
+    /// The highest version that the request has assigned.
     pub last: u64,
+    /// The encoded events.
     pub records: &'a [u8],
 }
 
 impl<'a> Label<'a> {
+    /// Decodes the events.
     pub fn events(&self) -> impl Iterator<Item = Event<'a>> + use<'a> {
         Event::decode_all(self.records)
     }
@@ -258,6 +275,7 @@ impl<'a> Label<'a> {
         missing.fold(0, |all, event| all | 1 << event.database)
     }
 
+    /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16_le(self.shard);
         out.put_u64_le(self.first);

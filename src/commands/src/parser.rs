@@ -99,6 +99,7 @@ impl<'a> Args<'a> {
         &self.bytes[start as usize..end as usize]
     }
 
+    /// The argument at an index, where 0 is the name.
     pub fn get(self, index: usize) -> Option<&'a [u8]> {
         (index < self.len()).then(|| self.at(index))
     }
@@ -116,10 +117,12 @@ impl<'a> Args<'a> {
     }
 
     /// All but the first `count`.
+    #[must_use]
     pub fn without(self, count: usize) -> Self {
         Self::new(self.bytes, &self.spans[count..])
     }
 
+    /// Copies the arguments.
     pub fn owned(self) -> OwnedArgs {
         OwnedArgs {
             bytes: self.bytes.to_vec(),
@@ -159,6 +162,7 @@ impl<'a> FromIterator<&'a [u8]> for OwnedArgs {
 }
 
 impl OwnedArgs {
+    /// Appends an argument.
     pub fn push(&mut self, argument: &[u8]) {
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(argument);
@@ -171,6 +175,7 @@ impl OwnedArgs {
         self.spans.clear();
     }
 
+    /// Borrows the arguments.
     pub fn args(&self) -> Args<'_> {
         Args {
             bytes: self.shared.as_deref().unwrap_or(&self.bytes),
@@ -218,7 +223,7 @@ impl Remainder {
     }
 }
 
-/// See the module.
+/// Splits the input of one connection into commands.
 #[derive(Debug, Default)]
 pub struct Parser {
     spans: Vec<Span>,

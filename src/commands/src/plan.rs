@@ -17,6 +17,7 @@ use crate::value::{Error, ErrorKind, PAGE, Value, shown};
 /// What a command does.
 #[derive(Debug)]
 pub enum Plan<'a> {
+    /// One step.
     One(Step<'a>, Shape),
     /// One step for each key.
     Many(Vec<Step<'a>>, Shape),
@@ -26,6 +27,7 @@ pub enum Plan<'a> {
     AddFloat(&'a [u8], Box<Decimal>),
     /// It runs as a function on its keys, which have been checked.
     Call(Handler),
+    /// A reply that needs no key.
     Reply(Value<'a>),
 }
 
@@ -36,8 +38,9 @@ pub enum Shape {
     Ok,
     /// The value before the step.
     Value,
-    /// Likewise for `MGET`, to which a collection is nil: that of one of its keys, and those of all.
+    /// The value of one key of `MGET`, to which a collection is nil.
     ValueOrNil,
+    /// The array of those for all keys.
     Values,
     /// The number of steps that were done.
     Count,
@@ -45,21 +48,31 @@ pub enum Shape {
     Number,
     /// The length of a string.
     Length,
+    /// The bytes between two inclusive offsets, as for `GETRANGE`.
     Range(i64, i64),
+    /// The name of the key's type.
     Type,
+    /// The key's expiry.
     Ttl {
+        /// The unit of the reply.
         unit_ms: u64,
+        /// The reply counts from the Unix epoch.
         is_absolute: bool,
     },
+    /// The reply to `RENAME`.
     Renamed,
+    /// The reply to `RENAMENX`.
     RenamedIfAbsent,
 }
 
 /// What planning depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct Context {
+    /// The placement and the read consistency of the databases.
     pub routing: generation_proto::placement::Routing,
+    /// The longest key and value of one message.
     pub limits: Limits,
+    /// The time that commands see.
     pub unix_ms: u64,
     /// As [`Setting::max_long_len`], or 0.
     pub max_long_len: usize,
@@ -285,9 +298,11 @@ pub fn is_plain(step: &Step<'_>) -> bool {
 pub struct Each {
     /// The position of its first key, and the number of its keys.
     first: usize,
+    /// The number of steps.
     pub len: usize,
     /// A put takes the argument after its key.
     action: Action<'static>,
+    /// The shape of the whole reply.
     pub shape: Shape,
     /// As in [`Plan::IfAll`].
     pub condition: Option<Test<'static>>,
@@ -363,6 +378,7 @@ impl Each {
         Ok(self)
     }
 
+    /// The step for the key at an index.
     #[inline]
     pub fn step(self, args: Args<'_>, index: usize) -> Step<'_> {
         match self.action {
@@ -591,6 +607,7 @@ impl Shape {
         Self::RenamedIfAbsent,
     ];
 
+    /// Appends the encoding.
     pub fn encode(self, out: &mut Vec<u8>) {
         let (code, numbers) = match self {
             Self::Range(start, end) => (0, [start, end]),
@@ -604,6 +621,7 @@ impl Shape {
         out.extend(numbers.map(i64::to_le_bytes).as_flattened());
     }
 
+    /// Reads the encoding.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (code, numbers) = bytes.split_first()?;
         let [first, second] = <[_; 2]>::try_from(numbers.as_chunks().0).ok()?.map(i64::from_le_bytes);
@@ -674,6 +692,7 @@ pub fn is_too_large(body: &[u8]) -> bool {
     body.len() == ABORT_LEN && abort().is_some_and(|abort| abort.reason == Outcome::TooLarge)
 }
 
+/// The Redis error for a step that has failed.
 pub fn error_of(outcome: Outcome) -> Error {
     match outcome {
         Outcome::WrongType => Error::WRONG_TYPE,

@@ -33,8 +33,10 @@ impl LongString for Bytes {
 /// A range of a long string, and the position among other bytes where it belongs.
 #[derive(Clone)]
 pub(crate) struct Insert {
+    /// The position among the other bytes.
     pub at: usize,
     pub(crate) string: Rc<dyn LongString>,
+    /// The part of the string that is inserted.
     pub range: Range<usize>,
 }
 
@@ -47,7 +49,7 @@ impl std::fmt::Debug for Insert {
 /// Bytes with inserts, which are in the order of their positions.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rope<'a> {
-    pub bytes: &'a [u8],
+    pub(crate) bytes: &'a [u8],
     pub(crate) inserts: &'a [Insert],
 }
 
@@ -78,7 +80,7 @@ impl Rope<'_> {
 /// A [`Rope`] that owns its parts.
 #[derive(Debug, Clone, Default)]
 pub struct OwnedRope {
-    pub bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
     pub(crate) inserts: Vec<Insert>,
 }
 

@@ -13,12 +13,17 @@ pub const GLOB_STEPS: usize = 8 << 20;
 /// The steps that count as one Lua instruction.
 const STEPS_PER_WORK: usize = 8;
 
+/// The error for a cursor that cannot be read.
 pub const INVALID_CURSOR: Error = Error::new("ERR invalid cursor");
 
+/// The arguments of `SCAN`.
 #[derive(Debug)]
 pub struct ScanArgs {
+    /// The position to go on from.
     pub cursor: u64,
+    /// The pattern of `MATCH`.
     pub glob: Glob,
+    /// The hint of `COUNT`.
     pub count: usize,
     /// The code of the kind that was asked for, which is 0 for strings.
     pub kind: Option<u8>,
@@ -35,6 +40,7 @@ impl ScanArgs {
         }
     }
 
+    /// Parses the arguments.
     pub fn new(args: Args<'_>) -> Result<Self, Error> {
         let mut scan = Self::of_pattern(Glob::new(b"*")?);
         let cursor = str::from_utf8(args.at(1)).ok().and_then(|text| text.parse().ok());

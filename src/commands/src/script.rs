@@ -61,7 +61,7 @@ pub(crate) trait Commands {
 /// One `EVAL` or `FCALL`, or one of their variants.
 #[derive(Clone, Copy)]
 pub(crate) struct Invocation<'a> {
-    pub script: &'a Script,
+    pub(crate) script: &'a Script,
     /// The whole command: its name, the script or its SHA-1, the number of keys, the keys and the other arguments.
     /// `FCALL` has the SHA-1 of the library and the name of the function as one word.
     pub args: Args<'a>,
@@ -102,6 +102,7 @@ struct Sandbox {
 }
 
 impl Interpreter {
+    /// An interpreter whose scripts are timed by this clock.
     pub fn new(clock: Clock) -> Self {
         Self {
             clock,

@@ -17,14 +17,18 @@ pub(crate) const NOT_EXECUTED: &str = "The command was not executed:";
 /// Bytes of a client's text that an error repeats.
 const SHOWN_BYTES: usize = 128;
 
+/// A version of RESP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Protocol {
+    /// The version with which a connection starts.
     #[default]
     Resp2 = 2,
+    /// The version after `HELLO 3`.
     Resp3 = 3,
 }
 
 impl Protocol {
+    /// The version with this number.
     pub const fn from_code(code: u8) -> Option<Self> {
         match code {
             2 => Some(Self::Resp2),
@@ -61,24 +65,29 @@ impl Error {
         Some(String::from_utf8_lossy(text).into_owned().into())
     }
 
+    /// An option is unknown or incomplete.
     pub const SYNTAX: Self = Self::new("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Self = Self::new("ERR value is not an integer or out of range");
     pub(crate) const NOT_A_FLOAT: Self = Self::new("ERR value is not a valid float");
     pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
     pub(crate) const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
+    /// The keys of an atomic command are in several slots.
     pub const CROSS_SLOT: Self = Self::new(
         "CROSSSLOT Keys in request don't hash to the same slot. Give them a common {tag}, as in {user1}:a and {user1}:b, \
          or keep them in one database and run `generation database set N --unsharded`",
     );
 
+    /// A key has another slot in the target database.
     pub const OTHER_PLACEMENT: Self = Self::new(
         "CROSSSLOT The key is in another slot in that database, so this cannot be atomic: send it outside a block or script, \
          with `redis.cross_slot` on",
     );
 
+    /// The empty key cannot be written.
     pub const EMPTY_KEY: Self = Self::new(EMPTY_KEY);
 
+    /// An error whose text begins with its code.
     pub const fn new(text: &'static str) -> Self {
         Self(Cow::Borrowed(text), ErrorKind::Other)
     }
@@ -88,14 +97,17 @@ impl Error {
         self
     }
 
+    /// Whether it is of this kind.
     pub fn is(&self, kind: ErrorKind) -> bool {
         self.1 == kind
     }
 
+    /// The error for a wrong number of arguments.
     pub fn arity(command: &str) -> Self {
         format!("ERR wrong number of arguments for '{command}' command").into()
     }
 
+    /// The error for an unknown subcommand.
     pub fn subcommand(name: &[u8]) -> Self {
         format!(
             "ERR unknown subcommand '{}'. Generation supports those in {PAGE}",
@@ -104,6 +116,7 @@ impl Error {
         .into()
     }
 
+    /// The error for a value above `limit` bytes.
     pub fn too_long(limit: usize) -> Self {
         Self::from(format!("ERR string exceeds maximum allowed size ({limit} bytes)")).of_kind(ErrorKind::TooLong)
     }
@@ -112,11 +125,13 @@ impl Error {
         Self::from(format!("ERR a key may have {limit} bytes")).of_kind(ErrorKind::TooLong)
     }
 
+    /// The error for a reply above `limit` bytes.
     pub fn reply_too_long(limit: usize) -> Self {
         format!("ERR the reply would be longer than {limit} bytes; ask for fewer keys").into()
     }
 
     /// The error of a command that met this one after it had taken effect on some keys. It no longer claims that nothing happened.
+    #[must_use]
     pub fn after_partial_effect(self) -> Self {
         let reason = match self.0.split_once(NOT_EXECUTED) {
             Some((_, reason)) => reason.trim_start(),
@@ -161,19 +176,28 @@ pub fn shown(text: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES)])
 }
 
+/// A reply, in either version of RESP.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value<'a> {
+    /// A missing string.
     Nil,
     /// The reply to an aborted `EXEC`.
     NilArray,
+    /// A simple string.
     Status(Cow<'static, str>),
+    /// An error.
     Error(Error),
+    /// An integer.
     Integer(i64),
+    /// A floating-point number, which RESP2 has as a string.
     Double(f64),
+    /// A binary string.
     Bulk(Cow<'a, [u8]>),
     /// Text for people, such as the reply to `INFO`.
     Verbatim(String),
+    /// An array.
     Array(Vec<Value<'a>>),
+    /// A set, which RESP2 has as an array.
     Set(Vec<Value<'a>>),
     /// Keys and values in turn.
     Map(Vec<Value<'a>>),
@@ -186,12 +210,15 @@ pub enum Value<'a> {
 }
 
 impl Value<'_> {
+    /// The reply `OK`.
     pub const OK: Self = Self::status("OK");
 
+    /// A simple string.
     pub const fn status(text: &'static str) -> Self {
         Self::Status(Cow::Borrowed(text))
     }
 
+    /// A binary string that owns its bytes.
     pub fn bulk(bytes: impl Into<Vec<u8>>) -> Self {
         Self::Bulk(Cow::Owned(bytes.into()))
     }
@@ -212,10 +239,12 @@ impl Value<'_> {
         Self::Rope(OwnedRope { bytes, inserts }.into())
     }
 
+    /// An integer of any type.
     pub fn count(count: impl TryInto<i64>) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
+    /// Copies the bytes that it borrows.
     pub fn into_owned(self) -> Value<'static> {
         let all = |values: Vec<Self>| values.into_iter().map(Self::into_owned).collect();
         match self {
@@ -236,6 +265,7 @@ impl Value<'_> {
         }
     }
 
+    /// Appends the encoding.
     #[inline]
     pub fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
         match self {
@@ -330,6 +360,7 @@ pub fn put_length(out: &mut Vec<u8>, marker: u8, len: usize) {
     put_number(out, marker, i64::try_from(len).unwrap_or(i64::MAX));
 }
 
+/// Appends a bulk string.
 #[inline]
 pub fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 16);
@@ -338,6 +369,7 @@ pub fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+/// Appends a bulk string that is stored in pages.
 pub fn put_long_bulk(out: &mut Vec<u8>, string: &dyn LongString) {
     let len = string.len_bytes();
     out.reserve(len + 16);

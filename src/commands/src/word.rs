@@ -12,6 +12,7 @@ pub struct Word {
 }
 
 impl Word {
+    /// Takes a keyword in any case.
     pub fn new(text: &[u8]) -> Self {
         let mut bytes = [0; 24];
         let len = if text.len() <= bytes.len() { text.len() } else { 0 };
@@ -20,11 +21,13 @@ impl Word {
         Self { bytes, len }
     }
 
+    /// The keyword in lower case.
     pub fn as_str(&self) -> &str {
         str::from_utf8(&self.bytes[..self.len]).unwrap_or_default()
     }
 }
 
+/// Parses an integer argument.
 pub fn integer(argument: &[u8]) -> Result<i64, Error> {
     parse_i64(argument).ok_or(Error::NOT_AN_INTEGER)
 }
@@ -40,6 +43,7 @@ pub fn timeout_ms(argument: &[u8]) -> Result<u64, Error> {
     }
 }
 
+/// Parses the number of a database.
 pub fn database(argument: &[u8]) -> Result<u8, Error> {
     let database = u8::try_from(integer(argument)?).ok();
     database

@@ -28,12 +28,12 @@ pub enum Blocking {
     PopMany(Kind),
     /// On its first key.
     Move,
+    /// `XREAD` and `XREADGROUP`.
     Streams,
 }
 
 impl Blocking {
     /// For how long a command waits, without end if the inner is `None`. `None`: it does not wait, or its arguments are wrong.
-    #[expect(clippy::option_option, reason = "waiting may have no end")]
     pub fn timeout(self, args: Args<'_>) -> Option<Option<Duration>> {
         match self {
             Self::Pop(_) | Self::Move => timeout(args.at(args.len() - 1)).ok(),

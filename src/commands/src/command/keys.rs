@@ -42,11 +42,15 @@ impl Permission {
 /// Which arguments are keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keys {
+    /// No argument.
     None,
+    /// The first argument.
     First,
     /// The first argument, in two databases.
     FirstTwice,
+    /// The first two arguments.
     Two,
+    /// All arguments.
     All,
     /// Each is followed by its value.
     Pairs,
@@ -64,7 +68,9 @@ pub enum Keys {
     FirstAndNearby,
     /// The argument after a subcommand.
     Second,
+    /// All but the first argument.
     FromSecond,
+    /// All but the last argument.
     AllButLast,
     /// Half of what follows `STREAMS`.
     Streams,

@@ -10,8 +10,11 @@ use crate::parser::Args;
 /// Where a command runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// It only reads keys.
     Read,
+    /// It may write keys.
     Write,
+    /// It runs Lua.
     Script,
     /// It needs no data and no connection.
     Constant,
@@ -62,15 +65,21 @@ impl Flags {
     pub(crate) const SINCE_QUEUES: Self = Self(1 << 15);
 }
 
+/// One row of the table of commands.
 #[derive(Debug, Clone, Copy)]
 pub struct Spec {
+    /// The name in lower case.
     pub name: &'static str,
     /// The number of arguments with the name, or if negative the least number.
     pub arity: i8,
+    /// The kind of work that it does.
     pub kind: Kind,
+    /// The positions of its keys.
     pub keys: Keys,
     pub(crate) price: Price,
+    /// The function that runs it, unless it consists of steps or is the gateway's.
     pub handler: Option<Handler>,
+    /// The way in which it waits, if it may.
     pub blocking: Option<Blocking>,
     pub(super) permission: Permission,
     /// Reads the database of its second key.
@@ -130,6 +139,7 @@ impl Spec {
         }
     }
 
+    /// Whether it has a flag.
     #[inline]
     pub const fn has(&self, flags: Flags) -> bool {
         self.flags.0 & flags.0 == flags.0

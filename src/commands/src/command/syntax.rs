@@ -10,8 +10,8 @@ use super::Spec;
 /// One argument in `COMMAND DOCS`.
 #[derive(Debug, Default)]
 pub(crate) struct Argument {
-    pub name: String,
-    pub kind: &'static str,
+    pub(crate) name: String,
+    pub(crate) kind: &'static str,
     /// The literal that precedes it, or that it is.
     pub token: Option<&'static str>,
     /// The index of its key specification.
@@ -20,7 +20,7 @@ pub(crate) struct Argument {
     pub(crate) is_repeated: bool,
     /// Its token is repeated with it.
     pub(crate) repeats_token: bool,
-    pub parts: Vec<Self>,
+    pub(crate) parts: Vec<Self>,
 }
 
 impl Argument {

@@ -28,12 +28,14 @@ macro_rules! commands {
         $variant:ident $name:literal $arity:literal $permission:ident $keys:ident $price:ident [$($flag:ident)*]
         $(.$rule:ident($value:expr))*;
     )+})+) => {
+        /// A supported command.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Command {
-            $($($variant,)+)+
+            $($(#[doc = concat!("`", $name, "`")] $variant,)+)+
         }
 
         impl Command {
+            /// All commands, in the order of the table.
             pub const ALL: &[Self] = &[$($(Self::$variant,)+)+];
         }
 

@@ -29,7 +29,7 @@ const FORGET: u8 = 3;
 /// By their codes.
 const POLICIES: [Policy; 4] = [Policy::Append, Policy::Replace, Policy::Keep, Policy::Flush];
 
-/// See the module.
+/// A read or a change of the libraries.
 #[derive(Debug, Clone)]
 pub enum Request {
     /// Reads the libraries, unless they have this tag.

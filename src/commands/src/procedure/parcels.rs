@@ -40,13 +40,16 @@ const MARK: u8 = b'@';
 /// A parcel's name and length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reference {
+    /// The name of the parcel.
     pub id: u64,
+    /// The length of the whole parcel.
     pub len_bytes: usize,
 }
 
 impl Reference {
     pub(crate) const LEN: usize = 13;
 
+    /// Appends the encoding.
     pub fn encode(self, out: &mut Vec<u8>) {
         out.push(MARK);
         out.extend(self.id.to_le_bytes());
@@ -67,12 +70,16 @@ impl Reference {
 /// A piece of a unit, or without bytes the request for one of a reply.
 #[derive(Debug, Clone, Copy)]
 pub struct Piece<'a> {
+    /// The parcel that it belongs to.
     pub parcel: Reference,
+    /// The position of its first byte there.
     pub offset: usize,
+    /// The contents.
     pub bytes: &'a [u8],
 }
 
 impl<'a> Piece<'a> {
+    /// Reads the encoding.
     pub fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (parcel, rest) = bytes.split_at_checked(Reference::LEN)?;
         let (offset, bytes) = rest.split_first_chunk()?;

@@ -110,6 +110,7 @@ pub type Watch = (Vec<u8>, u64);
 /// How a block's watches were read, and what it means if they do not hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Guard {
+    /// They were read linearizably.
     #[default]
     None,
     /// The block is the probe of a blocking command. That its watches do not hold is only a hint.
@@ -144,6 +145,7 @@ pub struct Asks<'a> {
 #[derive(Debug)]
 pub struct Unit {
     bytes: Vec<u8>,
+    /// The scripts and libraries that it runs.
     pub scripts: Vec<Arc<Script>>,
     /// The databases that it uses, a bit for each.
     pub databases: u16,
@@ -229,6 +231,7 @@ impl Unit {
         self.upload.get_or_insert_default().id = id;
     }
 
+    /// Whether it travels in pieces.
     pub const fn is_parcel(&self) -> bool {
         self.upload.is_some()
     }
@@ -239,17 +242,20 @@ impl Unit {
         upload.is_some_and(|upload| std::mem::replace(&mut upload.offset, offset) < offset)
     }
 
+    /// Adds a command, given as the body of a transaction with its steps.
     pub fn add_steps(&mut self, shape: Shape, body: &[u8]) {
         self.bytes.push(ITEM_STEPS);
         shape.encode(&mut self.bytes);
         put_string(&mut self.bytes, body);
     }
 
+    /// An empty block that runs only if the watches hold.
     pub fn block(database: u8, watched_database: u8, watches: &[Watch]) -> Self {
         let watches = watches.iter().map(|(key, version)| (&key[..], *version));
         Self::guarded_block(database, watched_database, watches, Guard::None)
     }
 
+    /// An empty block whose watches were read as `guard` says.
     pub fn guarded_block<'k>(
         database: u8,
         watched_database: u8,
@@ -283,6 +289,7 @@ impl Unit {
         end_string(&mut self.bytes, start);
     }
 
+    /// Adds a command whose arguments are short.
     pub fn add_command(&mut self, command: Command, args: Args<'_>) {
         put_command(&mut self.bytes, args.len(), args.iter());
         self.databases |= command.target(args).map_or(0, |database| 1 << database);
@@ -319,11 +326,13 @@ impl Unit {
         self.scripts.push(library);
     }
 
+    /// Adds `SELECT`.
     pub fn add_select(&mut self, database: u8) {
         self.bytes.extend([ITEM_SELECT, database]);
         self.databases |= 1 << database;
     }
 
+    /// Adds a reply that is known beforehand.
     pub fn add_reply(&mut self, value: &Value<'_>, protocol: Protocol) {
         self.bytes.push(ITEM_REPLY);
         let start = begin_string(&mut self.bytes);
@@ -331,6 +340,7 @@ impl Unit {
         end_string(&mut self.bytes, start);
     }
 
+    /// The length of the encoding.
     #[inline]
     pub fn len_bytes(&self) -> usize {
         self.rope().len_bytes()
@@ -344,6 +354,10 @@ impl Unit {
         }
     }
 
+    /// Splits the encoding into its parts.
+    ///
+    /// # Panics
+    /// If it was given a database that does not exist.
     pub fn parse(&self) -> Parsed<'_> {
         Parsed::new(&self.bytes).expect("invariant: it was encoded here")
     }
@@ -416,6 +430,7 @@ pub struct ProgramWriter {
 }
 
 impl ProgramWriter {
+    /// Adds a native transaction as a unit.
     pub fn add_transaction(&mut self, database: u8, body: &[u8]) {
         self.add_unit((TRANSACTION, database), |out| out.extend_from_slice(body));
     }
@@ -526,6 +541,7 @@ impl ProgramWriter {
         [&FOLLOWERS_HEAD[..], &self.units].concat()
     }
 
+    /// Encodes the program.
     pub fn finish(&self, protocol: Protocol, asks: Asks<'_>) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.units.len() + 256);
         let flag = |is_set, flag| if is_set { flag } else { 0 };
@@ -670,7 +686,9 @@ pub fn commands_in(program: &[u8]) -> usize {
 /// A unit's parts.
 #[derive(Debug)]
 pub struct Parsed<'a> {
+    /// The database in which it starts.
     pub database: u8,
+    /// The kind of unit.
     pub kind: Kind<'a>,
     /// It is a [brief read](super::run).
     pub(crate) is_brief: bool,
@@ -680,17 +698,25 @@ pub struct Parsed<'a> {
     pub rest: &'a [u8],
 }
 
+/// The kind of a unit.
 #[derive(Debug)]
 pub enum Kind<'a> {
+    /// A native transaction.
     Transaction,
+    /// One item.
     Command,
+    /// Items that run if the watches hold.
     Block(Watches<'a>),
+    /// A part of a collection that a native client writes.
     Load,
 }
 
+/// Iterates over the keys that a block watches, with their versions.
 #[derive(Debug)]
 pub struct Watches<'a> {
+    /// The database of the keys.
     pub database: u8,
+    /// The way in which the versions were read.
     pub guard: Guard,
     /// The log indexes at which the absent keys were read, if the block has them.
     pub absences: &'a [[u8; 8]],
@@ -759,13 +785,18 @@ impl<'a> Iterator for Watches<'a> {
     }
 }
 
+/// One command of a unit.
 #[derive(Debug)]
 pub enum Item<'a> {
+    /// A command as its client has sent it.
     Command(Args<'a>),
+    /// `SELECT`.
     Select(u8),
+    /// An encoded reply that was known beforehand.
     Reply(&'a [u8]),
     /// With the body of a transaction.
     Steps(Shape, &'a [u8]),
+    /// A plain request.
     Plain(Shape, Step<'a>),
     /// An encoded [`MoveStep`].
     Move(&'a [u8]),
@@ -814,7 +845,12 @@ pub enum UnitResult<'a> {
     /// A Redis reply.
     Reply(&'a [u8]),
     /// A Redis reply, and messages for the gateway to publish.
-    Published { reply: &'a [u8], messages: &'a [u8] },
+    Published {
+        /// The encoded reply.
+        reply: &'a [u8],
+        /// The encoded messages and keyspace events.
+        messages: &'a [u8],
+    },
     /// It did not run, because the leader does not know one of its scripts, or a script selects a database that the procedure does not
     /// name.
     NeedsFullProcedure,
@@ -829,6 +865,7 @@ pub enum UnitResult<'a> {
 }
 
 impl<'a> UnitResult<'a> {
+    /// Appends the encoding.
     pub fn encode(self, out: &mut Vec<u8>) {
         let (slot, offset);
         let (kind, bytes) = match self {
@@ -878,6 +915,7 @@ impl<'a> UnitResult<'a> {
     }
 }
 
+/// Takes a u32 length and as many bytes.
 pub fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = take_u32(rest)?;
     rest.split_off(..len as usize)
@@ -892,6 +930,7 @@ fn take_database(rest: &mut &[u8]) -> Option<u8> {
     (database < generation_proto::keyspace::DATABASES).then_some(database)
 }
 
+/// Appends a u32 length and the bytes.
 pub fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend((bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);

@@ -24,8 +24,9 @@ use siphasher::sip::SipHasher13;
 
 use super::source::{Digest, Script};
 
-/// Scripts that a node keeps, and their bytes. One counts for each of its owners.
+/// Scripts that a node keeps. One counts for each of its owners.
 const MAX_SCRIPTS: usize = 10_000;
+/// The sources that a node keeps, in bytes.
 pub const CACHE_BYTES: usize = 32 << 20;
 
 /// Passing scripts keep one in so many parts of a full cache.
@@ -48,6 +49,7 @@ const DROP: u8 = 3;
 pub struct ScriptOwner([u8; 8]);
 
 impl ScriptOwner {
+    /// Hashes the name of an identity.
     pub fn of(identity: Option<&str>) -> Self {
         Self(
             SipHasher13::new()
@@ -258,6 +260,7 @@ impl ScriptCache {
         (scripts.by_digest.len(), scripts.bytes)
     }
 
+    /// The script with this SHA-1, which counts as used.
     pub fn get(&self, hex: &[u8]) -> Option<Arc<Script>> {
         let scripts = self.scripts.read().unwrap_or_else(PoisonError::into_inner);
         let known = scripts.by_digest.get(&Digest::parse(hex)?)?;
@@ -265,6 +268,7 @@ impl ScriptCache {
         Some(Arc::clone(&known.script))
     }
 
+    /// Stores a script for an owner, and evicts others if the cache is full.
     pub fn insert(&self, script: Script, owner: ScriptOwner, tenure: Tenure) -> Arc<Script> {
         let holder = (tenure, owner);
         let is_held =

@@ -26,17 +26,21 @@ const FLAGS: [&str; 5] = [
 /// What a library says of one of its functions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Function {
+    /// The name that `FCALL` takes.
     pub name: String,
+    /// The description that it was registered with.
     pub description: Option<Vec<u8>>,
     /// A bit for each of [`FLAGS`].
     pub flags: u8,
 }
 
 impl Function {
+    /// Whether it has the flag `no-writes`.
     pub const fn only_reads(&self) -> bool {
         self.flags & 1 == 1
     }
 
+    /// The flags, as `FUNCTION LIST` shows them.
     pub fn flag_names(&self) -> impl Iterator<Item = &'static str> + use<> {
         let flags = self.flags;
         (0..)

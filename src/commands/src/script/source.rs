@@ -40,12 +40,14 @@ impl Digest {
         Self::parse(hex.as_bytes()).expect("invariant: a SHA-1 has 40 digits")
     }
 
+    /// Reads 40 hexadecimal digits.
     pub fn parse(hex: &[u8]) -> Option<Self> {
         let mut digits: [u8; 40] = hex.try_into().ok()?;
         digits.make_ascii_lowercase();
         Some(Self(digits))
     }
 
+    /// The digits.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -98,8 +100,10 @@ impl Flags {
     }
 }
 
+/// The source of a script or a library.
 #[derive(Debug, Clone)]
 pub struct Script {
+    /// The SHA-1 of the source.
     pub digest: Digest,
     source: Vec<u8>,
     /// The length of the `#!lua` line without its line break, which stays so that line numbers hold.
@@ -109,6 +113,7 @@ pub struct Script {
 }
 
 impl Script {
+    /// Checks the length and the `#!lua` line, and compiles nothing.
     pub fn new(source: &[u8]) -> Result<Self, Error> {
         if source.len() > MAX_SCRIPT_BYTES {
             return Err(format!("ERR a script may have {MAX_SCRIPT_BYTES} bytes").into());
@@ -168,6 +173,7 @@ impl Script {
         &self.source
     }
 
+    /// The flags of the `#!lua` line.
     pub fn flags(&self) -> Flags {
         self.flags
     }
