@@ -196,7 +196,9 @@ impl Dispatcher<'_> {
         {
             return Ok(progress);
         }
-        if (self.shared.messages.gate().is_narrowed() || self.client.held_since.is_some()) && self.is_held(command)? {
+        if (self.shared.messages.gate().is_narrowed() || self.client.held_since.is_some())
+            && self.is_held(command, args)?
+        {
             return Ok(Progress::Postponed);
         }
         if self.shared.lacks(Command::NEWEST_FEATURE) && self.shared.lacks(command.feature(args)) {

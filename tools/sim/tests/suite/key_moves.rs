@@ -76,7 +76,8 @@ fn interrupt(fault: impl Fn(&mut Cluster, [usize; 3]) -> usize) -> BTreeSet<bool
         call(&mut cluster.sim, mover, &["RPUSH", &key, "a", "b"]);
         mover.send(&mut cluster.sim, &["MOVE", &key, "1"]);
         cluster.sim.run_for(Duration::from_millis(delay_ms));
-        if mover.reply(&mut cluster.sim).is_some() {
+        if let Some(reply) = mover.reply(&mut cluster.sim) {
+            assert_eq!(reply, Resp::Integer(1));
             break;
         }
         let survivor = fault(&mut cluster, [gateway, from, to]);

@@ -2,6 +2,7 @@
 
 use super::Dispatcher;
 use crate::command::{Command, Flags, Kind};
+use crate::parser::Args;
 use crate::value::Error;
 
 const CHANGING: Error = Error::new("TRYAGAIN The command was not executed: the placement of its database is changing");
@@ -12,9 +13,9 @@ const UNHEARD: Error =
 impl Dispatcher<'_> {
     /// Whether a command has to wait. It is an error if it has waited for too long.
     #[cold]
-    pub(super) fn is_held(&mut self, command: Command) -> Result<bool, Error> {
+    pub(super) fn is_held(&mut self, command: Command, args: Args<'_>) -> Result<bool, Error> {
         let since = self.client.held_since.take().unwrap_or(self.shared.now);
-        let timeout = if self.awaits_placement(command) {
+        let timeout = if self.awaits_placement(command, args) {
             Some(CHANGING)
         } else if self.awaits_move(command) {
             // A hold has its own bound.
@@ -34,12 +35,13 @@ impl Dispatcher<'_> {
     }
 
     /// Whether it is not known how its keys are placed.
-    fn awaits_placement(&self, command: Command) -> bool {
+    fn awaits_placement(&self, command: Command, args: Args<'_>) -> bool {
         let has_keys = || match command.spec().kind {
             Kind::Read | Kind::Write | Kind::Script => true,
             Kind::Constant | Kind::Server => matches!(command, Command::Exec | Command::Watch) || command.is_keyspace(),
         };
-        self.shared.context.routing.changing >> self.client.database & 1 == 1 && has_keys()
+        let is_changing = |database: u8| self.shared.context.routing.changing >> database & 1 == 1;
+        (is_changing(self.client.database) || command.target(args).is_some_and(is_changing)) && has_keys()
     }
 
     /// Clients of the Redis Cluster port follow redirects, and keep their connections.
