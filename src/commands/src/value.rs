@@ -239,6 +239,12 @@ impl Value<'_> {
         Self::Rope(OwnedRope { bytes, inserts }.into())
     }
 
+    /// A map with these names and values.
+    pub fn map<'n>(fields: impl IntoIterator<Item = (&'n str, Self)>) -> Self {
+        let pairs = fields.into_iter().flat_map(|(name, value)| [Self::bulk(name), value]);
+        Self::Map(pairs.collect())
+    }
+
     /// An integer of any type.
     pub fn count(count: impl TryInto<i64>) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))

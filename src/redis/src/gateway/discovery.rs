@@ -1,4 +1,4 @@
-//! The nodes that clients can be sent to, and the master of each shard. [`self::view`] makes the view of a database
+//! The nodes that clients can be sent to, and the master of each shard. [`view`] makes the view of a database
 //! from them.
 //!
 //! A master follows from the shards' leaders and from which nodes are up, and never from the node that is asked. So all

@@ -32,20 +32,14 @@ pub(super) struct Figures {
 }
 
 impl Figures {
-    pub(super) fn new(eviction_policy: String, is_cluster: bool) -> Self {
+    pub(super) fn new(database: u8, eviction_policy: String, is_cluster: bool) -> Self {
         Self {
             counters: BTreeMap::new(),
-            holdings: Holdings::default(),
+            holdings: Holdings::of(database),
             eviction_policy,
             is_cluster,
             role: Role::Master(Vec::new()),
         }
-    }
-
-    /// The same for a client that has selected this database.
-    pub(super) fn of_database(self, database: u8) -> Self {
-        let holdings = Holdings::of(database);
-        Self { holdings, ..self }
     }
 
     /// Reads the reply to `Stats`.

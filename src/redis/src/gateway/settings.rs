@@ -17,9 +17,27 @@ const MAX_ARGUMENTS: usize = 64;
 /// A `CONFIG` command.
 #[derive(Debug)]
 pub(super) enum Request {
-    Get(Vec<Glob>),
+    Get(Patterns),
     /// Names and values in turn, cut to what an error shows.
     Set(Vec<String>),
+}
+
+/// The patterns for the names of settings that a client asks for.
+#[derive(Debug)]
+pub(super) struct Patterns(Vec<Glob>);
+
+impl Patterns {
+    pub(super) fn new<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Result<Self, Error> {
+        let globs = texts.map(|text| Glob::new(&text.to_ascii_lowercase()));
+        Ok(Self(globs.collect::<Result<_, _>>()?))
+    }
+
+    /// The map of the names that match, and their values.
+    pub(super) fn select<'a>(&self, settings: impl Iterator<Item = [&'a str; 2]>) -> Value<'static> {
+        let matches = |glob: &Glob, name: &str| glob.matches(name.as_bytes(), &mut 10_000) == Ok(true);
+        let asked = settings.filter(|[name, _]| self.0.iter().any(|glob| matches(glob, name)));
+        Value::Map(asked.flatten().map(Value::bulk).collect())
+    }
 }
 
 /// How a setting is changed.
@@ -35,10 +53,7 @@ impl Request {
     pub(super) fn new(args: Args<'_>) -> Result<Self, Error> {
         let count = args.len() - 2;
         match (Word::new(args.at(1)).as_str(), count) {
-            ("get", 1..=MAX_ARGUMENTS) => {
-                let patterns = args.from(2).map(|name| Glob::new(&name.to_ascii_lowercase()));
-                Ok(Self::Get(patterns.collect::<Result<_, _>>()?))
-            }
+            ("get", 1..=MAX_ARGUMENTS) => Patterns::new(args.from(2)).map(Self::Get),
             ("set", 2..=MAX_ARGUMENTS) if count.is_multiple_of(2) => {
                 Ok(Self::Set(args.from(2).map(|word| shown(word).into_owned()).collect()))
             }
@@ -50,13 +65,7 @@ impl Request {
     pub(super) fn reply(&self, figures: &Figures, shared: &Shared) -> Value<'static> {
         let settings = settings(figures, shared);
         match self {
-            Self::Get(patterns) => {
-                let matches = |glob: &Glob, name: &str| glob.matches(name.as_bytes(), &mut 10_000) == Ok(true);
-                let asked = settings.into_iter();
-                let asked = asked.filter(|(name, ..)| patterns.iter().any(|glob| matches(glob, name)));
-                let pairs = asked.flat_map(|(name, value, _)| [Value::bulk(name), Value::bulk(value)]);
-                Value::Map(pairs.collect())
-            }
+            Self::Get(patterns) => patterns.select(settings.iter().map(|(name, value, _)| [*name, value])),
             Self::Set(words) => {
                 let refusal = words.chunks(2).find_map(|pair| refusal(&pair[0], &pair[1], &settings));
                 refusal.map_or(Value::OK, |text| Error::from(text).into())

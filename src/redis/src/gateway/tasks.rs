@@ -18,7 +18,6 @@ use super::discovery::view::Role;
 use super::flush::Flush;
 use super::host::Host;
 use super::info::{self, Figures};
-use super::introspection::slot_stats::SlotStats;
 use super::listing::{Listing, UNREADABLE};
 use super::requests::calls::{ConnectionId, Ending};
 use super::settings;
@@ -90,43 +89,31 @@ impl Task {
             Command::Slowlog => Goal::Slowlog(Slowlog::new(args)?, None),
             _ => Goal::Config(settings::Request::new(args)?),
         };
-        let figures = Figures::new(policy, is_cluster).of_database(database);
-        Ok(Self::of(goal, database, figures, shared))
+        let mut task = Self::of(goal, shared);
+        (task.database, task.figures) = (database, Figures::new(database, policy, is_cluster));
+        Ok(task)
     }
 
-    /// Lists so many keys of a slot, or counts them.
-    pub(super) fn of_slot(slot: u16, most: Option<usize>, database: u8, shared: &Shared) -> Result<Self, Error> {
-        let goal = Goal::List(Listing::of_slot(slot, most, database, shared)?);
-        Ok(Self::of(goal, database, Figures::new(String::new(), true), shared))
-    }
-
-    /// Counts the keys of this node's slots.
-    pub(super) fn of_slots(stats: SlotStats, database: u8, shared: &Shared) -> Result<Self, Error> {
-        let goal = Goal::List(Listing::of_slots(stats, database, shared)?);
-        Ok(Self::of(goal, database, Figures::new(String::new(), true), shared))
+    pub(super) fn of_listing(listing: Listing, shared: &Shared) -> Self {
+        Self::of(Goal::List(listing), shared)
     }
 
     /// Has the controller record a `setting` of keyspace notifications, if there is one, and then has the flags
     /// confirmed.
     pub(super) fn of_flags(flags: KeyspaceEvents, setting: Option<String>, shared: &Shared) -> Self {
-        Self::of(
-            Goal::Flags { flags, setting },
-            0,
-            Figures::new(String::new(), false),
-            shared,
-        )
+        Self::of(Goal::Flags { flags, setting }, shared)
     }
 
-    fn of(goal: Goal, database: u8, figures: Figures, shared: &Shared) -> Self {
+    fn of(goal: Goal, shared: &Shared) -> Self {
         Self {
             goal,
-            database,
+            database: 0,
             known_shards: shared.node.shards,
             calls: 0,
             error: None,
             has_written: false,
             counts: KeyCounts::default(),
-            figures,
+            figures: Figures::new(0, String::new(), false),
         }
     }
 
@@ -156,8 +143,8 @@ impl Task {
 
     /// Its first calls, unless it has begun.
     pub(super) fn begin(&mut self, shared: &mut Shared) -> Advance {
-        let count = |shard, databases| (shard, 0, Operation::Count { shard, databases });
-        let (shards, stats, mut body) = (0..shared.node.shards, (0, 0, Operation::Stats), BytesMut::new());
+        let count = |shard, databases| (shard, Operation::Count { shard, databases });
+        let (shards, stats, mut body) = (0..shared.node.shards, (0, Operation::Stats), BytesMut::new());
         let is_cluster = self.figures.is_cluster;
         let operations: Vec<_> = match &mut self.goal {
             _ if self.calls > 0 => Vec::new(),
@@ -183,14 +170,14 @@ impl Task {
             } => {
                 encode_setting(KeyspaceEvents::SETTING, value, &mut body);
                 let (verb, body) = (Verb::Configure, &body[..]);
-                vec![(0, 0, Operation::Cluster { verb, body })]
+                vec![(0, Operation::Cluster { verb, body })]
             }
             Goal::Info(_) | Goal::Config(_) => vec![stats],
-            Goal::Slowlog(..) => vec![(0, 0, Operation::Diagnostics(Topic::Requests))],
+            Goal::Slowlog(..) => vec![(0, Operation::Diagnostics(Topic::Requests))],
         };
         let frames = operations
             .into_iter()
-            .map(|(shard, database, operation)| (shard, shared.requests.frames().in_database(database, operation)));
+            .map(|(shard, operation)| (shard, shared.requests.frames().in_database(0, operation)));
         let frames = frames.collect();
         self.proceed(frames, shared)
     }

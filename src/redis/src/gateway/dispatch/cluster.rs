@@ -15,6 +15,7 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::discovery::run_id;
 use crate::gateway::discovery::view::Group;
 use crate::gateway::introspection::slot_stats::SlotStats;
+use crate::gateway::listing::Listing;
 use crate::gateway::tasks::Task;
 use crate::parser::Args;
 use crate::topology::Endpoint;
@@ -92,9 +93,11 @@ impl Dispatcher<'_> {
         }
         let groups = self.shared.views().of(self.client.database).groups();
         let owned = group_of(&groups, self.shared.node.id).map_or(&[][..], |group| &group.ranges);
-        let task = Task::of_slots(SlotStats::new(args, owned)?, self.client.database, self.shared)?;
-        self.client.barrier = Barrier::Task(Box::new(task));
-        Ok(Progress::Taken)
+        Ok(self.list(Listing::of_slots(
+            SlotStats::new(args, owned)?,
+            self.client.database,
+            self.shared,
+        )?))
     }
 
     /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`. No index has a slot's keys, so they read all keys of its shard.
@@ -112,9 +115,12 @@ impl Dispatcher<'_> {
         if !self.is_idle {
             return Ok(Progress::Postponed);
         }
-        let task = Task::of_slot(slot, most, self.client.database, self.shared)?;
-        self.client.barrier = Barrier::Task(Box::new(task));
-        Ok(Progress::Taken)
+        Ok(self.list(Listing::of_slot(slot, most, self.client.database, self.shared)?))
+    }
+
+    fn list(&mut self, listing: Listing) -> Progress {
+        self.client.barrier = Barrier::Task(Box::new(Task::of_listing(listing, self.shared)));
+        Progress::Taken
     }
 
     /// Redirects a cluster client's command, if another node leads its slot.
@@ -177,12 +183,8 @@ fn slots(masters: &[Group<'_>]) -> Value<'static> {
 }
 
 fn shards(masters: &[Group<'_>], is_tls: bool) -> Value<'static> {
-    let map = |fields: Vec<(&str, Value<'static>)>| {
-        let pairs = fields.into_iter().flat_map(|(name, value)| [Value::bulk(name), value]);
-        Value::Map(pairs.collect())
-    };
     let node = |(place, (node, endpoint)): (usize, &(u64, &Endpoint))| {
-        map(vec![
+        Value::map([
             ("id", Value::bulk(run_id(*node))),
             (if is_tls { "tls-port" } else { "port" }, Value::count(endpoint.port)),
             ("ip", Value::bulk(endpoint.host.as_str())),
@@ -196,7 +198,7 @@ fn shards(masters: &[Group<'_>], is_tls: bool) -> Value<'static> {
         let slots = master.ranges.iter().flatten().copied().map(Value::count).collect();
         let nodes = master.nodes.iter().enumerate().map(node).collect();
         let id = Value::bulk(run_id(master.nodes[0].0));
-        map(vec![
+        Value::map([
             ("slots", Value::Array(slots)),
             ("nodes", Value::Array(nodes)),
             ("id", id),

@@ -166,11 +166,6 @@ impl Dispatcher<'_> {
     }
 }
 
-fn map<const N: usize>(fields: [(&'static str, Value<'static>); N]) -> Vec<Value<'static>> {
-    let pairs = fields.into_iter().flat_map(|(name, value)| [Value::bulk(name), value]);
-    pairs.collect()
-}
-
 fn list(libraries: &Libraries, args: Args<'_>) -> Result<Value<'static>, Error> {
     let (mut words, mut glob, mut has_code) = (args.from(2), None, false);
     while let Some(word) = words.next() {
@@ -191,39 +186,37 @@ fn list(libraries: &Libraries, args: Args<'_>) -> Result<Value<'static>, Error> 
         {
             continue;
         }
-        let mut fields = map([
+        let fields = [
             ("library_name", Value::bulk(name.as_str())),
             ("engine", Value::bulk("LUA")),
             ("functions", Value::Array(functions.iter().map(describe).collect())),
-        ]);
-        if has_code {
-            fields.extend(map([("library_code", Value::bulk(script.source()))]));
-        }
-        listed.push(Value::Map(fields));
+        ];
+        let code = has_code.then(|| ("library_code", Value::bulk(script.source())));
+        listed.push(Value::map(fields.into_iter().chain(code)));
     }
     Ok(Value::Array(listed))
 }
 
 fn describe(function: &Function) -> Value<'static> {
-    Value::Map(map([
+    Value::map([
         ("name", Value::bulk(function.name.as_str())),
         (
             "description",
             function.description.clone().map_or(Value::Nil, Value::bulk),
         ),
         ("flags", Value::Set(function.flag_names().map(Value::status).collect())),
-    ]))
+    ])
 }
 
 /// No function holds up a connection that could ask, so none is named as running.
 fn stats(libraries: &Libraries) -> Value<'static> {
     let functions: usize = libraries.0.values().map(|library| library.functions.len()).sum();
-    let counts = Value::Map(map([
+    let counts = Value::map([
         ("libraries_count", Value::count(libraries.0.len())),
         ("functions_count", Value::count(functions)),
-    ]));
-    Value::Map(map([
+    ]);
+    Value::map([
         ("running_script", Value::Nil),
-        ("engines", Value::Map(map([("LUA", counts)]))),
-    ]))
+        ("engines", Value::map([("LUA", counts)])),
+    ])
 }

@@ -75,7 +75,7 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         Port::Sentinel => "sentinel",
         port => mode(port == Port::Cluster),
     };
-    let fields = [
+    Ok(Value::map([
         ("server", Value::bulk("redis")),
         ("version", Value::bulk(REDIS_VERSION)),
         ("proto", Value::Integer(protocol as i64)),
@@ -83,13 +83,7 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         ("mode", Value::bulk(mode)),
         ("role", Value::bulk(cx.role(None).name())),
         ("modules", Value::Array(Vec::new())),
-    ];
-    Ok(Value::Map(
-        fields
-            .into_iter()
-            .flat_map(|(name, value)| [Value::bulk(name), value])
-            .collect(),
-    ))
+    ]))
 }
 
 /// The password is a token. It says who the client is, so the user name matters only to

@@ -5,13 +5,12 @@
 
 use std::fmt::Write as _;
 
-use generation_proto::glob::Glob;
-
 use super::{CUT_OFF, Dispatcher, Progress, handshake};
 use crate::command::{Command, Flags, Kind, Word, integer};
 use crate::gateway::discovery::view::View;
 use crate::gateway::discovery::{Listed, run_id};
 use crate::gateway::info::REDIS_VERSION;
+use crate::gateway::settings::Patterns;
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::topology::{Endpoint, Port};
@@ -223,8 +222,6 @@ impl<'a> Sentinel<'a> {
 
     /// `SENTINEL CONFIG GET`.
     fn settings(self, args: Args<'_>) -> Result<Value<'static>, Error> {
-        let patterns = args.from(3).map(|name| Glob::new(&name.to_ascii_lowercase()));
-        let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
         let Endpoint { host, port } = self.address();
         let settings = [
             ["resolve-hostnames", "yes"],
@@ -232,10 +229,7 @@ impl<'a> Sentinel<'a> {
             ["announce-ip", host],
             ["announce-port", &port.to_string()],
         ];
-        let matches = |glob: &Glob, name: &str| glob.matches(name.as_bytes(), &mut 10_000) == Ok(true);
-        let asked = settings.into_iter();
-        let asked = asked.filter(|[name, _]| patterns.iter().any(|glob| matches(glob, name)));
-        Ok(Value::Map(asked.flatten().map(Value::bulk).collect()))
+        Ok(Patterns::new(args.from(3))?.select(settings.into_iter()))
     }
 
     fn address(self) -> &'a Endpoint {

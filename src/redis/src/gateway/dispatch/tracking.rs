@@ -134,13 +134,11 @@ impl Dispatcher<'_> {
             .filter(|(is_set, _)| *is_set)
             .map(|(_, flag)| Value::bulk(flag));
         let prefixes = options.into_iter().flat_map(|options| &options.prefixes);
-        Value::Map(vec![
-            Value::bulk("flags"),
-            Value::Set(flags.collect()),
-            Value::bulk("redirect"),
-            self.redirect_target(),
-            Value::bulk("prefixes"),
-            Value::Array(prefixes.map(|prefix| Value::bulk(&prefix[..])).collect()),
+        let prefixes = prefixes.map(|prefix| Value::bulk(&prefix[..])).collect();
+        Value::map([
+            ("flags", Value::Set(flags.collect())),
+            ("redirect", self.redirect_target()),
+            ("prefixes", Value::Array(prefixes)),
         ])
     }
 

@@ -10,15 +10,15 @@
 //! 0 deliver       messages (see crate::message)            u32 number of a message, u32 its receivers
 //! 1 match         u8 topic, a pattern                      u16 databases, u32 subscribers, the name as a string;
 //! 2 look up       u8 topic, names as strings               the empty name: there are too many
-//! 3 clients       see crate::gateway::introspection::clients                       likewise
+//! 3 clients       see introspection::clients               likewise
 //! 4 labels        labels (see crate::notifications)        none
 //! 5 count         messages, which are not delivered        as for deliver
 //! 6 match within  u8 topic, a pattern as a string, then    as for match
 //!                 u16 databases and a prefix as a string
-//! 7 redirect      see crate::gateway::invalidations                 likewise
+//! 7 redirect      see invalidations                        likewise
 //! 8 flags         u16 flags of keyspace notifications      one byte from each core that does not apply them yet
 //! 18 libraries    nothing: they have changed (format 8)    none
-//! 19 monitor      see crate::gateway::introspection::monitor (format 8)            likewise
+//! 19 monitor      see introspection::monitor (format 8)    likewise
 //! ```
 //! The verbs from 26 need format 8.
 //! ```text
