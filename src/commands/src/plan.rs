@@ -65,6 +65,23 @@ pub enum Shape {
     RenamedIfAbsent,
 }
 
+/// A slot of a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place {
+    /// The slot.
+    pub slot: u16,
+    /// The database.
+    pub database: u8,
+}
+
+impl Place {
+    /// The place with this slot and database.
+    #[inline]
+    pub const fn new(slot: u16, database: u8) -> Self {
+        Self { slot, database }
+    }
+}
+
 /// What planning depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct Context {

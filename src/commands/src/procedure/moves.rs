@@ -19,6 +19,7 @@ use generation_proto::keyspace::DATABASES;
 
 use super::program::{Asks, ProgramWriter, Unit, UnitResult, put_string, take_string};
 use crate::number::parse_i64;
+use crate::plan::Place;
 use crate::value::Protocol;
 
 /// The error of a step whose move has been cancelled. Gateways compare it, so it is protocol between releases.
@@ -26,15 +27,6 @@ pub const CANCELLED: &str = "TRYAGAIN The command was not executed: the move of 
 
 /// The reply of `Check` for a key that exists, and of `Lock` for one that does not.
 pub const REFUSED: i64 = -1;
-
-/// A slot of a database.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
-    /// The slot.
-    pub slot: u16,
-    /// The database.
-    pub database: u8,
-}
 
 /// The action of a [`MoveStep`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,13 +7,13 @@ mod legacy;
 
 use generation_proto::format::Feature;
 
-use super::moves::{Action, CANCELLED, MoveStep, Place, REFUSED};
+use super::moves::{Action, CANCELLED, MoveStep, REFUSED};
 use super::program::Unit;
 use crate::collections::keys;
 use crate::command::Command;
 use crate::number::parse_i64;
 use crate::parser::{Args, OwnedArgs};
-use crate::plan::Context;
+use crate::plan::{Context, Place};
 use crate::value::{Error, Value};
 
 /// How often a move starts before it gives up.

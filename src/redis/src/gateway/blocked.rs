@@ -28,6 +28,7 @@ use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking;
 use crate::command::{Command, Kind};
 use crate::parser::{Args, OwnedArgs};
+use crate::plan::Place;
 use crate::procedure::program::{Guard, Unit};
 use crate::value::{Error, PAGE, Value};
 
@@ -364,12 +365,13 @@ impl Blocked {
             };
             let mut unit = Unit::guarded_block(self.database, self.database, absent, guard);
             unit.add_command(self.command, args.args());
-            return Entry::of_procedure(unit, (*slot, self.database));
+            return Entry::of_procedure(unit, Place::new(*slot, self.database));
         }
         let Phase::Resolving(key) = self.phase else {
             return queries::entry(
-                (self.command, args.args()),
-                (*slot, self.database),
+                self.command,
+                args.args(),
+                Place::new(*slot, self.database),
                 pipeline.protocol,
                 shared,
             );
@@ -378,8 +380,9 @@ impl Blocked {
             .into_iter()
             .collect();
         queries::entry(
-            (Command::XrevRange, last.args()),
-            (*slot, self.database),
+            Command::XrevRange,
+            last.args(),
+            Place::new(*slot, self.database),
             pipeline.protocol,
             shared,
         )

@@ -47,9 +47,8 @@ use super::shared::Shared;
 use super::tasks::Task;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
 use crate::parser::Args;
-use crate::plan::{Each, Plan, without_request};
+use crate::plan::{Each, Place, Plan, without_request};
 use crate::procedure::NEEDS_UPGRADE;
-use crate::procedure::moves::Place;
 use crate::procedure::program::Unit;
 use crate::procedure::query::without_keys;
 use crate::procedure::transfer::Transfer;
@@ -138,13 +137,14 @@ impl Dispatcher<'_> {
 
     #[inline]
     pub(super) fn request_in(&mut self, database: u8, request: Submission, render: Render, slot: u16) -> Progress {
-        self.pipeline.push(Entry::of_request(request, render, (slot, database)));
+        self.pipeline
+            .push(Entry::of_request(request, render, Place::new(slot, database)));
         Progress::Taken
     }
 
     /// Adds a procedure to the pipeline. One without a slot is a barrier, because it may turn out to use a key.
     pub(super) fn procedure(&mut self, unit: Unit, slot: u16) -> Result<Progress, Error> {
-        let entry = queries::procedure(unit, (slot, self.client.database), self.shared)?;
+        let entry = queries::procedure(unit, Place::new(slot, self.client.database), self.shared)?;
         if slot == NO_SLOT && !self.is_idle {
             return Ok(Progress::Postponed);
         }
@@ -398,7 +398,13 @@ impl Dispatcher<'_> {
         if let Some(other) = slots.find(|other| *other != slot) {
             return self.transfer(command, args, slot, other);
         }
-        let mut entry = queries::entry((command, args), (slot, database), self.pipeline.protocol, self.shared)?;
+        let mut entry = queries::entry(
+            command,
+            args,
+            Place::new(slot, database),
+            self.pipeline.protocol,
+            self.shared,
+        )?;
         entry.may_batch = command.spec().kind == Kind::Write && command.never_pauses(args);
         self.pipeline.push(entry);
         Ok(Progress::Taken)
@@ -424,7 +430,7 @@ impl Dispatcher<'_> {
             self.client.awaits_idle = true;
             return self.procedure(Unit::of_move(database, command, args), from_slot);
         }
-        let [from, to] = [(from_slot, database), (to_slot, target)].map(|(slot, database)| Place { slot, database });
+        let (from, to) = (Place::new(from_slot, database), Place::new(to_slot, target));
         let transfer = Transfer::new(command, args, from, to, self.shared.requests.draw_name())?;
         self.client.barrier = Barrier::Transfer(Box::new(transfer));
         Ok(Progress::Taken)

@@ -17,13 +17,13 @@ use super::shared::Shared;
 use crate::command::Command;
 use crate::number::parse_i64;
 use crate::parser::{Args, OwnedArgs};
-use crate::plan::{Each, Plan, Shape, without_request};
+use crate::plan::{Each, Place, Plan, Shape, without_request};
 use crate::value::{Error, Protocol, Value, put_length};
 
 #[derive(Debug)]
 enum Part {
     /// With its slot and its database.
-    Request(Submission, Shape, (u16, u8)),
+    Request(Submission, Shape, Place),
     /// A read of collections, or the procedure that writes a long value.
     Entry(Box<Entry>),
     /// One part for each key that is left.
@@ -49,7 +49,7 @@ impl Part {
         } else {
             shape
         };
-        let place = (shared.context.routing.placement.slot_of(database, step.key), database);
+        let place = Place::new(shared.context.routing.placement.slot_of(database, step.key), database);
         if let Some(entry) = long_put(step, place, shared) {
             return Self::Entry(Box::new(entry));
         }
@@ -137,7 +137,7 @@ impl Gathers {
         for index in 0..next {
             if each.shape == Shape::Values
                 && let key = args.at(1 + index)
-                && let place = (shared.context.routing.placement.slot_of(database, key), database)
+                && let place = Place::new(shared.context.routing.placement.slot_of(database, key), database)
                 && let Some(get) = shared.requests.frames().plain(place, &Step::get(key))
             {
                 pipeline.push(Entry::of_request(
@@ -392,7 +392,7 @@ impl Gather {
 
 /// The entry for a plain step that writes a long value, if it is one.
 #[inline]
-fn long_put(step: &Step<'_>, place: (u16, u8), shared: &mut Shared) -> Option<Entry> {
+fn long_put(step: &Step<'_>, place: Place, shared: &mut Shared) -> Option<Entry> {
     let Action::Put { value, expiry, .. } = step.action else {
         return None;
     };
@@ -407,5 +407,5 @@ fn long_put(step: &Step<'_>, place: (u16, u8), shared: &mut Shared) -> Option<En
     };
     let options = options.iter().map(String::as_bytes);
     let args: OwnedArgs = [b"set", step.key, value].into_iter().chain(options).collect();
-    queries::procedure(shared.unit(place.1, Command::Set, args.args()), place, shared).ok()
+    queries::procedure(shared.unit(place.database, Command::Set, args.args()), place, shared).ok()
 }

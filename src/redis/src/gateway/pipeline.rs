@@ -14,7 +14,7 @@ use generation_proto::submission::Submission;
 use super::parts::Parts;
 use super::render::Render;
 use super::route::legacy::Split;
-use crate::plan::Shape;
+use crate::plan::{Place, Shape};
 use crate::procedure::program::Unit;
 use crate::value::{Error, Protocol, Value};
 
@@ -109,7 +109,7 @@ pub(super) struct Entry {
 
 impl Entry {
     #[inline]
-    pub(super) fn new(state: State, class: Class, render: Render, (slot, database): (u16, u8)) -> Self {
+    pub(super) fn new(state: State, class: Class, render: Render, Place { slot, database }: Place) -> Self {
         let size = match &state {
             State::Held(request) => request.payload().len(),
             State::HeldProcedure(procedure) => procedure.len_bytes(),
@@ -136,12 +136,12 @@ impl Entry {
     }
 
     #[inline]
-    pub(super) fn of_request(request: Submission, render: Render, place: (u16, u8)) -> Self {
+    pub(super) fn of_request(request: Submission, render: Render, place: Place) -> Self {
         let class = if request.is_write() { Class::Write } else { Class::Read };
         Self::new(State::Held(request), class, render, place)
     }
 
-    pub(super) fn of_procedure(unit: Unit, place: (u16, u8)) -> Result<Self, Error> {
+    pub(super) fn of_procedure(unit: Unit, place: Place) -> Result<Self, Error> {
         if unit.len_bytes() > Unit::MAX_WHOLE_BYTES && !unit.is_parcel() {
             let limit = Unit::MAX_WHOLE_BYTES;
             return Err(format!(
@@ -346,7 +346,7 @@ impl Pipeline {
             State::Started,
             Class::Write,
             Render::Succeeded,
-            (NO_SLOT, 0),
+            Place::new(NO_SLOT, 0),
         ));
         self.charge(seq, len as u32);
         seq
@@ -476,7 +476,7 @@ impl Pipeline {
     fn push_unlisted(&mut self, state: State) {
         let render = Render::Command(Shape::Ok);
         self.entries
-            .push_back(Entry::new(state, Class::Write, render, (NO_SLOT, 0)));
+            .push_back(Entry::new(state, Class::Write, render, Place::new(NO_SLOT, 0)));
     }
 
     #[inline]

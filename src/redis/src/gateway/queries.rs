@@ -10,6 +10,7 @@ use super::route::{self, Form, Outline, Route};
 use super::shared::Shared;
 use crate::command::Command;
 use crate::parser::Args;
+use crate::plan::Place;
 use crate::procedure::program::Unit;
 use crate::procedure::{NEEDS_UPGRADE, query};
 use crate::value::{Error, Protocol};
@@ -27,8 +28,9 @@ pub(super) fn make_procedure(pipeline: &mut Pipeline, seq: u64, request: &Submis
 
 /// The entry for a command whose keys have been checked, and are in this slot of this database.
 pub(super) fn entry(
-    (command, args): (Command, Args<'_>),
-    (slot, database): (u16, u8),
+    command: Command,
+    args: Args<'_>,
+    place: Place,
     protocol: Protocol,
     shared: &mut Shared,
 ) -> Result<Entry, Error> {
@@ -36,21 +38,21 @@ pub(super) fn entry(
         return Err(Error::new(NEEDS_UPGRADE));
     }
     let outline = Outline {
-        slot: Some(slot),
-        database,
+        slot: Some(place.slot),
+        database: place.database,
         form: Form::Function(command, args, protocol),
         steps: &[],
         is_divisible: false,
     };
     if let Some(Route::Request(query, _)) = route::choose(outline, shared) {
-        return Ok(Entry::of_request(query, Render::Query, (slot, database)));
+        return Ok(Entry::of_request(query, Render::Query, place));
     }
-    procedure(shared.unit(database, command, args), (slot, database), shared)
+    procedure(shared.unit(place.database, command, args), place, shared)
 }
 
 /// The entry for a unit in this slot of this database. A long one travels as a parcel.
 #[inline]
-pub(super) fn procedure(mut unit: Unit, place: (u16, u8), shared: &mut Shared) -> Result<Entry, Error> {
+pub(super) fn procedure(mut unit: Unit, place: Place, shared: &mut Shared) -> Result<Entry, Error> {
     if unit.is_parcel() || (unit.len_bytes() > Unit::MAX_WHOLE_BYTES && shared.context.has_large_units()) {
         unit.make_parcel(shared.requests.draw_name());
     }

@@ -20,6 +20,7 @@ use generation_proto::txn::{Compare, Step};
 use super::shared::Shared;
 use crate::command::{Command, Kind};
 use crate::parser::Args;
+use crate::plan::Place;
 use crate::procedure::query;
 use crate::value::Protocol;
 
@@ -71,7 +72,7 @@ pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route>
     let Outline { database, steps, .. } = outline;
     let (frames, limits) = (shared.requests.frames(), &shared.context.limits);
     let request = match outline.form {
-        Form::Command => frames.steps((slot, database), steps, limits).ok(),
+        Form::Command => frames.steps(Place::new(slot, database), steps, limits).ok(),
         Form::Transaction(compares) => frames
             .transaction(database, compares, steps, limits)
             .ok()

@@ -14,11 +14,11 @@ pub(super) fn advance(transfer: &mut Transfer, pipeline: &mut Pipeline, shared: 
     loop {
         let entry = match transfer.advance(|| pipeline.take_first(), &shared.context)? {
             Next::Done(reply) => return Some(reply),
-            Next::Run(unit, place) => queries::procedure(unit, (place.slot, place.database), shared),
+            Next::Run(unit, place) => queries::procedure(unit, place, shared),
             Next::ReadVersion(key, place) => {
                 let (read, limits) = ([Step::new(&key, Action::Get)], &shared.context.limits);
                 let frame = shared.requests.frames().transaction(place.database, &[], &read, limits);
-                frame.map(|frame| Entry::of_request(frame.into(), Render::Version, (place.slot, place.database)))
+                frame.map(|frame| Entry::of_request(frame.into(), Render::Version, place))
             }
         };
         match entry {

@@ -20,7 +20,7 @@ use crate::gateway::render::{Piece, Render, render_block};
 use crate::gateway::route::{self, Form, Outline, Route};
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
-use crate::plan::{Plan, is_plain};
+use crate::plan::{Place, Plan, is_plain};
 use crate::procedure::NEEDS_UPGRADE;
 use crate::procedure::program::{Guard, Unit};
 use crate::procedure::query::without_keys;
@@ -82,8 +82,9 @@ impl<'a> Part<'a> {
             }
             (Some(slot), Self::Command(Stored { command, args }, database, _)) => {
                 gather.add_read(queries::entry(
-                    (*command, args.args()),
-                    (slot, database),
+                    *command,
+                    args.args(),
+                    Place::new(slot, database),
                     protocol,
                     shared,
                 ));
@@ -247,7 +248,7 @@ impl Dispatcher<'_> {
                 frames.transaction(database, &[], &steps, &cx.limits)?
             };
             let render = Render::Watch(keys.iter().map(|key| key.to_vec()).collect());
-            entries.push(Entry::of_request(frame.into(), render, (slot, database)));
+            entries.push(Entry::of_request(frame.into(), render, Place::new(slot, database)));
         }
         // The next command may be the one that needs the versions.
         self.client.awaits_idle = true;

@@ -7,6 +7,7 @@ use generation_proto::submission::{Chunks, Plain, Submission, Verb};
 use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
 use generation_proto::{Consistency, Frame, Limits, Operation, Request, RequestOptions};
 
+use crate::plan::Place;
 use crate::value::{Error, PAGE};
 
 /// The length from which a value is not copied out of an input that it has nearly to itself, in bytes.
@@ -52,14 +53,14 @@ impl Frames {
 
     /// A request for some steps of one slot: a plain one if there is one for them, which is cheaper, or else a transaction.
     #[inline]
-    pub(crate) fn steps(&mut self, place: (u16, u8), steps: &[Step<'_>], limits: &Limits) -> Result<Submission, Error> {
+    pub(crate) fn steps(&mut self, place: Place, steps: &[Step<'_>], limits: &Limits) -> Result<Submission, Error> {
         if let [step] = steps
             && let Some(plain) = self.plain(place, step)
         {
             return Ok(Submission::Plain(plain));
         }
-        let is_leased = self.leased >> place.1 & 1 == 1 && !steps.iter().any(Step::writes);
-        let frame = self.transaction_with(place.1, &[], steps, limits, |options| {
+        let is_leased = self.leased >> place.database & 1 == 1 && !steps.iter().any(Step::writes);
+        let frame = self.transaction_with(place.database, &[], steps, limits, |options| {
             if is_leased && options.consistency == Consistency::Linearizable {
                 options.consistency = Routing::SINGLE_COMMAND;
             }
@@ -70,7 +71,7 @@ impl Frames {
     /// The plain request that does what a step does.
     #[expect(clippy::inline_always, reason = "a caller that knows the step is left with one arm")]
     #[inline(always)]
-    pub(in crate::gateway) fn plain(&mut self, (slot, database): (u16, u8), step: &Step<'_>) -> Option<Plain> {
+    pub(in crate::gateway) fn plain(&mut self, Place { slot, database }: Place, step: &Step<'_>) -> Option<Plain> {
         let ttl_ms = |expiry| match expiry {
             Expiry::Never => Some(0),
             Expiry::After(ms) => Some(ms),
