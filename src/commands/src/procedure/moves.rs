@@ -80,7 +80,7 @@ impl<'a> MoveStep<'a> {
     /// The block that begins with this step.
     pub(super) fn unit(self, database: u8) -> Unit {
         let mut unit = Unit::block(database, database, &[]);
-        unit.add_move_step(self);
+        unit.add_move_step(|out| self.encode(out));
         unit
     }
 

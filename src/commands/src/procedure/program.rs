@@ -45,7 +45,6 @@ use generation_proto::collection::{Items, Load, LoadPiece};
 use generation_proto::submission::{Plain, Verb};
 use generation_proto::txn::Step;
 
-use super::moves::MoveStep;
 use super::parcels::{Piece, Reference};
 use crate::command::Command;
 use crate::parser::{Args, Span};
@@ -300,10 +299,10 @@ impl Unit {
         self.bytes.extend_from_slice(item);
     }
 
-    pub(super) fn add_move_step(&mut self, step: MoveStep<'_>) {
+    pub(super) fn add_move_step(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         self.bytes.push(ITEM_MOVE);
         let start = begin_string(&mut self.bytes);
-        step.encode(&mut self.bytes);
+        encode(&mut self.bytes);
         end_string(&mut self.bytes, start);
     }
 
@@ -798,7 +797,7 @@ pub enum Item<'a> {
     Steps(Shape, &'a [u8]),
     /// A plain request.
     Plain(Shape, Step<'a>),
-    /// An encoded [`MoveStep`].
+    /// An encoded step of a [move](super::moves).
     Move(&'a [u8]),
 }
 

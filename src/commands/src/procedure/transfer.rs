@@ -169,7 +169,7 @@ impl Transfer {
             return Ok(self.end(Ok(false)));
         };
         if cx.supports(Feature::RecordedMoves) {
-            unit.add_move_step(self.step(action));
+            unit.add_move_step(|out| self.step(action).encode(out));
         }
         self.phase = Phase::Restoring;
         Ok(Next::Run(unit, self.target.place))
