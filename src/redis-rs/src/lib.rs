@@ -16,6 +16,7 @@
 
 use std::io;
 
+use generation_client::command::Command;
 use generation_client::{Client, Error, InDoubt, NotSent};
 use redis::aio::ConnectionLike;
 use redis::{Arg, Cmd, ErrorKind, Pipeline, RedisError, RedisFuture, RedisResult, ServerErrorKind, Value};
@@ -54,6 +55,11 @@ impl Connection {
 
     /// The replies to a pipeline, one after the other. An atomic one has only that of `EXEC`.
     async fn send_all(&self, pipeline: &Pipeline) -> Result<Vec<u8>, Error> {
+        for command in pipeline.cmd_iter().filter(|_| !pipeline.is_transaction()) {
+            if let Some(Arg::Simple(name)) = command.args_iter().next() {
+                Command::new(name).check_for_pipeline()?;
+            }
+        }
         if pipeline.is_transaction() || !self.client.is_exactly_once() {
             let key = pipeline.cmd_iter().find_map(likely_key);
             return self

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | transport | [`lifetime`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`quic`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
-//! | cluster state | [`seeds`], [`sessions`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
+//! | cluster state | [`seeds`], [`sessions`], [`running`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
@@ -60,6 +60,7 @@ mod prefix;
 mod probe;
 mod quic;
 mod renewal;
+mod running;
 mod scan;
 mod scatter;
 mod seed_routes;

@@ -15,6 +15,7 @@ use super::first_map::FirstMap;
 use super::health::Health;
 use super::lifetime::{Cleanups, Restartable, Signal};
 use super::pool::Pool;
+use super::running::Running;
 use super::seeds::{Resolver, Seeds};
 use super::sessions::Sessions;
 use super::tls::Identity;
@@ -89,6 +90,7 @@ pub(crate) struct Inner {
     pub(super) background: Restartable,
     /// Raised when the client begins to close. Its connections stay open for the `cleanups`.
     pub(super) closing: Signal,
+    pub(super) running: Running,
     pub(super) cleanups: Cleanups,
     /// Origin of [`Inner::now`].
     origin: Instant,
@@ -190,6 +192,7 @@ impl Inner {
             near_streams: Semaphore::new(NEAR_STREAMS),
             background: Restartable::default(),
             closing: Signal::default(),
+            running: Running::default(),
             cleanups: Cleanups::default(),
             origin,
         })

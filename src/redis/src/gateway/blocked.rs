@@ -211,15 +211,22 @@ impl Blocked {
         Ok(blocked)
     }
 
-    /// Makes it a native client's, which has `waited` elsewhere already. Its first attempt needs no probe.
-    pub(super) fn ask_before_attempts(&mut self, waited: Duration, now: Instant) {
+    /// Makes it a native client's, whose first attempt needs no probe. If it has `waited` elsewhere, it goes on waiting instead.
+    pub(super) fn ask_before_attempts(&mut self, waited: Duration, shared: &mut Shared) {
         self.deadline = self
             .deadline
-            .map(|deadline| deadline.checked_sub(waited).unwrap_or(now));
+            .map(|deadline| deadline.checked_sub(waited).unwrap_or(shared.now));
         self.phase = self.first_phase();
         if self.command.spec().kind != Kind::Read && !active(Mutant::WaitTakesElement) {
             self.consent = Consent::Once;
+            if !waited.is_zero() {
+                self.found_nothing(Phase::Waiting, self.plan.attempts.len(), shared);
+            }
         }
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
     pub(super) const fn allow_attempt(&mut self) {

@@ -386,7 +386,7 @@ impl Dispatcher<'_> {
             let owner = (self.client.id, database, self.client.streak);
             let mut blocked = Blocked::new((command, blocking), args, owner, timeout, self.shared)?;
             if let Some(native) = &self.client.native {
-                blocked.ask_before_attempts(native.terms.waited, self.shared.now);
+                blocked.ask_before_attempts(native.terms.waited, self.shared);
             }
             self.client.barrier = Barrier::Blocked(blocked);
             return Ok(Progress::Taken);

@@ -49,6 +49,18 @@ impl Gateway {
         }
     }
 
+    /// For how many milliseconds a blocking command goes on waiting, up to the most that the type holds.
+    pub fn wait_left_ms(&self, id: ConnectionId) -> u32 {
+        let Barrier::Blocked(blocked) = &self.connections[id].client.barrier else {
+            return 0;
+        };
+        let left = blocked
+            .deadline()
+            .map(|deadline| deadline.saturating_duration_since(self.shared.now));
+        left.and_then(|left| left.as_millis().try_into().ok())
+            .unwrap_or(u32::MAX)
+    }
+
     /// How far a connection's exchange is, and what the last reply of a shard has said.
     pub fn standing(&mut self, id: ConnectionId) -> (Standing, ReplyMeta) {
         let connection = &mut self.connections[id];

@@ -86,6 +86,8 @@ pub(super) struct Native {
     pub(super) is_whole: bool,
     /// Its one reply has been begun.
     pub(super) is_started: bool,
+    /// A command that keeps state was refused, so the rest of its pipeline would mean something else.
+    pub(super) lacks_state: bool,
     /// Its connection was halted with a complete reply.
     pub(super) is_cut_short: bool,
     /// It is a repetition that asks for the result of its number.
@@ -104,6 +106,7 @@ impl Native {
             command: None,
             is_whole: false,
             is_started: false,
+            lacks_state: false,
             is_cut_short: false,
             is_recovering: false,
             verdict: None,

@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::core::error::{Error, Rejected};
+
 /// A type that can be an argument of a command. Numbers are sent as decimal text.
 pub trait ToArg {
     /// The bytes of the argument.
@@ -86,6 +88,26 @@ impl Command {
     /// The first argument that was added as a key.
     pub fn first_key(&self) -> Option<&[u8]> {
         Some(&self.words[self.key.clone()?])
+    }
+
+    /// Refuses a command that would change the meaning of those after it in a pipeline. They would run without it.
+    pub fn check_for_pipeline(&self) -> Result<(), Error> {
+        if self.is_one_of("multi watch select auth hello") {
+            let message = "a pipeline cannot have MULTI, WATCH, SELECT, AUTH or HELLO: send a block, or use a client of that database";
+            return Err(Rejected::InvalidArgument(message.to_owned()).into());
+        }
+        Ok(())
+    }
+
+    /// Whether its name is one of these words.
+    pub(crate) fn is_one_of(&self, names: &str) -> bool {
+        let own = self
+            .words
+            .split(|byte| *byte == b'\n')
+            .nth(1)
+            .unwrap_or_default()
+            .trim_ascii_end();
+        names.split(' ').any(|name| own.eq_ignore_ascii_case(name.as_bytes()))
     }
 
     /// Appends it as a RESP array.

@@ -88,45 +88,43 @@ impl<T: FromValue> FromValue for Option<T> {
     fn from_value(value: &Value) -> Option<Self> {
         match value {
             Value::Nil => Some(None),
+            Value::Array(items) if items.is_empty() => Some(T::from_value(value)),
             other => T::from_value(other).map(Some),
         }
     }
 }
 
+/// Scans, entries of streams and some pops give pairs as alternating names and values.
 fn collect<T: FromValue, C: FromIterator<T>>(value: &Value) -> Option<C> {
     let of_pair = |pair: &(Value, Value)| T::from_value(&Value::Array(<[_; 2]>::from(pair.clone()).into()));
     match value {
-        Value::Array(items) => items.iter().map(T::from_value).collect(),
+        Value::Array(items) => items.iter().map(T::from_value).collect::<Option<C>>().or_else(|| {
+            items
+                .chunks(2)
+                .map(|pair| T::from_value(&Value::Array(pair.into())))
+                .collect()
+        }),
         Value::Map(pairs) => pairs.iter().map(of_pair).collect(),
         _ => None,
     }
 }
 
-/// The same for pairs, which the scans and the entries of streams give as alternating names and values.
-fn collect_pairs<K: FromValue, V: FromValue, C: FromIterator<(K, V)>>(value: &Value) -> Option<C> {
-    let pair = |[name, value]: &[Value; 2]| K::from_value(name).zip(V::from_value(value));
-    collect(value).or_else(|| match value {
-        Value::Array(items) if items.len().is_multiple_of(2) => items.as_chunks().0.iter().map(pair).collect(),
-        _ => None,
-    })
-}
-
 macro_rules! collections {
-    ($($collect:ident: [$($bounds:tt)+] $kind:ty;)+) => {
+    ($([$($bounds:tt)+] $kind:ty;)+) => {
         $(impl<$($bounds)+> FromValue for $kind {
             fn from_value(value: &Value) -> Option<Self> {
-                $collect(value)
+                collect(value)
             }
         })+
     };
 }
 
 collections! {
-    collect: [T: FromValue] Vec<T>;
-    collect: [T: FromValue + Ord] BTreeSet<T>;
-    collect: [T: FromValue + Eq + Hash, S: BuildHasher + Default] HashSet<T, S>;
-    collect_pairs: [K: FromValue + Ord, V: FromValue] BTreeMap<K, V>;
-    collect_pairs: [K: FromValue + Eq + Hash, V: FromValue, S: BuildHasher + Default] HashMap<K, V, S>;
+    [T: FromValue] Vec<T>;
+    [T: FromValue + Ord] BTreeSet<T>;
+    [T: FromValue + Eq + Hash, S: BuildHasher + Default] HashSet<T, S>;
+    [K: FromValue + Ord, V: FromValue] BTreeMap<K, V>;
+    [K: FromValue + Eq + Hash, V: FromValue, S: BuildHasher + Default] HashMap<K, V, S>;
 }
 
 macro_rules! tuples {
@@ -158,7 +156,9 @@ mod tests {
     fn pairs_convert_from_each_of_their_shapes() {
         for reply in ["%1;+a;+1;", "*2;+a;:1;", "*1;*2;+a;,1;"] {
             assert_eq!(to(reply), Ok(BTreeMap::from([("a".to_owned(), 1_u32)])));
+            assert_eq!(to(reply), Ok(vec![("a".to_owned(), 1_u32)]));
         }
+        assert_eq!(to::<Option<(String, u32)>>("*0;"), Ok(None));
     }
 
     #[test]

@@ -50,6 +50,8 @@ pub struct Exchange<'c> {
     is_in_doubt: bool,
     /// The result of its number has to be asked for, although no request of its own is in doubt.
     is_used: bool,
+    /// Once its command has waited: the part of its own timeout that was left at the last reply.
+    wait_left: Option<Duration>,
 }
 
 impl<'c> Exchange<'c> {
@@ -66,6 +68,7 @@ impl<'c> Exchange<'c> {
             reply: Vec::new(),
             is_in_doubt: false,
             is_used: false,
+            wait_left: None,
         }
     }
 
@@ -86,7 +89,19 @@ impl<'c> Exchange<'c> {
 
     /// Whether the next request of a client with sessions has a number.
     pub const fn needs_number(&self) -> bool {
-        matches!(self.last, None | Some(Outcome::Ready)) && self.flags & Program::PIPELINE == 0
+        matches!(self.last, None | Some(Outcome::Ready))
+            && self.flags & Program::PIPELINE == 0
+            && !self.resumes_waiting()
+    }
+
+    /// For how much longer a blocking command was to wait at its last reply. `None`: it has not waited.
+    pub const fn wait_left(&self) -> Option<Duration> {
+        self.wait_left
+    }
+
+    /// Whether the next request begins an exchange that waits before it takes anything.
+    const fn resumes_waiting(&self) -> bool {
+        self.last.is_none() && self.wait_left.is_some() && !self.is_in_doubt && !self.is_used
     }
 
     /// Whether an exchange that was lost may have executed the command.
@@ -114,6 +129,9 @@ impl<'c> Exchange<'c> {
             Some(Outcome::Ready) => Verb::Take,
             Some(_) => Verb::Continue,
         };
+        let waited = self
+            .wait_left
+            .map_or(Duration::ZERO, |_| waited.max(Duration::from_millis(1)));
         self.encode(verb, waited, &self.commands[start..self.sent], buffer)
     }
 
@@ -124,12 +142,18 @@ impl<'c> Exchange<'c> {
 
     /// Takes the body of a reply with the status `Ok`.
     pub fn replied(&mut self, body: &[u8]) -> Result<Step, ReplyError> {
-        let (outcome, bytes) = Outcome::decode(body)?;
+        let (outcome, mut bytes) = Outcome::decode(body)?;
         let step = match outcome {
             Outcome::Done => Step::Done,
             Outcome::More if bytes.is_empty() => Step::Continue,
             Outcome::More | Outcome::Next => Step::Advanced,
-            Outcome::Waiting | Outcome::Ready => Step::Waiting,
+            Outcome::Waiting | Outcome::Ready => {
+                let left_ms = std::mem::take(&mut bytes)
+                    .try_into()
+                    .map_err(|_| ReplyError("time left"))?;
+                self.wait_left = Some(Duration::from_millis(u32::from_le_bytes(left_ms).into()));
+                Step::Waiting
+            }
             Outcome::Listening => Step::Listening,
             _ => return self.ended(outcome, bytes),
         };
@@ -148,7 +172,10 @@ impl<'c> Exchange<'c> {
     /// Ends the exchange after a request that has no reply, or one in doubt.
     pub fn lost(&mut self, may_have_arrived: bool) {
         let may_run = self.sent == self.commands.len() || self.flags & Program::PIPELINE != 0;
-        self.is_in_doubt |= may_run && !self.is_waiting() && (may_have_arrived || self.last == Some(Outcome::More));
+        self.is_in_doubt |= may_run
+            && !self.is_waiting()
+            && !self.resumes_waiting()
+            && (may_have_arrived || self.last == Some(Outcome::More));
         self.refused();
     }
 
@@ -223,7 +250,7 @@ mod tests {
             let (mut exchange, buffer) = (Exchange::new(commands, flags, 0, 0), &mut Vec::new());
             exchange.request(1, Duration::ZERO, buffer);
             if let Some(outcome) = before {
-                exchange.replied(&[outcome as u8]).unwrap();
+                exchange.replied(&[outcome as u8, 0, 0, 0, 0]).unwrap();
                 exchange.request(2, Duration::ZERO, buffer);
             }
             exchange.lost(may_have_arrived);

@@ -7,11 +7,12 @@ use generation_proto::command::{RUNNING_HOLD, WAITING_HOLD};
 use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::SLOTS;
 use generation_proto::{Opcode, Request, RequestOptions};
-use tokio::time::Instant;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::core::command::{Exchange, Step};
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
-use crate::core::retry::{Attempts, Causes};
+use crate::core::retry::{Attempts, Causes, jittered};
 use crate::core::routing::Target;
 use crate::front::answer::{Answer, Failure, lost};
 use crate::front::attempt::{To, deadline_ms, encode, request_len};
@@ -40,6 +41,10 @@ pub(super) struct Call<'c> {
     /// The shard of its slot when it got its number, or else when its exchange began.
     shard: u16,
     number: Option<Number>,
+    /// Held while it is [running](crate::front::running).
+    permit: Option<OwnedSemaphorePermit>,
+    /// The end of its own timeout, once it has waited. Until then no outage ends it.
+    waits_until: Option<Instant>,
     /// Where its exchange is open.
     link: Option<(Arc<Connection>, Target)>,
     /// It has listened, so another exchange would hide that messages were missed.
@@ -77,6 +82,8 @@ impl<'c> Call<'c> {
             began: Instant::now(),
             shard: 0,
             number: None,
+            permit: None,
+            waits_until: None,
             link: None,
             has_listened: false,
             buffer: Vec::new(),
@@ -87,6 +94,9 @@ impl<'c> Call<'c> {
     pub(super) async fn advance(&mut self) -> Result<Step, Error> {
         let mut retries = self.retries();
         loop {
+            if self.permit.is_none() && !self.exchange.is_waiting() {
+                self.take_permit(&mut retries).await?;
+            }
             let (was_waiting, deadline) = (self.exchange.is_waiting(), retries.start + self.allowed);
             let failure = match self.send(&retries.attempts, deadline).await {
                 Err(failure) => failure,
@@ -96,7 +106,7 @@ impl<'c> Call<'c> {
                     let peer = || answer.peer().to_owned();
                     match step.map_err(|error| answer.malformed(&error))? {
                         step @ (Step::Done | Step::Listening) => {
-                            self.has_listened = step == Step::Listening;
+                            (self.has_listened, self.permit) = (step == Step::Listening, None);
                             return Ok(step);
                         }
                         Step::Unknown(message) => {
@@ -110,6 +120,10 @@ impl<'c> Call<'c> {
                         }
                         step => {
                             self.number.take_if(|_| matches!(step, Step::Waiting | Step::Renumber));
+                            if step == Step::Waiting {
+                                (self.permit, self.waits_until) =
+                                    (None, self.exchange.wait_left().map(|left| Instant::now() + left));
+                            }
                             if was_waiting || matches!(step, Step::Waiting | Step::Advanced) {
                                 retries = self.retries();
                             }
@@ -127,6 +141,22 @@ impl<'c> Call<'c> {
                 Box::pin(self.prepare_retry(failure, &mut retries)).await?;
             }
         }
+    }
+
+    /// Waits for its turn, so that at least half of the timeout is left. A command that has waited gets all of it.
+    async fn take_permit(&mut self, retries: &mut Retries) -> Result<(), Error> {
+        let inner = &self.client.inner;
+        let shard = inner.read_routes().shard_of_slot(self.exchange.slot());
+        let until = (retries.start + self.allowed / 2).max(self.waits_until.unwrap_or(retries.start));
+        let Ok(permit) = timeout_at(until, inner.running.of_shard(shard).acquire_owned()).await else {
+            let (peer, retry_after) = (format!("shard {shard}"), self.allowed / 2);
+            return Err(NotSent::Busy { peer, retry_after }.into());
+        };
+        self.permit = permit.ok();
+        if self.waits_until.is_some() {
+            retries.start = Instant::now();
+        }
+        Ok(())
     }
 
     fn retries(&self) -> Retries {
@@ -192,6 +222,14 @@ impl<'c> Call<'c> {
             .attempts
             .after(&error, redirected, elapsed, policy, &inner.budget, random)
         else {
+            if may_pass(&error) && self.waits_until.is_some_and(|until| Instant::now() + PATIENCE < until) {
+                sleep(jittered(PATIENCE, random)).await;
+                *retries = Retries {
+                    doubt: retries.doubt.take(),
+                    ..self.retries()
+                };
+                return Ok(());
+            }
             let cause = std::mem::take(&mut retries.causes).explain(error);
             return Err(retries.doubt.take().map_or(cause, Error::from));
         };
@@ -285,6 +323,17 @@ impl<'c> Call<'c> {
         if let Some((connection, _)) = self.link.take() {
             connection.tell(self.exchange.cancellation(&mut self.buffer));
         }
+    }
+}
+
+/// Whether an error may be that of an outage.
+pub(super) fn may_pass(error: &Error) -> bool {
+    match error {
+        Error::NotSent(NotSent::Connect(cause)) => cause.is_transient(),
+        Error::Rejected(_) | Error::NotSent(NotSent::Closed | NotSent::ReadOnly { .. } | NotSent::Protocol { .. }) => {
+            false
+        }
+        _ => true,
     }
 }
 

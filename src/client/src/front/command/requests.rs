@@ -35,7 +35,7 @@ impl Client {
     }
 
     /// Runs commands in one request, those of each slot in their order. None may block. An exactly-once client sends them one after
-    /// the other instead.
+    /// the other instead, so there they may.
     pub fn pipeline(&self, commands: impl IntoIterator<Item = Command>) -> Batch<'_> {
         Batch {
             client: self,
@@ -138,6 +138,10 @@ impl Batch<'_> {
     /// `Vec<Value>` shows each one's reply or error.
     pub async fn fetch<T: FromValue>(mut self) -> Result<T, CommandError> {
         let (client, count) = (self.client, self.commands.len());
+        self.commands
+            .iter()
+            .filter(|_| !self.is_block)
+            .try_for_each(Command::check_for_pipeline)?;
         let mut reply = format!("*{count}\r\n").into_bytes();
         if self.is_block {
             self.commands.insert(0, Command::new("MULTI"));

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::call::Call;
+use super::call::{Call, may_pass};
 use super::requests::malformed;
 use crate::core::command::{Command, CommandError, ToArg, Value};
-use crate::core::error::{Error, NotSent};
+use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::jittered;
 use crate::front::handle::Client;
 use crate::front::lifetime::AbortOnDrop;
@@ -80,6 +80,10 @@ impl Client {
 
     /// Subscribes by `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`, with any number of channels or patterns.
     pub async fn subscribe_with(&self, command: Command) -> Result<Subscription, CommandError> {
+        if !command.is_one_of("subscribe psubscribe ssubscribe") {
+            let message = "`subscribe_with` takes SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE".to_owned();
+            return Err(Error::from(Rejected::InvalidArgument(message)).into());
+        }
         let ((sender, mut queue), (confirm, confirmed)) = (mpsc::channel(QUEUED_REPLIES), oneshot::channel());
         let listener = Listener {
             client: self.without_sessions(),
@@ -206,8 +210,7 @@ fn message(push: &[Value]) -> Option<Event> {
 fn is_transient(error: &CommandError) -> bool {
     match error {
         CommandError::Server(error) => matches!(error.code(), "TRYAGAIN" | "CLUSTERDOWN" | "MASTERDOWN"),
-        CommandError::Request(Error::NotSent(NotSent::Connect(cause))) => cause.is_transient(),
-        CommandError::Request(Error::Rejected(_)) | CommandError::Type { .. } => false,
-        CommandError::Request(_) => true,
+        CommandError::Request(error) => may_pass(error),
+        CommandError::Type { .. } => false,
     }
 }

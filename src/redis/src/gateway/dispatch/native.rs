@@ -12,7 +12,7 @@ use crate::parser::Args;
 use crate::value::Error;
 
 const SEVERAL_SLOTS: Error = Error::new(
-    "CROSSSLOT A write is executed exactly once only if its keys are in one slot: give them the same {tag}, or send one command for each",
+    "CROSSSLOT A write is executed exactly once only if its keys are in one slot: give them the same {tag}, or send it without exactly-once and without Idempotency-Key",
 );
 
 const NO_RECEIPT: Error =
@@ -53,12 +53,23 @@ impl Dispatcher<'_> {
         let is_in_block = self.client.transaction.block().is_some();
         let (name, is_pipeline) = (command.spec().name, self.native().has(Program::PIPELINE));
         if !(is_stateless(command) || (is_in_block && command == Command::Select)) {
+            self.native().lacks_state = true;
             let cure = match command {
                 Command::Watch | Command::Unwatch => "use a script or a transaction with conditions",
                 Command::Select => "choose the database in the client or the request",
                 _ => "send it to the Redis listener",
             };
             return Err(format!("ERR '{name}' needs a Redis connection of its own: {cure}").into());
+        }
+        if self.native().lacks_state {
+            return Err(Error::new(
+                "ERR not executed, because an earlier command of the pipeline was refused",
+            ));
+        }
+        // It would end at once, and its client would be told of a gap each time.
+        if command.subscribes() && self.host.is_cut_off() {
+            self.native().effect = Some(Effect::Reads);
+            return Err(super::CUT_OFF);
         }
         if self.native().is_started {
             return Err(Error::new("ERR only a pipeline may have several commands"));

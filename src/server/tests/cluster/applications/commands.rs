@@ -120,6 +120,16 @@ async fn errors(client: &Client) {
     }
     let spoiled = client.block(["INCR a", "GET", "INCR a"].map(words)).run().await;
     assert!(spoiled.unwrap_err().to_string().contains("'get'"));
+    for first in ["SELECT 1", "multi"] {
+        assert!(client.pipeline([first, "INCR a"].map(words)).run().await.is_err());
+    }
+    client
+        .encoded(b"SELECT 1\r\nINCR a\r\n", None)
+        .pipeline()
+        .send()
+        .await
+        .unwrap();
+    assert!(client.subscribe_with(words("INCR a")).await.is_err());
     let other = client.call(words("GET a")).fetch::<Vec<String>>().await;
     assert!(matches!(other, Err(CommandError::Type { reply: Value::Bytes(kept), .. }) if kept == "4"));
     for malformed in ["", "*2\r\n$3\r\nGET\r\n", "*x\r\n"] {

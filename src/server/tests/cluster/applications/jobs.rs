@@ -76,3 +76,28 @@ fn jobs_arrive_once_and_a_subscription_resumes_while_leaders_fail() {
     popped.sort_unstable();
     assert!(popped.into_iter().eq(0..JOBS));
 }
+
+#[test]
+fn a_pop_goes_on_waiting_through_an_outage_that_is_longer_than_its_requests_timeout() {
+    const TIMEOUT: Duration = Duration::from_secs(4);
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    block_on(async {
+        let client = connect(&cluster.config()).await;
+        ask::<()>(&client, "DEL q").await;
+        let pop = client.command("BLPOP").key("q").arg(120).timeout(TIMEOUT).fetch();
+        let outage = async {
+            until(async || {
+                ask::<String>(&client, "INFO clients")
+                    .await
+                    .contains("blocked_clients:1")
+            })
+            .await;
+            let leader = cluster.leader(0);
+            cluster.kill(&[leader, leader % 3 + 1]);
+            tokio::time::sleep(TIMEOUT * 3 / 2).await;
+            cluster.restart_well(leader);
+            ask::<()>(&client.exactly_once(), "RPUSH q 7").await;
+        };
+        assert_eq!(tokio::join!(pop, outage).0, Ok(("q".to_owned(), 7)));
+    });
+}

@@ -111,8 +111,18 @@ impl Exchange {
                 if outcome == Outcome::Done && (left > 0 || gateway.has_output(connection)) {
                     outcome = Outcome::More;
                 }
-                asker.answer(service, meta, outcome, &self.output[self.sent..end]);
-                (self.asker, self.last, self.due, self.sent) = (None, outcome, now + EXPIRY, end);
+                if matches!(outcome, Outcome::Waiting | Outcome::Ready) {
+                    asker.answer(service, meta, outcome, &gateway.wait_left_ms(connection).to_le_bytes());
+                } else {
+                    asker.answer(service, meta, outcome, &self.output[self.sent..end]);
+                }
+                // A waiter that has gone delays those behind it.
+                let expiry = if outcome == Outcome::Waiting {
+                    WAITING_HOLD
+                } else {
+                    EXPIRY
+                };
+                (self.asker, self.last, self.due, self.sent) = (None, outcome, now + expiry, end);
                 if left == 0 {
                     (self.output, self.sent) = (Vec::new(), 0);
                 }
