@@ -63,7 +63,8 @@ impl CatchUps {
             )
         };
         let (count, lag) = (self.of_node(node).count(), sum(|one| one.lag_bytes).display().iec());
-        (count > 0).then(|| format!("catching up in {count} shards: {snapshots}lacks {lag} of log"))
+        let plural = if count == 1 { "" } else { "s" };
+        (count > 0).then(|| format!("catching up in {count} shard{plural}: {snapshots}lacks {lag} of log"))
     }
 
     /// The shards in which a node makes no progress, each with the seconds for which that has lasted.
