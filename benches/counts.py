@@ -1,27 +1,34 @@
 #!/usr/bin/env python3
-"""Counts the instructions that a Redis command costs a leader and a follower, and fails above the ceilings.
+"""Counts the instructions that Redis commands cost.
 
-    benches/counts.py
+    benches/counts.py                       on a leader and a follower; fails above the ceilings
+    benches/counts.py commands [NAME...]    on one node in memory and on Valkey; fails above three times Valkey's count,
+                                            unless docs/design/command-costs.md explains the command
 
-Three nodes run under callgrind, with a clock that is slowed as much, so a busy machine changes the counts little.
+The servers run under callgrind, with a clock that is slowed as much, so a busy machine changes the counts little.
 Periodic work is included. The ceilings are for the release build without PGO, which is $GENERATION_BIN or else that in
-target. It needs cc, valgrind, objcopy, valkey-benchmark and valkey-cli.
+target. It needs cc, valgrind, objcopy, and Valkey 9's programs on the PATH.
 """
 
-import re
+import os
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+sys.path.extend(str(Path(__file__).resolve().parents[1] / path) for path in ("tests", "tests/redis"))
+os.environ.setdefault("VALKEY_SERVER", shutil.which("valkey-server") or "valkey-server")
 from nodes import GENERATION, TOKEN, StaticCluster, ask, bound
+
+from callgrind import prepare, take_instructions
+from command_sweep import sweep
 
 VALUE = "v" * 100
 LIMITER = "local count = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], 60000) return count"
-# Callgrind counts every byte of a repeated string instruction.
-PLAIN_COPIES = ":".join(f"glibc.cpu.x86_rep_{name}_threshold={1 << 30}" for name in ("movsb", "stosb"))
+# Database 0 is unsharded and evicts nothing, like all under `--as-redis`. Database 1 has the default settings.
+DATABASES = ["--as-redis", "sharded"]
 
 
 class Row(NamedTuple):
@@ -29,6 +36,7 @@ class Row(NamedTuple):
     depth: int
     commands: str
     ceilings: tuple[int, int]
+    database: int = 0
 
 
 ROWS = [
@@ -42,18 +50,12 @@ ROWS = [
     Row("ZADD 1x256", 256, "ZADD zset __rand_int__ __rand_int__", (20_900, 8_400)),
     Row("XADD 1x256", 256, f"XADD stream * job {VALUE}", (19_400, 7_400)),
     Row("EVALSHA 1x256", 256, "EVALSHA {limiter} 1 limit", (28_300, 3_100)),
+    Row("SET EX 1x256", 256, f"SET key:__rand_int__ {VALUE} EX 600", (12_200, 3_600)),
+    # Each of the four counts as a command.
+    Row("MULTI of 2 1x64", 64, "MULTI ; INCR count ; HSET hash __rand_int__ 1 ; EXEC", (9_900, 2_500)),
+    Row("SET EX 1x256", 256, f"SET key:__rand_int__ {VALUE} EX 600", (12_300, 4_200), database=1),
+    Row("EXISTS 1x256", 256, "EXISTS key:__rand_int__", (11_000, 700), database=1),
 ]
-
-
-def take_instructions(nodes: StaticCluster, port: str) -> int:
-    """Those of a node since the last call."""
-    pid = nodes.processes[port].pid
-    subprocess.run(["vgdb", f"--pid={pid}", "dump"], check=True, capture_output=True)
-    (profile,) = nodes.directory.glob(f"callgrind.out.{pid}.*")
-    summary = re.search(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)
-    assert summary, f"{profile} has no summary"
-    profile.unlink()
-    return int(summary[1])
 
 
 def load(nodes: StaticCluster, leader: str, row: Row) -> int:
@@ -61,44 +63,53 @@ def load(nodes: StaticCluster, leader: str, row: Row) -> int:
     count = 400 if row.depth == 1 else 20 * row.depth
     words = row.commands.format(limiter=ask(leader, "SCRIPT", "LOAD", LIMITER)[0]).split()
     options = ["-p", leader, "-a", TOKEN, "-q", "-c", "1", "-P", str(row.depth), "-n", str(count), "-r", "10000"]
-    subprocess.run(["valkey-benchmark", *options, *words], check=True, capture_output=True)
+    subprocess.run(
+        ["valkey-benchmark", *options, "--dbnum", str(row.database), *words], check=True, capture_output=True
+    )
     for port in nodes.processes:
         ask(port, "EXISTS", "probe")
     return count
 
 
-def main() -> int:
+def replicated() -> list[bool]:
+    """Prints the rows, and returns whether each is within its ceilings."""
     with ExitStack() as stack:
         nodes = StaticCluster(stack)
         with bound() as one, bound() as two, bound() as three:
             ports = [free.getsockname()[1] for free in (one, two, three)]
-        # Line tables take valgrind minutes to read.
-        subprocess.run(["objcopy", "--strip-debug", GENERATION, nodes.directory / "generation"], check=True)
-        clock = nodes.directory / "slow_clock.so"
-        source = Path(__file__).with_name("slow_clock.c")
-        subprocess.run(["cc", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", clock, source], check=True)
-        variables = [f"GLIBC_TUNABLES={PLAIN_COPIES}", f"LD_PRELOAD={clock}"]
-        leader = nodes.start(ports, ["env", *variables, "valgrind", "-q", "--tool=callgrind", "./generation"])
-        order = sorted(nodes.processes, key=lambda port: port != leader)
+        leader = nodes.start(ports, prepare(GENERATION, nodes.directory))
+        pids = [nodes.processes[port].pid for port in sorted(nodes.processes, key=lambda port: port != leader)]
         # The keys exist, and the collections have their size.
         for row in ROWS[2:]:
             load(nodes, leader, row)
-        for port in order:
-            take_instructions(nodes, port)
-        print(f"{'instructions':16}{'leader':>10}{'ceiling':>10}{'follower':>10}{'ceiling':>10}")
-        failed = 0
+        for pid in pids:
+            take_instructions(pid, nodes.directory)
+        print(f"{'instructions':18}{'database':12}{'leader':>10}{'ceiling':>10}{'follower':>10}{'ceiling':>10}")
+        verdicts = []
         for row in ROWS:
             count = load(nodes, leader, row)
-            own, *others = (take_instructions(nodes, port) / count for port in order)
+            own, *others = (take_instructions(pid, nodes.directory) / count for pid in pids)
             cells = list(zip((own, sum(others) / len(others)), row.ceilings, strict=True))
             is_over = any(seen > ceiling for seen, ceiling in cells)
             figures = "".join(f"{seen:10,.0f}{ceiling:10,}" for seen, ceiling in cells)
-            print(f"{row.name:16}{figures}{'  too many' if is_over else ''}", flush=True)
-            failed += is_over
+            print(f"{row.name:18}{DATABASES[row.database]:12}{figures}{'  too many' if is_over else ''}", flush=True)
+            verdicts.append(not is_over)
         assert nodes.leader() == leader, "the leader has changed, so the columns are mixed up"
+    return verdicts
+
+
+def main() -> int:
+    match sys.argv[1:]:
+        case []:
+            verdicts = replicated()
+        case ["commands", *names]:
+            verdicts = sweep([name.upper() for name in names])
+        case _:
+            print(__doc__, file=sys.stderr)
+            return 2
     # The closing line is the one that tests/run counts.
-    print(f"{len(ROWS) - failed} passed, {failed} failed")
-    return int(failed > 0)
+    print(f"{verdicts.count(True)} passed, {verdicts.count(False)} failed")
+    return int(not all(verdicts))
 
 
 if __name__ == "__main__":
