@@ -27,7 +27,7 @@ use generation_node::raft::journal::{IdentityError, OpenError, RecoveryError};
 use generation_node::raft::replica::ReplicaError;
 use generation_node::{
     Authorize, CONTROLLER_DIRECTORY, CoreConfig, Durability, MAX_VALUE_BYTES, Membership, MemoryProbe, NodeLimits,
-    Policy, Replication, ShardConfig, StartError, Timing,
+    Policy, RedisListener, Replication, ShardConfig, StartError, Timing,
 };
 use generation_quic::{ClientCrypto, ServerCrypto};
 
@@ -398,10 +398,7 @@ impl Node {
                     let opened = generation_node::open(env.handle(), core.clone(), peers).await;
                     let mut opened = opened.map_err(|error| NodeError::of_core(&data, env.core(), error))?;
                     let listener = listener.map(|listener| listener.open(&env)).transpose()?;
-                    opened.serve_redis(
-                        listener.unwrap_or_else(|| generation_node::RedisListener::unbound(gateway)),
-                        &core,
-                    );
+                    opened.serve_redis(listener.unwrap_or_else(|| RedisListener::unbound(gateway)), &core);
                     Ok::<_, NodeError>(opened.run())
                 }
             },

@@ -43,7 +43,7 @@ macro_rules! conversions {
     };
 }
 
-conversions!(i8, i16, i32, i128, isize, u16, u32, u64, u128, usize => {
+conversions!(i8, i16, i32, isize, u16, u32, u64, usize => {
     Value::Integer(number) => Self::try_from(*number).ok(),
     other => parse(String::from_value(other)?.as_bytes()),
 });
@@ -61,8 +61,12 @@ conversions!(bool => {
     Value::Bytes(status) if status == "OK" => Some(true),
     _ => None,
 });
-conversions!(Bytes, Vec<u8> => {
-    Value::Bytes(bytes) => Some(Self::from(bytes.clone())),
+conversions!(Vec<u8> => {
+    Value::Bytes(bytes) => Some(bytes.to_vec()),
+    _ => None,
+});
+conversions!(Bytes => {
+    Value::Bytes(bytes) => Some(bytes.clone()),
     _ => None,
 });
 conversions!(String => {

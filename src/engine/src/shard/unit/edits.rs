@@ -277,7 +277,7 @@ impl Unit {
             is_pinned: expires_at_ms != 0,
         };
         shard.in_database(database, |shard| {
-            shard.retime(opened.hash, entry, Stamp { version, lifetime })
+            shard.retime(opened.hash, entry, Stamp { version, lifetime });
         });
         Ok(())
     }

@@ -67,7 +67,7 @@ impl Member {
                 group.meter.count((procedures.len() + extra.batched) as u64);
                 group.meter.count_chained(extra.chained as u64);
                 group.proposing((now, now_ms), |proposer, cx| {
-                    proposer.close(cx, procedures, extra.batched)
+                    proposer.close(cx, procedures, extra.batched);
                 });
             }
         }

@@ -38,7 +38,7 @@ impl Connection {
             }
             (CatalogRequest::Change(_), Some(Err(error))) => self.pipeline.push_reply(&error.into()),
             (CatalogRequest::Change(_), Some(Ok(Answer::Refused(refusal)))) => {
-                self.pipeline.push_reply(&refusal.0.into())
+                self.pipeline.push_reply(&refusal.0.into());
             }
             (CatalogRequest::Change(value), Some(Ok(_))) => {
                 let waiting = Waiting::Entry(self.client.id, self.pipeline.reserve(0), Question::Libraries(value));

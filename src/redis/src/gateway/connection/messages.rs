@@ -193,7 +193,7 @@ impl Connection {
         {
             match outcome {
                 UnitOutcome::Result(UnitResult::Published { messages, .. }) => {
-                    _ = self.hold_messages(first, &[], messages)
+                    _ = self.hold_messages(first, &[], messages);
                 }
                 UnitOutcome::Forgotten => is_whole = false,
                 _ => {}

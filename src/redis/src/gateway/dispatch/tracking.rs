@@ -194,7 +194,7 @@ impl Dispatcher<'_> {
                 (Feed::Starting, _) => return false,
                 (Feed::Ready, Mode::Broadcast) if databases >> database & 1 == 1 => {}
                 (Feed::Unavailable, _) | (_, Mode::Broadcast) => {
-                    shared.messages.tracking_mut().refuse(id, database, key)
+                    shared.messages.tracking_mut().refuse(id, database, key);
                 }
                 (Feed::Ready, _) => shared.messages.tracking_mut().track(id, (database, shard), key),
             }
