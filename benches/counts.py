@@ -4,6 +4,7 @@
     benches/counts.py                       on a leader and a follower; fails above the ceilings
     benches/counts.py commands [NAME...]    on one node in memory and on Valkey; fails above three times Valkey's count,
                                             unless docs/design/command-costs.md explains the command
+    benches/counts.py native                an HSET of the Rust client; fails above 1.3 times one over RESP with TLS
 
 The servers run under callgrind, with a clock that is slowed as much, so a busy machine changes the counts little.
 Periodic work is included. The ceilings are for the release build without PGO, which is $GENERATION_BIN or else that in
@@ -20,6 +21,7 @@ from typing import NamedTuple
 
 sys.path.extend(str(Path(__file__).resolve().parents[1] / path) for path in ("tests", "tests/redis"))
 os.environ.setdefault("VALKEY_SERVER", shutil.which("valkey-server") or "valkey-server")
+from native_commands import compare
 from nodes import GENERATION, TOKEN, StaticCluster, ask, bound
 
 from callgrind import prepare, take_instructions
@@ -104,6 +106,8 @@ def main() -> int:
             verdicts = replicated()
         case ["commands", *names]:
             verdicts = sweep([name.upper() for name in names])
+        case ["native"]:
+            verdicts = compare()
         case _:
             print(__doc__, file=sys.stderr)
             return 2
