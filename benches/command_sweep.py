@@ -101,7 +101,8 @@ def start_node(stack: ExitStack) -> Server:
     place.run("certs", "ca", "--cluster", "bench")
     place.run("certs", "node", "1")
     (place.directory / "node.toml").write_text(NODE)
-    node = launch(stack, place, GENERATION, "serve", "--json", "--log", "error", "--config", "node.toml")
+    stack.callback(shutil.rmtree, place.directory)
+    node = place.serve(stack, prepare(GENERATION, place.directory), "node.toml")
     return Server(node.pid, place.directory, int(read_ready(node)["nodes"][0]["redis"].split(":")[1]))
 
 

@@ -21,11 +21,11 @@ from typing import NamedTuple
 
 sys.path.extend(str(Path(__file__).resolve().parents[1] / path) for path in ("tests", "tests/redis"))
 os.environ.setdefault("VALKEY_SERVER", shutil.which("valkey-server") or "valkey-server")
-from native_commands import compare
 from nodes import GENERATION, TOKEN, StaticCluster, ask, bound
 
 from callgrind import prepare, take_instructions
 from command_sweep import sweep
+from native_commands import compare
 
 VALUE = "v" * 100
 LIMITER = "local count = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], 60000) return count"

@@ -4,8 +4,9 @@ import json
 import subprocess
 from contextlib import ExitStack
 
-from callgrind import prepare, take_instructions
 from nodes import GENERATION, NODE, StaticCluster, bound, read_ready
+
+from callgrind import prepare, take_instructions
 
 MAX_RATIO = 1.3
 CLIENT = """
@@ -47,9 +48,7 @@ def compare() -> list[bool]:
         config = NODE.format(id=1, port=port, members=member, digest="0" * 64).replace(", tls = false", "")
         (nodes.directory / "1.toml").write_text(config)
         (nodes.directory / "client.toml").write_text(CLIENT.format(port=port))
-        command = [*prepare(GENERATION, nodes.directory), "serve", "--json", "--log", "error", "--config", "1.toml"]
-        node = stack.enter_context(subprocess.Popen(command, cwd=nodes.directory, stdout=subprocess.PIPE))
-        stack.callback(node.kill)
+        node = nodes.serve(stack, prepare(GENERATION, nodes.directory), "1.toml")
         targets = (f"rediss://{read_ready(node)['nodes'][0]['redis']} {TLS}", "generation-client --config client.toml")
         print(f"{'instructions':18}{'RESP, TLS':>10}{'native':>10}{'ratio':>7}")
         verdicts = []

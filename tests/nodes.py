@@ -49,6 +49,13 @@ class Workspace:
     def __init__(self, parent: str | None = None) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="generation.", dir=parent))
 
+    def serve(self, stack: ExitStack, program: Sequence[str], config: str) -> subprocess.Popen[bytes]:
+        """Starts a node with this configuration file. It ends with `stack`."""
+        command = [*program, "serve", "--json", "--log", "error", "--config", config]
+        node = stack.enter_context(subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE))
+        stack.callback(node.kill)
+        return node
+
     def run(self, *arguments: str) -> str:
         """Runs `generation`, and returns its output."""
         return subprocess.check_output([GENERATION, *arguments], cwd=self.directory, text=True).strip()
@@ -122,10 +129,7 @@ class StaticCluster(Workspace):
         for id, port in enumerate(ports, 1):
             self.run("certs", "node", str(id))
             (self.directory / f"{id}.toml").write_text(NODE.format(id=id, port=port, **common))
-            command = [*program, "serve", "--json", "--log", "error", "--config", f"{id}.toml"]
-            node = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE)
-            started.append(self.stack.enter_context(node))
-            self.stack.callback(node.kill)
+            started.append(self.serve(self.stack, program, f"{id}.toml"))
         for node in started:
             self.processes[read_ready(node)["nodes"][0]["redis"].split(":")[1]] = node
         deadline = time.monotonic() + TIMEOUT
