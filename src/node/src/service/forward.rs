@@ -61,6 +61,9 @@ const MAX_TICKET_BYTES: usize = 256 << 20;
 /// Bytes queued on a peer link at which the replies to its reads become `Busy`.
 const REPLY_BYTES_PER_LINK: u64 = 16 << 20;
 
+/// Bytes queued on a peer link that keep it busy until more requests are started.
+const BACKLOG_BYTES: u64 = 64 << 10;
+
 /// Nodes that a request is attempted on.
 const MAX_ATTEMPTS: usize = 4;
 
@@ -423,7 +426,8 @@ impl Forwarder {
         let (from, shard) = (request.from, request.shard);
         let (payload, answer) = request.into_answer();
         if let Some(request) = wire::read_request(payload.clone()) {
-            self.context.leadership.affinity().count_forwarded(shard, from.node, 1);
+            let affinity = self.context.leadership.affinity();
+            affinity.count_forwarded(shard, from.node, super::sticky::requests_in(&request.1));
             return self.execute_for_peer(cx, Recipient::Peer(from, answer), shard, request);
         }
         let decode = |part| wire::read_request(part).filter(|(_, frame, _)| bundle::Limits::NEWEST.accepts(frame));
@@ -540,7 +544,12 @@ impl Forwarder {
                         shed.extend(link.waiting(database).pop_front());
                         continue;
                     }
-                    if !link.admits(database, cx.now) {
+                    let has_backlog = || {
+                        let core = self.context.views.core(node, ticket.shard).unwrap_or(0);
+                        let state = self.peers.link_state(PeerId { node, core }, ticket.shard);
+                        state.is_some_and(|state| state.queued_bytes >= BACKLOG_BYTES)
+                    };
+                    if !link.admits(database, cx.now, has_backlog) {
                         break;
                     }
                     let limits =

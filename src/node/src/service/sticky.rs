@@ -6,11 +6,20 @@ use std::collections::BTreeMap;
 
 use generation_env::types::ids::CoreId;
 use generation_proto::request::Scope;
-use generation_proto::{Operation, Request};
+use generation_proto::{Frame, Limits, Opcode, Operation, Request};
 use generation_redis::procedure::batch_len;
 
 use super::parts::Parts;
 use super::router::Router;
+
+/// The requests that a forwarded frame stands for. Its sender and its shard count each member of a batch too.
+pub(super) fn requests_in(frame: &Frame) -> usize {
+    let request = (frame.opcode == Opcode::Job.code()).then(|| Request::decode(frame, &Limits::default()));
+    match request.and_then(Result::ok).map(|request| request.operation) {
+        Some(Operation::Job(procedure)) => batch_len(procedure.program).unwrap_or(1),
+        _ => 1,
+    }
+}
 
 /// The sticky requests that this core has received since its last tick.
 #[derive(Debug, Default)]

@@ -104,7 +104,7 @@ impl Trial {
     }
 
     /// Offers so many times the capacity, and checks the whole time from the step on. Returns the mean delay that it settles at.
-    fn holds_at(&mut self, times: u64, clients: Clients) -> Duration {
+    fn holds_at(&mut self, times: u64) -> Duration {
         let (onset, later) = (self.offer(100 * times, 2), self.offer(100 * times, 4));
         let said = format!("{times} times {} a second: {onset:?}, then {later:?}", self.capacity);
         println!("{said}");
@@ -112,14 +112,8 @@ impl Trial {
             onset.succeeded + later.succeeded >= 6 * self.capacity * 8 / 10,
             "{said}"
         );
-        // What a node has forwarded before the first late answer cannot be taken back.
-        let percent = if (clients, times) == (Clients::Forwarded, 10) {
-            5
-        } else {
-            1
-        };
         assert!(
-            100 * (onset.in_doubt + later.in_doubt) < percent * 6 * self.capacity * times,
+            100 * (onset.in_doubt + later.in_doubt) < 6 * self.capacity * times,
             "{said}"
         );
         assert!(100 * later.in_doubt < later.succeeded, "{said}");
@@ -138,7 +132,7 @@ fn works_at_capacity(resource: Resource, shards: u16, clients: Clients) {
         let mut trial = Trial::new(resource, shards, clients);
         let terms = trial.cluster.terms();
         assert_eq!(trial.offer(70, 1).refused, 0);
-        let delay = trial.holds_at(times, clients);
+        let delay = trial.holds_at(times);
         // A forwarding node lets writes wait for as long as their deadlines allow.
         assert!(delay < 450 * MS || clients == Clients::Forwarded, "{delay:?}");
         assert!(trial.overloaded_cores() > 0);

@@ -19,6 +19,10 @@ pub(super) const LIMIT: InFlight = InFlight {
 /// A database may have one in so many parts of that, whatever the others have.
 const SHARE: usize = 8;
 
+/// The requests of a database and their bytes from which on it adds nothing to a connection's backlog.
+const BUSY_REQUESTS: usize = 16;
+const BUSY_BYTES: usize = 128 << 10;
+
 /// An amount of forwarded requests.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct InFlight {
@@ -73,11 +77,13 @@ impl Link {
         &mut self.lanes[database].window
     }
 
-    /// Whether that window has room.
+    /// Whether a database may send another request. Its window learns only from answers, which a full link delays. So a busy database
+    /// also waits while the connection `has_backlog`, where its requests would wait as long and could not be refused.
     #[inline]
-    pub(super) fn admits(&mut self, database: usize, now: Instant) -> bool {
+    pub(super) fn admits(&mut self, database: usize, now: Instant, has_backlog: impl FnOnce() -> bool) -> bool {
         let Lane { in_flight, window, .. } = &mut self.lanes[database];
         window.admits(now, in_flight.bytes + in_flight.requests * REQUEST_BYTES)
+            && (in_flight.bytes < BUSY_BYTES || in_flight.requests < BUSY_REQUESTS || !has_backlog())
     }
 
     /// Counts a request of `bytes` as in flight, and a call if it needs one. Returns `false` if there is no room.
