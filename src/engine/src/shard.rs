@@ -1147,20 +1147,8 @@ impl Shard {
         let old = found.map(|entry| self.store.view(entry));
         let old_cost = found.map_or(0, |entry| self.store.cost(entry));
         // What does not grow is never refused: it makes nothing worse, and a budget that was cut must not block updates.
-        let bytes = self.store.used_bytes() - old_cost + cost;
-        let over = bytes > self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
-        let refused = cost > old_cost && over && !active(Mutant::BudgetIgnored);
-        let too_many = self
-            .config
-            .max_records
-            .is_some_and(|max| old.is_none() && self.store.len() >= self.ceiling(max, self.tolerated.records));
-        let breaks_rules = (is_pinned || self.is_governed()) && {
-            let mut delta = Delta::default();
-            delta.add(old.map(|old| (old_cost, old.is_pinned())), Some((cost, is_pinned)));
-            self.refusal(std::iter::once((self.store.database, delta)), false)
-                .is_some()
-        };
-        if refused || too_many || breaks_rules {
+        let grows = cost > old_cost || is_pinned;
+        if grows && self.refuses_entry(old.map(|old| (old_cost, old.is_pinned())), cost, is_pinned) {
             self.counters.refused += 1;
             return Outcome::OutOfMemory;
         }
@@ -1173,6 +1161,26 @@ impl Shard {
             .map(|(entry, old)| (entry, old_cost, view_digest(hash, &old)));
         self.store_entry(version, hash, old, key, value, lifetime);
         Outcome::Applied { version }
+    }
+
+    /// Whether a limit refuses an entry of this cost. `old` is the cost of the one that it replaces, and whether that is pinned.
+    #[inline]
+    fn refuses_entry(&self, old: Option<(u64, bool)>, cost: u64, is_pinned: bool) -> bool {
+        let old_cost = old.map_or(0, |(cost, _)| cost);
+        let bytes = self.store.used_bytes() - old_cost + cost;
+        let over = bytes > self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
+        let refused = cost > old_cost && over && !active(Mutant::BudgetIgnored);
+        let too_many = self
+            .config
+            .max_records
+            .is_some_and(|max| old.is_none() && self.store.len() >= self.ceiling(max, self.tolerated.records));
+        let breaks_rules = (is_pinned || self.is_governed()) && {
+            let mut delta = Delta::default();
+            delta.add(old, Some((cost, is_pinned)));
+            self.refusal(std::iter::once((self.store.database, delta)), false)
+                .is_some()
+        };
+        refused || too_many || breaks_rules
     }
 
     /// Inserts or replaces, whatever the budget. `old` is the key's entry with its cost and digest.
