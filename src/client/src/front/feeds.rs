@@ -525,11 +525,12 @@ impl Follower {
         let Some(peer) = self.feeds.get(&source).map(|feed| feed.target) else {
             return Ok(());
         };
-        let peer = peer.addr.to_string();
-        let malformed = |error: generation_proto::reply::ReplyError| protocol_error(&peer, false, &error.to_string());
+        let malformed = |error: generation_proto::reply::ReplyError| {
+            protocol_error(&peer.addr.to_string(), false, &error.to_string())
+        };
         let reply = Reply::decode(frame).map_err(malformed)?;
         if Status::class_of_code(reply.meta.status) != Class::Ok {
-            let routes = self.inner().read_routes();
+            let (peer, routes) = (peer.addr.to_string(), self.inner().read_routes());
             let is_outside = routes.epoch() == 0 || routes.layout() != self.layout;
             let is_of_other_map =
                 reply.meta.map_epoch != routes.epoch() || routes.is_outdated() || routes.layout() != self.layout;

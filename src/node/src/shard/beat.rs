@@ -106,14 +106,15 @@ impl Beat {
     #[inline]
     pub(crate) fn due(&self, traffic: Traffic, since: Instant, own: Option<InFlight>) -> Option<Instant> {
         let rhythm = self.rhythm(traffic);
+        let period = self.period(traffic);
         let next = match rhythm.last.get() {
-            Some(last) if last < since && !rhythm.is_answered.get() => last + self.period(traffic).min(BUSY_PERIOD),
+            Some(last) if last < since && !rhythm.is_answered.get() => last + period.min(BUSY_PERIOD),
             Some(last) if last < since && traffic == Traffic::Writes => self.0.linger.until().unwrap_or(since),
             // A beat that has begun meanwhile can still be joined.
             _ => since,
         };
         let Some(own) = own else { return Some(next) };
-        let at = next.max(since).max(own.newest + self.period(traffic));
+        let at = next.max(since).max(own.newest + period);
         let overdue = own.oldest + self.usual_period(traffic) * PIPELINE as u32;
         (own.count < PIPELINE && at < overdue).then_some(at)
     }
@@ -211,6 +212,7 @@ impl Beat {
     }
 
     /// The period after the last beat.
+    #[inline]
     fn period(&self, traffic: Traffic) -> Duration {
         let rhythm = self.rhythm(traffic);
         if traffic == Traffic::Writes

@@ -53,7 +53,9 @@ impl Introspection {
     }
 
     pub(super) fn report_usage(&mut self, board: &Board) {
-        self.usage.report(&mut board.usage());
+        if !self.usage.is_empty() {
+            self.usage.report(&mut board.usage());
+        }
     }
 
     /// Whether some monitor wants this core's commands.

@@ -166,10 +166,10 @@ impl LargeKeys {
 
     pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards, active: &[u16]) {
         self.look_up_suspects(now, shards);
-        let mut has_shrunk = false;
+        let (mut has_shrunk, stale) = (false, now.checked_sub(RECHECK));
         for (own, kept) in &mut self.rankings {
             kept.retain_mut(|known| {
-                if now.saturating_duration_since(known.checked) < RECHECK {
+                if Some(known.checked) > stale {
                     return true;
                 }
                 let stored = known.with(*own, shards, |_, size| size);
