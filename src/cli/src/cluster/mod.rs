@@ -135,7 +135,7 @@ struct Join {
     /// Addresses of the nodes to add. The default port is 7400.
     #[arg(required = true, value_name = "HOST[:PORT]")]
     nodes: Vec<String>,
-    /// Maximum time to wait until every planned replica votes and has caught up; 0s does not wait.
+    /// Maximum time to wait until every planned replica on a running node votes and has caught up; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -462,7 +462,7 @@ impl Join {
             }
             let silent = |view: &View| joined.iter().map(|info| info.node).find(|node| !view.responds(*node));
             let rest = |view: &View| silent(view).map(|node| format!("node {node} does not respond yet"));
-            let is_done = |view: &View| silent(view).is_none() && view.is_settled();
+            let is_done = |view: &View| silent(view).is_none() && view.is_settled_where_up();
             wait_aloud(globals, &client, self.wait, is_done, rest).await?;
             show::warn_after_join(&client).await;
             if let Some(advice) = advice(&client).await {

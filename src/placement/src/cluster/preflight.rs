@@ -196,7 +196,7 @@ pub enum Refusal {
         owner: u64,
     },
     /// No such setting.
-    #[error("unknown setting {key:?}{}: valid settings are {}", suggestion(*.nearest), names())]
+    #[error("unknown setting {key:?}{}: `generation cluster config get` lists the settings", suggestion(*.nearest))]
     UnknownSetting {
         /// What was asked for.
         key: String,
@@ -294,11 +294,6 @@ fn suggestion(nearest: Option<&'static str>) -> String {
     nearest
         .map(|name| format!(" (did you mean {name}?)"))
         .unwrap_or_default()
-}
-
-fn names() -> String {
-    let names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name()).collect();
-    format!("{}, {}", names.join(", "), super::growth::AUTO_SETTING)
 }
 
 fn config(cluster: &Cluster) -> Result<&Config, Refusal> {

@@ -378,7 +378,7 @@ fn settings_are_refused_with_advice() {
     assert!(ask(&world, "shards", "32").contains("cluster split"));
     let refusal = ask(&world, "replicaton", "3");
     assert!(
-        refusal.contains("did you mean replication?") && refusal.contains("moves_total"),
+        refusal.contains("did you mean replication?") && refusal.ends_with("lists the settings") && refusal.len() < 255,
         "{refusal}"
     );
     assert!(!ask(&world, "colour", "red").contains("did you mean"));
