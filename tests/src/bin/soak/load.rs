@@ -2,6 +2,7 @@
 //! on. What it was told must stay true.
 
 mod cache;
+mod commands;
 mod counters;
 mod leases;
 mod novelties;
@@ -27,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// A name, and what runs until the load is over.
 type Application = (&'static str, fn(&Shared<'_>, &mut Tally));
 
-pub(crate) const APPLICATIONS: [Application; 12] = [
+pub(crate) const APPLICATIONS: [Application; 13] = [
     ("cache, native", cache::native),
     ("cache, Redis", cache::redis),
     ("counters, native", counters::native),
@@ -36,6 +37,7 @@ pub(crate) const APPLICATIONS: [Application; 12] = [
     ("watches", watches::run),
     ("leases", leases::run),
     ("queue", queue::run),
+    ("queue, native", commands::run),
     ("new scripts", novelties::scripts),
     ("new channels", novelties::channels),
     ("connections, Redis", novelties::redis_connections),
