@@ -67,8 +67,8 @@ pub struct RunSettings {
     pub max_in_flight: usize,
     /// Ends a closed loop after so many operations instead of at its time.
     pub operations: Option<u64>,
-    /// For how long an operation is sent again while the target is busy or has no leader for it. The generator pauses before it repeats,
-    /// so this is for work that must get done, such as loading; zero where anything is measured.
+    /// For how long an operation is sent again while the target is busy or has no leader for it, and a put while it ends in doubt. The
+    /// generator pauses before it repeats, so this is for work that must get done, such as loading; zero where anything is measured.
     #[serde(default)]
     pub repeat_for: Duration,
 }

@@ -1,4 +1,5 @@
 //! Writes every key of the load before it begins, as an application would: through the client, which tries again what a busy cluster refuses.
+//! A write that an election has left in doubt is repeated too, since it has the same value.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +48,7 @@ pub(crate) fn write(keyspace: &Keyspace, load: &Load, stop: &AtomicBool) -> Resu
                     let mut failed = Vec::new();
                     for (item, result) in left.iter().zip(written) {
                         match result {
-                            Err(error) if error.state() != State::NotSent || begun.elapsed() > PATIENCE => {
+                            Err(error) if error.state() == State::Rejected || begun.elapsed() > PATIENCE => {
                                 return Err(LoadError::Client(format!("cannot load the keys: {error}")));
                             }
                             Err(_) => failed.push(*item),

@@ -529,13 +529,16 @@ impl<'a> Generator<'a> {
         Ok(true)
     }
 
-    /// Takes an operation out of flight that was refused and is to be repeated.
+    /// Takes an operation out of flight that has failed and is to be repeated.
     #[inline]
     fn take_refused(&mut self, completion: &Completion, now_ns: u64) -> Option<InFlight> {
-        let Outcome::Failed(Failure::Busy | Failure::Unavailable) = completion.outcome else {
-            return None;
-        };
         let token = completion.token as usize;
+        match completion.outcome {
+            Outcome::Failed(Failure::Busy | Failure::Unavailable) => {}
+            // A put of the same value does no harm twice. A command may.
+            Outcome::Failed(Failure::InDoubt) if self.in_flight.get(token)?.operation.series.class == Class::Put => {}
+            _ => return None,
+        }
         if now_ns.saturating_sub(self.in_flight.get(token)?.intended_ns) >= self.repeat_ns {
             self.repeat_ns = 0;
             return None;

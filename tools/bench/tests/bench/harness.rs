@@ -702,7 +702,7 @@ fn a_pool_sends_nothing_behind_an_unanswered_request() {
     assert_eq!(*target.stuck.lock().unwrap(), 1);
 }
 
-/// Is busy when a key is first written, has no leader the second time, and stores it the third.
+/// Is busy when a key is first written, has no leader the second time, leaves it in doubt the third, and then stores it.
 #[derive(Clone, Default)]
 struct Reluctant {
     writes: Arc<Mutex<HashMap<Vec<u8>, u32>>>,
@@ -712,6 +712,10 @@ struct Reluctant {
 impl Connector for Reluctant {
     fn name(&self) -> String {
         "reluctant".to_owned()
+    }
+
+    fn check(&self, _: &WorkloadSpec) -> Result<(), TargetError> {
+        Ok(())
     }
 
     fn connect(&self, _: usize) -> Result<Box<dyn Target>, TargetError> {
@@ -726,13 +730,16 @@ impl Target for Reluctant {
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
         let mut writes = self.writes.lock().unwrap();
+        let mut write = |key: &[u8]| match writes.entry(key.to_vec()).and_modify(|times| *times += 1).or_insert(1) {
+            1 => Outcome::Failed(Failure::Busy),
+            2 => Outcome::Failed(Failure::Unavailable),
+            3 => Outcome::Failed(Failure::InDoubt),
+            _ => Outcome::Stored,
+        };
         let outcome = match *request {
-            Request::Put { key, .. } => match writes.entry(key.to_vec()).and_modify(|times| *times += 1).or_insert(1) {
-                1 => Outcome::Failed(Failure::Busy),
-                2 => Outcome::Failed(Failure::Unavailable),
-                _ => Outcome::Stored,
-            },
-            Request::Get { key, .. } if writes.get(key) == Some(&3) => Outcome::Hit { version: 0 },
+            Request::Put { key, .. } => write(key),
+            Request::Command(words) => write(words.key()),
+            Request::Get { key, .. } if writes.get(key) == Some(&4) => Outcome::Hit { version: 0 },
             _ => Outcome::Miss,
         };
         self.pending.push(Completion {
@@ -754,7 +761,7 @@ impl Target for Reluctant {
 }
 
 #[test]
-fn loading_repeats_what_was_refused() {
+fn loading_repeats_what_was_refused_or_in_doubt() {
     let (target, stop) = (Reluctant::default(), AtomicBool::new(false));
     let spec = WorkloadSpec {
         keys: 300,
@@ -762,6 +769,19 @@ fn loading_repeats_what_was_refused() {
     };
     load_keys(&target, &spec, &[], &stop, &mut |_| {}).unwrap();
     assert_eq!(count_keys(&target, &spec, &[], &stop, &mut |_| {}).unwrap(), 300);
+}
+
+#[test]
+fn loading_repeats_no_command_that_is_in_doubt() {
+    let target = Reluctant::default();
+    let (command, stop) = ("RPUSH __key__ x".to_owned().try_into().unwrap(), AtomicBool::new(false));
+    let spec = WorkloadSpec {
+        keys: 10,
+        ..WorkloadSpec::default()
+    };
+    let error =
+        generation_bench::compare::load_with(Some(&command), &target, &spec, &[], &stop, &mut |_| {}).unwrap_err();
+    assert!(error.to_string().contains("10 of 10 writes failed"), "{error}");
 }
 
 #[test]
