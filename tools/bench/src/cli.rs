@@ -120,6 +120,12 @@ pub enum Command {
         #[arg(long, value_name = "FILE")]
         chart: Option<PathBuf>,
     },
+    /// Draw the median and the p99 of several sweeps against the offered load, as SVG on standard output. A file's name labels its curve.
+    Curves {
+        /// JSON reports of `sweep`, at most seven.
+        #[arg(required = true, num_args = 1..=7)]
+        reports: Vec<PathBuf>,
+    },
 }
 
 /// Kind of a running server.
@@ -170,6 +176,9 @@ pub struct TargetArgs {
     /// Give each client a near cache of this size, for session and stale reads (generation-client)
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u16).range(1..))]
     pub near_cache: Option<u16>,
+    /// Read through the typed cache, whose loader returns the key at once. A load counts as a miss (generation-client)
+    #[arg(long)]
+    pub get_or_load: bool,
     /// Write in a session (generation-client), or with idempotency keys (HTTP)
     #[arg(long)]
     pub exactly_once: bool,

@@ -77,6 +77,7 @@ impl Endpoint {
                 database: args.database.unwrap_or(0),
                 reads: args.reads,
                 near_cache_mib: args.near_cache,
+                get_or_load: args.get_or_load,
                 exactly_once: args.exactly_once,
             },
         };
@@ -131,6 +132,7 @@ impl Endpoint {
             database,
             reads,
             near_cache_mib,
+            get_or_load,
             exactly_once,
         } = self.options;
         let needs =
@@ -161,6 +163,11 @@ impl Endpoint {
             exactly_once || (reads.is_some() && !is_default),
             &[GenerationClient, Http],
             "--reads and --exactly-once need --target generation-client or an HTTP URL",
+        )?;
+        needs(
+            get_or_load,
+            &[GenerationClient],
+            "--get-or-load needs --target generation-client",
         )?;
         if near_cache_mib.is_some() {
             needs(

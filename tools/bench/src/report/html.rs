@@ -2,6 +2,7 @@
 //! figures as tables. Charts are inline SVG; nothing is loaded from anywhere, nothing runs.
 
 pub mod scaling;
+pub mod sweeps;
 
 use std::fmt::Write as _;
 
@@ -375,8 +376,8 @@ fn by_percentile(distributions: &[(String, Distribution)]) -> Result<String, Str
     latency_over(&curves, (1.0..right).log_scale(), "percentile", percentile_label)
 }
 
-/// Successes and latencies by the offered rate, from valid runs. Of several at one rate it takes the last, as the search does.
-fn by_rate(runs: &[RunResult]) -> Result<String, String> {
+/// The valid runs in the order of their offered rates. Of several at one rate it takes the last, as the search does.
+fn steps_of(runs: &[RunResult]) -> Vec<(f64, &RunResult)> {
     let mut steps: Vec<(f64, &RunResult)> = runs
         .iter()
         .rev()
@@ -385,6 +386,12 @@ fn by_rate(runs: &[RunResult]) -> Result<String, String> {
         .collect();
     steps.sort_by(|(a, _), (b, _)| a.total_cmp(b));
     steps.dedup_by(|(a, _), (b, _)| a.total_cmp(b).is_eq());
+    steps
+}
+
+/// Successes and latencies by the offered rate.
+fn by_rate(runs: &[RunResult]) -> Result<String, String> {
+    let steps = steps_of(runs);
     let Some((right, _)) = steps.last() else {
         return Ok(String::new());
     };
@@ -428,28 +435,43 @@ where
     X::CoordDescType: ValueFormatter<f64>,
 {
     svg(curves, |area| {
-        let (low, high) = bounds(curves);
-        let mut chart = ChartBuilder::on(area)
-            .margin(12)
-            .margin_right(44)
-            .x_label_area_size(40)
-            .y_label_area_size(76)
-            .build_cartesian_2d(across, (low..high).log_scale())
-            .map_err(|error| error.to_string())?;
-        chart
-            .configure_mesh()
-            .x_desc(what)
-            .y_desc("latency")
-            .x_label_formatter(&|x| label(*x))
-            .y_label_formatter(&|y| tick(*y))
-            .bold_line_style(RGBColor(215, 215, 215))
-            .light_line_style(RGBColor(242, 242, 242))
-            .label_style((FONT, 13))
-            .axis_desc_style((FONT, 14))
-            .draw()
-            .map_err(|error| error.to_string())?;
-        draw_curves(&mut chart, curves)
+        draw_latency(area, curves, across, [what, "latency"], label)
     })
+}
+
+/// The same into a part of an image, with the names of both axes.
+fn draw_latency<X>(
+    area: &DrawingArea<SVGBackend<'_>, Shift>,
+    curves: &[Curve],
+    across: X,
+    [what, measure]: [&str; 2],
+    label: impl Fn(f64) -> String,
+) -> Result<(), String>
+where
+    X: AsRangedCoord<Value = f64>,
+    X::CoordDescType: ValueFormatter<f64>,
+{
+    let (low, high) = bounds(curves);
+    let mut chart = ChartBuilder::on(area)
+        .margin(12)
+        .margin_right(44)
+        .x_label_area_size(40)
+        .y_label_area_size(76)
+        .build_cartesian_2d(across, (low..high).log_scale())
+        .map_err(|error| error.to_string())?;
+    chart
+        .configure_mesh()
+        .x_desc(what)
+        .y_desc(measure)
+        .x_label_formatter(&|x| label(*x))
+        .y_label_formatter(&|y| tick(*y))
+        .bold_line_style(RGBColor(215, 215, 215))
+        .light_line_style(RGBColor(242, 242, 242))
+        .label_style((FONT, 13))
+        .axis_desc_style((FONT, 14))
+        .draw()
+        .map_err(|error| error.to_string())?;
+    draw_curves(&mut chart, curves)
 }
 
 #[allow(clippy::cast_sign_loss, reason = "clamped to 3 to 12")]

@@ -3,10 +3,14 @@
 //! Each connection of the benchmark is one client. The runtime runs on the generator's thread, so the generator's CPU time includes the
 //! client's.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use generation_client::cache::{Cache, CacheError, LoadError, Raw};
 use generation_client::{
     Client, ClientConfig, Condition, Consistency, Error, GetReply, NotSent, Op, Rejected, Relation, Transaction,
     WriteReply,
@@ -69,7 +73,9 @@ impl Connector for NativeConnector {
             message: error.to_string(),
         })?;
         let exactly_once: Vec<_> = clients.iter().map(Client::exactly_once).collect();
+        let caching = clients.iter().filter(|_| self.options.get_or_load);
         Ok(Box::new(NativeTarget {
+            caches: caching.map(|client| Arc::new(client.cache(""))).collect(),
             clients: if self.options.exactly_once {
                 exactly_once.clone()
             } else {
@@ -87,6 +93,8 @@ struct NativeTarget {
     clients: Vec<Client>,
     /// The same with sessions, for increments.
     exactly_once: Vec<Client>,
+    /// Their typed caches, if gets use those.
+    caches: Vec<Arc<Cache<Raw>>>,
     /// Requests that have no task yet, with their connections.
     submitted: Vec<(usize, Token, Call)>,
     tasks: Tasks,
@@ -96,6 +104,7 @@ struct NativeTarget {
 /// A [`Request`] that owns its bytes.
 enum Call {
     Get(Vec<u8>),
+    GetOrLoad(Vec<u8>, Arc<Cache<Raw>>),
     /// The read of a compare-and-swap, which needs the current version.
     GetVersion(Vec<u8>),
     Put {
@@ -153,6 +162,7 @@ impl Call {
     async fn make(self, client: &Client) -> Outcome {
         match self {
             Self::Get(key) => read(client.get(key).await),
+            Self::GetOrLoad(key, cache) => get_or_load(&cache, &key).await,
             Self::GetVersion(key) => read(client.get(key).linearizable().await),
             Self::Put {
                 key,
@@ -212,8 +222,11 @@ impl Target for NativeTarget {
     }
 
     fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
-        self.submitted
-            .push((connection, token, Call::of(request, &self.first_refusal)));
+        let call = match (Call::of(request, &self.first_refusal), self.caches.get(connection)) {
+            (Call::Get(key), Some(cache)) => Call::GetOrLoad(key, Arc::clone(cache)),
+            (call, _) => call,
+        };
+        self.submitted.push((connection, token, call));
         Ok(())
     }
 
@@ -252,6 +265,26 @@ impl Drop for NativeTarget {
         for client in &self.clients {
             self.tasks.block_on(client.close());
         }
+    }
+}
+
+async fn get_or_load(cache: &Cache<Raw>, key: &[u8]) -> Outcome {
+    let mut outcome = Outcome::Hit { version: 0 };
+    let mut call = Box::pin(cache.get_or_load(key, || {
+        outcome = Outcome::Miss;
+        std::future::ready(Ok::<_, Infallible>(Bytes::copy_from_slice(key)))
+    }));
+    let result = match call.as_mut().now_or_never() {
+        // It has waited for no node.
+        Some(Ok(_)) => return Outcome::NearHit,
+        Some(failure) => failure,
+        None => call.as_mut().await,
+    };
+    drop(call);
+    match result {
+        Ok(_) => outcome,
+        Err(LoadError::Cache(CacheError::Request(error))) => failed(&error),
+        Err(_) => Outcome::Failed(Failure::Rejected),
     }
 }
 

@@ -55,6 +55,9 @@ pub struct ClientOptions {
     pub reads: Option<ReadLevel>,
     /// Size of each client's near cache.
     pub near_cache_mib: Option<u16>,
+    /// Whether gets go through the typed cache.
+    #[serde(default)]
+    pub get_or_load: bool,
     /// Whether the server recognises repeated writes.
     pub exactly_once: bool,
 }
@@ -80,6 +83,9 @@ impl fmt::Display for ClientOptions {
         }
         if let Some(mib) = self.near_cache_mib {
             write!(f, ", near cache of {mib} MiB")?;
+        }
+        if self.get_or_load {
+            f.write_str(", get_or_load")?;
         }
         if self.exactly_once {
             f.write_str(", exactly-once writes")?;

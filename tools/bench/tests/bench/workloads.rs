@@ -156,6 +156,15 @@ fn every_read_level_works_with_exactly_once_writes_and_the_near_cache_answers() 
 }
 
 #[test]
+fn get_or_load_loads_each_key_once_and_uses_the_near_cache() {
+    let node = Node::start(&[]);
+    let run = node.run("generation-client", "--mix get --get-or-load --no-load", 0);
+    assert_eq!((run.completed, run.misses, run.near_hits), (200, 20, 0));
+    let near = "--mix get --get-or-load --reads stale:1m --near-cache 1";
+    assert!((0..20).any(|_| node.run_well("generation-client", near).near_hits > 0));
+}
+
+#[test]
 fn commands_are_loaded_weighted_and_reported_one_by_one() {
     let node = Node::start(&[]);
     let (read, write) = ("HGET h:__key__ f", "HSET h:__key__ f __data__");
@@ -198,6 +207,30 @@ fn a_sweep_applies_thresholds_to_its_highest_passing_step() {
     let node = Node::start(&[]);
     node.harness(&format!("{sweep} --require p50<1h"), 0);
     node.harness(&format!("{sweep} --require rate>5000"), 3);
+}
+
+#[test]
+fn curves_are_drawn_of_runs_at_fixed_rates_and_their_labels_stay_text() {
+    let node = Node::start(&[]);
+    let draw = || {
+        std::fs::rename(node.path("out.json"), node.path("<a>.json")).unwrap();
+        Command::new(HARNESS)
+            .arg("curves")
+            .arg(node.path("<a>.json"))
+            .output()
+            .unwrap()
+    };
+    node.harness(
+        "run --target generation --keys 9 --seconds 0.2 --warmup 0 --rate 200 --late-limit 100",
+        0,
+    );
+    let svg = String::from_utf8(draw().stdout).unwrap();
+    assert!(
+        svg.starts_with("<svg") && svg.contains("&lt;a&gt;") && svg.contains("p99"),
+        "{svg}"
+    );
+    node.run_well("generation", "");
+    assert_eq!(draw().status.code(), Some(2));
 }
 
 #[test]
