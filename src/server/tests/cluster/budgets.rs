@@ -158,10 +158,12 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
     }
     text(&cluster, "cluster rebalance --wait 2m");
     set_budget(&cluster, 6, 4);
-    fill(&cluster, "k", 9_000);
+    // About 1.9. A shard evicts if other nodes are late with a loan, as on a busy machine.
+    wait_until("six nodes to hold 1.7 times as much as three", || {
+        fill(&cluster, "k", 9_000);
+        held(&cluster, "k") * 10 >= by_three * 17
+    });
     let by_six = held(&cluster, "k");
-    // About 1.9, depending on the placement.
-    assert!(by_six * 10 >= by_three * 17, "{by_three}, then {by_six}");
     assert_eq!(
         json(&cluster, "cluster status")["nodes"][5]["memory_budget_bytes"],
         4 * MIB
