@@ -7,7 +7,7 @@ mod pool;
 use std::cell::Cell;
 use std::rc::Rc;
 
-pub use self::claims::{Claim, Claims, Holding};
+pub use self::claims::{Claim, Claims, Holding, StartingCore};
 pub use self::limit::{Footprint, MemoryBound};
 pub use self::pool::{Holdings, MemoryProbe, Pool, PoolSignals, Room};
 

@@ -161,6 +161,7 @@ pub(super) async fn open_groups(
         shards.share_budget(claims);
     }
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
+    shards.end_start();
     let mesh = env.clone();
     let made_with = (config.clone(), replication.clone());
     let relocator = Relocator::new(relocator::Parts {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::machine::Machine;
 use generation_engine::{DroppedEntries, Progress};
-use generation_env::types::memory::{Claim, Claims, Holding};
+use generation_env::types::memory::{Claim, Claims, Holding, StartingCore};
 use openraft_rt::AsyncRuntime as _;
 
 use crate::runtime::{Runtime, current, yield_now};
@@ -45,6 +45,7 @@ pub(super) async fn free(mut entries: DroppedEntries, mut stepped: impl FnMut())
 #[derive(Debug)]
 pub(crate) struct CoreClaims {
     node: Claims,
+    start: RefCell<Option<StartingCore>>,
     /// The entries of dropped replicas, which count until they are freed.
     dropped: RefCell<Vec<(DroppedEntries, Claim)>>,
 }
@@ -52,9 +53,19 @@ pub(crate) struct CoreClaims {
 impl CoreClaims {
     pub(crate) fn new(node: Claims) -> Self {
         Self {
+            start: RefCell::new(Some(node.begin_start())),
             node,
             dropped: RefCell::default(),
         }
+    }
+
+    pub(crate) fn end_start(&self) {
+        self.start.take();
+    }
+
+    /// Whether this core has started before another, whose replicas may need all of the budget.
+    fn is_early(&self) -> bool {
+        self.start.borrow().is_none() && self.node.is_incomplete()
     }
 
     /// The work that frees the replicas which were dropped since the last call, if there are any.
@@ -155,7 +166,8 @@ impl Reservation {
     }
 
     async fn wait(&self) {
-        while !self.is_exempt.get() && self.claim.borrow().must_wait(current().now()) {
+        // A wait for a start is not published, so the starting core never waits for it in turn beyond the claims' timeout.
+        while !self.is_exempt.get() && (self.claim.borrow().must_wait(current().now()) || self.core.is_early()) {
             Runtime::sleep(POLL).await;
         }
     }

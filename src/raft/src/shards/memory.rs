@@ -54,6 +54,13 @@ impl Shards {
         self.0.claims.get_or_init(|| Rc::new(CoreClaims::new(claims.clone())));
     }
 
+    /// Says that this core has read its replicas from its disk. Followers grow only when all cores that share the budget have.
+    pub fn end_start(&self) {
+        if let Some(core) = self.0.claims.get() {
+            core.end_start();
+        }
+    }
+
     pub(super) fn add_claim(&self, machine: &StateMachine) {
         if let Some(core) = self.0.claims.get() {
             machine.claim_from(core);

@@ -184,7 +184,7 @@ fn a_replay_and_its_snapshot_wait_for_the_memory_that_an_earlier_core_holds() {
 }
 
 #[test]
-fn a_follower_waits_for_the_memory_of_an_earlier_replica_and_is_freed_later_than_it_is_dropped() {
+fn a_follower_waits_for_a_starting_core_and_an_earlier_replica_and_is_freed_later_than_it_is_dropped() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
@@ -196,12 +196,17 @@ fn a_follower_waits_for_the_memory_of_an_earlier_replica_and_is_freed_later_than
         let machine = StateMachine::open(bench.ambient(), disk.handle(), config(1, Beginning::Resume).machine);
         let machine = machine.await.unwrap();
         machine.claim_from(&core);
-        let earlier = claims.claim(Holding {
-            bytes: 32 << 20,
-            time_ms: 1,
-        });
+        let starting = CoreClaims::new(claims.clone());
+        core.end_start();
         let entries = futures_util::stream::iter((1..=100).map(|key| Ok((entry_after(first, key), None))));
         let other_replica = async {
+            Runtime::sleep(Duration::from_secs(10)).await;
+            assert!(machine.entries() < 40);
+            let earlier = claims.claim(Holding {
+                bytes: 32 << 20,
+                time_ms: 1,
+            });
+            starting.end_start();
             Runtime::sleep(Duration::from_secs(2)).await;
             assert!(machine.entries() < 40);
             drop(earlier);

@@ -44,6 +44,7 @@ struct Table {
     budget_bytes: Option<u64>,
     /// When a replica first found the budget exceeded, until the sum is within it again.
     exceeded_at: Option<Instant>,
+    starting_cores: usize,
 }
 
 impl Table {
@@ -85,6 +86,17 @@ impl Claims {
         self.table().total_bytes
     }
 
+    /// Counts a core as starting, until the result is dropped.
+    pub fn begin_start(&self) -> StartingCore {
+        self.table().starting_cores += 1;
+        StartingCore(self.clone())
+    }
+
+    /// Whether the sum lacks what some core has yet to read from its disk.
+    pub fn is_incomplete(&self) -> bool {
+        self.table().starting_cores > 0
+    }
+
     /// Adds a claim.
     pub fn claim(&self, holding: Holding) -> Claim {
         let mut table = self.table();
@@ -96,6 +108,16 @@ impl Claims {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A core that is reading its replicas from its disk.
+#[derive(Debug)]
+pub struct StartingCore(Claims);
+
+impl Drop for StartingCore {
+    fn drop(&mut self) {
+        self.0.table().starting_cores -= 1;
     }
 }
 
