@@ -19,7 +19,7 @@ pub(super) const LIMIT: InFlight = InFlight {
 /// A database may have one in so many parts of that, whatever the others have.
 const SHARE: usize = 8;
 
-/// The requests of a database and their bytes from which on it adds nothing to a connection's backlog.
+/// A database is busy when it has at least so many requests and so many bytes in flight.
 const BUSY_REQUESTS: usize = 16;
 const BUSY_BYTES: usize = 128 << 10;
 
