@@ -4,7 +4,7 @@
 //!
 //! | layer | files, in order |
 //! |---|---|
-//! | transport | [`lifetime`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`quic`] |
+//! | transport | [`lifetime`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
 //! | cluster state | [`seeds`], [`sessions`], [`running`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
@@ -66,6 +66,7 @@ mod scatter;
 mod seed_routes;
 mod seeds;
 mod sessions;
+mod socket;
 mod staging;
 mod state;
 mod streams;

@@ -1,6 +1,5 @@
-//! The client's sockets and QUIC settings, and the meaning of a failed handshake.
+//! The client's endpoints and QUIC settings, and the meaning of a failed handshake.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use quinn::congestion::CubicConfig;
 use quinn::{Endpoint, EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
 
 use super::idle::{IDLE_TIMEOUT, KEEP_ALIVE};
+use super::socket::{self, MAX_UDP_PAYLOAD};
 use super::streams::describe;
 use crate::core::error::ConnectError;
 
@@ -18,45 +18,18 @@ const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// What is kept for retransmission on a connection, in bytes.
 const SEND_WINDOW_BYTES: u64 = 16 << 20;
-/// The buffers of each socket, in bytes. Linux's default of 208 KiB loses packets of large replies.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Round-trip time assumed before one is measured: a lost first packet is sent again after three of them.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
-/// Largest UDP payload that is probed for and accepted. Loopback and jumbo networks carry far more than 1,500 bytes, and a
-/// packet costs what it costs whatever its size.
-const MAX_UDP_PAYLOAD: u16 = 16_384;
 /// Initial congestion window in packets (RFC 9002, section 7.2).
 const INITIAL_WINDOW_PACKETS: u64 = 10;
 
-/// Opens a socket, which the current runtime drives.
+/// Opens an endpoint on a new socket, which the current runtime drives.
 pub(super) fn bind(is_ipv6: bool) -> std::io::Result<Endpoint> {
-    let local: SocketAddr = if is_ipv6 {
-        (Ipv6Addr::UNSPECIFIED, 0).into()
-    } else {
-        (Ipv4Addr::UNSPECIFIED, 0).into()
-    };
-    let socket = std::net::UdpSocket::bind(local)?;
-    size_buffers(&socket);
     let mut config = EndpointConfig::default();
     config
         .max_udp_payload_size(MAX_UDP_PAYLOAD)
         .expect("invariant: QUIC allows payloads from 1,200 bytes");
-    Endpoint::new(config, None, socket, Arc::new(TokioRuntime))
-}
-
-/// Asks for buffers that hold a burst of replies. The kernel may grant less without an error.
-fn size_buffers(socket: &std::net::UdpSocket) {
-    let socket = socket2::SockRef::from(socket);
-    let asked = socket
-        .set_recv_buffer_size(SOCKET_BUFFER_BYTES)
-        .and(socket.set_send_buffer_size(SOCKET_BUFFER_BYTES));
-    let granted = asked.and(socket.recv_buffer_size());
-    if !granted.as_ref().is_ok_and(|bytes| *bytes >= SOCKET_BUFFER_BYTES) {
-        tracing::debug!(
-            ?granted,
-            "the socket buffer is small; raise net.core.rmem_max and net.core.wmem_max to 4 MiB"
-        );
-    }
+    Endpoint::new_with_abstract_socket(config, None, socket::open(is_ipv6)?, Arc::new(TokioRuntime))
 }
 
 pub(super) fn transport(loopback: bool) -> TransportConfig {
