@@ -36,7 +36,7 @@ use generation_peers::Peers;
 use self::post::Post;
 use super::batcher::Batch;
 use super::replies::Replies;
-use super::waiting::{self, Demand, Held};
+use super::waiting::{self, Demand, Held, Loan};
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::shard::entry::of_procedure;
@@ -172,9 +172,9 @@ impl Budgets {
         batch.operations.is_empty()
     }
 
-    /// Asks for so many more bytes for a long unit.
-    pub(super) fn borrow(&mut self, shard: u16, bytes: u64, now: Instant) {
-        self.accounts.entry(shard).or_default().waiting.ask(now, bytes);
+    /// Asks for budget for a long unit.
+    pub(super) fn borrow(&mut self, shard: u16, member: &mut Member, loan: Loan, now: Instant) {
+        self.accounts.entry(shard).or_default().borrow(member, loan, now);
         self.busy.insert(shard);
     }
 

@@ -472,8 +472,8 @@ impl Procedures {
             return;
         }
         member.close_entry((now, cx.executor.time.now_ms), round.landings, round.extra);
-        if round.loan_bytes > 0 {
-            cx.budgets.borrow(shard, round.loan_bytes, now);
+        if let Some(loan) = round.loan {
+            cx.budgets.borrow(shard, member, loan, now);
         }
         for (mut procedure, need) in round.put_off.into_iter().rev() {
             let (asker, replies) = ((procedure.origin, procedure.session), &mut *cx.executor.replies);

@@ -29,6 +29,15 @@ impl Demand {
     }
 }
 
+/// The budget that a long unit asks for.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Loan {
+    /// So many more bytes, if no other shard uses them.
+    Unused(u64),
+    /// A budget without which it fails, and for which other shards evict. The spare bytes keep the next writes from evicting its entries.
+    Required { budget_bytes: u64, spare_bytes: u64 },
+}
+
 /// What a batch's writes add at most.
 #[inline]
 pub(super) fn demand(batch: &Batch<'_>) -> Demand {
@@ -107,19 +116,14 @@ impl Waiting {
         self.finish(now, writer, held);
     }
 
-    /// Has nothing wait for so many bytes.
-    pub(super) fn ask(&mut self, now: Instant, bytes: u64) {
+    /// Waits for room without holding a write.
+    pub(super) fn ask(&mut self, now: Instant, demand: Demand) {
         let held = Held {
             entry: BatchWriter::new().finish(0),
-            demand: Demand {
-                bytes,
-                largest_bytes: 0,
-            },
+            demand,
             ..Held::default()
         };
-        self.len_bytes += len_bytes(&held);
-        self.demand.bytes += bytes;
-        self.held.push_back((now, held));
+        self.enqueue(now, held);
     }
 
     pub(super) fn pop(&mut self) -> Option<Held> {
@@ -137,6 +141,10 @@ impl Waiting {
             return;
         }
         held.entry = writer.finish(0);
+        self.enqueue(now, held);
+    }
+
+    fn enqueue(&mut self, now: Instant, held: Held) {
         self.len_bytes += len_bytes(&held);
         self.demand.bytes += held.demand.bytes;
         self.demand.largest_bytes = self.demand.largest_bytes.max(held.demand.largest_bytes);

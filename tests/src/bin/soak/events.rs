@@ -58,7 +58,9 @@ pub(crate) fn play(site: &Site, began: Instant, duration: Duration) -> Vec<Happe
         let at = began.elapsed();
         let error = event(site).and_then(|()| site.wait_until_whole()).err();
         let took = began.elapsed().saturating_sub(at);
-        let verdict = if error.is_none() { "ok" } else { "failed" };
+        let verdict = error
+            .as_ref()
+            .map_or_else(|| "ok".to_owned(), |error| format!("failed ({error})"));
         println!("{:5} s  {name}: {verdict} after {took:.1?}", at.as_secs());
         Happened { name, at, error }
     };

@@ -11,7 +11,7 @@ use generation_proto::Status;
 use crate::service::batcher::Batch;
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
-use crate::service::waiting::{self, Demand, Held, Waiting};
+use crate::service::waiting::{self, Demand, Held, Loan, Waiting};
 use crate::shard::allotment::Room;
 use crate::shard::local::Member;
 
@@ -82,6 +82,30 @@ impl Account {
     /// Whether new writes must wait, for a loan or behind others.
     pub(super) fn must_wait(&self, member: &mut Member, room: Room, demand: Demand, now: Instant) -> bool {
         self.waiting.front().is_some() || self.awaits_loan(member, room, demand, now)
+    }
+
+    /// Waits for a long unit's loan. A required one counts as a single write of all that the shard could otherwise evict.
+    pub(super) fn borrow(&mut self, member: &mut Member, loan: Loan, now: Instant) {
+        let (bytes, largest_bytes) = match loan {
+            Loan::Unused(bytes) => (bytes, 0),
+            Loan::Required {
+                budget_bytes,
+                spare_bytes,
+            } => {
+                let Some(left_bytes) = self.terms(member).limit_bytes.checked_sub(budget_bytes) else {
+                    return;
+                };
+                let wanted_bytes = budget_bytes + spare_bytes.min(left_bytes / 2);
+                let fixed_bytes = evictable(member).1;
+                // Beside protected entries, the coordinator makes room for the waiting bytes instead of the largest write.
+                let held_bytes = member.with(|shard| shard.protected().map_or(shard.used_bytes(), |_| fixed_bytes));
+                (
+                    wanted_bytes.saturating_sub(held_bytes.unwrap_or(0)),
+                    wanted_bytes.saturating_sub(fixed_bytes),
+                )
+            }
+        };
+        self.waiting.ask(now, Demand { bytes, largest_bytes });
     }
 
     /// Refuses the writes of a batch that cannot fit, and copies the rest if they must wait. Returns whether any do.

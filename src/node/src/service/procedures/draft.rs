@@ -253,7 +253,7 @@ impl LongString for SharedString {
 }
 
 /// Whether a loan or evictions could make room for a unit that has been executed.
-fn may_fit(shard: &Shard, need: &Need) -> bool {
+pub(super) fn may_fit(shard: &Shard, need: &Need) -> bool {
     let is_over_quota = |number: u8| need.by_database[usize::from(number)] > 0 && shard.exceeds_fixed_quota(number);
     !need.expired.is_empty() || !(0..DATABASES).any(is_over_quota)
 }

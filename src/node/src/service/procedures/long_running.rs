@@ -15,6 +15,8 @@
 //!   has neither used nor listed, which is as if they had gone before it.
 //! - Quotas count only at its end. Until then it may overdraw its shard's budget by what is left of the allowance, and
 //!   all writes wait.
+//! - Other shards evict for it only if it would fail otherwise, and only once its size is known: by its parcel, or at its end. A
+//!   script that writes without end must not empty them.
 //! - What it has replaced is kept for an abort. Beyond the allowance, that has to fit its shard's budget beside the
 //!   entries.
 //! - Once its slot is no longer held, the shard's writer aborts what it has logged.
@@ -29,8 +31,9 @@ use generation_env::types::config::NodeLimits;
 use generation_redis::procedure::{Finished, Runner, may_write, out_of_memory, parcel_bytes, stopped};
 
 use super::appetite::Appetite;
-use super::draft::{FULL_KEYS, Fate, Terms, disk_full};
+use super::draft::{FULL_KEYS, Fate, Terms, disk_full, may_fit};
 use super::running::{Running, Tools, kept_results, session_of};
+use crate::service::waiting::Loan;
 use crate::shard::entry::{Entry, of_procedure};
 use crate::shard::group::Token;
 use crate::shard::writer::Landing;
@@ -48,12 +51,20 @@ const SAVED_TOO_MUCH: &str = "the script or block has changed nothing, because i
 pub(super) enum Step {
     /// It needs another entry.
     GoesOn,
-    /// The shard is to ask for so many more bytes first.
-    Borrows(u64),
+    /// The shard is to ask for more budget first.
+    Borrows(Loan),
     /// It has ended, and is answered when the entry is committed.
     Landed(Landing<Token>),
     /// It has logged no part, or they are to be aborted. So it ends as any other procedure.
     Ended(Finished),
+}
+
+/// The last [`Loan`] that was asked for a part.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    Nothing,
+    Unused,
+    Required,
 }
 
 /// The state of a shard's leadership that a long procedure builds on. Any change makes the procedure outdated.
@@ -93,8 +104,8 @@ pub(super) struct Long {
     needs_lock: bool,
     /// What it has done, once only its end has yet to be logged.
     finished: Option<Finished>,
-    /// Its last part has not been found to fit, and whether a loan was asked for.
-    unchecked: Option<bool>,
+    /// Its last part has not been found to fit.
+    unchecked: Option<Asked>,
 }
 
 /// The running time that a procedure gets beyond its limit for a parcel of this length, which allows for 20 MB/s.
@@ -172,7 +183,9 @@ impl Long {
         let finished = running.advance(Some(entry), tools);
         entry.shard().set_time_aside(now_ms);
         match (finished, &running.work.fate) {
-            (Some(finished), Fate::Complete) => (self.finished, self.unchecked) = (Some(finished), Some(false)),
+            (Some(finished), Fate::Complete) => {
+                (self.finished, self.unchecked) = (Some(finished), Some(Asked::Nothing))
+            }
             (Some(finished), Fate::Aborted) => {
                 running.work.effects.add_empty_unit();
                 return Step::Ended(finished);
@@ -211,7 +224,7 @@ impl Long {
             }
             unit.keep_part(entry.shard(), scope, &part);
             work.effects.clear();
-            self.unchecked = Some(false);
+            self.unchecked = Some(Asked::Nothing);
         }
         self.check(entry, tools)
     }
@@ -224,8 +237,8 @@ impl Long {
                 || !unit.is_long()
                 || unit.added_bytes() <= NodeLimits::SAVED_BYTES.cast_signed());
         entry.shard().spare_slot(spares_slot);
-        if let Some(has_asked) = self.unchecked {
-            if let Some(step) = self.make_room(entry, tools.terms, (has_asked, spares_slot)) {
+        if let Some(asked) = self.unchecked {
+            if let Some(step) = self.make_room(entry, tools.terms, (asked, spares_slot)) {
                 return step;
             }
             self.unchecked = None;
@@ -263,12 +276,7 @@ impl Long {
     }
 
     /// Borrows or evicts for its parts. Returns the step that this comes to, unless they may stay.
-    fn make_room(
-        &mut self,
-        entry: &mut Entry<'_>,
-        terms: Terms,
-        (has_asked, spares_slot): (bool, bool),
-    ) -> Option<Step> {
+    fn make_room(&mut self, entry: &mut Entry<'_>, terms: Terms, (asked, spares_slot): (Asked, bool)) -> Option<Step> {
         let Running { procedure, work, .. } = &self.running;
         let (shard, is_last) = (entry.shard(), self.finished.is_some() || active(Mutant::PartsFitQuota));
         let (saved, grown) = (shard.saved_bytes(), work.unit.added_bytes().max(0).unsigned_abs());
@@ -276,9 +284,9 @@ impl Long {
         // It gets nothing but the room that is free.
         let is_greedy = !is_last && work.unit.is_far_above_quota(shard);
         let excess = (shard.used_bytes() + charged).saturating_sub(terms.loan_bytes);
-        if excess > 0 && grown + charged > 0 && !has_asked && !is_greedy {
-            self.unchecked = Some(true);
-            return Some(Step::Borrows(excess + (grown + charged).min(AHEAD_BYTES)));
+        if excess > 0 && grown + charged > 0 && asked == Asked::Nothing && !is_greedy {
+            self.unchecked = Some(Asked::Unused);
+            return Some(Step::Borrows(Loan::Unused(excess + (grown + charged).min(AHEAD_BYTES))));
         }
         let (may_evict, mut used) = (!(is_greedy || (spares_slot && shard.is_overdrawn())), u64::MAX);
         while may_evict
@@ -303,7 +311,20 @@ impl Long {
         } else {
             Err(Misfit::Room(Box::default()))
         };
+        let size = if is_last {
+            grown
+        } else {
+            parcel_bytes(&procedure.program) as u64
+        };
+        let may_require = size > 0 && overdraft > 0 && shard.evicts() && !is_greedy && asked != Asked::Required;
         let error = match fits {
+            Err(Misfit::Room(need)) if may_require && grown <= 2 * size && may_fit(shard, &need) => {
+                self.unchecked = Some(Asked::Required);
+                return Some(Step::Borrows(Loan::Required {
+                    budget_bytes: shard.used_bytes() + charged + size.saturating_sub(grown),
+                    spare_bytes: size / 8,
+                }));
+            }
             Err(misfit) => terms.error(shard, procedure, &misfit),
             Ok(()) if charged > 0 && !shard.has_room(charged, 0) => out_of_memory(SAVED_TOO_MUCH),
             Ok(()) => return None,

@@ -28,6 +28,7 @@ use super::long_running::{Basis, Long, Step, overtime};
 use super::running::{Running, Tools, decide};
 use super::{Queued, answer_at_once, catalog};
 use crate::service::execute::BULK_BYTES;
+use crate::service::waiting::Loan;
 use crate::shard::entry::Entry;
 use crate::shard::group::{Refused, Token};
 use crate::shard::timing::Described;
@@ -71,8 +72,8 @@ pub(super) struct Round {
     has_paused: bool,
     /// Procedures that have found no room, each with what it needs.
     pub(super) put_off: Vec<(Queued, Box<Need>)>,
-    /// The bytes that the long procedure asks for.
-    pub(super) loan_bytes: u64,
+    /// What the long procedure asks for.
+    pub(super) loan: Option<Loan>,
 }
 
 impl Round {
@@ -224,7 +225,7 @@ impl Round {
     fn stepped(&mut self, long: Box<Long>, step: Step, entry: &mut Entry<'_>, turn: &mut Turn<'_, '_, '_>) {
         match step {
             Step::GoesOn => return *turn.long = Some(long),
-            Step::Borrows(bytes) => return (self.loan_bytes, *turn.long) = (bytes, Some(long)),
+            Step::Borrows(loan) => return (self.loan, *turn.long) = (Some(loan), Some(long)),
             Step::Landed(landing) => {
                 turn.tools.executor.stats.writes += 1;
                 self.landings.push(landing);

@@ -53,6 +53,34 @@ async fn get_and_put_carry_long_values_with_every_option() {
 }
 
 #[tokio::test]
+async fn a_full_cache_makes_room_for_a_value_that_exceeds_its_shards_share() {
+    // Database 1 does not evict.
+    for (nodes, database) in [("1", 0), ("3", 0), ("3", 1)] {
+        let cluster = Cluster::start(&["--nodes", nodes, "--shards", "8", "--memory", "48MiB"]);
+        if database == 1 {
+            let set = cluster
+                .command()
+                .args(["database", "set", "1", "--policy", "no-evict", "--timeout", "60s"])
+                .env("GENERATION_CONFIG", cluster.config())
+                .output()
+                .unwrap();
+            assert!(set.status.success(), "{set:?}");
+        }
+        let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
+        let client = builder.timeout(PATIENCE).connect().await.unwrap().exactly_once();
+        for key in 0..1_200 {
+            client.put(key.to_string(), [7; 50_000]).await.unwrap();
+        }
+        let (long, database) = ("v".repeat(12 << 20), client.in_database(database));
+        database.put("long", &long).await.unwrap();
+        let read = database.get("long").await.unwrap();
+        assert!(read.value().is_some_and(|read| *read == long));
+        let kept = key_count(&client).await;
+        assert!(kept > 200, "{kept} entries are left");
+    }
+}
+
+#[tokio::test]
 async fn a_cluster_without_long_values_refuses_them_and_the_cache_still_returns_them() {
     let cluster = Cluster::start_without_long_values(&["--shards", "1", "--durability", "memory"]);
     let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
