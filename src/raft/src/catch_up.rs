@@ -8,7 +8,7 @@
 //! - Only a *recovery* leaves `Paced`: a reader that is new, has been away or needs a snapshot. A follower that is merely slow does not
 //!   slow the majority, even if it needs a snapshot.
 //! - A reader that receives nothing soon ceases to slow writers, and then to hold the log.
-//! - Writers keep at least [`MIN_WRITE_SHARE`] of their rate.
+//! - Writers keep at least [`MIN_WRITE_SHARE`] of their rate. If a reader needs snapshot after snapshot even so, they are rarely slowed.
 //!
 //! Pure: time and the log's sizes are arguments. Not here: who is behind (`replica::retention`), and the journal's room
 //! (`shards::recovery`).
@@ -30,6 +30,12 @@ const GAIN_PERIOD: Duration = Duration::from_secs(5);
 /// For how long after it has last received anything a reader holds the log, and may slow writers.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 const THROTTLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A second snapshot is usual after a failure. A reader that needs more is in a loop.
+const USUAL_SNAPSHOTS: u64 = 2;
+
+/// In such a loop, writers are slowed for one of so many snapshots, because the reader may have become faster.
+const SNAPSHOTS_PER_ATTEMPT: u64 = 10;
 
 /// A lag that one append removes.
 pub(crate) const NEAR_BYTES: u64 = 256 << 10;
@@ -137,6 +143,8 @@ pub(crate) struct CatchUp {
     sent_bytes: u64,
     speed: RateMeter,
     writes: RateMeter,
+    /// The highest rate of `writes`. The present one may be limited already, so that the journal's room lasts.
+    peak_write_rate: f64,
     received_at: Option<Instant>,
     gained_at: Instant,
     least_lag_bytes: u64,
@@ -156,6 +164,7 @@ impl CatchUp {
             sent_bytes: 0,
             speed: RateMeter::default(),
             writes: RateMeter::default(),
+            peak_write_rate: 0.0,
             received_at: None,
             gained_at: now,
             least_lag_bytes: u64::MAX,
@@ -184,8 +193,7 @@ impl CatchUp {
                 self.last = None;
             }
         }
-        // A second snapshot is usual after a failure. From the third on, the reader is going round in a loop.
-        if self.snapshots <= 2 {
+        if self.snapshots <= USUAL_SNAPSHOTS {
             (self.gained_at, self.least_lag_bytes) = (now, u64::MAX);
         }
         (self.index, self.is_recovery, self.received_at) = (transfer.index, true, Some(now));
@@ -217,6 +225,7 @@ impl CatchUp {
             sample.read_bytes.saturating_sub(last.read_bytes) * u64::from(is_streaming && last.is_retained);
         self.speed.record(sent_bytes + read_bytes, elapsed);
         self.writes.record(written_since(last), elapsed);
+        self.peak_write_rate = self.peak_write_rate.max(self.writes.rate());
         match self.stage {
             Stage::Paced if self.writes.rate() > self.speed.rate() * SPEED_SHARE && sample.lag_bytes() > NEAR_BYTES => {
                 self.end_pacing();
@@ -228,7 +237,7 @@ impl CatchUp {
                 let gain = start.lag_bytes().saturating_sub(sample.lag_bytes());
                 self.stage =
                     if (gain as f64) < written_since(start) as f64 * MIN_GAIN && sample.lag_bytes() > NEAR_BYTES {
-                        Stage::Throttled(self.writes.rate() * MIN_WRITE_SHARE)
+                        Stage::Throttled(self.peak_write_rate * MIN_WRITE_SHARE)
                     } else {
                         Stage::Unpaced(sample)
                     };
@@ -253,7 +262,13 @@ impl CatchUp {
         self.received_at.is_some_and(|at| now < at + HOLD_TIMEOUT)
     }
 
-    /// Whether writers may be slowed for the reader.
+    /// Whether slowing the writers may let the reader catch up for good.
+    pub(crate) const fn may_slow_writers(&self) -> bool {
+        !self.is_only_slow
+            && (self.snapshots <= USUAL_SNAPSHOTS || self.snapshots.is_multiple_of(SNAPSHOTS_PER_ATTEMPT))
+    }
+
+    /// Whether the reader is in a recovery, and has lately received anything.
     pub(crate) fn is_recovering(&self, now: Instant) -> bool {
         self.is_recovery && self.last.is_some() && self.received_at.is_some_and(|at| now < at + THROTTLE_TIMEOUT)
     }

@@ -113,7 +113,8 @@ pub(super) struct Recovery {
     sampled: (Instant, u64),
     /// The journal's rate while no reader limits it.
     unlimited: RateMeter,
-    is_limiting: bool,
+    /// A reader has limited it since the last sample.
+    has_limited: bool,
 }
 
 impl Recovery {
@@ -121,7 +122,7 @@ impl Recovery {
         Self {
             sampled: (CoreInstant::now().get(), 0),
             unlimited: RateMeter::default(),
-            is_limiting: false,
+            has_limited: false,
         }
     }
 
@@ -150,7 +151,7 @@ impl Recovery {
                 if scarce.is_some() {
                     catch_up.end_pacing();
                 }
-                if catch_up.is_only_slow {
+                if !catch_up.may_slow_writers() {
                     return;
                 }
                 if let Some(room) = scarce {
@@ -166,14 +167,14 @@ impl Recovery {
             replica.purge(held).await;
         }
         shards.limit_shards(now, &rates);
-        self.is_limiting = demand.rate.is_some_and(|rate| rate < self.unlimited.rate()) || !rates.is_empty();
+        self.has_limited |= demand.rate.is_some_and(|rate| rate < self.unlimited.rate()) || !rates.is_empty();
         demand
     }
 
     fn sample(&mut self, shards: &Shards, replicas: &[(u16, Replica)], now: Instant) {
         let written_bytes = shards.journal().written_bytes();
         let (then, before) = std::mem::replace(&mut self.sampled, (now, written_bytes));
-        if !self.is_limiting {
+        if !std::mem::take(&mut self.has_limited) {
             self.unlimited
                 .record(written_bytes - before, now.saturating_duration_since(then));
         }

@@ -80,6 +80,8 @@ pub(super) const SLOW_FOLLOWER: Scenario = Scenario {
         }
         let workload = &mut plan.workload;
         (workload.operations, workload.value_bytes) = (800, 16_000 + dice.below(16_000));
+        // The slow node has joined by then. Writers are rightly slowed for one that joins by a snapshot.
+        workload.start = Duration::from_secs(2);
         // The slow node may rightly be too stale.
         workload.relaxed_per_mille = 0;
         workload.timeout = Duration::from_secs(1);

@@ -60,7 +60,9 @@ pub struct WorkloadSetup {
     pub counters: u64,
     /// Operations of all clients until they audit.
     pub operations: u64,
-    /// Over how long they are spread.
+    /// When the native clients begin.
+    pub start: Duration,
+    /// Over how long the operations are spread.
     pub spread: Duration,
     /// How long an operation may take.
     pub timeout: Duration,
@@ -131,6 +133,7 @@ impl Default for WorkloadSetup {
             keys: 8,
             counters: 2,
             operations: 600,
+            start: Duration::ZERO,
             spread: Duration::from_secs(10),
             timeout: Duration::from_secs(2),
             attempt_timeout: Duration::from_millis(400),
@@ -259,7 +262,14 @@ impl Workload {
             .map(|_| Endpoint::new(sim.client(limits.clone()), nodes).awaiting(setup.is_unsharded))
             .collect();
         let agents: Vec<_> = (0..setup.endpoints * setup.agents)
-            .map(|number| Agent::new(number as u32, number % setup.endpoints, sim.now(), dice.roll()))
+            .map(|number| {
+                Agent::new(
+                    number as u32,
+                    number % setup.endpoints,
+                    sim.now() + setup.start,
+                    dice.roll(),
+                )
+            })
             .collect();
         let watchers = (0..setup.watchers)
             .map(|number| Watcher::new(number as u32, number % setup.endpoints, sim.now(), dice.roll()))

@@ -180,6 +180,32 @@ fn a_follower_that_is_merely_slow_is_reported_and_slows_nobody() {
 }
 
 #[test]
+fn writers_are_not_slowed_for_good_by_a_follower_that_cannot_catch_up() {
+    let mut trial = Trial::with_absence(TIGHT, Durability::Sync);
+    let (from, to) = (vec![Host::Node(trial.leader)], vec![Host::Node(trial.follower)]);
+    let bandwidth = Bandwidth {
+        bits_per_second: 300_000,
+        queue_bytes: 8_000,
+    };
+    trial
+        .cluster
+        .sim
+        .set_weather(|weather| weather.bottlenecks = vec![Bottleneck { from, to, bandwidth }]);
+    trial.cluster.sim.start(trial.follower);
+    while trial.progress("snapshots") < Some(3) {
+        let before = trial.refusals;
+        trial.write(100);
+        assert!(trial.refusals - before <= 95, "the two limits have compounded");
+        assert!(trial.writes < 70 * KEYS);
+    }
+    let before = trial.throttled_ms();
+    assert!(before > 10_000, "{before}");
+    trial.write(5 * KEYS);
+    let slowed_ms = trial.throttled_ms() - before;
+    assert!(slowed_ms < 1_000, "{slowed_ms}");
+}
+
+#[test]
 fn a_follower_that_dies_during_its_snapshot_does_not_fill_the_journal() {
     let mut trial = Trial::with_absence(TIGHT, Durability::Sync);
     trial.limit_link(4);
