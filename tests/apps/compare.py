@@ -3,13 +3,14 @@
 import resource
 import sys
 import time
+from collections.abc import Callable
 
 from harness import encode, wait_until
 
 import trial
 from stores import NODES, Generation, Store, Valkey
 
-STORES = (Generation, Valkey)
+STORES: tuple[Callable[[], Store], ...] = (lambda: Generation("--as-redis"), Valkey)
 FAULTS = ["kill", trial.CUT] * 2
 # Under faults every worker keeps up with its producer, which does not wait for jobs that the store may have lost.
 FAULT_JOBS, PAUSE = 500, 0.025
