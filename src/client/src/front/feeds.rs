@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //! - Every change of a key is delivered once, in version order, whichever node sends it, or [`WatchEvent::Compacted`] reports a gap in its shard.
-//! - Nothing accumulates here: a slow consumer exerts back pressure on the nodes, which then drop what they cannot send.
+//! - No events accumulate here: a slow consumer exerts back pressure on the nodes, which then drop what they cannot send.
 //! - A shard without a subscription for [`Watch::patience`](crate::Watch::patience) ends the stream with the reason.
 
 use std::collections::BTreeMap;
@@ -27,6 +27,7 @@ use super::detours::BYPASS_AFTER;
 use super::events::{Change, ChangeKind, WatchEvent};
 use super::lifetime::AbortOnDrop;
 use super::options::in_database;
+use super::outbox::{Outbox, Update};
 use super::pool::Key;
 use super::scan::{Scan, keep_both};
 use super::state::Inner;
@@ -50,27 +51,6 @@ const MAX_DEDICATED_FOR_LOCKS: usize = 32;
 const AGAIN: Duration = Duration::from_millis(100);
 /// Entries per page of a listing.
 const PAGE_ENTRIES: u32 = 1000;
-
-/// A message from the task to the consumer.
-#[derive(Debug)]
-pub(super) enum Update {
-    Event(WatchEvent),
-    /// All changes of the shard up to this version have been delivered.
-    At {
-        shard: u16,
-        epoch: u32,
-        version: u64,
-    },
-    /// The shard has a subscription.
-    Begun(u16),
-    /// Every watched shard has a subscription, for the first time.
-    Started,
-    /// The shard has lost its subscription.
-    Lost(u16),
-    /// The shard has given keys to another, whose changes it does not report.
-    Narrowed(u16),
-    Failed(Error),
-}
 
 /// Who reads a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,7 +128,7 @@ impl Spec {
         let (sender, receiver) = mpsc::channel(BATCHES);
         let (reports, inbox) = mpsc::channel(BATCHES);
         let closing = self.client.closing.raised();
-        let running = Box::pin(Follower::new(self, reports).run(inbox, sender));
+        let running = Box::pin(Follower::new(self, reports).run(inbox, Outbox::new(sender)));
         let task = tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -297,9 +277,9 @@ impl Follower {
     }
 
     /// Hands updates to the consumer. The time that it takes to make room does not count against the patience. `false`: it has gone.
-    async fn deliver(&mut self, out: &mpsc::Sender<Vec<Update>>, updates: Vec<Update>) -> bool {
+    async fn deliver(&mut self, out: &mut Outbox, updates: Vec<Update>) -> bool {
         let start = Instant::now();
-        let is_delivered = updates.is_empty() || out.send(updates).await.is_ok();
+        let is_delivered = updates.is_empty() || out.send(updates).await;
         for since in self.alone_since.iter_mut().flatten() {
             *since += start.elapsed();
         }
@@ -310,7 +290,7 @@ impl Follower {
         &self.watch.client
     }
 
-    async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Report)>, out: mpsc::Sender<Vec<Update>>) {
+    async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Report)>, mut out: Outbox) {
         let inner = Arc::clone(self.inner());
         let mut is_foreign = self.has_foreign_token();
         loop {
@@ -318,7 +298,7 @@ impl Follower {
             moved.as_mut().enable();
             if std::mem::take(&mut is_foreign) || !self.follow_splits() {
                 let updates = self.restart();
-                if !self.deliver(&out, updates).await {
+                if !self.deliver(&mut out, updates).await {
                     return;
                 }
                 continue;
@@ -341,6 +321,7 @@ impl Follower {
                         let Some((source, report)) = report else { return };
                         self.take(source, report, &mut updates);
                     }
+                    is_open = out.flush(), if out.has_unsent() => if !is_open { return },
                     () = moved => {}
                     () = sleep(AGAIN), if is_map_behind => {}
                     () = sleep_until(self.next_try), if is_alone && self.next_try > now => {}
@@ -348,7 +329,7 @@ impl Follower {
                 }
             }
             let is_over = matches!(updates.last(), Some(Update::Failed(_)));
-            if !self.deliver(&out, updates).await || is_over {
+            if !self.deliver(&mut out, updates).await || is_over {
                 return;
             }
         }

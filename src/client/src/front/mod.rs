@@ -8,7 +8,7 @@
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
 //! | cluster state | [`seeds`], [`sessions`], [`running`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
-//! | listing and watching | [`options`], [`scan`], [`events`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
+//! | listing and watching | [`options`], [`scan`], [`events`], [`outbox`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
 //! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`command`], [`blocking`] |
 
@@ -52,6 +52,7 @@ mod near;
 mod once;
 mod ops;
 mod options;
+mod outbox;
 mod pacer;
 mod pieces;
 mod placement;

@@ -10,8 +10,9 @@ use generation_proto::placement::UNSHARDED;
 use tokio::task::coop::consume_budget;
 
 use super::events::WatchEvent;
-use super::feeds::{Consumer, Spec, Update};
+use super::feeds::{Consumer, Spec};
 use super::lifetime::{OnDrop, Restartable, Signal};
+use super::outbox::Update;
 use super::placement::Route;
 use super::state::{FOREVER, Inner};
 use crate::core::error::Error;

@@ -11,7 +11,8 @@ use futures_util::Stream;
 use tokio::time::{Instant, timeout_at};
 
 use super::events::{Change, WatchEvent};
-use super::feeds::{Consumer, Receiver, Spec, Update};
+use super::feeds::{Consumer, Receiver, Spec};
+use super::outbox::Update;
 use super::state::{FOREVER, Inner};
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::watch::WatchToken;

@@ -113,6 +113,22 @@ async fn a_watch_that_breaks_goes_on_at_another_node_where_it_was() {
 
 /// What a client sees that is cut off from a leader which is well for all others.
 #[tokio::test]
+async fn a_watch_without_events_resumes_while_nobody_reads_it() {
+    let authority = Authority::new();
+    let node = FakeNode::start(&authority, 1, 1);
+    let client = authority.builder(&[&node]).connect().await.unwrap();
+    let mut watch = client.watch_key("idle").start().await.unwrap();
+    for _ in 0..4 {
+        let before = node.count(Opcode::Watch);
+        node.drop_connections();
+        until("it has subscribed again", || node.count(Opcode::Watch) > before).await;
+        client.get("idle").await.unwrap();
+    }
+    let written = client.put("idle", "changed").await.unwrap();
+    assert_eq!(change(&mut watch).await.version, written.version());
+}
+
+#[tokio::test]
 async fn a_follower_tells_where_the_leader_does_not_answer_but_still_leads() {
     let authority = Authority::new();
     let (first, second, client) = two(&authority).await;
