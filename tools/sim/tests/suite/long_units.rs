@@ -177,7 +177,8 @@ fn a_script_ends_although_the_replies_behind_it_fill_the_sessions() {
         script.send(sim, &["EVAL", &source, "1", "{a}n"]);
         sim.run_for(Duration::from_millis(5));
         for worker in workers {
-            worker.send(sim, &["LPOP", "jobs"]);
+            // Plain pops would travel as one batch.
+            worker.send(sim, &["EVAL", "return redis.call('LPOP', KEYS[1])", "1", "jobs"]);
         }
         sim.run_for(Duration::from_millis(1_800));
         assert!(script.reply(sim) == Some(bulk(&"r".repeat(100_000))));
