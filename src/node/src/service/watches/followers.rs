@@ -15,6 +15,11 @@ use generation_raft::history::{History, end_of};
 const MAX_LOOKUPS: usize = 32 << 10;
 const LOOKUP_BYTES: usize = 256;
 
+/// The rounds over which the paced marks of many followers are spread, and the marks that a round may have anyway. Changes wait behind
+/// them in their client's stream.
+const MARK_ROUNDS: usize = 8;
+const MIN_ROUND_MARKS: usize = 32;
+
 /// A follower's relation to the shard's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
@@ -183,8 +188,9 @@ impl Followers {
         Some(numbers)
     }
 
-    /// Wakes the followers that are due a progress notice, but at most `paced_left` of those with paced marks.
-    pub(super) fn wake_for_marks(&mut self, mut paced_left: usize) -> Vec<u64> {
+    /// Wakes the followers that are due a progress notice, but at most `max_paced` of those with paced marks.
+    pub(super) fn wake_for_marks(&mut self, max_paced: usize) -> Vec<u64> {
+        let mut paced_left = self.all.len().div_ceil(MARK_ROUNDS).max(MIN_ROUND_MARKS).min(max_paced);
         let mut due = Vec::new();
         for turn in [self.next_paced..u64::MAX, 0..self.next_paced] {
             for (&number, follower) in self.all.range_mut(turn) {
@@ -276,13 +282,14 @@ mod tests {
     #[test]
     fn paced_marks_reach_every_follower_in_turn() {
         let (mut followers, _) = idle();
-        for round in 0..4 {
-            assert!(
-                followers
-                    .wake_for_marks(250)
-                    .into_iter()
-                    .eq(round * 250..(round + 1) * 250)
-            );
+        for (max_paced, marks) in [(100, 100), (1000, 125)] {
+            for round in 0..1000 / marks {
+                let woken = followers.wake_for_marks(max_paced);
+                assert!(woken.iter().copied().eq(round * marks..(round + 1) * marks));
+                for number in woken {
+                    followers.get_mut(number).unwrap().progress = Progress::Idle;
+                }
+            }
         }
         (0..1000).for_each(|number| followers.remove(number));
         assert!(followers.index.is_empty());
