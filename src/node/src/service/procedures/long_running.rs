@@ -184,7 +184,7 @@ impl Long {
         entry.shard().set_time_aside(now_ms);
         match (finished, &running.work.fate) {
             (Some(finished), Fate::Complete) => {
-                (self.finished, self.unchecked) = (Some(finished), Some(Asked::Nothing))
+                (self.finished, self.unchecked) = (Some(finished), Some(Asked::Nothing));
             }
             (Some(finished), Fate::Aborted) => {
                 running.work.effects.add_empty_unit();

@@ -69,7 +69,7 @@ async fn a_full_cache_makes_room_for_a_value_that_exceeds_its_shards_share() {
         let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
         let client = builder.timeout(PATIENCE).connect().await.unwrap().exactly_once();
         for key in 0..1_200 {
-            client.put(key.to_string(), [7; 50_000]).await.unwrap();
+            client.put(key.to_string(), vec![7; 50_000]).await.unwrap();
         }
         let (long, database) = ("v".repeat(12 << 20), client.in_database(database));
         database.put("long", &long).await.unwrap();
