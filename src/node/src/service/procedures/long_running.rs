@@ -318,6 +318,7 @@ impl Long {
         };
         let may_require = size > 0 && overdraft > 0 && shard.evicts() && !is_greedy && asked != Asked::Required;
         let error = match fits {
+            // A parcel says nothing about a script that has added far more than it.
             Err(Misfit::Room(need)) if may_require && grown <= 2 * size && may_fit(shard, &need) => {
                 self.unchecked = Some(Asked::Required);
                 return Some(Step::Borrows(Loan::Required {

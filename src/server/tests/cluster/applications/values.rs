@@ -77,6 +77,10 @@ async fn a_full_cache_makes_room_for_a_value_that_exceeds_its_shards_share() {
         assert!(read.value().is_some_and(|read| *read == long));
         let kept = key_count(&client).await;
         assert!(kept > 200, "{kept} entries are left");
+
+        database.put("too long", long.repeat(4)).await.unwrap_err();
+        let left = key_count(&client).await;
+        assert!(left > kept / 4, "a value that can never fit has left {left} of {kept}");
     }
 }
 
