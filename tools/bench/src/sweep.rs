@@ -145,6 +145,12 @@ fn is_repeated(verdict: Verdict, late_share: f64, runs: u32) -> bool {
     }
 }
 
+/// Whether the generator could not offer the run's rate. A saturated server holds most operations back, so the share is of all of them.
+fn overloads_generator(run: &RunResult) -> bool {
+    let operations = run.lateness.sends + run.lateness.held;
+    !run.invalid.is_empty() && run.lateness.late as f64 > MAX_STALLED_SHARE * operations as f64
+}
+
 /// Runs until the knee is found, and past it if asked. The last and longest run at a rate decides about that rate.
 pub fn sweep(
     connector: &dyn Connector,
@@ -227,7 +233,8 @@ pub fn sweep_with<E>(
         rate_per_s = (rate_per_s * OVERLOAD_STEP).min(sweep.max_per_s);
         let verdict = try_rate(rate_per_s, true, &mut found.runs)?;
         let peak_per_s = found.runs.iter().map(|run| run.rate_per_s).fold(0.0, f64::max);
-        if matches!(verdict, None | Some(Verdict::GeneratorTooSlow)) || rate_per_s >= OVERLOAD_FACTOR * peak_per_s {
+        let is_at_limit = found.runs.last().is_some_and(overloads_generator);
+        if verdict.is_none() || is_at_limit || rate_per_s >= OVERLOAD_FACTOR * peak_per_s {
             break;
         }
     }
@@ -321,6 +328,40 @@ mod tests {
         };
         assert_eq!(settings.next(None, None), Some(5_000.0));
         assert_eq!(settings.next(None, Some(5_000.0)), None);
+    }
+
+    #[test]
+    fn only_an_overloaded_generator_ends_a_sweep_before_saturation() {
+        let sweep = SweepSettings {
+            start_per_s: 1_000.0,
+            max_per_s: 1e6,
+            min_per_s: 100.0,
+            percentile: 99.0,
+            bound_us: 1_000.0,
+            precision: 1.0,
+            arrival: Arrival::Poisson,
+            past_saturation: true,
+        };
+        // The server takes 3,000 a second. Above the first rate, so many of 100 sends are late.
+        for (late, held, last_rate) in [(5, 0, 6_750.0), (50, 900, 6_750.0), (50, 0, 3_000.0)] {
+            let mut offered = 0.0;
+            let measure = |settings: &RunSettings| {
+                let Mode::Open { rate_per_s, .. } = settings.mode else {
+                    return Err("a closed loop");
+                };
+                offered = rate_per_s;
+                let mut run = RunResult::empty("x", &WorkloadSpec::default(), settings);
+                run.rate_per_s = rate_per_s.min(3_000.0);
+                if rate_per_s > sweep.start_per_s {
+                    (run.lateness.sends, run.lateness.late, run.lateness.held) = (100, late, held);
+                }
+                run.invalid = run.lateness.verdict(&settings.lateness).into_iter().collect();
+                Ok(run)
+            };
+            let stop = AtomicBool::new(false);
+            sweep_with(measure, &RunSettings::default(), &sweep, &stop, |_, _| {}).unwrap();
+            assert!((offered - last_rate).abs() < 1.0, "{late}, {held}: {offered}");
+        }
     }
 
     #[test]
