@@ -169,9 +169,10 @@ pub enum Rejected {
     /// The result of an `incr` does not fit a signed 64-bit integer.
     #[error("the sum overflows a 64-bit signed number; the entry is unchanged")]
     Overflow,
-    /// The shard's memory budget or the database's quota is exhausted, and nothing can be evicted.
+    /// The shard's memory budget or the database's quota is exhausted, and nothing can be evicted. Or the node has too little free memory
+    /// for a long value.
     #[error(
-        "the shard is out of memory or entries, or the database is at its quota, and nothing may be evicted (the policy is no-evict, or pinned entries are at their limit): delete entries, or raise the cluster's `memory.budget` or `memory.max_records`, or the quota that `generation database list` shows"
+        "the shard is out of memory or entries, or the database is at its quota, and nothing may be evicted (the policy is no-evict, or pinned entries are at their limit): delete entries, or raise the cluster's `memory.budget` or `memory.max_records`, or the quota that `generation database list` shows; or a long value does not fit the node's free memory: raise `memory.limit`"
     )]
     OutOfMemory,
     /// The key is empty.
