@@ -12,6 +12,28 @@ use super::Service;
 
 const MIB: usize = 1 << 20;
 
+/// What the history of watches leaves free in a core's pool, so that no client waits because of it.
+const HISTORY_MARGIN_BYTES: i64 = 4 << 20;
+
+/// The share of its cap that the history keeps until the pool is overdrawn, as a divisor. Watches need it to survive a failover.
+const HISTORY_KEPT_SHARE: usize = 8;
+
+/// The limit of a history of `held` bytes. Unlike a buffer it never drains, so it would keep the pool empty if it could take all of it.
+fn history_limit(room: &Room, held: usize, cap: usize) -> usize {
+    let fitting = held.saturating_add_signed(room.free_bytes.saturating_sub(HISTORY_MARGIN_BYTES) as isize);
+    fitting
+        .max(cap / HISTORY_KEPT_SHARE)
+        .min(room.tolerates(held, MIB, cap))
+}
+
+/// The node's free memory with what its histories would give up, if each core's has `held` bytes. They shrink only afterwards, so no more
+/// counts than the pool tolerates meanwhile.
+fn available_bytes(room: &Room, held: usize, cores: usize) -> usize {
+    let share = room.free_bytes.saturating_add_unsigned(held as u64);
+    let share = usize::try_from(share.min(room.tolerated_bytes)).unwrap_or(0);
+    share.saturating_mul(cores).max(room.node_bytes)
+}
+
 impl Service {
     /// Reads the pool, and applies the reading within `caps`. The front ends hold `frontend_bytes` beside what the service knows of.
     pub(crate) fn read_pool(
@@ -26,7 +48,7 @@ impl Service {
         let history = self.watches.histories().used();
         let passing = frontend_bytes + self.replies.buffered_bytes() + logs + copies + history;
         let budget_bytes = self.shards.node_budget();
-        let room = pool.read(now, budget_bytes, || {
+        let mut room = pool.read(now, budget_bytes, || {
             caps.claims.set_budget(budget_bytes);
             let members = self.shards.members_mut().iter_mut();
             let stats = members.filter_map(|member| member.with(|shard| shard.stats()));
@@ -35,6 +57,7 @@ impl Service {
                 passing_bytes: passing as u64,
             }
         });
+        room.node_bytes = available_bytes(&room, history, usize::from(self.router.cores()));
         self.counters.pool_empty_time = pool.empty_time();
 
         // Replication and snapshots may use the reserve, and are the last to give way.
@@ -44,7 +67,7 @@ impl Service {
             let copy_bytes = room.tolerates(copies, (2 * value).max(16 * MIB), caps.snapshot_copy_bytes);
             context.shards.limit_memory(log_bytes, copy_bytes);
         }
-        let history_bytes = room.tolerates(history, MIB, caps.watch_history_bytes);
+        let history_bytes = history_limit(&room, history, caps.watch_history_bytes);
         self.watches.histories().set_limit(history_bytes);
         // These two are small or absent nearly always, and are not counted between ticks.
         self.node_limits.old_version_bytes = room.tolerates(0, 8 * MIB + value, caps.old_version_bytes);
@@ -61,5 +84,34 @@ impl Service {
             forwarder.follow_pool(&room);
         }
         room
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A reading of one of two cores, each of which may overdraw 22 MiB.
+    fn room(free_mib: i64) -> Room {
+        Room {
+            free_bytes: free_mib << 20,
+            tolerated_bytes: (free_mib + 22) << 20,
+            lasting_bytes: 0,
+            node_bytes: 2 * usize::try_from(free_mib << 20).unwrap_or(0),
+        }
+    }
+
+    #[test]
+    fn the_history_shrinks_before_clients_have_to_wait() {
+        for (free, held, limit) in [(100, 0, 32), (10, 20, 26), (0, 20, 16), (-15, 20, 4), (-30, 4, 1)] {
+            assert_eq!(history_limit(&room(free), held * MIB, 32 * MIB), limit * MIB, "{free}");
+        }
+    }
+
+    #[test]
+    fn the_history_counts_as_free_as_far_as_the_pool_tolerates() {
+        for (free, held, available) in [(11, 0, 22), (11, 10, 42), (11, 32, 66), (-5, 4, 0), (-30, 32, 0)] {
+            assert_eq!(available_bytes(&room(free), held * MIB, 2), available * MIB, "{free}");
+        }
     }
 }
