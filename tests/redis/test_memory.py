@@ -2,8 +2,11 @@
 
 import random
 import re
+import subprocess
 import unittest
 from pathlib import Path
+
+from nodes import GENERATION
 
 from harness import Cluster, wait_until
 
@@ -52,3 +55,25 @@ class Copies(unittest.TestCase):
         self.assertIn("would be longer", str(wire("MGET", "string", "other"))[:200])
         self.assertTrue(wire("GET", "string") == PIECE * 80)
         self.assertLess(peak_mib(self.cluster), 360)
+
+
+class History(unittest.TestCase):
+    def test_the_history_of_watches_leaves_room_for_a_long_value(self) -> None:
+        cluster = Cluster("--cores", "1", "--shards", "1", env={"GENERATION_LIMITS_WATCH_HISTORY": "1GiB"})
+        self.addCleanup(cluster.stop)
+        reconfigure(cluster, r"(?m)^budget = .*$", 'budget = "100MiB"\nlimit = "360MiB"')
+        wire = cluster.connect()
+        wait_until("long values", lambda: int(wire("CONFIG", "GET", "proto-max-bulk-len")[1]) == 512 * MIB)
+        wait_until("a write", lambda: wire("SET", "watched", 1) == "OK")
+        command = [GENERATION, "kv", "watch", "--entries", "watched"]
+        watch = self.enterContext(subprocess.Popen(command, cwd=cluster.directory, stdout=subprocess.PIPE))
+        self.addCleanup(watch.kill)
+        assert watch.stdout and watch.stdout.readline()
+
+        # The pool is empty at 298 MiB, and the value needs twice its length.
+        while peak_mib(cluster) < 280 and wire("INCR", "rounds") < 300:
+            self.assertEqual(wire.pipeline([["SET", "other", PIECE[: MIB // 4]]] * 4), ["OK"] * 4)
+        put = [GENERATION, "kv", "put", "--timeout", "60s", "long", "-"]
+        subprocess.check_output(put, cwd=cluster.directory, input=PIECE * 12)
+        self.assertEqual(wire("STRLEN", "long"), 12 * MIB)
+        self.assertIn(peak_mib(cluster), range(240, 360))
