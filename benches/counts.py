@@ -7,7 +7,8 @@
     benches/counts.py native                an HSET of the Rust client; fails above 1.3 times one over RESP with TLS
 
 The servers run under callgrind, with a clock that is slowed as much, so a busy machine changes the counts little.
-Periodic work is included. The ceilings are for the release build without PGO, which is $GENERATION_BIN or else that in
+Periodic work is included, so with a small part of a core they can exceed their ceilings.
+The ceilings are for the release build without PGO, which is $GENERATION_BIN or else that in
 target. It needs cc, valgrind, objcopy, and Valkey 9's programs on the PATH.
 """
 
