@@ -152,6 +152,13 @@ class Changes(Base):
         self.cluster.connect().pipeline([["SELECT", 1], ["SET", "everywhere", 1]])
         self.assertEqual([wire.read()[2] for wire in wires], [b"everywhere"] * 3)
 
+    def test_flags_that_were_just_cleared_are_set_again(self) -> None:
+        self.set_flags("gE")
+        for wire in [self.cluster.connect(node) for node in NODES]:
+            self.cluster.run("cluster", "config", "set", "notify_keyspace_events", "")
+            self.assertEqual(wire("CONFIG", "SET", "notify-keyspace-events", "gE"), "OK")
+            self.assertEqual(self.cluster.run("cluster", "config", "get", "notify_keyspace_events").split()[1:], ["gE"])
+
     @attempted
     def test_an_application_only_adds_events(self) -> None:
         self.set_flags("Eg")

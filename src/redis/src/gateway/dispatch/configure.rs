@@ -3,6 +3,8 @@
 //! An administrator replaces them. Anybody else only adds to them, so that no application switches off another's
 //! events.
 
+use generation_proto::format::Feature;
+
 use super::{Dispatcher, Progress};
 use crate::command::Word;
 use crate::gateway::barrier::Barrier;
@@ -34,7 +36,11 @@ impl Dispatcher<'_> {
         let (id, current) = (self.client.id, self.shared.messages.events().current);
         let replaces = self.host.is_administrator(id);
         let flags = if replaces { asked } else { asked.union(current) };
-        if flags == current {
+        // The controller may have other flags already, of which this node has yet to learn.
+        let asks_controller = replaces
+            && matches!(self.host.authority(), Authority::Controller)
+            && self.shared.supports(Feature::KeyspaceEvents);
+        if flags == current && !asks_controller {
             return Ok(Some(self.reply(&Value::OK)));
         }
         if !replaces && !self.host.may_add_events(id) {
