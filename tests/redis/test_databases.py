@@ -4,6 +4,7 @@ import contextlib
 import json
 import re
 import signal
+import socket
 import ssl
 import threading
 import unittest
@@ -183,6 +184,8 @@ class Moves(unittest.TestCase):
             for _ in range(80):
                 with contextlib.suppress(OSError, EOFError):
                     stream = cluster.dial()
+                    # Otherwise the first command waits for the delayed acknowledgement of the handshake.
+                    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     wire = Wire(context.wrap_socket(stream, server_hostname="127.0.0.1") if has_tls else stream)
                     if wire.pipeline([["AUTH", cluster.token], ["SELECT", 1]]) == ["OK", "OK"]:
                         wires.append(wire)
