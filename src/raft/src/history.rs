@@ -7,8 +7,10 @@
 //! - A history knows the version since which it is complete, and returns nothing older.
 //! - A change is held until its entry is committed and no long unit is open, because such a unit tells its changes only at its end.
 //!   Watchers of other databases than the unit's get the committed ones meanwhile.
-//! - The histories of a core share a byte limit ([`Histories`]). One that exceeds it drops its own oldest changes, so no shard is ever
+//! - The histories of a core share a byte limit ([`Histories`]). One that exceeds it frees its own oldest changes, so no shard is ever
 //!   slowed.
+//! - A change loses its value before it is dropped. Its key still shows which watchers have missed nothing, so large values do not cause a
+//!   gap for the watchers of other keys.
 //!
 //! Not here: the watchers, and when a history is created and dropped (`service::watches`).
 
@@ -27,6 +29,12 @@ use self::backfill::Backfill;
 
 /// Approximate bytes per change, beside its key and value.
 const OVERHEAD: usize = 64;
+
+/// The fraction of the limit that is reserved for stripped changes. Each history has an equal part of it, whatever the others hold.
+const RESERVE_DIVISOR: usize = 16;
+
+/// Stripped changes may also take this fraction of their history.
+const STRIPPED_DIVISOR: usize = 8;
 
 /// The state shared by the histories of a core.
 pub struct Histories {
@@ -80,6 +88,16 @@ impl Histories {
         (self.used.get() > limit - limit / 8).then(|| limit / 2 / self.count.get().max(1))
     }
 
+    /// The limit without the reserve.
+    fn unreserved(&self) -> usize {
+        self.limit.get() - self.limit.get() / RESERVE_DIVISOR
+    }
+
+    /// One history's part of the reserve.
+    fn reserve(&self) -> usize {
+        self.limit.get() / RESERVE_DIVISOR / self.count.get().max(1)
+    }
+
     /// Whether any shard has changes that were not taken yet.
     pub fn has_news(&self) -> bool {
         !self.news.borrow().is_empty()
@@ -109,6 +127,16 @@ impl Histories {
     }
 }
 
+/// How much of a change is left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Retention {
+    Whole,
+    /// It counts as stripped, but its value was too short to be worth dropping.
+    Short,
+    /// Its value was dropped.
+    KeyOnly,
+}
+
 /// A retained change.
 #[derive(Debug)]
 pub struct Remembered {
@@ -129,6 +157,7 @@ pub struct Remembered {
     /// The log entry with which it took effect: that of its version, or the end of its long unit. A fetched change has
     /// the former.
     pub index: u64,
+    retention: Retention,
     key_len: u32,
     /// The key and, unless it has pages, the value.
     bytes: Box<[u8]>,
@@ -148,6 +177,11 @@ impl Remembered {
         self.pages.as_deref().map_or(flat, Text::Paged)
     }
 
+    /// Whether its value was dropped to make room.
+    pub fn has_lost_value(&self) -> bool {
+        self.retention == Retention::KeyOnly
+    }
+
     fn of(index: u64, change: &Change<'_>, longest: usize) -> Self {
         let is_long = change.value.len() > longest;
         let (flat, pages) = match change.value {
@@ -164,9 +198,17 @@ impl Remembered {
             is_long,
             prior: change.prior,
             index,
+            retention: Retention::Whole,
             key_len: change.key.len() as u32,
             bytes: [change.key, flat].concat().into(),
             pages,
+        }
+    }
+
+    fn strip(&mut self) {
+        self.retention = Retention::Short;
+        if self.value().len() > OVERHEAD {
+            (self.bytes, self.pages, self.retention) = (self.key().into(), None, Retention::KeyOnly);
         }
     }
 
@@ -175,12 +217,21 @@ impl Remembered {
     }
 }
 
+/// The changes of a history that are not [`Retention::Whole`].
+#[derive(Default)]
+struct Stripped {
+    bytes: usize,
+    /// All changes before this position are among them. Positions count the shown changes, and then the held ones.
+    until: usize,
+}
+
 /// The recent changes of one shard.
 pub struct History {
     shard: u16,
     histories: Rc<Histories>,
     changes: VecDeque<Remembered>,
     bytes: usize,
+    stripped: Stripped,
     /// The history has every change after this version.
     since: u64,
     /// It has those of the entries up to this index.
@@ -219,6 +270,7 @@ impl History {
             histories: Rc::clone(histories),
             changes: VecDeque::new(),
             bytes: 0,
+            stripped: Stripped::default(),
             since: end_of(applied),
             shown: applied,
             held: VecDeque::new(),
@@ -271,9 +323,15 @@ impl History {
     /// Records a change that the entry at `index` has made.
     pub fn hold(&mut self, index: u64, change: &Change<'_>) {
         let change = Remembered::of(index, change, self.histories.longest.get());
+        let (limit, of_others) = (self.histories.unreserved(), self.histories.used() - self.bytes);
+        let can_fit = of_others + change.cost() <= limit;
         self.count(change.cost(), 0);
         self.held.push_back((index, change));
-        while self.histories.used.get() > self.histories.limit.get() && self.forget_one() {}
+        if !can_fit {
+            // Dropping the older values would not help.
+            self.strip(self.changes.len() + self.held.len() - 1);
+        }
+        while self.histories.used() > limit && self.free_one() {}
     }
 
     /// Records that the entry at `index` has made changes which nobody was told.
@@ -283,12 +341,15 @@ impl History {
 
     /// Forgets the newest changes, down to the first for which `is_undone` does not hold. That gets its entry's index and its version.
     pub fn take_back(&mut self, is_undone: impl Fn(u64, u64) -> bool) {
-        while let Some((index, change)) = self.held.back()
-            && is_undone(*index, change.version)
+        while self
+            .held
+            .back()
+            .is_some_and(|(index, change)| is_undone(*index, change.version))
+            && let Some((_, change)) = self.held.pop_back()
         {
-            self.count(0, change.cost());
-            self.held.pop_back();
+            self.release(&change);
         }
+        self.stripped.until = self.stripped.until.min(self.changes.len() + self.held.len());
     }
 
     /// Lets watchers have what is final in a state, after an entry has been committed.
@@ -312,6 +373,7 @@ impl History {
         }
         if !self.changes.range(first..).map(|change| change.version).is_sorted() {
             // Other writes have come between those of a long unit. Nobody may stop among them.
+            self.stripped.until = self.stripped.until.min(first);
             let new = &mut self.changes.make_contiguous()[first..];
             new.sort_by_key(|change| change.version);
             let last = new.len() - 1;
@@ -355,14 +417,43 @@ impl History {
     }
 
     fn restart(&mut self, index: u64) {
-        let bytes = self.changes.drain(..).map(|change| change.cost()).sum();
-        self.count(0, bytes);
+        for change in std::mem::take(&mut self.changes) {
+            self.release(&change);
+        }
+        self.stripped.until = 0;
         (self.since, self.backfill.is_trimmed) = (end_of(index), true);
     }
 
-    /// Drops the oldest changes until at most `bytes` are left.
+    /// Frees the oldest changes until at most `bytes` are left.
     pub fn shrink(&mut self, bytes: usize) {
-        while self.bytes > bytes && self.forget_one() {}
+        while self.bytes > bytes && (self.free_one() || self.forget_one()) {}
+    }
+
+    /// Strips one more change, or drops the oldest if the stripped ones exceed their part. `false`: only the reserve is left.
+    fn free_one(&mut self) -> bool {
+        if self.stripped.bytes > self.histories.reserve().max(self.bytes / STRIPPED_DIVISOR) {
+            return self.forget_one();
+        }
+        let is_left = self.stripped.until < self.changes.len() + self.held.len();
+        if is_left {
+            self.strip(self.stripped.until);
+            self.stripped.until += 1;
+        }
+        is_left
+    }
+
+    fn strip(&mut self, position: usize) {
+        let change = match position.checked_sub(self.changes.len()) {
+            Some(position) => &mut self.held[position].1,
+            None => &mut self.changes[position],
+        };
+        if change.retention == Retention::Whole {
+            let before = change.cost();
+            change.strip();
+            let after = change.cost();
+            self.stripped.bytes += after;
+            self.count(after, before);
+        }
     }
 
     fn forget_one(&mut self) -> bool {
@@ -376,8 +467,17 @@ impl History {
             return false;
         };
         self.backfill.is_trimmed = true;
-        self.count(0, oldest.cost());
+        self.stripped.until = self.stripped.until.saturating_sub(1);
+        self.release(&oldest);
         true
+    }
+
+    /// Stops counting a change that was removed.
+    fn release(&mut self, change: &Remembered) {
+        if change.retention != Retention::Whole {
+            self.stripped.bytes -= change.cost();
+        }
+        self.count(0, change.cost());
     }
 
     fn count(&mut self, more: usize, less: usize) {
@@ -432,15 +532,55 @@ mod tests {
         assert_eq!(after(&history, end_of(9)), Some(vec![10, 11]));
         // Also in the middle of a log entry.
         assert_eq!(after(&history, Version::new(10, 0).get()), Some(vec![11]));
-        put(&mut history, 12, &[0; 800]);
+        put(&mut history, 12, &[0; 700]);
         assert!(histories.used() <= 1000);
         assert_eq!(after(&history, end_of(7)), None);
         assert_eq!(after(&history, end_of(11)), Some(vec![12]));
-        // A change that exceeds the limit by itself is dropped at once.
-        put(&mut history, 13, &[0; 1000]);
-        assert_eq!((after(&history, end_of(12)), histories.used()), (None, 0));
-        assert_eq!(after(&history, end_of(13)), Some(vec![]));
+        history.shrink(0);
+        assert_eq!((after(&history, end_of(11)), histories.used()), (None, 0));
+        assert_eq!(after(&history, end_of(12)), Some(vec![]));
         assert_eq!(histories.take_news(), [3], "once until it was told");
+    }
+
+    /// Whether each change after an entry has its value.
+    fn values(history: &History, index: u64) -> Option<Vec<bool>> {
+        let changes = history.after(end_of(index))?;
+        Some(changes.map(|change| !change.has_lost_value()).collect())
+    }
+
+    #[test]
+    fn large_values_leave_their_keys() {
+        let histories = Histories::new(100_000, || ());
+        let mut history = History::new(0, 0, &histories);
+        put(&mut history, 1, &[0; 40_000]);
+        put(&mut history, 2, &[0; 200_000]);
+        assert_eq!(values(&history, 0), Some(vec![true, false]));
+        put(&mut history, 3, &[0; 40_000]);
+        put(&mut history, 4, &[0; 40_000]);
+        assert_eq!(values(&history, 0), Some(vec![false, false, true, true]));
+    }
+
+    #[test]
+    fn keys_neither_displace_new_values_nor_depend_on_other_histories() {
+        let histories = Histories::new(100_000, || ());
+        let (mut busy, mut quiet) = (History::new(0, 0, &histories), History::new(1, 0, &histories));
+        for index in 1..=5_000 {
+            put(&mut busy, index, &[0; 100]);
+        }
+        assert_eq!(values(&busy, 4_600), Some(vec![true; 400]));
+        assert_eq!(values(&busy, 4_000), None);
+        for index in 1..=40 {
+            put(&mut quiet, index, &[0; 20_000]);
+            assert!(histories.used() <= 100_000);
+        }
+        assert_eq!(values(&quiet, 0), Some(vec![false; 40]));
+        for history in [&mut busy, &mut quiet] {
+            history.replaced(6_000);
+            assert_eq!(
+                (history.bytes, history.stripped.bytes, history.stripped.until),
+                (0, 0, 0)
+            );
+        }
     }
 
     #[test]

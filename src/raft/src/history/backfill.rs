@@ -9,7 +9,7 @@
 //! request:  u32 epoch, u64 after, u64 until
 //! reply:    u8 0: the changes after `after` are not retained; 1: `until` is not applied yet; 2: a page follows
 //! page:     u64 since, then all changes after `since` up to `until`, newest first
-//! change:   u64 version, u64 expiry, u8 kind, u8 flags (1: its transaction continues, 2: its value was too long),
+//! change:   u64 version, u64 expiry, u8 kind, u8 flags (1: its transaction continues, 2: its value is not kept),
 //!           u8 database, u32 key length,
 //!           u32 value length, key, value
 //! ```
@@ -17,7 +17,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_engine::{ChangeKind, DATABASES, Prior, Version};
 
-use super::{History, Remembered, end_of};
+use super::{History, Remembered, Retention, end_of};
 
 /// Bytes of a page after which no change is added.
 const PAGE_BYTES: usize = 1 << 20;
@@ -114,6 +114,7 @@ impl Page {
                 prior: Prior::Present,
                 index: Version::from(newest).index(),
                 database,
+                retention: Retention::Whole,
                 key_len,
                 bytes: own.into(),
                 pages: None,
@@ -178,12 +179,12 @@ impl History {
 
     fn prepend(&mut self, page: Page) {
         let cost: usize = page.changes.iter().map(Remembered::cost).sum();
-        if self.histories.used() + cost > self.histories.limit.get() {
+        if self.histories.used() + cost > self.histories.unreserved() {
             self.backfill.is_trimmed = true;
             return;
         }
         self.count(cost, 0);
-        self.since = page.since;
+        (self.since, self.stripped.until) = (page.since, 0);
         for change in page.changes {
             self.changes.push_front(change);
         }
@@ -216,7 +217,7 @@ pub fn answer(history: Option<&History>, epoch: u32, applied: u64, request: &[u8
                 .zip(KINDS)
                 .find_map(|(code, kind)| (kind == change.kind).then_some::<u8>(code)),
         );
-        out.put_u8(u8::from(change.continues) | u8::from(change.is_long) << 1);
+        out.put_u8(u8::from(change.continues) | u8::from(change.is_long || change.has_lost_value()) << 1);
         out.put_u8(change.database);
         out.put_u32_le(change.key_len);
         out.put_u32_le(change.value().len() as u32);

@@ -77,6 +77,16 @@ impl Delivery<'_> {
                 return false;
             }
             *self.scan_left = self.scan_left.saturating_sub(scan_cost);
+            if change.has_lost_value()
+                && change.kind == ChangeKind::Put
+                && self.watcher.values
+                && self.watcher.wants(change)
+            {
+                // The next values are probably gone too, and one gap costs the watcher less than many.
+                *self.compacted += 1;
+                self.mark(NoticeKind::Compacted, end);
+                return true;
+            }
             let is_untold = change.kind == ChangeKind::Flush || (change.is_long && self.watcher.values);
             if is_untold && self.watcher.wants(change) {
                 // No notice holds its keys or its value, so the watcher has to read again.
