@@ -11,6 +11,10 @@
 //! - A `stale` read is served from the cache if that state was current at some time within the bound, by the client's clock. That time
 //!   is the start of a request whose reply had such an index, minus the age that the reply reported. One reply therefore refreshes all
 //!   keys of a shard. Without replies the bound runs out, so a partitioned node cannot make a read staler than it allows.
+//!   An entry's own reply is such a proof for that entry, even before the watch has reached its index.
+//! - Any of a key's overlapping reads may store its reply, unless the key has changed since that read began.
+//! - A read may share the reply to one that is in flight, if that reply satisfies its own consistency level. So a change of a key costs one
+//!   request, however often the key is read.
 //! - Linearizable reads are never served from the cache.
 //! - A shard's entries are not used while the shard is not watched, and are discarded if changes were missed.
 //! - Keys and values stay within the byte limit; the least recently read entries are evicted first.
@@ -28,10 +32,16 @@ use super::reply::{Entry, GetReply, Meta};
 /// What an entry takes beside its key and value.
 const OVERHEAD: usize = 200;
 
+/// The longest that a read is in flight before others stop sharing it.
+pub const SHARE_LIMIT: Duration = Duration::from_secs(1);
+
+/// A reply counts as received at most this long after its read began, because its caller may have been paused.
+const MAX_TRANSIT: Duration = Duration::from_millis(100);
+
 /// The counters and gauges of a near cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NearMetrics {
-    /// Reads served from the cache.
+    /// Reads that sent no request: they were served from the cache, or shared the reply to another read.
     pub hits: u64,
     /// Cacheable reads whose key was not cached, or not known to be fresh enough.
     pub misses: u64,
@@ -57,6 +67,8 @@ struct Shard {
     /// The same for indexes that have not been told yet: the first that was heard of, and the last.
     ahead: Option<(Duration, u64)>,
     last: Option<(Duration, u64)>,
+    /// When the latest read began that may renew `fresh`.
+    asked: Duration,
 }
 
 impl Shard {
@@ -93,16 +105,51 @@ struct Kept {
     meta: Meta,
     /// When it was read from a node.
     at: Duration,
+    /// When its reply was the newest state.
+    fresh: Option<Duration>,
+}
+
+/// The reads of one key that have begun since it last changed, and are still in flight.
+#[derive(Debug)]
+struct Reads {
+    /// The number of the first.
+    first: u64,
+    count: usize,
+    /// The latest with its consistency level, while it is in flight.
+    latest: Option<(Load, Consistency)>,
+}
+
+/// The result of [`NearCache::look_up`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Lookup {
+    /// The reply. A [`Load`] asks the caller to read the key in the background, which renews its shard before the bound runs out.
+    Hit(GetReply, Option<Load>),
+    /// This read of the key is in flight. Pass its reply to [`NearCache::share`].
+    InFlight(Load),
+    /// The key has to be read. The reply goes to [`NearCache::loaded`], unless it must not be cached.
+    Miss(Option<Load>),
 }
 
 /// A read that is sent to a node, and whose reply may be cached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Load {
     number: u64,
     shard: u16,
     generation: u64,
     index: u64,
     begun: Duration,
+}
+
+impl Load {
+    /// When the state of its reply was the newest, if the reply says so.
+    fn fresh(self, reply: &GetReply) -> Option<Duration> {
+        let age_ms = match reply.meta.consistency() {
+            "linearizable" => 0,
+            "stale" => reply.meta.age_ms?,
+            _ => return None,
+        };
+        Some(self.begun.saturating_sub(Duration::from_millis(age_ms.into())))
+    }
 }
 
 /// A client-side cache of entries.
@@ -112,8 +159,7 @@ pub struct NearCache {
     kept: HashMap<Bytes, Kept>,
     /// Keys by when they were read.
     recency: BTreeMap<u64, Bytes>,
-    /// Keys that are being read, by the last who does.
-    loading: HashMap<Bytes, u64>,
+    loading: HashMap<Bytes, Reads>,
     shards: Vec<Shard>,
     clock: u64,
     metrics: NearMetrics,
@@ -150,80 +196,131 @@ impl NearCache {
         consistency: Consistency,
         now: Duration,
     ) -> Result<GetReply, Option<Load>> {
-        let known = self.shards.get(usize::from(shard)).copied().unwrap_or_default();
         if consistency == Consistency::Linearizable {
             return Err(None);
         }
-        let age = known.fresh.map(|fresh| now.saturating_sub(fresh));
-        let is_fresh = known.is_live
-            && match consistency {
-                Consistency::Linearizable => false,
-                Consistency::Session { epoch, index, .. } => (epoch, index) <= (known.epoch, known.index()),
-                Consistency::Stale { max_age_ms } => {
-                    age.is_some_and(|age| age <= Duration::from_millis(max_age_ms.into()))
-                }
-            };
-        if is_fresh && let Some(reply) = self.find(key, &known, consistency, age, now) {
-            self.metrics.hits += 1;
-            return Ok(reply);
-        }
-        self.metrics.misses += 1;
-        if !known.is_live {
-            return Err(None);
-        }
-        self.clock += 1;
-        self.loading.insert(Bytes::copy_from_slice(key), self.clock);
-        Err(Some(Load {
-            number: self.clock,
-            shard,
-            generation: known.generation,
-            index: known.touched(),
-            begun: now,
-        }))
+        self.find(shard, key, consistency, now)
+            .ok_or_else(|| self.miss(shard, key, consistency, now))
     }
 
-    fn find(
+    /// As [`NearCache::read`], for a caller that lets reads share a request, and can read in the background.
+    pub fn look_up(&mut self, shard: u16, key: &[u8], consistency: Consistency, now: Duration) -> Lookup {
+        if consistency == Consistency::Linearizable {
+            return Lookup::Miss(None);
+        }
+        if let Some(reply) = self.find(shard, key, consistency, now) {
+            return Lookup::Hit(reply, self.renew(shard, key, consistency, now));
+        }
+        let limit = match consistency {
+            Consistency::Stale { max_age_ms } => SHARE_LIMIT.min(Duration::from_millis(max_age_ms.into())),
+            _ => SHARE_LIMIT,
+        };
+        if let Some((load, sent)) = self.loading.get(key).and_then(|reads| reads.latest)
+            && let Some(known) = self.live(shard)
+            && (load.shard, load.generation) == (shard, known.generation)
+            && covers(sent, consistency)
+            && now < load.begun + limit
+        {
+            return Lookup::InFlight(load);
+        }
+        Lookup::Miss(self.miss(shard, key, consistency, now))
+    }
+
+    /// Answers a read that was told [`Lookup::InFlight`] at the time `asked`, with the reply to that `load` if there is one. `None`: the
+    /// read has to send its own request.
+    pub fn share(
         &mut self,
-        key: &[u8],
-        known: &Shard,
+        load: Load,
+        reply: Option<&GetReply>,
         consistency: Consistency,
-        age: Option<Duration>,
-        now: Duration,
+        asked: Duration,
     ) -> Option<GetReply> {
-        let kept = self.kept.get_mut(key)?;
-        let since = now.saturating_sub(kept.at).as_millis() as u64;
-        let server_time_ms = kept.meta.server_time_ms + since;
+        // The index of a shard that was split off says nothing about a token of this one.
+        let shared = reply.filter(|reply| reply.meta.shard == load.shard).and_then(|reply| {
+            Some(GetReply {
+                meta: local_meta(reply.meta, load.fresh(reply), consistency, asked)?,
+                entry: reply.entry.clone(),
+            })
+        });
+        self.metrics.hits += u64::from(shared.is_some());
+        self.metrics.misses += u64::from(shared.is_none());
+        shared
+    }
+
+    /// Serves a read from the cache, if that is possible. It begins no load, and counts no miss.
+    pub fn find(&mut self, shard: u16, key: &[u8], consistency: Consistency, now: Duration) -> Option<GetReply> {
+        let known = *self.live(shard)?;
+        let kept = self.kept.get_mut(key).filter(|kept| kept.shard == shard)?;
+        let server_time_ms = kept.meta.server_time_ms + now.saturating_sub(kept.at).as_millis() as u64;
         let expires_at_ms = kept.entry.as_ref().and_then(|entry| entry.expires_at_ms);
         if kept.generation != known.generation || expires_at_ms.is_some_and(|at| at <= server_time_ms) {
             self.forget(key);
             return None;
         }
+        let meta = Meta {
+            index: known.index().max(kept.meta.index),
+            server_time_ms,
+            ..kept.meta
+        };
+        let meta = local_meta(meta, known.fresh.max(kept.fresh), consistency, now)?;
         self.clock += 1;
         let key = self.recency.remove(&std::mem::replace(&mut kept.stamp, self.clock));
         self.recency.extend(key.map(|key| (self.clock, key)));
-        let is_stale = matches!(consistency, Consistency::Stale { .. });
+        self.metrics.hits += 1;
         Some(GetReply {
             entry: kept.entry.clone(),
-            meta: Meta {
-                index: known.index().max(kept.meta.index),
-                server_time_ms,
-                consistency_code: consistency.code(),
-                age_ms: age
-                    .filter(|_| is_stale)
-                    .map(|age| u32::try_from(age.as_millis()).unwrap_or(u32::MAX)),
-                is_near: true,
-                ..kept.meta
-            },
+            meta,
         })
+    }
+
+    fn live(&self, shard: u16) -> Option<&Shard> {
+        self.shards.get(usize::from(shard)).filter(|known| known.is_live)
+    }
+
+    /// Begins a read when half of a shard's bound has passed. A reply counts only when the watch has reached its index, and all keys of the
+    /// shard would miss during that time if the read began at the end of the bound.
+    fn renew(&mut self, shard: u16, key: &[u8], consistency: Consistency, now: Duration) -> Option<Load> {
+        let Consistency::Stale { max_age_ms } = consistency else {
+            return None;
+        };
+        let (known, half) = (self.live(shard)?, Duration::from_millis(max_age_ms.into()) / 2);
+        if known.asked + half > now {
+            return None;
+        }
+        self.begin(shard, key, consistency, now)
+    }
+
+    fn miss(&mut self, shard: u16, key: &[u8], consistency: Consistency, now: Duration) -> Option<Load> {
+        self.metrics.misses += 1;
+        self.begin(shard, key, consistency, now)
+    }
+
+    fn begin(&mut self, shard: u16, key: &[u8], consistency: Consistency, now: Duration) -> Option<Load> {
+        let known = self.shards.get_mut(usize::from(shard)).filter(|known| known.is_live)?;
+        if matches!(consistency, Consistency::Stale { .. }) {
+            known.asked = now;
+        }
+        self.clock += 1;
+        let load = Load {
+            number: self.clock,
+            shard,
+            generation: known.generation,
+            index: known.touched(),
+            begun: now,
+        };
+        let reads = self.loading.entry(Bytes::copy_from_slice(key)).or_insert(Reads {
+            first: load.number,
+            count: 0,
+            latest: None,
+        });
+        reads.count += 1;
+        reads.latest = Some((load, consistency));
+        Some(load)
     }
 
     /// Records the reply to a read; `None` if the read failed.
     pub fn loaded(&mut self, load: Load, key: &[u8], reply: Option<&GetReply>, now: Duration) {
-        // Whoever reads the same key later keeps its own reply.
-        let is_last = self.loading.get(key) == Some(&load.number);
-        if is_last {
-            self.loading.remove(key);
-        }
+        let is_unchanged = self.end(load, key);
         let Some(reply) = reply else { return };
         let Some(shard) = self.shards.get_mut(usize::from(load.shard)) else {
             return;
@@ -235,13 +332,7 @@ impl NearCache {
         {
             return;
         }
-        let age = match reply.meta.consistency() {
-            "linearizable" => Some(0),
-            "stale" => reply.meta.age_ms,
-            _ => None,
-        };
-        if let Some(age) = age {
-            let at = load.begun.saturating_sub(Duration::from_millis(age.into()));
+        if let Some(at) = load.fresh(reply) {
             let heard = Some((at, reply.meta.index));
             if shard.ahead.is_none() {
                 shard.ahead = heard;
@@ -251,9 +342,26 @@ impl NearCache {
             shard.settle();
         }
         // A change that was told before the read began may be missing from what an older replica answers.
-        if is_last && reply.meta.index >= load.index {
+        let is_overtaken = self
+            .kept
+            .get(key)
+            .is_some_and(|kept| kept.shard == load.shard && kept.meta.index > reply.meta.index);
+        if is_unchanged && !is_overtaken && reply.meta.index >= load.index {
             self.keep(load, key, reply, now);
         }
+    }
+
+    /// Ends a read. Returns whether no change of its key was told since it began.
+    fn end(&mut self, load: Load, key: &[u8]) -> bool {
+        let Some(reads) = self.loading.get_mut(key).filter(|reads| reads.first <= load.number) else {
+            return false;
+        };
+        reads.latest.take_if(|(latest, _)| *latest == load);
+        reads.count -= 1;
+        if reads.count == 0 {
+            self.loading.remove(key);
+        }
+        true
     }
 
     fn keep(&mut self, load: Load, key: &[u8], reply: &GetReply, now: Duration) {
@@ -274,7 +382,8 @@ impl NearCache {
                 stamp: load.number,
                 entry: reply.entry.clone(),
                 meta: reply.meta,
-                at: now,
+                at: now.min(load.begun + MAX_TRANSIT),
+                fresh: load.fresh(reply),
             },
         );
     }
@@ -358,193 +467,46 @@ impl NearCache {
     }
 }
 
+/// The metadata of a local reply, if a state with `meta` that was the newest at `fresh` satisfies a read at `now`.
+fn local_meta(meta: Meta, fresh: Option<Duration>, consistency: Consistency, now: Duration) -> Option<Meta> {
+    let age_ms = match consistency {
+        Consistency::Session { epoch, index, .. } if (epoch, index) <= (meta.shard_epoch, meta.index) => None,
+        Consistency::Stale { max_age_ms } => {
+            let age =
+                Some(now.saturating_sub(fresh?)).filter(|age| *age <= Duration::from_millis(max_age_ms.into()))?;
+            Some(age.as_millis() as u32)
+        }
+        Consistency::Session { .. } | Consistency::Linearizable => return None,
+    };
+    Some(Meta {
+        consistency_code: consistency.code(),
+        age_ms,
+        is_near: true,
+        ..meta
+    })
+}
+
+/// Whether a read at the level `sent` asks for at least as much as one at the level `wanted`.
+fn covers(sent: Consistency, wanted: Consistency) -> bool {
+    match (sent, wanted) {
+        (Consistency::Stale { max_age_ms: sent }, Consistency::Stale { max_age_ms }) => sent <= max_age_ms,
+        (
+            Consistency::Session { epoch, index, .. },
+            Consistency::Session {
+                epoch: least_epoch,
+                index: least_index,
+                ..
+            },
+        ) => (epoch, index) >= (least_epoch, least_index),
+        _ => false,
+    }
+}
+
 fn cost(key: &[u8], entry: Option<&Entry>) -> usize {
     OVERHEAD + key.len() + entry.map_or(0, |entry| entry.value.len())
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const BOUND: Consistency = Consistency::Stale { max_age_ms: 100 };
-
-    fn ms(ms: u64) -> Duration {
-        Duration::from_millis(ms)
-    }
-
-    fn reply(index: u64, value: &'static str, age_ms: u32) -> GetReply {
-        GetReply {
-            entry: Some(Entry {
-                value: value.into(),
-                version: index << 16,
-                expires_at_ms: None,
-            }),
-            meta: Meta {
-                index,
-                shard_epoch: 1,
-                consistency_code: BOUND.code(),
-                age_ms: Some(age_ms),
-                ..Meta::default()
-            },
-        }
-    }
-
-    fn told(cache: &mut NearCache, index: u64) {
-        cache.told(0, 1, index << 16 | 0xffff);
-    }
-
-    /// A cache that is told of shard 0, up to index 5.
-    fn cache(limit: usize) -> NearCache {
-        let mut cache = NearCache::new(1, limit);
-        assert_eq!(cache.read(0, b"k", BOUND, ms(0)), Err(None), "nobody tells of it yet");
-        cache.set_live(0, true);
-        told(&mut cache, 5);
-        cache
-    }
-
-    fn load(cache: &mut NearCache, key: &[u8], now: u64) -> Load {
-        cache
-            .read(0, key, BOUND, ms(now))
-            .unwrap_err()
-            .expect("a reply may be kept")
-    }
-
-    fn value(cache: &mut NearCache, consistency: Consistency, now: u64) -> Option<Bytes> {
-        let reply = cache.read(0, b"k", consistency, ms(now)).ok()?;
-        assert!(reply.meta.is_near);
-        reply.into_value()
-    }
-
-    #[test]
-    fn what_is_kept_is_as_old_as_the_last_proof_of_its_shard() {
-        let mut cache = cache(10_000);
-        let first = load(&mut cache, b"k", 1000);
-        cache.loaded(first, b"k", Some(&reply(5, "one", 20)), ms(1010));
-        // The state was the newest at 980.
-        assert_eq!(value(&mut cache, BOUND, 1080), Some("one".into()));
-        assert_eq!(value(&mut cache, BOUND, 1081), None);
-        // The read of another key is proof for all, once what led to its state was told.
-        let other = load(&mut cache, b"other", 1100);
-        cache.loaded(other, b"other", Some(&reply(7, "two", 0)), ms(1110));
-        assert_eq!(value(&mut cache, BOUND, 1120), None);
-        told(&mut cache, 7);
-        assert_eq!(value(&mut cache, BOUND, 1200), Some("one".into()));
-        assert_eq!(value(&mut cache, BOUND, 1201), None);
-    }
-
-    #[test]
-    fn a_change_is_seen_whether_the_reply_or_the_watch_is_first() {
-        let mut cache = cache(10_000);
-        let read = load(&mut cache, b"k", 0);
-        cache.changed(b"k");
-        cache.loaded(read, b"k", Some(&reply(5, "old", 0)), ms(1));
-        assert_eq!(value(&mut cache, BOUND, 2), None, "it has changed while it was read");
-        let read = load(&mut cache, b"k", 3);
-        cache.loaded(read, b"k", Some(&reply(4, "older", 0)), ms(4));
-        assert_eq!(value(&mut cache, BOUND, 5), None, "of a replica that is behind");
-        let read = load(&mut cache, b"k", 6);
-        cache.loaded(read, b"k", Some(&reply(6, "new", 0)), ms(7));
-        told(&mut cache, 6);
-        assert_eq!(value(&mut cache, BOUND, 8), Some("new".into()));
-        cache.changed(b"k");
-        assert_eq!(value(&mut cache, BOUND, 9), None);
-        assert_eq!(cache.metrics().invalidations, 1);
-    }
-
-    #[test]
-    fn what_a_log_entry_changes_that_was_told_in_part_is_not_taken_from_before_it() {
-        let mut cache = cache(10_000);
-        cache.changed(b"k");
-        cache.told(0, 1, 6 << 16);
-        let read = load(&mut cache, b"k", 0);
-        cache.loaded(read, b"k", Some(&reply(5, "old", 0)), ms(1));
-        // The rest of the entry says nothing of the key any more.
-        told(&mut cache, 6);
-        let other = load(&mut cache, b"other", 2);
-        cache.loaded(other, b"other", Some(&reply(6, "two", 0)), ms(3));
-        assert_eq!(value(&mut cache, BOUND, 4), None);
-        let read = load(&mut cache, b"k", 5);
-        cache.loaded(read, b"k", Some(&reply(6, "new", 0)), ms(6));
-        assert_eq!(value(&mut cache, BOUND, 7), Some("new".into()));
-    }
-
-    #[test]
-    fn a_token_promises_what_was_read() {
-        let mut cache = cache(10_000);
-        let read = load(&mut cache, b"k", 0);
-        cache.loaded(read, b"k", Some(&reply(7, "newer", 0)), ms(1));
-        let session = Consistency::Session {
-            shard: 0,
-            epoch: 1,
-            index: 5,
-        };
-        let near = cache.read(0, b"k", session, ms(2)).unwrap();
-        assert_eq!((near.meta.index, near.into_value()), (7, Some("newer".into())));
-    }
-
-    #[test]
-    fn a_session_is_answered_what_it_has_seen_and_nobody_the_newest() {
-        let mut cache = cache(10_000);
-        let read = load(&mut cache, b"k", 0);
-        cache.loaded(read, b"k", Some(&reply(5, "one", 0)), ms(1));
-        let session = |epoch, index| Consistency::Session { shard: 0, epoch, index };
-        assert_eq!(value(&mut cache, session(1, 5), 1_000_000), Some("one".into()));
-        assert_eq!(value(&mut cache, session(1, 6), 2), None);
-        assert_eq!(value(&mut cache, session(2, 1), 2), None);
-        assert_eq!(cache.read(0, b"k", Consistency::Linearizable, ms(2)), Err(None));
-        // A log entry of which a part was told is not known.
-        cache.told(0, 1, 6 << 16);
-        assert_eq!(value(&mut cache, session(1, 6), 2), None);
-        told(&mut cache, 6);
-        assert_eq!(value(&mut cache, session(1, 6), 2), Some("one".into()));
-    }
-
-    #[test]
-    fn nothing_is_used_of_a_shard_that_nobody_tells_of() {
-        let mut cache = cache(10_000);
-        let read = load(&mut cache, b"k", 0);
-        cache.loaded(read, b"k", Some(&reply(5, "one", 0)), ms(1));
-        let late = load(&mut cache, b"late", 1);
-        cache.set_live(0, false);
-        assert_eq!(cache.read(0, b"k", BOUND, ms(2)), Err(None));
-        cache.set_live(0, true);
-        assert_eq!(value(&mut cache, BOUND, 3), Some("one".into()), "nothing was missed");
-        cache.compacted(0);
-        cache.loaded(late, b"late", Some(&reply(5, "one", 0)), ms(3));
-        assert_eq!(value(&mut cache, BOUND, 4), None);
-        assert_eq!((cache.metrics().entries, cache.metrics().bytes), (0, 0));
-    }
-
-    #[test]
-    fn the_least_recently_read_make_room() {
-        let mut cache = cache(3 * (OVERHEAD + 4));
-        for (now, key) in (0..).zip([b"a", b"b", b"c"]) {
-            let read = load(&mut cache, key, now);
-            cache.loaded(read, key, Some(&reply(5, "one", 0)), ms(now));
-        }
-        assert!(cache.read(0, b"a", BOUND, ms(4)).is_ok());
-        let read = load(&mut cache, b"d", 5);
-        cache.loaded(read, b"d", Some(&reply(5, "one", 0)), ms(5));
-        let mut is_kept = |key: &[u8]| cache.read(0, key, BOUND, ms(6)).is_ok();
-        assert_eq!(
-            [b"a", b"b", b"c", b"d"].map(|key| is_kept(key)),
-            [true, false, true, true]
-        );
-        assert_eq!(cache.metrics().bytes, 3 * (OVERHEAD + 4));
-    }
-
-    #[test]
-    fn nothing_is_served_past_its_time() {
-        let mut cache = cache(10_000);
-        let read = load(&mut cache, b"k", 0);
-        let mut expiring = reply(5, "one", 0);
-        expiring.meta.server_time_ms = 70_000;
-        if let Some(entry) = &mut expiring.entry {
-            entry.expires_at_ms = Some(70_050);
-        }
-        cache.loaded(read, b"k", Some(&expiring), ms(10));
-        let reply = cache.read(0, b"k", BOUND, ms(59)).unwrap();
-        assert_eq!(reply.ttl(), Some(ms(1)));
-        assert_eq!(value(&mut cache, BOUND, 60), None);
-    }
-}
+mod hit_ratio;
+#[cfg(test)]
+mod tests;

@@ -14,18 +14,26 @@
 //! # }
 //! ```
 
+mod activity;
+mod availability;
+mod batch;
+mod claim;
 mod codec;
 mod error;
-pub(super) mod load;
+mod expiry;
+mod load;
 mod metrics;
+mod miss;
 mod store;
 mod stored;
 mod typed;
 
+pub use availability::WhenUnavailable;
+pub(super) use batch::Batch;
 #[cfg(feature = "json")]
 pub use codec::Json;
 pub use codec::{Codec, CodecError, Raw, Utf8};
 pub use error::{CacheError, LoadError};
 pub use metrics::CacheMetrics;
-pub use store::WhenUnavailable;
 pub use typed::Cache;
+pub(super) use typed::Keys;

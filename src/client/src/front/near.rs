@@ -1,13 +1,16 @@
 //! The near cache of a client: the watch that keeps it true, and the reads that it answers. What it promises is the core's
 //! ([`crate::core::near`]).
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
-use generation_proto::Consistency;
+use generation_proto::Consistency as WireConsistency;
 use generation_proto::keyspace::DATABASES;
 use generation_proto::placement::UNSHARDED;
+use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
+use tracing::Instrument as _;
 
 use super::events::WatchEvent;
 use super::feeds::{Consumer, Spec};
@@ -15,8 +18,9 @@ use super::lifetime::{OnDrop, Restartable, Signal};
 use super::outbox::Update;
 use super::placement::Route;
 use super::state::{FOREVER, Inner};
+use crate::core::consistency::Consistency;
 use crate::core::error::Error;
-use crate::core::near::{Load, NearCache, NearMetrics};
+use crate::core::near::{Load, Lookup, NearCache, NearMetrics, SHARE_LIMIT};
 use crate::core::reply::GetReply;
 
 /// The delay before a watch that was refused is started again.
@@ -28,14 +32,14 @@ pub(super) struct Near {
     limit_bytes: usize,
     partitions: [OnceLock<Partition>; DATABASES as usize],
     /// The caches of the databases that have been read. They have equal shares of the limit.
-    in_use: Mutex<Vec<Arc<Mutex<NearCache>>>>,
+    in_use: Mutex<Vec<Arc<Mutex<Shared>>>>,
     /// Ends the tasks by being dropped.
     dropped: Signal,
 }
 
 /// The cache of one database, and the task that invalidates it.
 struct Partition {
-    cache: Arc<Mutex<NearCache>>,
+    cache: Arc<Mutex<Shared>>,
     task: Restartable,
     first_read: Once,
 }
@@ -57,7 +61,10 @@ impl Near {
     /// A database's partition, with its task running. `None`: there is no such database.
     fn watched(&self, inner: &Arc<Inner>, database: u8) -> Option<&Partition> {
         let partition = self.partitions.get(usize::from(database))?.get_or_init(|| Partition {
-            cache: Arc::new(Mutex::new(NearCache::new(inner.read_routes().shards(), 0))),
+            cache: Arc::new(Mutex::new(Shared {
+                entries: NearCache::new(inner.read_routes().shards(), 0),
+                awaited: HashMap::new(),
+            })),
             task: Restartable::default(),
             first_read: Once::new(),
         });
@@ -90,14 +97,14 @@ impl Near {
         let mut in_use = lock(&self.in_use);
         in_use.push(Arc::clone(&partition.cache));
         for cache in in_use.iter() {
-            lock(cache).set_limit(self.limit_bytes / in_use.len());
+            lock(cache).entries.set_limit(self.limit_bytes / in_use.len());
         }
     }
 
     pub(super) fn metrics(&self) -> NearMetrics {
         let mut sum = NearMetrics::default();
         for cache in lock(&self.in_use).iter() {
-            let metrics = lock(cache).metrics();
+            let metrics = lock(cache).entries.metrics();
             sum.hits += metrics.hits;
             sum.misses += metrics.misses;
             sum.invalidations += metrics.invalidations;
@@ -107,56 +114,147 @@ impl Near {
         sum
     }
 
-    /// Answers a read from here, or has it answered by `ask`.
+    /// The partition that caches a key, if any does.
+    fn partition(&self, inner: &Arc<Inner>, route: Route, key: &[u8]) -> Option<&Partition> {
+        if !key.starts_with(&self.prefix) {
+            return None;
+        }
+        let partition = self.watched(inner, route.database & !UNSHARDED)?;
+        partition.first_read.call_once(|| self.share_with(partition));
+        Some(partition)
+    }
+
+    /// Answers a read if that needs no request.
+    pub(super) fn find(
+        &self,
+        inner: &Arc<Inner>,
+        (route, key): (Route, &[u8]),
+        consistency: &Consistency,
+    ) -> Option<GetReply> {
+        let wanted = inner.on_wire(consistency, route.shard);
+        let cache = &self.partition(inner, route, key)?.cache;
+        lock(cache).entries.find(route.shard, key, wanted, inner.now())
+    }
+
+    /// Answers a read from here, with the reply to a read in flight, or from the cluster.
     pub(super) async fn get(
         &self,
         inner: &Arc<Inner>,
         (route, key): (Route, &[u8]),
-        consistency: Consistency,
-        ask: impl Future<Output = Result<GetReply, Error>>,
+        consistency: &Consistency,
+        mut timeout: Option<Duration>,
     ) -> Result<GetReply, Error> {
-        if !key.starts_with(&self.prefix) {
-            return ask.await;
-        }
         // An answer from here waits for nothing. A task that reads in a loop must still let others run, above all the watch.
         consume_budget().await;
-        let Some(partition) = self.watched(inner, route.database & !UNSHARDED) else {
-            return ask.await;
-        };
-        partition.first_read.call_once(|| self.share_with(partition));
-        let now = inner.now();
-        let load = match lock(&partition.cache).read(route.shard, key, consistency, now) {
-            Ok(reply) => return Ok(reply),
-            Err(load) => load,
-        };
-        let Some(load) = load else { return ask.await };
-        let mut loading = Loading {
-            cache: &partition.cache,
-            key,
-            load: Some(load),
-        };
-        let reply = ask.await;
-        loading.finish(reply.as_ref().ok(), inner.now());
-        reply
+        if let Some(Partition { cache, .. }) = self.partition(inner, route, key) {
+            let (wanted, asked) = (inner.on_wire(consistency, route.shard), inner.now());
+            let (lookup, channel) = lock(cache).look_up(route.shard, key, wanted, asked);
+            let fetch = |load| {
+                let fetch = Fetch {
+                    cache: Arc::clone(cache),
+                    key: key.to_vec(),
+                    load: Some(load),
+                };
+                tokio::spawn(
+                    fetch
+                        .run(Arc::clone(inner), route, consistency.clone(), timeout)
+                        .in_current_span(),
+                )
+            };
+            match lookup {
+                Lookup::Hit(reply, renewal) => {
+                    drop(renewal.map(fetch));
+                    return Ok(reply);
+                }
+                // If the task has ended with its runtime, the caller reads for itself.
+                Lookup::Miss(Some(load)) => {
+                    if let Ok(result) = fetch(load).await {
+                        return result;
+                    }
+                }
+                Lookup::Miss(None) => {}
+                Lookup::InFlight(load) => {
+                    let allowed = inner.allowed(timeout);
+                    let limit = SHARE_LIMIT.min(allowed / 2);
+                    let reply = wait_for_reply(channel, limit).await;
+                    if let Some(reply) = lock(cache).entries.share(load, reply.as_ref(), wanted, asked) {
+                        return Ok(reply);
+                    }
+                    timeout = Some(allowed.saturating_sub(limit.min(inner.now().saturating_sub(asked))));
+                }
+            }
+        }
+        Box::pin(inner.get(route, key, consistency, timeout)).await
     }
 }
 
-/// A read whose reply may be kept; it may be given up.
-struct Loading<'n> {
-    cache: &'n Mutex<NearCache>,
-    key: &'n [u8],
+/// The reply to a read in flight, once it has arrived.
+type ReplyChannel = watch::Receiver<Option<GetReply>>;
+
+async fn wait_for_reply(channel: Option<ReplyChannel>, limit: Duration) -> Option<GetReply> {
+    let mut channel = channel?;
+    tokio::time::timeout(limit, channel.changed()).await.ok()?.ok()?;
+    channel.borrow().clone()
+}
+
+/// The entries of one database, and the reads in flight that others wait for.
+struct Shared {
+    entries: NearCache,
+    awaited: HashMap<Load, watch::Sender<Option<GetReply>>>,
+}
+
+impl Shared {
+    /// The channel is that of a [`Lookup::InFlight`].
+    fn look_up(
+        &mut self,
+        shard: u16,
+        key: &[u8],
+        wanted: WireConsistency,
+        now: Duration,
+    ) -> (Lookup, Option<ReplyChannel>) {
+        let lookup = self.entries.look_up(shard, key, wanted, now);
+        let channel = match lookup {
+            Lookup::InFlight(load) => Some(self.awaited.entry(load).or_default().subscribe()),
+            Lookup::Hit(..) | Lookup::Miss(_) => None,
+        };
+        (lookup, channel)
+    }
+}
+
+/// A read whose reply may be kept and shared. It runs in a task, so that it does not depend on the caller that has begun it.
+struct Fetch {
+    cache: Arc<Mutex<Shared>>,
+    key: Vec<u8>,
     load: Option<Load>,
 }
 
-impl Loading<'_> {
+impl Fetch {
+    async fn run(
+        mut self,
+        inner: Arc<Inner>,
+        route: Route,
+        consistency: Consistency,
+        timeout: Option<Duration>,
+    ) -> Result<GetReply, Error> {
+        let result = inner.get(route, &self.key, &consistency, timeout).await;
+        self.finish(result.as_ref().ok(), inner.now());
+        result
+    }
+
     fn finish(&mut self, reply: Option<&GetReply>, now: Duration) {
         if let Some(load) = self.load.take() {
-            lock(self.cache).loaded(load, self.key, reply, now);
+            let mut cache = lock(&self.cache);
+            cache.entries.loaded(load, &self.key, reply, now);
+            let awaited = cache.awaited.remove(&load);
+            drop(cache);
+            if let Some(channel) = awaited {
+                channel.send_replace(reply.cloned());
+            }
         }
     }
 }
 
-impl Drop for Loading<'_> {
+impl Drop for Fetch {
     fn drop(&mut self) {
         self.finish(None, Duration::ZERO);
     }
@@ -167,17 +265,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Applies a watch to the cache. Whenever the watch ends, the cache is emptied.
-async fn invalidate(mut spec: Spec, cache: &Mutex<NearCache>) {
+async fn invalidate(mut spec: Spec, cache: &Mutex<Shared>) {
     spec.client.first_map.known().await;
     let stream = spec.client.near_streams.try_acquire();
     if stream.is_ok() {
         spec.consumer = Consumer::NearCache;
     }
     loop {
-        let unwatched = OnDrop::new(|| lock(cache).clear());
+        let unwatched = OnDrop::new(|| lock(cache).entries.clear());
         let mut updates = spec.clone().follow();
         while let Some(batch) = updates.recv().await {
-            take(&mut lock(cache), batch);
+            take(&mut lock(cache).entries, batch);
         }
         drop(unwatched);
         tokio::time::sleep(RESTART_DELAY).await;

@@ -60,10 +60,8 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
             let Some(near) = near else {
                 return inner.get(route, key, consistency, timeout).await;
             };
-            let wanted = inner.on_wire(consistency, route.shard);
-            let read = inner.get(route, key, consistency, timeout);
             // Boxed, so that it does not make every read's future larger.
-            Box::pin(near.get(inner, (route, key), wanted, read)).await
+            Box::pin(near.get(inner, (route, key), consistency, timeout)).await
         };
         match inner.routed((database, key), self.timeout, get).await {
             Err(error) if is_too_long(&error) => {}

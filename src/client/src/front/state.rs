@@ -14,6 +14,8 @@ use tokio::time::Instant;
 use super::first_map::FirstMap;
 use super::health::Health;
 use super::lifetime::{Cleanups, Restartable, Signal};
+use super::outages::Outages;
+use super::own_changes::OwnChanges;
 use super::pool::Pool;
 use super::running::Running;
 use super::seeds::{Resolver, Seeds};
@@ -83,8 +85,10 @@ pub(crate) struct Inner {
     pub(super) moved: Notify,
     /// The write sessions of all its exactly-once clients.
     pub(super) sessions: Arc<Sessions>,
-    /// The positions of what its typed caches have put and invalidated.
-    pub(super) cache_changes: Mutex<SessionToken>,
+    /// What its typed caches have put and invalidated.
+    pub(super) cache_changes: Mutex<OwnChanges>,
+    /// The requests of its typed caches that are known to fail.
+    pub(super) outages: Arc<Outages>,
     /// Permits for [`NEAR_STREAMS`].
     pub(super) near_streams: Semaphore,
     pub(super) background: Restartable,
@@ -189,6 +193,7 @@ impl Inner {
             moved: Notify::new(),
             sessions: Arc::default(),
             cache_changes: Mutex::default(),
+            outages: Arc::default(),
             near_streams: Semaphore::new(NEAR_STREAMS),
             background: Restartable::default(),
             closing: Signal::default(),

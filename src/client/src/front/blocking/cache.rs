@@ -4,13 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
 use super::{Background, Client};
 use crate::core::consistency::Consistency;
-use crate::core::error::{Error, NotSent};
-use crate::front::cache::load::Lookup;
-use crate::front::cache::{self, CacheError, CacheMetrics, Codec, LoadError, WhenUnavailable};
+use crate::core::error::Error;
+use crate::front::cache::{self, Batch, CacheError, CacheMetrics, Codec, Keys, LoadError, WhenUnavailable};
 
 impl Client {
     /// A typed cache; see [`crate::Client::cache`].
@@ -37,6 +34,10 @@ pub struct Cache<C> {
 impl<C: Codec> Cache<C> {
     options! { Cache:
         ttl(ttl: Duration);
+        ttl_with(ttl_of: impl Fn(&C::Value) -> Option<Duration> + Send + Sync + 'static);
+        ttl_jitter(fraction: f64);
+        refresh_ahead(time: Duration);
+        stale_if_error(time: Duration);
         timeout(timeout: Duration);
         load_timeout(timeout: Duration);
         lease(lease: Duration);
@@ -53,24 +54,31 @@ impl<C: Codec> Cache<C> {
         key: impl AsRef<[u8]>,
         loader: impl FnOnce() -> Result<C::Value, E>,
     ) -> Result<C::Value, LoadError<E>> {
-        let mut load = match self.run(self.request.look_up(key.as_ref()))? {
-            Lookup::Found(value) => return Ok(value),
-            Lookup::Load(load) => load,
-        };
-        let (running, ended) = oneshot::channel::<()>();
-        let supervisor = self.background.handle.spawn(async move {
-            tokio::select! {
-                _ = load.supervise() => {}
-                _ = ended => {}
-            }
-            load
-        });
-        let result = loader();
-        drop(running);
-        self.run(async {
-            let load = supervisor.await.map_err(|_| Error::from(NotSent::Closed))?;
-            self.request.finish(load, result).await
-        })
+        let mut batch = self.look_up_all(&Keys::new([key])?)?;
+        if self.run(batch.next())?.is_some() {
+            let loaded = batch.run_blocking(loader).map(|value| vec![value]);
+            self.run(batch.finish(Some(loaded)))?;
+        }
+        Ok(batch.into_value())
+    }
+
+    /// As [`crate::Cache::get_or_load_many`], with a loader like that of [`Cache::get_or_load`].
+    pub fn get_or_load_many<K: AsRef<[u8]>, E: Send + Sync + 'static>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        mut loader: impl FnMut(Vec<K>) -> Result<Vec<C::Value>, E>,
+    ) -> Result<Vec<C::Value>, LoadError<E>> {
+        let mut keys = Keys::new(keys)?;
+        let mut batch = self.look_up_all(&keys)?;
+        while let Some(positions) = self.run(batch.next())? {
+            let loaded = batch.run_blocking(|| loader(keys.take(&positions)));
+            self.run(batch.finish(Some(loaded)))?;
+        }
+        Ok(batch.into_values())
+    }
+
+    fn look_up_all<K: AsRef<[u8]>>(&self, keys: &Keys<K>) -> Result<Batch<C>, Error> {
+        Ok(self.background.run(self.request.look_up_all(keys))?)
     }
 
     /// As [`crate::Cache::get`].

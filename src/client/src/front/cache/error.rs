@@ -24,6 +24,14 @@ pub enum CacheError {
     /// The caller's loader, or the one that it waited for, took too long.
     #[error("the value was not loaded within {0:?}: check the loader's source, or allow more time (`load_timeout`)")]
     LoadTimeout(Duration),
+    /// The loader of a batch has not returned one value for each key.
+    #[error("the loader returned {values} values for {keys} keys: return one for each key, in the order of the keys")]
+    ValueCount {
+        /// The number of keys that it was given.
+        keys: usize,
+        /// The number of values that it returned.
+        values: usize,
+    },
 }
 
 /// Why [`Cache::get_or_load`](crate::cache::Cache::get_or_load) failed.

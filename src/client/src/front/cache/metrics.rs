@@ -2,13 +2,15 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::core::near::NearMetrics;
+
 /// The counters of a [`Cache`](crate::cache::Cache) and its clones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct CacheMetrics {
-    /// Calls of `get` and `get_or_load` that found a value at once.
+    /// Keys of `get`, `get_or_load` and its variants whose value was found at once.
     pub hits: u64,
-    /// The other calls of those two.
+    /// The other keys of those calls.
     pub misses: u64,
     /// Calls of a loader.
     pub loads: u64,
@@ -18,6 +20,12 @@ pub struct CacheMetrics {
     pub unstored: u64,
     /// Reads of a stored value that the codec could not decode.
     pub undecodable: u64,
+    /// Values that were loaded again while they were still served.
+    pub refreshes: u64,
+    /// Expired values that were served because their loader failed.
+    pub stale: u64,
+    /// The metrics of the cache's near cache, or else of its client's.
+    pub near: Option<NearMetrics>,
 }
 
 #[derive(Debug, Default)]
@@ -43,10 +51,12 @@ pub(super) struct Counters {
     pub(super) discarded: Counter,
     pub(super) unstored: Counter,
     pub(super) undecodable: Counter,
+    pub(super) refreshes: Counter,
+    pub(super) stale: Counter,
 }
 
 impl Counters {
-    pub(super) fn snapshot(&self) -> CacheMetrics {
+    pub(super) fn snapshot(&self, near: Option<NearMetrics>) -> CacheMetrics {
         CacheMetrics {
             hits: self.hits.get(),
             misses: self.misses.get(),
@@ -54,6 +64,9 @@ impl Counters {
             discarded: self.discarded.get(),
             unstored: self.unstored.get(),
             undecodable: self.undecodable.get(),
+            refreshes: self.refreshes.get(),
+            stale: self.stale.get(),
+            near,
         }
     }
 }

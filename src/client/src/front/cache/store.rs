@@ -6,52 +6,45 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::availability::{WhenUnavailable, is_full, is_unavailable, unless_known_to_fail};
+use super::codec::{Codec, CodecError};
+use super::expiry::{Expiry, Refreshes};
 use super::metrics::Counters;
 use super::stored;
 use crate::core::consistency::Consistency;
-use crate::core::error::{Error, NotSent, Rejected};
+use crate::core::error::{Error, Rejected};
 use crate::core::reply::{GetReply, Meta};
-use crate::core::session::SessionToken;
 use crate::front::handle::Client;
 use crate::front::hints::LockState;
-use crate::front::lease::{Lease, LockGuard, is_transient};
+use crate::front::lease::{Lease, LockGuard};
+use crate::front::ops::Put;
+use crate::front::outages::Access;
+use crate::front::own_changes::OwnChanges;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// What [`Cache::get_or_load`](crate::cache::Cache::get_or_load) does if the cluster is unreachable, overloaded or full.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub enum WhenUnavailable {
-    /// It returns the error, which protects the loader's source.
-    #[default]
-    Fail,
-    /// It calls the loader and stores nothing. Each client runs one loader for a key at a time.
-    Load,
-}
-
-/// Whether an error is one that [`WhenUnavailable`] is about, and not a mistake of the program or its configuration.
-pub(super) fn is_unavailable(error: &Error) -> bool {
-    is_transient(error) || is_full(error)
-}
-
-fn is_full(error: &Error) -> bool {
-    matches!(error.code(), "out_of_memory" | "pin_limit")
+/// What a fill requires its key to hold.
+#[derive(Clone, Copy)]
+pub(super) enum Expected<'v> {
+    Value(&'v [u8]),
+    Version(u64),
 }
 
 /// The part of a cache that does not depend on its codec.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct Store {
     /// Exactly-once: writes survive a failover, and no late copy of one brings back what was invalidated.
     pub(super) client: Client,
     pub(super) prefix: Bytes,
-    pub(super) ttl: Option<Duration>,
+    pub(super) expiry: Expiry,
     pub(super) timeout: Duration,
     pub(super) lease: Duration,
     pub(super) load_timeout: Duration,
     pub(super) consistency: Consistency,
     pub(super) when_unavailable: WhenUnavailable,
     pub(super) counters: Arc<Counters>,
+    pub(super) refreshes: Arc<Refreshes>,
 }
 
 impl Store {
@@ -59,13 +52,14 @@ impl Store {
         Self {
             client: client.exactly_once(),
             prefix: Bytes::copy_from_slice(prefix),
-            ttl: None,
+            expiry: Expiry::default(),
             timeout: client.inner.allowed(None),
             lease: DEFAULT_LEASE,
             load_timeout: DEFAULT_LOAD_TIMEOUT,
             consistency: client.inner.settings.consistency.clone(),
             when_unavailable: WhenUnavailable::default(),
             counters: Arc::default(),
+            refreshes: Arc::default(),
         }
     }
 
@@ -73,28 +67,93 @@ impl Store {
         [&self.prefix, key].concat()
     }
 
+    /// The state that the client's callers of a key share.
+    pub(super) fn state_of(&self, key: &[u8]) -> Arc<LockState> {
+        self.client.hints.of(self.client.database, key)
+    }
+
+    /// Decodes a value, and counts a failure.
+    pub(super) fn decode<C: Codec>(&self, codec: &C, encoded: &Bytes) -> Result<C::Value, CodecError> {
+        codec.decode_shared(encoded).inspect_err(|_| {
+            self.counters.undecodable.increment();
+        })
+    }
+
+    /// How long the cluster is to keep a value, which may have its `own` time to live.
+    pub(super) fn stored_ttl(&self, own: Option<Duration>) -> Option<Duration> {
+        self.expiry.stored_ttl(own, self.client.inner.random())
+    }
+
+    /// Whether a call goes on to its loader after this error.
+    pub(super) fn loads_despite(&self, error: &Error) -> bool {
+        self.when_unavailable == WhenUnavailable::Load && is_unavailable(error)
+    }
+
+    /// Awaits a request of a call that has a loader. If that call can do without the cluster, it does not wait in a known outage.
+    async fn guarded<T>(
+        &self,
+        key: &[u8],
+        access: Access,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        match self.when_unavailable {
+            WhenUnavailable::Fail => request.await,
+            WhenUnavailable::Load => unless_known_to_fail(&self.client, key, (access, self.timeout), request).await,
+        }
+    }
+
     /// Reads at the cache's consistency level, but nothing older than this client's own changes.
     pub(super) async fn read(&self, key: &[u8]) -> Result<GetReply, Error> {
-        let get = self.client.get(key).timeout(self.timeout);
-        let reply = get.consistency(self.consistency.clone()).send().await?;
-        if self.consistency.is_any_replicas() && self.may_lack_own_change(&reply.meta) {
-            return self.read_latest(key).await;
+        let reply = self.get(key, &self.consistency).await?;
+        if self.may_lack_own_change(key, &reply.meta) {
+            return self.get(key, &Consistency::Linearizable).await;
         }
         Ok(reply)
     }
 
+    /// As [`Store::read`], for a call that has a loader.
+    pub(super) async fn read_for_load(&self, key: &[u8]) -> Result<GetReply, Error> {
+        if self.when_unavailable == WhenUnavailable::Fail {
+            return self.read(key).await;
+        }
+        let access = Access::Read(self.consistency.clone());
+        // Boxed, so that it does not make the future of every hit larger.
+        let reply = match Box::pin(self.guarded(key, access, self.get(key, &self.consistency))).await {
+            // An outage does not concern the entries that the near cache can still serve.
+            Err(error) => self.find_near(key).ok_or(error)?,
+            Ok(reply) => reply,
+        };
+        if self.may_lack_own_change(key, &reply.meta) {
+            return Box::pin(self.read_latest(key)).await;
+        }
+        Ok(reply)
+    }
+
+    /// Reads linearizably, for a call that has a loader.
     pub(super) async fn read_latest(&self, key: &[u8]) -> Result<GetReply, Error> {
-        self.client.get(key).timeout(self.timeout).linearizable().await
+        let level = Consistency::Linearizable;
+        self.guarded(key, Access::Read(level.clone()), self.get(key, &level))
+            .await
     }
 
-    fn may_lack_own_change(&self, meta: &Meta) -> bool {
-        let shards = self.client.inner.read_routes().shards();
-        let changes = self.changes();
-        // A shard that the map lacks may have been split off with this key.
-        changes.seen(meta.shard) > (meta.shard_epoch, meta.index) || changes.reaches(shards)
+    async fn get(&self, key: &[u8], consistency: &Consistency) -> Result<GetReply, Error> {
+        let get = self.client.get(key).timeout(self.timeout);
+        get.consistency(consistency.clone()).send().await
     }
 
-    fn changes(&self) -> MutexGuard<'_, SessionToken> {
+    fn find_near(&self, key: &[u8]) -> Option<GetReply> {
+        let (inner, near) = (&self.client.inner, self.client.near.as_ref()?);
+        near.find(inner, (inner.route(self.client.database, key), key), &self.consistency)
+    }
+
+    fn may_lack_own_change(&self, key: &[u8], meta: &Meta) -> bool {
+        self.consistency.is_any_replicas() && {
+            let shards = self.client.inner.read_routes().shards();
+            self.changes().may_lack((self.client.database, key), meta, shards)
+        }
+    }
+
+    fn changes(&self) -> MutexGuard<'_, OwnChanges> {
         self.client
             .inner
             .cache_changes
@@ -102,21 +161,35 @@ impl Store {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes this client's later reads reflect a reply.
-    pub(super) fn note_change(&self, meta: &Meta) {
-        self.changes().observe(meta.shard, meta.shard_epoch, meta.index);
+    /// Makes this client's later reads of a key reflect a reply.
+    pub(super) fn note_change(&self, key: &[u8], meta: &Meta) {
+        self.changes().record((self.client.database, key), meta);
     }
 
-    /// Stores a codec's bytes. With a `placeholder`, it does so only if the key still holds that.
-    pub(super) async fn write(&self, key: &[u8], encoded: Bytes, placeholder: Option<&[u8]>) -> Result<Meta, Error> {
-        let mut put = self.client.put(key, stored::escape(encoded)).timeout(self.timeout);
-        if let Some(ttl) = self.ttl {
-            put = put.ttl(ttl);
+    /// The request that stores a codec's bytes.
+    pub(super) fn put<'a>(&'a self, key: &'a [u8], encoded: Bytes, ttl: Option<Duration>) -> Put<'a, &'a [u8], Bytes> {
+        let put = self.client.put(key, stored::escape(encoded)).timeout(self.timeout);
+        match ttl {
+            Some(ttl) => put.ttl(ttl),
+            None => put,
         }
-        if let Some(placeholder) = placeholder {
-            put = put.if_value(placeholder);
-        }
-        Ok(put.await?.meta)
+    }
+
+    /// Stores a loaded value, if the key still holds what is expected.
+    pub(super) async fn fill(
+        &self,
+        key: &[u8],
+        encoded: Bytes,
+        ttl: Option<Duration>,
+        expected: Expected<'_>,
+    ) -> Result<(), Error> {
+        let put = match expected {
+            Expected::Value(placeholder) => self.put(key, encoded, ttl).if_value(placeholder),
+            Expected::Version(version) => self.put(key, encoded, ttl).if_version(version),
+        };
+        let written = self.guarded(key, Access::Write, put.into_future()).await?;
+        self.note_change(key, &written.meta);
+        Ok(())
     }
 
     /// Deletes all keys with the prefix. A deletion by prefix may skip a placeholder that is filled meanwhile, and a scan does not.
@@ -134,10 +207,11 @@ impl Store {
         let mut next = Some(scan.first());
         while let Some(cursor) = next {
             let page = scan.page(cursor).await?;
-            self.note_change(&page.meta);
+            self.changes().record_shard(&page.meta);
             let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
             for deleted in self.client.multi_delete(keys).timeout(self.timeout).await {
-                self.note_change(&deleted?.meta);
+                let meta = deleted?.meta;
+                self.changes().record_shard(&meta);
             }
             next = page.next;
         }
@@ -145,12 +219,9 @@ impl Store {
     }
 
     /// Replaces this version of a key by a new placeholder, and returns the guard that renews it. `None`: the key has changed.
-    pub(super) async fn claim(
-        &self,
-        key: &[u8],
-        version: u64,
-        state: &Arc<LockState>,
-    ) -> Result<Option<LockGuard>, Error> {
+    ///
+    /// Only tasks call it, because a cancelled call would leave a placeholder without its guard.
+    pub(super) async fn put_placeholder(&self, key: &[u8], version: u64) -> Result<Option<LockGuard>, Error> {
         let mut token = [0; 16];
         self.client.inner.pool.fill_random(&mut token)?;
         let lease = Lease {
@@ -158,19 +229,14 @@ impl Store {
             key: key.to_vec(),
             value: stored::placeholder(u128::from_le_bytes(token)),
             ttl: self.lease,
-            state: Arc::clone(state),
+            state: self.state_of(key),
         };
-        // In a task, so that the placeholder of a caller that is cancelled meanwhile gets its guard, which removes it.
-        let claim = self
-            .client
-            .inner
-            .cleanups
-            .track(put_placeholder(lease, version, self.timeout));
-        tokio::spawn(claim).await.map_err(|_| NotSent::Closed)?
+        let claim = self.client.inner.cleanups.track(claim(lease, version, self.timeout));
+        self.guarded(key, Access::Write, claim).await
     }
 }
 
-async fn put_placeholder(lease: Lease, version: u64, timeout: Duration) -> Result<Option<LockGuard>, Error> {
+async fn claim(lease: Lease, version: u64, timeout: Duration) -> Result<Option<LockGuard>, Error> {
     let put = || {
         lease
             .client

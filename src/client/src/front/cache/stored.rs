@@ -5,6 +5,8 @@
 //! escaped value  0xff "generation:value:", the codec's bytes
 //! placeholder    0xff "generation:loading:", 32 random hexadecimal digits
 //! ```
+//! While a value is refreshed, the placeholder is under its key followed by 0xff `generation:refresh`.
+//!
 //! No UTF-8 text has the byte 0xff, so text and JSON are always stored as they are.
 
 use bytes::Bytes;
@@ -12,6 +14,11 @@ use bytes::Bytes;
 const RESERVED: &[u8] = b"\xffgeneration:";
 const ESCAPED: &[u8] = b"\xffgeneration:value:";
 const PLACEHOLDER: &[u8] = b"\xffgeneration:loading:";
+const REFRESH_SUFFIX: &[u8] = b"\xffgeneration:refresh";
+
+pub(super) fn refresh_key(key: &[u8]) -> Vec<u8> {
+    [key, REFRESH_SUFFIX].concat()
+}
 
 pub(super) fn placeholder(token: u128) -> Vec<u8> {
     [PLACEHOLDER, format!("{token:032x}").as_bytes()].concat()

@@ -4,19 +4,48 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use tokio::task::JoinError;
+use tracing::Instrument as _;
+
+use super::availability::WhenUnavailable;
+use super::batch::Batch;
 use super::codec::Codec;
 use super::error::{CacheError, LoadError};
-use super::load::{self, Load, Lookup};
+use super::expiry::{Age, TtlOf};
 use super::metrics::CacheMetrics;
-use super::store::{Store, WhenUnavailable};
+use super::miss::{self, Lookup};
+use super::store::Store;
 use super::stored::unescape;
 use crate::core::consistency::Consistency;
-use crate::core::error::Error;
+use crate::core::error::{Error, NotSent, Rejected};
 use crate::front::handle::Client;
 use crate::front::near::Near;
 use crate::front::state::FOREVER;
 
 const MIN_LEASE: Duration = Duration::from_millis(100);
+
+/// The most keys of one call. Each one that is missing takes a placeholder, which is renewed.
+const MAX_BATCH_KEYS: usize = 1_000;
+
+/// The keys of one call, until the loader is given them.
+pub(in crate::front) struct Keys<K>(Vec<Option<K>>);
+
+impl<K> Keys<K> {
+    pub(in crate::front) fn new(keys: impl IntoIterator<Item = K>) -> Result<Self, Error> {
+        let keys: Vec<Option<K>> = keys.into_iter().take(MAX_BATCH_KEYS + 1).map(Some).collect();
+        if keys.len() > MAX_BATCH_KEYS {
+            let reason = format!("a cache loads at most {MAX_BATCH_KEYS} keys in one call; divide them among several");
+            return Err(Rejected::InvalidArgument(reason).into());
+        }
+        Ok(Self(keys))
+    }
+
+    pub(in crate::front) fn take(&mut self, positions: &[usize]) -> Vec<K> {
+        let take = |position: &usize| self.0[*position].take().expect("invariant: a call loads each key once");
+        positions.iter().map(take).collect()
+    }
+}
 
 impl Client {
     /// A typed cache of the keys that begin with `prefix`, in this client's database; see [`Cache`].
@@ -29,6 +58,7 @@ impl Client {
         Cache {
             store: Store::new(self, prefix.as_ref()),
             codec: Arc::new(codec),
+            ttl_of: None,
         }
     }
 }
@@ -43,12 +73,42 @@ impl Client {
 pub struct Cache<C> {
     store: Store,
     codec: Arc<C>,
+    ttl_of: Option<Arc<dyn TtlOf<C>>>,
 }
 
 impl<C: Codec> Cache<C> {
     /// The time to live of the values that are stored. Without it they stay until they are invalidated or evicted.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.store.ttl = Some(ttl);
+        self.store.expiry.ttl = Some(ttl);
+        self
+    }
+
+    /// Gives each value that is stored its own time to live. Where the function returns `None`, [`Cache::ttl`] applies.
+    pub fn ttl_with(mut self, ttl_of: impl Fn(&C::Value) -> Option<Duration> + Send + Sync + 'static) -> Self {
+        self.ttl_of = Some(Arc::new(ttl_of));
+        self
+    }
+
+    /// Shortens each time to live by a random part of up to `fraction`, so that values which were stored together do not expire together.
+    /// The fraction is limited to the range from 0 to 1.
+    pub const fn ttl_jitter(mut self, fraction: f64) -> Self {
+        self.store.expiry.jitter = if fraction > 0.0 { fraction.min(1.0) } else { 0.0 };
+        self
+    }
+
+    /// Loads a value again when it is read within this time before it expires. One caller in all processes runs its loader, and the others
+    /// get the old value without waiting. If the loader fails, its caller gets the old value too.
+    pub fn refresh_ahead(mut self, time: Duration) -> Self {
+        self.store.expiry.refresh_ahead = time.min(FOREVER);
+        self
+    }
+
+    /// Keeps values for this long after they have expired, and returns them while their loader fails or exceeds its time. A value that was
+    /// invalidated is never returned.
+    ///
+    /// The time is added to the one that the cluster is given, so readers without this option take such a value for current.
+    pub fn stale_if_error(mut self, time: Duration) -> Self {
+        self.store.expiry.grace = time.min(FOREVER);
         self
     }
 
@@ -64,14 +124,15 @@ impl<C: Codec> Cache<C> {
         self
     }
 
-    /// How long others wait for a loader whose process has died; 5 s unless set, and at least 100 ms. A living process renews the
-    /// lease, so a loader may take longer.
+    /// How long others wait for a loader whose process has died, or whose future is no longer polled; 5 s unless set, and at least
+    /// 100 ms. Otherwise the lease is renewed, so a loader may take longer.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.store.lease = lease.clamp(MIN_LEASE, FOREVER);
         self
     }
 
-    /// Whether [`Cache::get_or_load`] fails or loads without the cluster; it fails unless set. Finding out takes up to [`Cache::timeout`].
+    /// Whether [`Cache::get_or_load`] fails or loads without the cluster; it fails unless set. The first calls of an outage take up
+    /// to [`Cache::timeout`] to find it.
     pub const fn when_unavailable(mut self, policy: WhenUnavailable) -> Self {
         self.store.when_unavailable = policy;
         self
@@ -97,8 +158,8 @@ impl<C: Codec> Cache<C> {
     ///
     /// - Of all callers that miss a key together, in any number of processes, one loads and the others wait for it.
     /// - A value whose key was invalidated while it loaded is not stored. Only calls that began before its loader return it.
-    /// - A loader's error goes to this client's callers that wait for it, and is not stored. If a loader panics, is cancelled or
-    ///   dies with its process, the next caller loads.
+    /// - A loader's error goes to this client's callers that wait for it, and is not stored. If a loader panics, is cancelled, is no
+    ///   longer polled or dies with its process, the caller that has waited least loads.
     /// - A stored value that cannot be decoded is loaded again. A loaded value that cannot be stored is still returned.
     ///
     /// A loader that asks for its own key waits for itself, until [`Cache::load_timeout`].
@@ -111,55 +172,129 @@ impl<C: Codec> Cache<C> {
         F: IntoFuture<Output = Result<C::Value, E>>,
         E: Send + Sync + 'static,
     {
-        let mut load = match self.look_up(key.as_ref()).await? {
-            Lookup::Found(value) => return Ok(value),
-            Lookup::Load(load) => load,
+        let lookup = match self.look_up(key.as_ref()).await {
+            Lookup::Hit(value) => return Ok(value),
+            lookup => lookup,
         };
         // Boxed, so that it does not make the future of every hit larger.
         Box::pin(async move {
-            let result = tokio::select! {
-                biased;
-                result = loader().into_future() => result,
-                error = load.supervise() => return Err(error.into()),
-            };
-            self.finish(load, result).await
+            let mut batch = self.batch([lookup]);
+            if batch.next().await?.is_some() {
+                batch.load(async { Ok(vec![loader().await?]) }).await?;
+            }
+            Ok(batch.into_value())
         })
         .await
     }
 
-    pub(in crate::front) async fn look_up<E: Send + Sync + 'static>(
+    /// As [`Cache::get_or_load`], but the loader runs in a task of its own, which goes on if this future is dropped or no longer polled.
+    /// Use it where callers have deadlines that a load may exceed.
+    ///
+    /// A [refresh](Cache::refresh_ahead) runs in the background, so its caller does not wait for it.
+    ///
+    /// # Panics
+    /// If this call's loader panics while the call waits for it.
+    pub async fn get_or_load_detached<E, F>(
         &self,
-        key: &[u8],
-    ) -> Result<Lookup<C::Value>, LoadError<E>> {
-        load::look_up(&self.store, &*self.codec, self.store.full_key(key)).await
+        key: impl AsRef<[u8]>,
+        loader: impl FnOnce() -> F + Send + 'static,
+    ) -> Result<C::Value, LoadError<E>>
+    where
+        C: Send + Sync + 'static,
+        C::Value: Send,
+        F: Future<Output = Result<C::Value, E>> + Send + 'static,
+        E: Send + Sync + 'static,
+    {
+        let loader = async { Ok::<_, E>(vec![loader().await?]) };
+        let mut batch = match self.look_up(key.as_ref()).await {
+            Lookup::Hit(value) => return Ok(value),
+            Lookup::Due(value, miss) => {
+                let mut batch = self.batch([]);
+                batch.push_refresh(miss);
+                let refresh = async move {
+                    if matches!(batch.next::<E>().await, Ok(Some(_))) {
+                        // If it fails, the old value stays, and a later call tries again.
+                        drop(batch.load(loader).await);
+                    }
+                };
+                tokio::spawn(refresh.in_current_span());
+                return Ok(value);
+            }
+            lookup @ Lookup::Miss(_) => self.batch([lookup]),
+        };
+        if Box::pin(batch.next()).await?.is_none() {
+            return Ok(batch.into_value());
+        }
+        let load = async move { batch.load(loader).await.map(|()| batch.into_value()) };
+        match tokio::spawn(load.in_current_span())
+            .await
+            .map_err(JoinError::try_into_panic)
+        {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            Err(Err(_)) => Err(Error::from(NotSent::Closed).into()),
+        }
     }
 
-    pub(in crate::front) async fn finish<E: Send + Sync + 'static>(
+    /// As [`Cache::get_or_load`], for up to 1,000 keys. It returns their values in the order of the keys, or the first error.
+    ///
+    /// The loader is called once, with all keys that are missing and that no other caller is loading. It returns one value for each, in
+    /// their order. It is called again only to take over keys from another loader that has ended without a result.
+    pub async fn get_or_load_many<K, E, F>(
         &self,
-        load: Box<Load>,
-        result: Result<C::Value, E>,
-    ) -> Result<C::Value, LoadError<E>> {
-        load.finish(&*self.codec, result).await
+        keys: impl IntoIterator<Item = K>,
+        mut loader: impl FnMut(Vec<K>) -> F,
+    ) -> Result<Vec<C::Value>, LoadError<E>>
+    where
+        K: AsRef<[u8]>,
+        F: IntoFuture<Output = Result<Vec<C::Value>, E>>,
+        E: Send + Sync + 'static,
+    {
+        let mut keys = Keys::new(keys)?;
+        let mut batch = self.look_up_all(&keys).await;
+        while let Some(positions) = batch.next().await? {
+            let (missing, loader) = (keys.take(&positions), &mut loader);
+            batch.load(async move { loader(missing).await }).await?;
+        }
+        Ok(batch.into_values())
     }
 
-    /// Returns the cached value. It does not wait for one that is being loaded.
+    fn look_up(&self, key: &[u8]) -> impl Future<Output = Lookup<C::Value>> + use<'_, C> {
+        miss::look_up(&self.store, &*self.codec, self.store.full_key(key))
+    }
+
+    /// Reads all keys concurrently.
+    pub(in crate::front) fn look_up_all<K: AsRef<[u8]>>(
+        &self,
+        keys: &Keys<K>,
+    ) -> impl Future<Output = Batch<C>> + use<'_, C, K> {
+        let lookups = join_all(keys.0.iter().flatten().map(|key| self.look_up(key.as_ref())));
+        async move { self.batch(lookups.await) }
+    }
+
+    fn batch(&self, lookups: impl IntoIterator<Item = Lookup<C::Value>>) -> Batch<C> {
+        let mut batch = Batch::new(self.store.clone(), Arc::clone(&self.codec), self.ttl_of.clone());
+        for lookup in lookups {
+            batch.push(lookup);
+        }
+        batch
+    }
+
+    /// Returns the cached value. It does not wait for one that is being loaded, and returns none that has expired.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<C::Value>, CacheError> {
-        let counters = &self.store.counters;
-        let read = self.store.read(&self.store.full_key(key.as_ref())).await;
+        let store = &self.store;
+        let read = store.read(&store.full_key(key.as_ref())).await;
         let found = read.map_err(CacheError::from).and_then(|reply| {
-            let decoded = reply
-                .value()
+            let stored = reply.value().filter(|_| store.expiry.age(reply.ttl()) != Age::Expired);
+            let decoded = stored
                 .and_then(unescape)
-                .map(|encoded| self.codec.decode_shared(&encoded));
-            decoded.transpose().map_err(|error| {
-                counters.undecodable.increment();
-                CacheError::Decode(error)
-            })
+                .map(|encoded| store.decode(&*self.codec, &encoded));
+            decoded.transpose().map_err(CacheError::Decode)
         });
         let counter = if matches!(found, Ok(Some(_))) {
-            &counters.hits
+            &store.counters.hits
         } else {
-            &counters.misses
+            &store.counters.misses
         };
         counter.increment();
         found
@@ -169,11 +304,12 @@ impl<C: Codec> Cache<C> {
     /// instead, because two writers may reach the source and the cache in different orders.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: &C::Value) -> Result<(), CacheError> {
         let encoded = self.codec.encode(value).map_err(CacheError::Encode)?;
-        let meta = self
+        let ttl = self
             .store
-            .write(&self.store.full_key(key.as_ref()), encoded.into(), None)
-            .await?;
-        self.store.note_change(&meta);
+            .stored_ttl(self.ttl_of.as_ref().and_then(|function| function.ttl_of(value)));
+        let key = self.store.full_key(key.as_ref());
+        let written = self.store.put(&key, encoded.into(), ttl).await?;
+        self.store.note_change(&key, &written.meta);
         Ok(())
     }
 
@@ -181,8 +317,9 @@ impl<C: Codec> Cache<C> {
     ///
     /// After an error the old value may remain, whatever [`Cache::when_unavailable`] says. It is always safe to call again.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        let delete = self.store.client.delete(self.store.full_key(key.as_ref()));
-        self.store.note_change(&delete.timeout(self.store.timeout).await?.meta);
+        let key = self.store.full_key(key.as_ref());
+        let deleted = self.store.client.delete(&key).timeout(self.store.timeout).await?;
+        self.store.note_change(&key, &deleted.meta);
         Ok(())
     }
 
@@ -193,7 +330,8 @@ impl<C: Codec> Cache<C> {
 
     /// The counters of this cache and its clones. It sends no request.
     pub fn metrics(&self) -> CacheMetrics {
-        self.store.counters.snapshot()
+        let near = self.store.client.near.as_ref();
+        self.store.counters.snapshot(near.map(|near| near.metrics()))
     }
 }
 
@@ -202,6 +340,7 @@ impl<C> Clone for Cache<C> {
         Self {
             store: self.store.clone(),
             codec: Arc::clone(&self.codec),
+            ttl_of: self.ttl_of.clone(),
         }
     }
 }
@@ -210,7 +349,7 @@ impl<C> fmt::Debug for Cache<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Cache")
             .field("prefix", &self.store.prefix)
-            .field("ttl", &self.store.ttl)
+            .field("ttl", &self.store.expiry.ttl)
             .finish_non_exhaustive()
     }
 }

@@ -1,9 +1,12 @@
 //! Hits, codecs and invalidation.
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use futures_util::{FutureExt as _, TryStreamExt as _};
+use generation_client::WatchEvent;
 use generation_client::cache::{CacheError, Json, Raw, Utf8};
 
 use super::{HOUR, Paused, builder, cache_of, connect, load, start_in_memory, until, waiter};
@@ -143,6 +146,59 @@ async fn a_near_hit_needs_no_request_and_follows_invalidations() {
     }
     cache_of(&other).invalidate("k").await.unwrap();
     until(async || load(&cache, "k", "5").await.unwrap() == "5").await;
+}
+
+#[tokio::test]
+async fn a_hot_key_costs_one_request_whatever_else_the_client_stores() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let (cache, sessions) = (cache_of(&client).near(1 << 20, HOUR), client.cache::<Utf8>("session:"));
+    let near = || cache.metrics().near.unwrap();
+    until(async || cache.get("{t}warm").await.is_ok() && near().hits > 0).await;
+
+    // The first read is paused, and the others share its request unless that takes a second.
+    until(async || {
+        let misses = near().misses;
+        let key = format!("{{t}}{misses}");
+        let mut paused = pin!(tokio::task::unconstrained(cache.get(&key)));
+        assert!(paused.as_mut().now_or_never().is_none());
+        let reads = join_all((0..100).map(|_| cache.get(&key))).await;
+        assert!(reads.into_iter().all(|read| read.unwrap().is_none()));
+        near().misses == misses + 1
+    })
+    .await;
+
+    cache.get("{t}hot").await.unwrap();
+    for visit in 0..20 {
+        sessions.put(format!("{{t}}{visit}"), &String::new()).await.unwrap();
+        cache.put("{t}other", &visit.to_string()).await.unwrap();
+        assert_eq!(cache.get("{t}other").await.unwrap(), Some(visit.to_string()));
+        let hit = tokio::task::unconstrained(cache.get("{t}hot")).now_or_never();
+        assert!(hit.is_some(), "it has waited for a request");
+    }
+}
+
+#[tokio::test]
+async fn large_values_leave_a_gap_only_for_their_own_watchers() {
+    let cluster = start_in_memory();
+    let pages = connect(&cluster).await;
+    let settings = pages.in_database(1);
+    let mut tokens = Vec::new();
+    for client in [&settings, &pages] {
+        tokens.push(client.watch("{t}").start().await.unwrap().token().clone());
+    }
+    // More than the history holds.
+    for _ in 0..40 {
+        pages.put("{t}page", vec![0; 1_000_000]).await.unwrap();
+    }
+    settings.put("{t}limit", "1").await.unwrap();
+    let mut events = Vec::new();
+    for (client, token) in [&settings, &pages].into_iter().zip(tokens) {
+        let mut watch = client.watch("{t}").resume(token).start().await.unwrap();
+        events.extend(watch.try_next().await.unwrap());
+    }
+    assert!(matches!(&events[0], WatchEvent::Change(change) if change.value == "1"));
+    assert!(matches!(events[1], WatchEvent::Compacted { .. }));
 }
 
 #[tokio::test]

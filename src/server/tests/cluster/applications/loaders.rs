@@ -1,10 +1,14 @@
 //! Loaders that fail, panic, hang or are cancelled, and placeholders in a full cluster.
 
+use std::cell::Cell;
+use std::future::pending;
+use std::pin::pin;
 use std::thread;
 use std::time::Duration;
 
 use generation_client::cache::{CacheError, LoadError, Utf8};
 use generation_testkit::{PATIENCE, wait_until};
+use tokio::sync::oneshot;
 
 use super::{HOUR, Paused, builder, cache_of, connect, load, start, start_in_memory, until, waiter};
 
@@ -43,12 +47,86 @@ async fn the_next_caller_loads_after_a_loader_fails_panics_hangs_or_is_cancelled
     // The shortest of these limits end a call while it writes its placeholder.
     for limit_ms in [0, 1, 200] {
         let hasty = here.clone().load_timeout(Duration::from_millis(limit_ms));
-        let hung = hasty
-            .get_or_load("hangs", std::future::pending::<Result<String, ()>>)
-            .await;
+        let hung = hasty.get_or_load("hangs", pending::<Result<String, ()>>).await;
         assert!(matches!(hung, Err(LoadError::Cache(CacheError::LoadTimeout(_)))));
     }
     assert_eq!(load(&elsewhere, "hangs", "next").await.unwrap(), "next");
+}
+
+#[tokio::test]
+async fn the_newest_waiter_takes_over_a_load() {
+    let cluster = start_in_memory();
+    let (here, elsewhere) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+    for (key, first) in [("local", &here), ("remote", &elsewhere)] {
+        let paused = Paused::start(first, key).await;
+        let mut calls = Vec::new();
+        for value in ["oldest", "older", "newest"] {
+            calls.push(waiter(&here, key, value).await);
+        }
+        paused.call.abort();
+        for call in calls {
+            assert_eq!(call.await.unwrap().unwrap(), "newest");
+        }
+    }
+}
+
+#[tokio::test]
+async fn nobody_waits_for_a_call_that_is_no_longer_polled() {
+    let cluster = start_in_memory();
+    let (here, elsewhere) = (cache_of(&connect(&cluster).await), cache_of(&connect(&cluster).await));
+
+    // Its loader has started.
+    let (stalling, has_started) = (
+        here.clone().lease(Duration::from_secs(1)).load_timeout(HOUR),
+        Cell::new(false),
+    );
+    for (key, next) in [("local", &here), ("remote", &elsewhere)] {
+        let (sender, receiver) = oneshot::channel();
+        let mut call = pin!(stalling.get_or_load(key, || {
+            has_started.set(true);
+            receiver
+        }));
+        tokio::select! {
+            _ = &mut call => panic!("the loader has no result yet"),
+            () = until(async || has_started.take()) => {}
+        }
+        assert_eq!(load(next, key, "next").await.unwrap(), "next");
+        sender.send("late".to_owned()).unwrap();
+        assert_eq!(call.await.unwrap(), "late");
+        assert_eq!(here.get(key).await.unwrap().unwrap(), "next");
+    }
+
+    // It is the newest waiter.
+    let paused = Paused::start(&here, "k").await;
+    let (older, misses) = (waiter(&here, "k", "older").await, here.metrics().misses);
+    let mut call = pin!(load(&here, "k", "newest"));
+    tokio::select! {
+        _ = &mut call => panic!("the loader has no result yet"),
+        () = until(async || here.metrics().misses > misses) => {}
+    }
+    paused.call.abort();
+    assert_eq!(older.await.unwrap().unwrap(), "older");
+    assert_eq!(call.await.unwrap(), "older");
+}
+
+#[tokio::test]
+async fn a_detached_loader_outlives_its_caller() {
+    let cluster = start_in_memory();
+    let cache = cache_of(&connect(&cluster).await);
+    let ((sender, receiver), clone) = (oneshot::channel(), cache.clone());
+    let call = tokio::spawn(async move { clone.get_or_load_detached("k", || receiver).await });
+    until(async || cache.metrics().loads == 1).await;
+    let next = waiter(&cache, "k", "a second load").await;
+    call.abort();
+    assert!(call.await.unwrap_err().is_cancelled());
+    sender.send("first".to_owned()).unwrap();
+    assert_eq!(next.await.unwrap().unwrap(), "first");
+    assert_eq!(cache.get("k").await.unwrap().unwrap(), "first");
+
+    let (clone, loader) = (cache.clone(), || async { panic!("the test makes this loader panic") });
+    let call = tokio::spawn(async move { clone.get_or_load_detached::<(), _>("panics", loader).await });
+    assert!(call.await.unwrap_err().is_panic());
+    assert_eq!(load(&cache, "panics", "next").await.unwrap(), "next");
 }
 
 #[tokio::test]

@@ -1,12 +1,14 @@
 //! The Rust client as applications use it: the typed cache, long values, a start without the cluster, and the fixture for tests.
 
 mod adapter;
+mod batches;
 mod cache;
 mod commands;
 mod jobs;
 mod loaders;
 mod outages;
 mod processes;
+mod refreshes;
 mod service;
 mod values;
 
@@ -84,6 +86,21 @@ struct Paused {
 
 impl Paused {
     async fn start(cache: &Cache<Utf8>, key: &'static str) -> Self {
+        Self::try_start(cache, key).await.expect("the loader is called")
+    }
+
+    /// Reads a key until it is this caller's turn to refresh it.
+    async fn start_refresh(cache: &Cache<Utf8>, key: &'static str) -> Self {
+        let mut started = None;
+        until(async || {
+            started = Self::try_start(cache, key).await;
+            started.is_some()
+        })
+        .await;
+        started.unwrap()
+    }
+
+    async fn try_start(cache: &Cache<Utf8>, key: &'static str) -> Option<Self> {
         let ((result, awaited), (started, has_started), cache) =
             (oneshot::channel(), oneshot::channel(), cache.clone());
         let loader = || async {
@@ -91,8 +108,7 @@ impl Paused {
             awaited.await.expect("the test makes this loader panic")
         };
         let call = tokio::spawn(async move { cache.get_or_load(key, loader).await });
-        has_started.await.expect("the loader is called");
-        Self { result, call }
+        has_started.await.ok().map(|()| Self { result, call })
     }
 
     async fn finish(self, value: &str) {

@@ -1,9 +1,10 @@
 //! A leader that dies, and a cluster that is down.
 
+use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
+use futures_util::{FutureExt as _, TryStreamExt as _};
 use generation_client::cache::{CacheError, LoadError, WhenUnavailable};
 use generation_client::{Client, ClientConfig, State};
 use generation_testkit::PATIENCE;
@@ -71,6 +72,42 @@ async fn a_lazy_client_starts_without_its_cluster_and_its_cache_fails_or_loads()
     let cache = cache.timeout(PATIENCE);
     assert_eq!(load(&cache, "k", "stored").await.unwrap(), "stored");
     assert_eq!(cache.get("k").await.unwrap().unwrap(), "stored");
+}
+
+#[tokio::test]
+async fn a_cache_loads_at_once_in_a_known_outage_and_stores_again_after_it() {
+    let mut cluster = Cluster::start(&["--shards", "2"]);
+    let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
+    let client = builder.timeout(PATIENCE).connect().await.unwrap();
+    let cache = cache_of(&client).when_unavailable(WhenUnavailable::Load);
+    let cache = cache.timeout(Duration::from_secs(1));
+    cluster.stop();
+    // A call that is ready after a few turns of the scheduler has not waited for its timeout.
+    for key in ["a", "b", "c", "d"] {
+        until(async || {
+            let mut call = pin!(load(&cache, key, "direct"));
+            for _ in 0..20 {
+                if let Some(value) = call.as_mut().now_or_never() {
+                    return value.unwrap() == "direct";
+                }
+                tokio::task::yield_now().await;
+            }
+            assert_eq!(call.await.unwrap(), "direct");
+            false
+        })
+        .await;
+    }
+    cluster.start_again();
+    until(async || {
+        load(&cache, "a", "stored").await.unwrap();
+        client
+            .get("c:a")
+            .await
+            .unwrap()
+            .value()
+            .is_some_and(|value| value == "stored")
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,0 +1,115 @@
+//! Requests of `get_or_load` that fail at once in a known outage, and the probes that find its end.
+
+use std::future::pending;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::core::error::Error;
+use crate::core::routing::Target;
+use crate::core::transaction::{Condition, Op};
+use crate::front::handle::Client;
+use crate::front::lease::is_transient;
+use crate::front::outages::{Access, Probe, Scope};
+use crate::front::state::Inner;
+use crate::front::transaction::execute_alone;
+
+/// The delay between two probes of an outage.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What [`Cache::get_or_load`](crate::cache::Cache::get_or_load) does if the cluster is unreachable, overloaded or full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum WhenUnavailable {
+    /// It returns the error, which protects the loader's source.
+    #[default]
+    Fail,
+    /// It calls the loader and stores nothing. Each client runs one loader for a key at a time. Once an outage is known, calls do not wait
+    /// for their timeout.
+    Load,
+}
+
+/// Whether an error is one that [`WhenUnavailable`] is about, and not a mistake of the program or its configuration.
+pub(super) fn is_unavailable(error: &Error) -> bool {
+    is_transient(error) || is_full(error)
+}
+
+pub(super) fn is_full(error: &Error) -> bool {
+    matches!(error.code(), "out_of_memory" | "pin_limit")
+}
+
+/// Awaits a request about `key`, unless such requests are known to fail. If it fails, they are probed until they succeed again.
+pub(super) async fn unless_known_to_fail<T>(
+    client: &Client,
+    key: &[u8],
+    (access, timeout): (Access, Duration),
+    request: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let (inner, name) = (&client.inner, (client.database, key));
+    let shard = inner.route(client.database, key).shard;
+    let scope = Scope { shard, access, timeout };
+    let expected = || inner.outages.expected(&scope, name, || is_unreachable(inner, shard));
+    let known = async {
+        while let Some((confirmed_at, error)) = expected() {
+            if confirmed_at <= Instant::now() {
+                return error;
+            }
+            sleep_until(confirmed_at).await;
+        }
+        pending().await
+    };
+    let result = tokio::select! {
+        biased;
+        error = known => return Err(error),
+        result = request => result,
+    };
+    if let Err(error) = &result
+        && is_transient(error)
+    {
+        // The map may have arrived meanwhile.
+        let scope = Scope {
+            shard: inner.route(client.database, key).shard,
+            ..scope
+        };
+        if let Some(probe) = inner.outages.report(&scope, name, error) {
+            tokio::spawn(probe_until_available(Arc::downgrade(inner), scope, probe));
+        }
+    }
+    result
+}
+
+fn is_unreachable(inner: &Inner, shard: u16) -> bool {
+    let replicas: Vec<Target> = inner.read_routes().replicas(shard).collect();
+    replicas.iter().all(|replica| inner.health.of(replica.node).is_down())
+}
+
+/// Holds the client only during a request, so that an outage does not keep a dropped client alive.
+async fn probe_until_available(inner: Weak<Inner>, scope: Scope, probe: Probe) {
+    while let Some(inner) = inner.upgrade() {
+        let (database, key) = probe.name();
+        let client = Client {
+            inner,
+            sessions: None,
+            near: None,
+            hints: Arc::default(),
+            database,
+        };
+        let error = match &scope.access {
+            Access::Read(consistency) => {
+                let get = client.get(&key).consistency(consistency.clone());
+                get.timeout(scope.timeout).await.err()
+            }
+            Access::Write => {
+                // No entry has this version, so the write changes nothing.
+                let touch = Op::touch(&key).only_if(Condition::version(u64::MAX));
+                execute_alone(&client, &touch, Some(scope.timeout)).await.err()
+            }
+        };
+        drop(client);
+        if !error.as_ref().is_some_and(is_transient) {
+            return;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
