@@ -90,7 +90,7 @@ pub use self::core::collection::{Collection, CollectionItem, ListedCollection};
 pub use self::core::consistency::{Consistency, ParseConsistencyError};
 pub use self::core::error::{ConnectError, Error, InDoubt, NotSent, Rejected, State};
 pub use self::core::hedge::{HedgeDelay, HedgePolicy};
-pub use self::core::metrics::{DetourMetrics, Metrics, NodeMetrics};
+pub use self::core::metrics::{DetourMetrics, Metrics, NodeMetrics, SocketMetrics};
 pub use self::core::near::NearMetrics;
 pub use self::core::reply::{Entry, GetReply, Meta, NodeStats, ScanEntry, SwapReply, WriteReply};
 pub use self::core::retry::RetryPolicy;

@@ -91,6 +91,11 @@ pub trait Environment: 'static {
     /// tries again on a later turn. Other failures (an unreachable host) count as a lost datagram, which QUIC repairs.
     fn transmit(&self, transmit: &Transmit, payload: &[u8]) -> bool;
 
+    /// How many sends of this core the kernel has refused since its start. Their datagrams are lost.
+    fn refused_sends(&self) -> u64 {
+        0
+    }
+
     /// Probes a UDP address, and returns whether its host answers that nothing listens there, as it does after the process has exited. It
     /// takes 100 ms at most. The answer is a hint: it is not authenticated, and a firewall may drop or imitate it.
     fn is_port_closed(&self, _addr: SocketAddr) -> LocalBoxFuture<'_, bool> {

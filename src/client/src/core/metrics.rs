@@ -55,6 +55,15 @@ pub struct NodeMetrics {
     pub silent_for: Option<Duration>,
 }
 
+/// The counters of the client's UDP sockets. They never decrease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct SocketMetrics {
+    /// Sends that the kernel refused, each of one datagram or a batch. QUIC treats them as lost. A few are probes for a larger packet
+    /// size. A count that keeps rising points to a route, a firewall or the send buffer of this machine.
+    pub refused_sends: u64,
+}
+
 /// How the client reaches nodes whose own addresses it cannot reach. It is all empty for a client that reaches every node directly.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]

@@ -53,7 +53,7 @@ use super::scan::{Cursor, Listing, ScanPage, ScanStream};
 use super::watch::WatchStream;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error};
-use crate::core::metrics::{DetourMetrics, Metrics};
+use crate::core::metrics::{DetourMetrics, Metrics, SocketMetrics};
 use crate::core::reply::{GetReply, NodeStats, ScanEntry, SwapReply, WriteReply};
 use crate::core::session::SessionToken;
 use crate::core::watch::WatchToken;
@@ -249,6 +249,11 @@ impl Client {
     /// As [`crate::Client::detours`].
     pub fn detours(&self) -> DetourMetrics {
         self.client.detours()
+    }
+
+    /// As [`crate::Client::socket_metrics`].
+    pub fn socket_metrics(&self) -> SocketMetrics {
+        self.client.socket_metrics()
     }
 
     /// Fetches the counters of every node, with one result per node; see [`crate::Client::stats`].

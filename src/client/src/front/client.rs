@@ -30,7 +30,7 @@ use crate::core::collection::CollectionItem;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error, NotSent};
 use crate::core::hedge::HedgePolicy;
-use crate::core::metrics::{DetourMetrics, Metrics};
+use crate::core::metrics::{DetourMetrics, Metrics, SocketMetrics};
 use crate::core::reply::{Meta, NodeStats};
 use crate::core::retry::RetryPolicy;
 use crate::core::session::SessionToken;
@@ -421,6 +421,11 @@ impl Client {
     /// The metrics of requests that do not go straight to a node's own address, as behind a published port. It sends no request.
     pub fn detours(&self) -> DetourMetrics {
         self.inner.detours()
+    }
+
+    /// The counters of the client's UDP sockets. It sends no request.
+    pub fn socket_metrics(&self) -> SocketMetrics {
+        self.inner.pool.sockets.metrics()
     }
 
     /// Fetches the counters of every node, with one result per node in the order of the map. A lazy client that cannot get

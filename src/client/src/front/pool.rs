@@ -30,6 +30,7 @@ use super::lifetime::{OnDrop, Signal};
 use super::mailbox::Mailbox;
 use super::quic::{bind, explain, transport};
 use super::seed_routes::SeedRoutes;
+use super::socket::SocketCounters;
 use super::streams::{NoFrame, next_frame};
 use super::tls::{Identity, Refused};
 use crate::core::error::{ConnectError, Error, NotSent};
@@ -73,6 +74,7 @@ pub(crate) struct Pool {
     random: Box<dyn Fn() -> u64 + Send + Sync>,
     state: Mutex<State>,
     pub(super) seed_routes: SeedRoutes,
+    pub(super) sockets: Arc<SocketCounters>,
     pub(super) closed: Signal,
     /// What the node that was connected to last accepts, and its longest frame: the nodes of a cluster have the same.
     limits: Mutex<(Limits, usize)>,
@@ -178,6 +180,7 @@ impl Pool {
             random,
             state: Mutex::new(State::default()),
             seed_routes: SeedRoutes::default(),
+            sockets: Arc::default(),
             closed: Signal::default(),
             limits: Mutex::new((Limits::default(), Limits::default().max_frame_len())),
         }
@@ -644,7 +647,7 @@ impl Pool {
         let endpoints = &mut state.current().ok_or(std::io::ErrorKind::Interrupted)?.endpoints;
         let place = (key.core, key.addr.is_ipv6());
         if is_new || !endpoints.contains_key(&place) {
-            endpoints.insert(place, bind(key.addr.is_ipv6())?);
+            endpoints.insert(place, bind(key.addr.is_ipv6(), Arc::clone(&self.sockets))?);
         }
         Ok(endpoints[&place].clone())
     }

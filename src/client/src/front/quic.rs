@@ -8,7 +8,7 @@ use quinn::congestion::CubicConfig;
 use quinn::{Endpoint, EndpointConfig, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
 
 use super::idle::{IDLE_TIMEOUT, KEEP_ALIVE};
-use super::socket::{self, MAX_UDP_PAYLOAD};
+use super::socket::{self, MAX_UDP_PAYLOAD, SocketCounters};
 use super::streams::describe;
 use crate::core::error::ConnectError;
 
@@ -24,12 +24,12 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 const INITIAL_WINDOW_PACKETS: u64 = 10;
 
 /// Opens an endpoint on a new socket, which the current runtime drives.
-pub(super) fn bind(is_ipv6: bool) -> std::io::Result<Endpoint> {
+pub(super) fn bind(is_ipv6: bool, counters: Arc<SocketCounters>) -> std::io::Result<Endpoint> {
     let mut config = EndpointConfig::default();
     config
         .max_udp_payload_size(MAX_UDP_PAYLOAD)
         .expect("invariant: QUIC allows payloads from 1,200 bytes");
-    Endpoint::new_with_abstract_socket(config, None, socket::open(is_ipv6)?, Arc::new(TokioRuntime))
+    Endpoint::new_with_abstract_socket(config, None, socket::open(is_ipv6, counters)?, Arc::new(TokioRuntime))
 }
 
 pub(super) fn transport(loopback: bool) -> TransportConfig {

@@ -93,6 +93,8 @@ NodeStats {
     datagrams_dropped,
     /// GSO batches sent.
     trains_sent,
+    /// Sends that the kernel refused, whose datagrams are lost. Probes for a larger MTU are among them.
+    sends_refused,
     /// Bytes of UDP payload sent.
     sent_bytes,
     /// Heap allocations.

@@ -25,6 +25,7 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("requests_delayed", 1, Counter, "rate_limit_delays", "Requests that waited for the limits of their client's roles."),
     ("requests_rate_limited", 1, Counter, "rate_limit_refusals", "Requests refused for the limits of their client's roles."),
     ("connections", 1, Gauge, "connections", "Open QUIC connections, of clients and peers."),
+    ("sends_refused", 1, Counter, "refused_sends", "Sends of QUIC packets that the kernel refused."),
     ("redis_connections", 1, Gauge, "redis_connections", "Open Redis connections."),
     ("redis_blocked_clients", 1, Gauge, "redis_blocked_clients", "Redis clients that wait in a blocking command."),
     ("redis_commands", 1, Counter, "redis_commands", "Redis commands read."),

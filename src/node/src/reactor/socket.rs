@@ -118,6 +118,7 @@ impl Socket {
                 return has_relayed;
             }
             stats.trains_sent += 1;
+            stats.sends_refused = env.refused_sends();
             stats.sent_bytes += self.buffer.len() as u64;
         }
         true

@@ -341,6 +341,10 @@ impl Environment for CoreEnv {
         self.core.socket.transmit(transmit, payload)
     }
 
+    fn refused_sends(&self) -> u64 {
+        self.core.socket.refused_sends()
+    }
+
     fn is_port_closed(&self, addr: SocketAddr) -> Pin<Box<dyn Future<Output = bool> + '_>> {
         Box::pin(async move {
             let Ok(probe) = Probe::send(addr) else { return false };

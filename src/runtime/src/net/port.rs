@@ -158,6 +158,7 @@ pub struct CoreSocket {
     state: UdpSocketState,
     inbox: RefCell<Inbox>,
     blocked: Cell<bool>,
+    refused_sends: Cell<u64>,
     is_ipv6: bool,
 }
 
@@ -177,6 +178,7 @@ impl CoreSocket {
             state,
             inbox: RefCell::new(inbox),
             blocked: Cell::new(false),
+            refused_sends: Cell::new(0),
         })
     }
 
@@ -193,6 +195,11 @@ impl CoreSocket {
     /// Whether the last datagram offered found the send buffer full.
     pub fn send_blocked(&self) -> bool {
         self.blocked.get()
+    }
+
+    /// How many sends the kernel has refused. One that waits for room in the buffer is not among them.
+    pub fn refused_sends(&self) -> u64 {
+        self.refused_sends.get()
     }
 
     /// Whether datagrams wait in memory (not in the kernel).
@@ -277,7 +284,8 @@ impl CoreSocket {
                 let mut parts = payload.chunks(size * segments.max(1));
                 let first = parts.next().is_none_or(|part| self.send(transmit, part));
                 first && {
-                    parts.all(|part| self.send(transmit, part));
+                    let is_whole = parts.all(|part| self.send(transmit, part));
+                    self.refused_sends.update(|count| count + u64::from(!is_whole));
                     true
                 }
             }
@@ -309,6 +317,7 @@ impl CoreSocket {
                 Err(error) => {
                     // An unreachable peer or a datagram past the path's MTU: lost, as on any network.
                     tracing::trace!(%error, remote = %transmit.destination, "datagram not sent");
+                    self.refused_sends.update(|count| count + 1);
                     return true;
                 }
             }
@@ -364,5 +373,21 @@ mod tests {
         let mut buffer = [0; 16];
         let (len, from) = peer.recv_from(&mut buffer).unwrap();
         assert_eq!((&buffer[..len], from), (&b"pong"[..], at));
+    }
+
+    #[test]
+    fn a_refused_send_is_counted_and_not_offered_again() {
+        let port = open(([127, 0, 0, 1], 0).into(), 1, 1 << 20).unwrap();
+        let to_itself = Transmit {
+            remote: port.address,
+            local_ip: None,
+            ecn: 0,
+            segment_size: None,
+        };
+        let socket = CoreSocket::new(port.sockets.into_iter().next().unwrap()).unwrap();
+        for (len, refused) in [(1_200, 0), (TRAIN_MAX_BYTES, 1)] {
+            assert!(socket.transmit(&to_itself, &vec![0; len]));
+            assert_eq!(socket.refused_sends(), refused);
+        }
     }
 }
