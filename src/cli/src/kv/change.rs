@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 
 use super::bulk::Bulk;
 use super::output::{Output, Row, Stop, put_bytes};
-use super::{KeyOptions, WriteOptions, not_found};
+use super::{KeyOptions, WriteOptions, lookalike, not_found};
 use crate::connection::{Connection, positive_duration};
 use crate::{Exit, Failure, State};
 
@@ -25,7 +25,7 @@ const MIN_EXPIRES_AT_MS: u64 = 100_000_000_000;
     group = clap::ArgGroup::new("condition"),
     after_help = "Examples:\n  \
     generation kv put greeting 'hello, world'\n  \
-    generation kv put photo - < photo.jpg             # `-` reads standard input\n  \
+    generation kv put photo --stdin < photo.jpg       # or `-` as the value\n  \
     generation kv put session:7 alice --ttl 30m\n  \
     generation kv put session:7 bob --keep-ttl --previous\n  \
     generation kv put owner me --if-absent            # exit code 4 when it exists\n  \
@@ -35,8 +35,11 @@ const MIN_EXPIRES_AT_MS: u64 = 100_000_000_000;
 pub(super) struct Put {
     key: OsString,
     /// The value; `-` reads it from standard input.
-    #[arg(allow_hyphen_values = true)]
-    value: OsString,
+    #[arg(allow_hyphen_values = true, required_unless_present = "stdin")]
+    value: Option<OsString>,
+    /// Read the value from standard input.
+    #[arg(long, conflicts_with = "value")]
+    stdin: bool,
     /// Time until the entry expires, such as 30s or 1h 30m.
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     ttl: Option<Duration>,
@@ -182,7 +185,15 @@ fn flagged<R>(request: R, flag: bool, apply: impl FnOnce(R) -> R) -> R {
 impl Put {
     pub(super) async fn run(&self, connection: &Connection, json: bool, out: &mut Output) -> Result<Exit, Stop> {
         use generation_client::Put;
-        let (key, value) = (self.keys.key(&self.key)?, value(&self.value)?);
+        let key = self.keys.key(&self.key)?;
+        lookalike::check_condition(self.if_value.as_deref(), json);
+        let value = match &self.value {
+            Some(value) if value != "-" => {
+                lookalike::check_value(value, json);
+                value.clone().into_vec()
+            }
+            _ => read_value()?,
+        };
         let client = self.write.of(connection.connect_for_data().await?);
         let mut request = with(client.put(&key, value), self.ttl, Put::ttl);
         request = with(request, self.expires_at, Put::expires_at);
@@ -214,6 +225,7 @@ impl Delete {
             return self.by_prefix(connection, json, out).await;
         };
         let key = self.keys.key(key)?;
+        lookalike::check_condition(self.if_value.as_deref(), json);
         let client = self.write.of(connection.connect_for_data().await?);
         let mut request = with(client.delete(&key), self.if_version, Delete::if_version);
         request = with(
@@ -283,6 +295,7 @@ impl Touch {
     pub(super) async fn run(&self, connection: &Connection, json: bool, out: &mut Output) -> Result<Exit, Stop> {
         use generation_client::Touch;
         let key = self.keys.key(&self.key)?;
+        lookalike::check_condition(self.if_value.as_deref(), json);
         let client = self.write.of(connection.connect_for_data().await?);
         let mut request = with(client.touch(&key), self.ttl, Touch::ttl);
         request = with(request, self.expires_at, Touch::expires_at);
@@ -307,11 +320,8 @@ fn time(text: &str) -> Result<SystemTime, String> {
     }
 }
 
-/// The value of a `put`: the argument, or standard input, which is read no further than the longest possible value.
-fn value(argument: &OsString) -> Result<Vec<u8>, Failure> {
-    if argument != "-" {
-        return Ok(argument.clone().into_vec());
-    }
+/// Reads the value of a `put` from standard input, no further than the longest possible value.
+fn read_value() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     std::io::stdin()
         .lock()

@@ -10,6 +10,7 @@ mod collection;
 mod export;
 mod import;
 mod list;
+mod lookalike;
 mod output;
 pub(crate) mod progress;
 mod records;

@@ -446,3 +446,33 @@ fn a_watch_tells_what_happens_and_goes_on_where_it_was() {
     child.wait().unwrap();
     assert_eq!(node.kv(&["watch", "x", "--from", "nonsense"]).code, 2);
 }
+
+#[test]
+fn put_reads_standard_input_and_warns_of_a_value_that_looks_like_an_option() {
+    let node = Node::shared();
+    let key = "lookalike";
+    let put = node.kv_with_input(&["put", key, "--stdin"], b"new");
+    assert_eq!((put.code, put.stderr.as_str()), (0, ""));
+    assert_eq!(node.kv(&["put", key, "other", "--stdin"]).code, 2);
+    assert_eq!(node.kv(&["put", key]).code, 2);
+    assert_eq!(node.kv(&["get", key]).stdout, b"new");
+
+    let mut literal = generation(node.directory());
+    literal.env("GENERATION_CONFIG", node.config());
+    let put = Run::new(literal.args(["kv", "put", key, "--", "--stdin"]).output().unwrap());
+    assert_eq!((put.code, put.stderr.as_str()), (0, ""));
+    for (arguments, code, warns) in [
+        (&["put", key, "new", "--if-value", "--previous"][..], 4, true),
+        (&["touch", key, "--persist", "--if-value", "--json"], 4, true),
+        (&["delete", key, "--if-value", "--previous"], 4, true),
+        (&["delete", key, "--if-value=--stdin"], 0, false),
+        (&["put", key, "--file"], 0, true),
+    ] {
+        let run = node.kv(arguments);
+        assert_eq!(
+            (run.code, run.stderr.contains("warning")),
+            (code, warns),
+            "{arguments:?}: {run:?}"
+        );
+    }
+}
