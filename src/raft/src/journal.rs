@@ -10,7 +10,7 @@
 //!
 //! # What holds
 //! - **Group commit.** Everything that all replicas of the core asked for in one turn goes out as one frame. While that is being
-//!   written the next one gathers, and at most [`IN_FLIGHT`] are on their way.
+//!   written the next one gathers, and at most [`IN_FLIGHT`] are on their way. Only one is while [syncs queue](sync_queue) at the disk.
 //! - **Read your writes.** What was appended is readable when `append` returns; it is acknowledged when it is durable.
 //! - **Nothing is acknowledged after a failure.** After the first failed write or sync, callbacks that wait are kept and never
 //!   called, whatever is asked for later fails at once, and nothing is written any more ([`Journal::failure`]). Only a restart,
@@ -37,6 +37,7 @@ mod replay;
 mod slow_writes;
 mod span;
 mod store;
+mod sync_queue;
 #[cfg(test)]
 mod tests;
 mod write_times;
@@ -61,6 +62,7 @@ use openraft_rt::Oneshot as _;
 use self::flush::Flusher;
 use self::log::ShardLog;
 use self::slow_writes::SlowWrites;
+use self::sync_queue::SyncQueue;
 use self::write_times::WriteTimes;
 use self::zeroing::Zeroing;
 use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
@@ -254,6 +256,7 @@ struct State {
     /// The times that frames took to become durable.
     sync_times: Histogram,
     write_times: WriteTimes,
+    sync_queue: SyncQueue,
     slow_writes: SlowWrites,
     zeroing: Zeroing,
     /// When a segment file was last created.
@@ -685,6 +688,7 @@ impl State {
             slowest_write: Duration::ZERO,
             sync_times: Histogram::default(),
             write_times: WriteTimes::default(),
+            sync_queue: SyncQueue::default(),
             slow_writes: SlowWrites::default(),
             zeroing: Zeroing::default(),
             grown_at: None,

@@ -126,6 +126,7 @@ impl SimDisk {
                 Speed::Append(_, bytes) => (1, weather.write, bytes),
                 Speed::Sync => (2, weather.sync, 0),
             };
+            let sync_gap_micros = 1_000_000_u64.checked_div(weather.syncs_per_second);
             let transfer_micros = (appended * 1_000_000).checked_div(weather.append_bytes_per_second);
             let transfer = Duration::from_micros(transfer_micros.unwrap_or(0));
             let mut latency = weather.latency(shortest, &mut world.dice) + transfer;
@@ -135,6 +136,14 @@ impl SimDisk {
                 let free_at = &mut world.nodes[self.node].disk_free_at;
                 let start = free_at.map_or(world.now, |at| at.max(world.now));
                 latency += *free_at.insert(start + Duration::from_micros(micros)) - world.now;
+            }
+            if let Speed::Sync = speed
+                && let Some(micros) = sync_gap_micros
+            {
+                let free_at = &mut world.nodes[self.node].disk_free_at;
+                let start = free_at.map_or(world.now, |at| at.max(world.now));
+                *free_at = Some(start + Duration::from_micros(micros));
+                latency += start - world.now;
             }
             world.note(&[self.node as u64, kind, latency.as_nanos() as u64]);
             world.now + latency.max(Duration::from_nanos(1))

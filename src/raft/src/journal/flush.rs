@@ -165,7 +165,7 @@ fn next(journal: &Journal, has_elapsed: bool) -> Next {
         if let Some(segment) = journal.take_surplus(state) {
             return Next::Shrink(segment);
         }
-        if state.in_flight == IN_FLIGHT {
+        if state.in_flight >= state.sync_queue.frames_allowed() {
             return Next::Wait(None);
         }
         if state.queue.is_empty() {
@@ -491,6 +491,7 @@ async fn finish(journal: &Journal, write: Write) {
     state.slowest_write = state.slowest_write.max(took);
     state.sync_times.record(took, 1);
     state.write_times.record(began + took, took);
+    state.sync_queue.record(began, took, len);
     state.slow_writes.record(began + took, took, len);
     if state.failure.is_some() {
         return;

@@ -18,6 +18,8 @@ pub struct DiskWeather {
     pub append_bytes_per_second: u64,
     /// Bytes a second of all writes together; 0: no limit.
     pub write_bytes_per_second: u64,
+    /// Syncs that may begin in a second, over all cores; 0: no limit. Further ones queue.
+    pub syncs_per_second: u64,
     /// At most this many times longer, in percent; 0 makes operations complete in the order they began.
     pub jitter_percent: u64,
     /// Operations that stall, of 1,000.
@@ -47,6 +49,7 @@ impl Default for DiskWeather {
             sync: Duration::from_micros(100),
             append_bytes_per_second: 0,
             write_bytes_per_second: 0,
+            syncs_per_second: 0,
             jitter_percent: 100,
             stall_per_mille: 0,
             stall: Duration::ZERO,
