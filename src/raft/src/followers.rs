@@ -8,6 +8,7 @@ use std::task::Waker;
 
 use openraft_rt::Instant as _;
 
+use super::append_window::AppendWindow;
 use super::catch_up::{CatchUp, Reader, Transfer};
 use super::journal::LogObserver;
 use super::pauses::{Pauses, Rank};
@@ -20,6 +21,7 @@ const MAX_FAILURES: u32 = 2;
 /// One follower.
 pub(crate) struct Follower {
     pub(crate) place: Place,
+    pub(crate) window: AppendWindow,
     rank: Rc<Rank>,
     progressed: Cell<Option<CoreInstant>>,
     failures: Cell<u32>,
@@ -175,6 +177,7 @@ impl Followers {
         all.retain(|other, follower| *other == id || Rc::strong_count(follower) > 1);
         let new = || Follower {
             place,
+            window: AppendWindow::default(),
             rank: self.pauses.rank(place.node),
             progressed: Cell::new(None),
             failures: Cell::new(0),
@@ -195,6 +198,12 @@ impl Followers {
     /// The greatest value of `of` over the followers' places.
     pub(crate) fn max_of(&self, of: impl Fn(Place) -> usize) -> Option<usize> {
         self.all.borrow().values().map(|follower| of(follower.place)).max()
+    }
+
+    /// The largest [window](AppendWindow) of any follower, in bytes.
+    pub(crate) fn widest_window_bytes(&self) -> usize {
+        let widest = self.all.borrow().values().map(|follower| follower.window.bytes()).max();
+        widest.unwrap_or(AppendWindow::MIN_BYTES)
     }
 
     /// When a long append to a follower last made progress.

@@ -5,6 +5,7 @@
 //!
 //! Not here: what log entries mean (the engine), connections between nodes, which node holds which shard.
 
+mod append_window;
 pub mod audit;
 pub mod catch_up;
 mod followers;

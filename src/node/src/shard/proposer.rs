@@ -48,9 +48,6 @@ use crate::cluster::agreement::Agreement;
 const WINDOW_ENTRIES: usize = 64;
 const WINDOW_BYTES: usize = 4 << 20;
 
-/// The same for other entries. Behind more than this, an append would only wait for the follower's reply.
-const SMALL_WINDOW_BYTES: usize = 64 << 10;
-
 /// When to look again whether the log has caught up with the state, if nothing says so.
 const RETRY: Duration = Duration::from_millis(2);
 
@@ -557,7 +554,8 @@ impl<K> Proposer<K> {
         {
             self.waiting_since = Some(since);
             return None;
-        } else if !self.flights.is_empty() && !self.is_within(replica, SMALL_WINDOW_BYTES) {
+        } else if !self.flights.is_empty() && !self.is_within(replica, replica.pipelined_bytes()) {
+            // Its append would only wait for the follower's reply.
             return None;
         }
         if !replica.is_confirmed() {

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //! - The first append travels alone. Later ones follow each other without waiting for a reply, up to [`WINDOW_APPENDS`] and
-//!   [`WINDOW_BYTES`]. While the window is full on a long path, the next one is read, and grows to [`flight_bytes`](super::flight_bytes).
+//!   the bytes of the follower's [`AppendWindow`]. While the window is full on a long path, the next one is read, and grows to [`flight_bytes`](super::flight_bytes).
 //! - openraft is not asked for a second request until the first is accepted. That ends its backoff, but not a delay that has begun.
 //! - An append that was sent behind another may overtake it, or be lost. If it is refused or lost, the stream ends without an error, and
 //!   openraft begins the next from what has been accepted.
@@ -37,6 +37,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::input::{Input, Request, bytes_of, last_of};
 use super::{Asked, Delivery, MAX_DURATION, MIN_FLIGHT_BYTES, Route};
+use crate::append_window::AppendWindow;
 use crate::followers::Awaited;
 use crate::runtime::{CoreInstant, Runtime, Sleep};
 use crate::transport::Answer;
@@ -46,9 +47,8 @@ use crate::wire::{AppendReply, Malformed};
 /// The most bytes of an append beside its entries.
 const HEAD_BYTES: usize = 79;
 
-/// The most appends in flight, and the bytes in flight from which no other follows. A follower may delay a longer append.
+/// The most appends in flight.
 const WINDOW_APPENDS: usize = 8;
-const WINDOW_BYTES: usize = 64 << 10;
 
 /// A follower answers quickly while its appends take less than this.
 const QUICK: Duration = Duration::from_millis(5);
@@ -121,6 +121,10 @@ struct Flight<'s> {
     sent: CoreInstant,
     entries: usize,
     bytes: usize,
+    /// The bytes of the appends that were in flight when it was sent.
+    bytes_ahead: usize,
+    /// It ended with the log's last entry, so its follower was not catching up.
+    is_last: bool,
     /// Others were in flight when it was sent.
     is_behind: bool,
     /// It left as soon as its last entry was in the log.
@@ -212,6 +216,11 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         self.has_ended = !is_accepted;
         self.matched = flight.span.last;
         self.took = Some(now - flight.sent).filter(|took| is_accepted && flight.entries > 0 && *took < QUICK);
+        if is_accepted {
+            follower
+                .window
+                .measure(flight.bytes_ahead + flight.bytes, now - flight.sent);
+        }
         let is_large = flight.entries >= LARGE_ENTRIES || flight.bytes >= LARGE_BYTES;
         followers.set_prompt(follower, self.took.is_some() && !is_large);
         if is_accepted && flight.entries > 0 {
@@ -254,10 +263,20 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
     }
 
     fn has_room(&self) -> bool {
-        self.flights.is_empty()
-            || (self.matched.is_some()
-                && self.flights.len() < WINDOW_APPENDS
-                && self.flights.iter().map(|flight| flight.bytes).sum::<usize>() < WINDOW_BYTES)
+        let Some(newest) = self.flights.back() else {
+            return true;
+        };
+        // A follower that catches up is paced by the round trip.
+        let window_bytes = if newest.is_last {
+            self.route.follower.window.bytes()
+        } else {
+            AppendWindow::MIN_BYTES
+        };
+        self.matched.is_some() && self.flights.len() < WINDOW_APPENDS && self.bytes_in_flight() < window_bytes
+    }
+
+    fn bytes_in_flight(&self) -> usize {
+        self.flights.iter().map(|flight| flight.bytes).sum()
     }
 
     /// The wait before openraft is asked for more, if nothing that it may have is needed yet.
@@ -316,7 +335,11 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         }
         route.follower.note_told(committed_by(&rpc));
         (self.sent, self.commit, self.untold_since) = (span.last, None, None);
-        let is_light = self.took.is_some() && HEAD_BYTES + bytes <= MAX_DATAGRAM_PAYLOAD_BYTES;
+        let bytes_ahead = self.bytes_in_flight();
+        // Behind much else, a datagram would time out while the follower waits for what precedes it.
+        let is_light = self.took.is_some()
+            && bytes_ahead < AppendWindow::MIN_BYTES
+            && HEAD_BYTES + bytes <= MAX_DATAGRAM_PAYLOAD_BYTES;
         // Only a long path is worth reading ahead for.
         let flight_bytes = (!is_light).then(|| route.flight_bytes());
         self.ahead_bytes = flight_bytes.filter(|bytes| *bytes > MIN_FLIGHT_BYTES);
@@ -334,6 +357,8 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
             sent: now,
             entries,
             bytes,
+            bytes_ahead,
+            is_last,
             is_behind,
             is_fresh: is_last && route.followers.appended_at() == Some(now),
         });
@@ -390,6 +415,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Appending<'_, S> {
 impl<S> Drop for Appending<'_, S> {
     fn drop(&mut self) {
         self.route.follower.set_sending_since(None);
+        self.route.follower.window.reset();
         self.route.followers.set_prompt(&self.route.follower, false);
     }
 }

@@ -252,4 +252,9 @@ impl Replica {
             .filter(|bytes| *bytes > MIN_FLIGHT_BYTES)
             .map_or(0, |bytes| 2 * bytes)
     }
+
+    /// Bytes of entries in flight behind which another append would not be sent to the fastest follower.
+    pub fn pipelined_bytes(&self) -> usize {
+        self.0.followers.widest_window_bytes()
+    }
 }

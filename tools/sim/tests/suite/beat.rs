@@ -15,8 +15,12 @@ const ROUND_TRIP: Duration = Duration::from_micros(2_100);
 
 /// Three nodes with warm connections. Returns them with the leader of shard 0 first, and a lane to that.
 fn cluster(shards: u16) -> (Cluster, [usize; 3], Lane) {
+    cluster_with_cores(1, shards)
+}
+
+fn cluster_with_cores(cores: u16, shards: u16) -> (Cluster, [usize; 3], Lane) {
     let setup = NodeSetup {
-        cores: 1,
+        cores,
         shards,
         nodes: 3,
         replication: Some(replication(4 << 20, 8, 1 << 30)),
@@ -84,6 +88,52 @@ fn a_request_behind_another_takes_as_long_as_a_lone_one() {
         assert!(floor <= took && took < floor + MS / 4, "{took:?} for {floor:?}");
         succeeds(sim, lane, first);
     }
+}
+
+#[test]
+fn a_write_behind_a_large_one_does_not_wait_for_its_commit() {
+    let (mut cluster, _, lane) = cluster(1);
+    let (key, sim, large) = (&cluster.key(0, 0)[..], &mut cluster.sim, vec![1; 100_000]);
+    // The congestion windows grow.
+    (0..20).for_each(|_| drop(put(sim, lane, key, &large)));
+    sim.run_for(20 * MS);
+    let first = begin_put(sim, lane, key, &large);
+    sim.run_for(3 * MS / 2);
+    let (began, second) = (sim.now(), begin_put(sim, lane, key, b"small"));
+    succeeds(sim, lane, second);
+    let took = sim.now() - began;
+    assert!(took < ROUND_TRIP + MS + MS / 2, "{took:?}");
+    succeeds(sim, lane, first);
+}
+
+/// Each of four cores has a frame to write at all times, and the disks take one in a millisecond.
+#[test]
+fn cores_that_overrun_their_disk_keep_one_frame_in_flight_each() {
+    let (mut cluster, ..) = cluster_with_cores(4, 12);
+    let mut target = |shard| {
+        let leader = cluster.leader_of(shard);
+        (cluster.lane(leader), cluster.key(shard, 0))
+    };
+    let targets: Vec<_> = (0..12).map(&mut target).collect();
+    let sim = &mut cluster.sim;
+    for (lane, key) in targets.iter().cycle().take(48) {
+        put(sim, *lane, key, b"v");
+    }
+    (0..3).for_each(|node| sim.set_disk_weather(node, |disk| disk.syncs_per_second = 1_000));
+    let mut longest_queue = |count: usize| {
+        let mut longest = 0;
+        for (lane, key) in targets.iter().cycle().take(count) {
+            begin_put(sim, *lane, key, b"v");
+            sim.run_for(MS / 8);
+            let passed = sim.points_passed();
+            let written = passed[points::FRAME_WRITTEN] + passed[points::SEGMENT_OPENED];
+            longest = longest.max(written - passed[points::FRAME_SYNCED]);
+        }
+        longest
+    };
+    longest_queue(400);
+    let frames = longest_queue(400);
+    assert!((10..=12).contains(&frames), "{frames} frames at three disks");
 }
 
 #[test]
