@@ -4,6 +4,7 @@ mod ahead;
 mod catalog;
 mod changes;
 mod collections;
+mod committed;
 mod effects;
 mod fields;
 mod flush;
@@ -29,6 +30,7 @@ mod weights;
 
 use self::ahead::Ahead;
 use self::collections::{FREED_PER_ENTRY, Readers};
+use self::committed::Name;
 use self::long_units::{Hold, Long};
 use self::rules::{Delta, Rules};
 use self::undo::{Old, Stamp};
@@ -460,6 +462,7 @@ impl Shard {
     }
 
     /// [`Shard::get`] for many keys at once; `each` is called with the position of the key and its entry, in order of `keys`.
+    /// While the shard is ahead of its log, a key without a [`Shard::lookup_obstacle`] gets its committed entry.
     ///
     /// Buckets are asked for first, then entries, then the neighbours that a hit will write to, each before those of the keys in
     /// front have been used, so that the cache misses of a batch overlap: from some four keys on this is up to several times
@@ -503,8 +506,15 @@ impl Shard {
             self.store.prefetch_guessed(&next);
             for (place, ((key, &hash), guess)) in keys.iter().zip(hashes).zip(guesses).enumerate() {
                 let found = self.store.find_guessed(guess, hash, key.as_ref());
+                let position = number * GROUP + place;
+                if self.ahead.is_recording() && self.may_have_changed(hash, found) {
+                    let (database, key) = (self.store.database, key.as_ref());
+                    if self.get_committed(Name { database, hash, key }, found, |entry| each(position, entry)) {
+                        continue;
+                    }
+                }
                 let live = found.filter(|&entry| !self.has_expired(entry));
-                each(number * GROUP + place, self.count_lookup(live));
+                each(position, self.count_lookup(live));
             }
         }
     }

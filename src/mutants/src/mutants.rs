@@ -222,6 +222,16 @@ mutants! {
     EarlyReply = "early-reply",
     /// A key is reported absent although its removal is not committed.
     DirtyMiss = "dirty-miss",
+    /// A read of a key that several uncommitted entries have written gets the value before the newest of them.
+    NewestUndoRead = "newest-undo-read",
+    /// A read-only transaction reads only its first key from the committed state.
+    TransactionHalfRead = "transaction-half-read",
+    /// A read starts beside an unanswered write of its own pipeline.
+    ReadPassesOwnWrite = "read-passes-own-write",
+    /// A follower applies the entries of an append before the leader has committed them.
+    FollowerAheadOfCommit = "follower-ahead-of-commit",
+    /// A leader's watchers get the changes of an entry when it is proposed.
+    WatchAheadOfCommit = "watch-ahead-of-commit",
     /// Taking changes back leaves the oldest of them.
     UndoSkipped = "undo-skipped",
     /// A catalog stays although its log entry is taken back.

@@ -25,8 +25,9 @@ use crate::version::Version;
 struct Uncommitted {
     before: Before,
     state_hash: u128,
-    /// Both are empty while it is open.
-    store: Undo,
+    /// The size of its undo log, which the shard keeps. It is 0 while the entry is open.
+    undo_bytes: u64,
+    /// Empty while the entry is open.
     sessions: session::Undo,
 }
 
@@ -115,7 +116,7 @@ impl Machine {
         self.ahead.entries.push_back(Uncommitted {
             before: self.shard.begin_ahead(time_ms, store),
             state_hash,
-            store: Undo::default(),
+            undo_bytes: 0,
             sessions: session::Undo::default(),
         });
         self.ahead.is_open = true;
@@ -126,8 +127,8 @@ impl Machine {
         if std::mem::take(&mut self.ahead.is_open)
             && let Some(entry) = self.ahead.entries.back_mut()
         {
-            (entry.store, entry.sessions) = (self.shard.take_undo(), self.sessions.take_undo());
-            self.ahead.undo_bytes += entry.store.len_bytes();
+            (entry.undo_bytes, entry.sessions) = (self.shard.close_ahead(), self.sessions.take_undo());
+            self.ahead.undo_bytes += entry.undo_bytes;
         }
     }
 
@@ -147,11 +148,11 @@ impl Machine {
         let entries = &mut self.ahead.entries;
         assert!(entries.len() > usize::from(self.ahead.is_open), "no entry is closed");
         let Some(mut entry) = entries.pop_front() else { return };
-        self.ahead.undo_bytes -= entry.store.len_bytes();
+        self.ahead.undo_bytes -= entry.undo_bytes;
         let next = entries.front().map(|next| &next.before);
-        self.shard.commit_ahead(entry.before, &mut entry.store, next);
+        let store = self.shard.commit_ahead(entry.before, next);
         entry.sessions.clear();
-        self.ahead.spare = Some((entry.store, entry.sessions));
+        self.ahead.spare = Some((store, entry.sessions));
     }
 
     /// Takes back all entries that are not committed.
@@ -190,9 +191,8 @@ impl Machine {
         let Some(mut entry) = self.ahead.entries.pop_back() else {
             return;
         };
-        self.ahead.undo_bytes -= entry.store.len_bytes();
+        self.ahead.undo_bytes -= entry.undo_bytes;
         self.sessions.take_back(&mut entry.sessions);
-        self.shard.take_back(entry.before, &mut entry.store);
-        self.ahead.spare = Some((entry.store, entry.sessions));
+        self.ahead.spare = Some((self.shard.take_back(entry.before), entry.sessions));
     }
 }

@@ -1,9 +1,13 @@
 //! A leader's shard is *ahead* while it holds the changes of log entries that are not committed. This module says what may be read
-//! meanwhile, and takes an entry back. [`crate::machine`] keeps the entries in order.
+//! meanwhile, and takes an entry back. [`super::committed`] reads the strings that they have replaced. [`crate::machine`] keeps the entries in order.
+
+use std::collections::VecDeque;
 
 use super::Shard;
+use super::committed::ClosedUndo;
 use super::long_units::Long;
 use super::undo::Undo;
+use crate::arena::Ref;
 use crate::mutants::{Mutant, active};
 use crate::snapshot::Tolerated;
 
@@ -26,6 +30,10 @@ pub(super) struct Ahead {
     committed: Option<(u64, u64)>,
     /// The changes of the open entry. They are recorded only while the shard is ahead.
     pub(super) undo: Undo,
+    /// The changes of the closed entries, the oldest first.
+    closed: VecDeque<ClosedUndo>,
+    /// The last entry that has changed keys without a record of each: by a flush, or by a step of a move between shards.
+    unrecorded_until: u64,
     /// A bit for the hashes of the keys that uncommitted entries may have removed: lately, and before that.
     removed: [u64; FILTER_WORDS],
     has_removed: bool,
@@ -41,6 +49,8 @@ impl Default for Ahead {
         Self {
             committed: None,
             undo: Undo::default(),
+            closed: VecDeque::new(),
+            unrecorded_until: 0,
             removed: [0; _],
             has_removed: false,
             removed_before: [0; _],
@@ -67,8 +77,19 @@ impl Ahead {
         self.has_removed = true;
     }
 
-    /// Notes that any key may have been removed.
-    pub(super) fn note_flush(&mut self) {
+    /// The undo logs of the closed entries, if they say what each key that those have changed held in the committed state.
+    pub(super) fn searchable_logs(&self) -> Option<&VecDeque<ClosedUndo>> {
+        (self.unrecorded_until.max(self.long_ended) <= self.committed_index()?).then_some(&self.closed)
+    }
+
+    /// Notes that the entry at `index` locks or unlocks a key that moves between shards.
+    pub(super) const fn note_move(&mut self, index: u64) {
+        self.unrecorded_until = index;
+    }
+
+    /// Notes that the entry at `index` may have removed any key.
+    pub(super) fn note_flush(&mut self, index: u64) {
+        self.unrecorded_until = index;
         if !active(Mutant::FlushSeenEarly) {
             (self.removed, self.has_removed) = ([u64::MAX; _], true);
         }
@@ -128,16 +149,25 @@ impl Shard {
         if self.is_in_long_unit(database, key) || self.is_departing(database, key) {
             return Some(Obstacle::Locked);
         }
-        let (index, time_ms) = self.ahead.committed?;
+        let index = self.ahead.committed_index()?;
         let hash = self.hash_in(database, key);
-        let is_changed = if let Some(entry) = self.store.find_in(database, hash, key) {
+        let is_changed = self.may_have_changed(hash, self.store.find_in(database, hash, key));
+        (is_changed || self.ahead.long_ended > index).then_some(Obstacle::Uncommitted)
+    }
+
+    /// Whether an uncommitted entry may have changed the key with this hash, for which the store has the entry `found`.
+    #[inline]
+    pub(super) fn may_have_changed(&self, hash: u64, found: Option<Ref>) -> bool {
+        let Some((index, time_ms)) = self.ahead.committed else {
+            return false;
+        };
+        if let Some(entry) = found {
             let view = self.store.view(entry);
             view.version.index() > index || (view.expires_at_ms > time_ms && view.expires_at_ms <= self.time_ms)
         } else {
             let (word, bit) = filter_place(hash);
             (self.ahead.removed[word] | self.ahead.removed_before[word]) & bit != 0 && !active(Mutant::DirtyMiss)
-        };
-        (is_changed || self.ahead.long_ended > index).then_some(Obstacle::Uncommitted)
+        }
     }
 
     /// The databases of the open long unit, a bit for each, if there is one.
@@ -178,8 +208,19 @@ impl Shard {
         std::mem::take(&mut self.ahead.undo)
     }
 
-    /// Forgets how to take back the oldest uncommitted entry. `next` is what the shard was before the one after it, if there is one.
-    pub(crate) fn commit_ahead(&mut self, before: Before, undo: &mut Undo, next: Option<&Before>) {
+    /// Ends the entry that was begun last. Returns about the memory that is kept to take it back, in bytes.
+    pub(crate) fn close_ahead(&mut self) -> u64 {
+        let undo = self.take_undo();
+        let len_bytes = undo.len_bytes();
+        self.ahead.closed.push_back(ClosedUndo::new(undo));
+        len_bytes
+    }
+
+    /// Forgets how to take back the oldest closed entry. `next` is what the shard was before the one after it, if there is one.
+    /// Returns the entry's emptied undo log, for reuse.
+    pub(crate) fn commit_ahead(&mut self, before: Before, next: Option<&Before>) -> Undo {
+        let oldest = self.ahead.closed.pop_front();
+        let mut undo = oldest.expect("invariant: a closed entry has an undo log").into_undo();
         undo.clear(self.store.scrap());
         before
             .long
@@ -192,21 +233,25 @@ impl Shard {
             }
             None => self.level(),
         }
+        undo
     }
 
-    /// Takes back the newest uncommitted entry.
-    pub(crate) fn take_back(&mut self, before: Before, undo: &mut Undo) {
-        self.roll_back(undo, 0);
+    /// Takes back the newest entry, which must be closed. Returns its emptied undo log, for reuse.
+    pub(crate) fn take_back(&mut self, before: Before) -> Undo {
+        let newest = self.ahead.closed.pop_back();
+        let mut undo = newest.expect("invariant: a closed entry has an undo log").into_undo();
+        self.roll_back(&mut undo, 0);
         (self.index, self.time_ms, self.tolerated) = (before.index, before.time_ms, before.tolerated);
         self.position = u32::from(u16::MAX) + 1;
         self.set_long(before.long);
         if self.ahead.committed_index() == Some(self.index) {
             self.level();
         }
+        undo
     }
 
     fn level(&mut self) {
-        (self.ahead.committed, self.ahead.long_ended) = (None, 0);
+        (self.ahead.committed, self.ahead.long_ended, self.ahead.unrecorded_until) = (None, 0, 0);
         if std::mem::take(&mut self.ahead.has_removed) {
             self.ahead.removed = [0; _];
         }

@@ -68,7 +68,7 @@ impl Shard {
         if self.ahead.is_recording() {
             let record = self.ahead.undo.push((database, &[]), Old::Flushed, Stamp::default());
             record.extend(digest.to_le_bytes());
-            self.ahead.note_flush();
+            self.ahead.note_flush(self.index);
         }
         self.store.flush(first);
         self.wake_all_blocked();

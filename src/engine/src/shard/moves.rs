@@ -51,6 +51,7 @@ impl Shard {
         if self.ahead.is_recording() {
             let record = self.ahead.undo.push((0, &[]), Old::Moves, Stamp::default());
             self.moves.moves.encode(record);
+            self.ahead.note_move(self.index);
         }
         self.set_moves(bytes);
     }

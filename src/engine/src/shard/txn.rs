@@ -34,9 +34,11 @@ const SMALL_COPY_BYTES: usize = 4 << 10;
 
 impl Shard {
     /// Evaluates a transaction that writes nothing, at `now_ms` or shard time, whichever is later. Also returns an entry that it treated
-    /// as absent although shard time has not reached its expiry: a linearizable answer must wait until it has.
+    /// as absent although shard time has not reached its expiry: a linearizable answer must wait until it has. While the shard is
+    /// ahead of its log, a key without a [`Shard::lookup_obstacle`] has its committed entry.
     pub fn read_txn(&mut self, txn: &Txn<'_>, now_ms: u64) -> (Answer, Option<Victim>) {
         let mut draft = Draft::new(self, txn.into(), now_ms.max(self.time_ms), usize::MAX);
+        draft.reads_committed = true;
         let (writer, fault) = draft.run(txn.program);
         let (rows, due) = (draft.rows, draft.due);
         self.note_reads(&rows);
@@ -103,10 +105,9 @@ impl Shard {
     /// Counts the entries that were only read as used.
     pub(super) fn note_reads(&mut self, rows: &[Row<'_>]) {
         for row in rows.iter().filter(|row| row.changed.is_absent()) {
-            let live = row.stored.filter(|_| row.was_live);
             if row.is_read {
-                self.in_database(row.database, |shard| _ = shard.count_lookup(live));
-            } else if let Some(entry) = live {
+                self.count_read(row.database, row.was_live, row.stored);
+            } else if let Some(entry) = row.stored.filter(|_| row.was_live) {
                 self.store.touch(entry);
             }
         }

@@ -83,8 +83,8 @@ fn the_key_goes_with_its_last_field_and_an_uncommitted_expiry_is_taken_back() {
             let (expiry, ahead) = (sweep(&mut shard, now_ms)[0], shard.begin_ahead(now_ms, Undo::default()));
             shard.apply(&expiry);
             assert_eq!(fields(&shard), left);
-            let mut undo = shard.take_undo();
-            shard.take_back(ahead, &mut undo);
+            shard.close_ahead();
+            shard.take_back(ahead);
             shard.check();
             assert_eq!(shard.state_hash(), before);
         }

@@ -15,6 +15,7 @@ use crate::collection::pages::{FLAT_BYTES, Pages, Text, put_patch};
 use crate::command::Victim;
 use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
 use crate::mutants::{Mutant, active};
+use crate::shard::committed::{Committed, Name};
 use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
 use crate::version::Version;
 
@@ -28,6 +29,45 @@ pub(in crate::shard) struct Entry<'a> {
     pub(in crate::shard) version: Version,
     pub(in crate::shard) expires_at_ms: u64,
     pub(in crate::shard) pinned: bool,
+}
+
+impl Entry<'_> {
+    /// An entry of the store.
+    #[inline]
+    fn stored(shard: &Shard, entry: Ref) -> Self {
+        let view = shard.store.view(entry);
+        Self {
+            value: if view.is_collection {
+                Value::own(view.stored()[0], Size::of_stored(view.stored()))
+            } else {
+                Value::Stored
+            },
+            version: view.version,
+            expires_at_ms: view.expires_at_ms,
+            pinned: shard.store.is_pinned(entry),
+        }
+    }
+
+    /// A committed entry that the store no longer has. A short string is copied, and a long one shares its pages.
+    #[cold]
+    fn committed(committed: Committed<'_>) -> Option<Self> {
+        let Committed::String(text, stamp) = committed else {
+            return None;
+        };
+        Some(Self {
+            value: match text {
+                Text::Flat(string) => Value::new(string.to_vec()),
+                Text::Paged(pages) => Value::Patched(Box::new(Patched {
+                    pages: pages.clone(),
+                    origin: Origin::Own,
+                    patches: Vec::new(),
+                })),
+            },
+            version: stamp.version,
+            expires_at_ms: stamp.lifetime.expires_at_ms,
+            pinned: stamp.lifetime.is_pinned,
+        })
+    }
 }
 
 #[derive(Debug)]
@@ -152,6 +192,8 @@ pub(in crate::shard) struct Draft<'s, 'a> {
     shard: &'s Shard,
     bounds: Bounds,
     now_ms: u64,
+    /// It writes nothing, and reads the committed state of strings instead of the store's.
+    pub(in crate::shard) reads_committed: bool,
     /// The database of the next keys.
     pub(in crate::shard) database: u8,
     pub(in crate::shard) rows: Vec<Row<'a>>,
@@ -177,6 +219,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             shard,
             bounds,
             now_ms,
+            reads_committed: false,
             database: shard.store.database,
             rows: Vec::with_capacity(4),
             by_hash: BTreeSet::new(),
@@ -539,24 +582,18 @@ impl<'s, 'a> Draft<'s, 'a> {
             self.by_hash.insert((hash, self.rows.len()));
         }
         let stored = shard.store.find_in(database, hash, key);
-        let entry = stored.filter(|&entry| !shard.has_expired(entry)).and_then(|entry| {
-            let view = shard.store.view(entry);
-            let (version, expires_at_ms) = (view.version, view.expires_at_ms);
-            if expires_at_ms > shard.time_ms && expires_at_ms <= self.now_ms {
-                self.due = Some(Victim { hash, version });
-                return None;
-            }
-            Some(Entry {
-                value: if view.is_collection {
-                    Value::own(view.stored()[0], Size::of_stored(view.stored()))
-                } else {
-                    Value::Stored
-                },
-                version,
-                expires_at_ms,
-                pinned: shard.store.is_pinned(entry),
-            })
-        });
+        let reads_committed = self.reads_committed && (self.rows.is_empty() || !active(Mutant::TransactionHalfRead));
+        let committed = reads_committed.then(|| shard.committed_if_changed(Name { database, hash, key }, stored));
+        let mut entry = match committed.flatten() {
+            Some(committed) => Entry::committed(committed),
+            None => stored
+                .filter(|&entry| !shard.has_expired(entry))
+                .map(|entry| Entry::stored(shard, entry)),
+        };
+        let is_due = |entry: &mut Entry<'_>| entry.expires_at_ms > shard.time_ms && entry.expires_at_ms <= self.now_ms;
+        if let Some(Entry { version, .. }) = entry.take_if(is_due) {
+            self.due = Some(Victim { hash, version });
+        }
         let was_live = entry.is_some();
         self.rows.push(Row {
             database,

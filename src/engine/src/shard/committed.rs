@@ -1,0 +1,181 @@
+//! The committed value of a string that uncommitted log entries have changed, so that a read of it need not wait for their commit.
+//!
+//! A leader executes an entry before it is committed, and saves what it replaces in an [undo log](super::undo). The oldest record of
+//! a key in those logs therefore holds the key's committed value, version and lifetime.
+//!
+//! # Invariants
+//! - The answer is what the key would hold after a rewind. Where the logs cannot say that cheaply, there is no answer, and the read
+//!   waits: for collections, for an entry that is still open, and while a flush, a move between shards or the end of a long unit is
+//!   uncommitted.
+//! - Writes pay nothing for this. A log gets its index when a read first searches it.
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::OnceCell;
+
+use super::undo::{Earlier, Old, Stamp, Undo};
+use super::{EntryRef, Obstacle, Shard};
+use crate::arena::Ref;
+use crate::collection::pages::Text;
+use crate::config::DATABASES;
+use crate::entry::Form;
+use crate::mutants::{Mutant, active};
+
+/// A log of at most this many records is searched without an index.
+const FEW_RECORDS: usize = 16;
+
+/// The undo log of an entry that is closed and not committed.
+#[derive(Debug)]
+pub(super) struct ClosedUndo {
+    undo: Undo,
+    /// The key's hash and the position of each record, in ascending order.
+    index: OnceCell<Box<[(u64, usize)]>>,
+}
+
+impl ClosedUndo {
+    pub(super) const fn new(undo: Undo) -> Self {
+        Self {
+            undo,
+            index: OnceCell::new(),
+        }
+    }
+
+    pub(super) fn into_undo(self) -> Undo {
+        self.undo
+    }
+
+    /// The records of a key, the oldest first.
+    fn records_of<'a>(&'a self, shard: &Shard, name: Name<'_>) -> impl Iterator<Item = Earlier<'a>> {
+        let (unindexed, indexed) = if self.undo.len() <= FEW_RECORDS {
+            (0..self.undo.len(), &[][..])
+        } else {
+            let index = self.index.get_or_init(|| self.build_index(shard));
+            (0..0, &index[index.partition_point(|(hash, _)| *hash < name.hash)..])
+        };
+        let indexed = indexed.iter().take_while(move |(hash, _)| *hash == name.hash);
+        unindexed
+            .chain(indexed.map(|(_, place)| *place))
+            .map(|place| self.undo.get(place))
+            .filter(move |record| record.database == name.database && record.key == name.key)
+    }
+
+    fn build_index(&self, shard: &Shard) -> Box<[(u64, usize)]> {
+        let entry_of = |place| {
+            let record = self.undo.get(place);
+            (shard.hash_in(record.database, record.key), place)
+        };
+        let mut index: Box<[_]> = (0..self.undo.len()).map(entry_of).collect();
+        index.sort_unstable();
+        index
+    }
+}
+
+/// A key with its database and its hash.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Name<'k> {
+    pub(super) database: u8,
+    pub(super) hash: u64,
+    pub(super) key: &'k [u8],
+}
+
+/// What a key holds in the committed state.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Committed<'a> {
+    Absent,
+    String(Text<'a>, Stamp),
+}
+
+impl Shard {
+    /// What keeps [`Shard::get_batch`] and [`Shard::read_txn`] from reading a key, if anything does. Unlike other reads, they answer
+    /// with the committed value of a string that is being written.
+    pub fn lookup_obstacle(&self, database: u8, key: &[u8]) -> Option<Obstacle> {
+        self.obstacle(database, key).filter(|obstacle| {
+            let hash = self.hash_in(database, key);
+            *obstacle == Obstacle::Locked || self.committed(Name { database, hash, key }).is_none()
+        })
+    }
+
+    /// The committed state of a key, if the store's entry `found` may differ from it and the undo logs have it.
+    #[inline]
+    pub(super) fn committed_if_changed(&self, name: Name<'_>, found: Option<Ref>) -> Option<Committed<'_>> {
+        let is_changed = self.ahead.is_recording() && self.may_have_changed(name.hash, found);
+        (is_changed && !active(Mutant::EarlyReply)).then(|| self.committed(name))?
+    }
+
+    /// Passes the committed state of a key to `each`, and counts the lookup. Returns whether [there is one](Self::committed_if_changed).
+    #[inline(never)]
+    pub(super) fn get_committed(
+        &mut self,
+        name: Name<'_>,
+        found: Option<Ref>,
+        each: impl FnOnce(Option<EntryRef<'_>>),
+    ) -> bool {
+        let entry = match self.committed_if_changed(name, found) {
+            None => return false,
+            Some(Committed::Absent) => None,
+            Some(Committed::String(value, stamp)) => Some(EntryRef {
+                value,
+                is_collection: false,
+                version: stamp.version,
+                expires_at_ms: stamp.lifetime.expires_at_ms,
+            }),
+        };
+        let is_hit = entry.is_some();
+        each(entry);
+        self.count_read(name.database, is_hit, found);
+        true
+    }
+
+    /// Counts a hit or a miss. A hit is a use of the store's entry `found`, which may have replaced the one that was read.
+    pub(super) fn count_read(&mut self, database: u8, is_hit: bool, found: Option<Ref>) {
+        let counters = &mut self.by_database[usize::from(database % DATABASES)];
+        counters.hits += u64::from(is_hit);
+        counters.misses += u64::from(!is_hit);
+        if let Some(entry) = found.filter(|_| is_hit) {
+            self.store.touch(entry);
+        }
+    }
+
+    /// The committed state of a key, if it is absent or a string, and the undo logs are enough to say so.
+    #[inline(never)]
+    fn committed(&self, name: Name<'_>) -> Option<Committed<'_>> {
+        let logs = self.ahead.searchable_logs()?;
+        let skipped = if active(Mutant::NewestUndoRead) {
+            logs.len().saturating_sub(1)
+        } else {
+            0
+        };
+        // A change of only the lifetime saves no value, so a later record or the store has it.
+        let mut oldest = None;
+        for record in logs.iter().skip(skipped).flat_map(|log| log.records_of(self, name)) {
+            let stamp = *oldest.get_or_insert(record.stamp);
+            match record.old {
+                Old::Retimed => {}
+                Old::Absent => return Some(Committed::Absent),
+                Old::Whole(Form::String, _) => return self.unless_expired(Text::Flat(record.bytes), stamp),
+                Old::Paged { pages, .. } => return self.unless_expired(pages.text(), stamp),
+                Old::Whole(..) | Old::Spliced { .. } | Old::Flushed | Old::Catalog | Old::Moves => return None,
+            }
+        }
+        if self.ahead.undo.len() > 0 {
+            return None;
+        }
+        let Some(entry) = self.store.find_in(name.database, name.hash, name.key) else {
+            return Some(Committed::Absent);
+        };
+        let view = self.store.view(entry);
+        let stamp = oldest.unwrap_or_else(|| Stamp::of(&view));
+        (!view.is_collection && stamp.version.index() <= self.applied_index())
+            .then(|| self.unless_expired(view.value, stamp))?
+    }
+
+    /// A committed string, or its absence if it has expired. `None`: it expires by the time of an uncommitted entry.
+    fn unless_expired<'a>(&self, value: Text<'a>, stamp: Stamp) -> Option<Committed<'a>> {
+        let has_expired = |time_ms| (1..=time_ms).contains(&stamp.lifetime.expires_at_ms);
+        if has_expired(self.committed_time_ms()) {
+            return Some(Committed::Absent);
+        }
+        (!has_expired(self.time_ms)).then_some(Committed::String(value, stamp))
+    }
+}
