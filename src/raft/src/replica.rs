@@ -10,7 +10,7 @@
 //! | `config`, `lifecycle` | start, bootstrap, deferred elections, stop |
 //! | `status` | leader, term, membership and replication progress |
 //! | `proposals` | log entries and their outcomes |
-//! | `reads`, `read_batch`, `lease` | linearizable reads |
+//! | `reads`, `read_batch`, `lease`, `lag` | linearizable reads |
 //! | `campaign` | early elections after the leader's node has died |
 //! | `transfer` | leadership transfer |
 //! | `contact` | the last word from a leader, and which candidates that rules out |
@@ -27,6 +27,7 @@ pub(crate) mod audit_progress;
 mod campaign;
 mod config;
 mod contact;
+mod lag;
 mod lease;
 mod lifecycle;
 mod messages;
@@ -104,6 +105,7 @@ struct Inner {
     /// Appends that openraft has not answered yet.
     pending_appends: Cell<u32>,
     stall: stall::Stall,
+    lag: lag::Lag,
     append_order: AppendOrder,
     lease: Lease,
     read_batch: ReadBatch<Confirmed>,

@@ -4,8 +4,8 @@
 //! leader asks that for the read index. If the answer is no or is late, the round falls back to [`Replica::linearize`], which asks all. That
 //! path also serves other followers, new leaders and joint configurations.
 //!
-//! A leader's round may also ask for the promises that make a lease. When one lease is half over, all that have been used are renewed
-//! together, by rounds for which no read waits.
+//! A leader's round may also ask for the promises that make a lease. The leases that reads have needed lately are
+//! [renewed](renewals) together, by rounds for which no read waits.
 //!
 //! # Invariants
 //! - A round's request is sent after its reads have arrived, and names the shard, the follower and the leader's vote. The receiver confirms only
@@ -22,8 +22,10 @@
 //! reply to a follower:  for each round: u64 read index, or 0 if there is none
 //! ```
 
+mod renewals;
+
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -41,6 +43,7 @@ use generation_raft::transport::Transport;
 use generation_raft::types::{LeaderId, LogId, ReplicaId, Vote};
 use smallvec::SmallVec;
 
+use self::renewals::Renewals;
 use crate::shard::timing::Timeline;
 
 const ROUND_BYTES: usize = 26;
@@ -133,9 +136,7 @@ pub(crate) struct Confirmer {
     avoided_until: BTreeMap<u64, Instant>,
     /// The node that was last chosen where one follower is enough, and until when it is chosen without a comparison.
     nearest: Option<(u64, Instant)>,
-    /// The shards whose leases have been used since their last renewal, and whether one of those is due.
-    leased: BTreeSet<u16>,
-    is_renewal_due: bool,
+    renewals: Renewals,
 }
 
 impl Confirmer {
@@ -149,8 +150,7 @@ impl Confirmer {
             sent: Vec::new(),
             avoided_until: BTreeMap::new(),
             nearest: None,
-            leased: BTreeSet::new(),
-            is_renewal_due: false,
+            renewals: Renewals::default(),
         }
     }
 
@@ -163,6 +163,9 @@ impl Confirmer {
             .filter(|_| supports(Feature::ConfirmBatches))
         {
             let lessee = reads.wants_lease.then(|| reads.replica.clone());
+            if reads.wants_lease {
+                self.renewals.note_read(reads.shard, reads.started);
+            }
             self.ask_followers((reads.shard, reads.started), Some(reads), lessee, &quorum);
         } else if let Some((leader, node)) = reads
             .replica
@@ -185,14 +188,16 @@ impl Confirmer {
     }
 
     /// Notes that reads have relied on a shard's lease.
-    pub(super) fn note_lease(&mut self, shard: u16, lease: HeldLease) {
-        self.leased.insert(shard);
-        self.is_renewal_due |= lease.is_renewal_due;
+    pub(super) fn note_lease(&mut self, shard: u16, lease: HeldLease, now: Instant) {
+        self.renewals.note_read(shard, now);
+        if lease.is_renewal_due {
+            self.renewals.hasten(now);
+        }
     }
 
     #[cold]
     fn renew_leases(&mut self, now: Instant) {
-        for shard in std::mem::take(&mut self.leased) {
+        for shard in self.renewals.begin(now) {
             let replica = self.shards.replica(shard);
             if let Some(quorum) = replica.as_ref().and_then(Replica::read_quorum) {
                 self.ask_followers((shard, now), None, replica, &quorum);
@@ -284,7 +289,7 @@ impl Confirmer {
     /// Sends the rounds of this turn. A request that is lost is late.
     #[inline]
     pub(crate) fn flush(&mut self, now: Instant) {
-        if std::mem::take(&mut self.is_renewal_due) {
+        if self.renewals.is_due(now) {
             self.renew_leases(now);
         }
         while let Some((batch, request)) = self.unsent.pop() {
@@ -297,8 +302,12 @@ impl Confirmer {
         }
     }
 
-    /// Ends the rounds that are answered or late. `confirmed` gets each shard that has its result.
+    /// Renews the leases if that is due, and ends the rounds that are answered or late. `confirmed` gets each shard that has its result.
     pub(crate) fn poll(&mut self, now: Instant, mut confirmed: impl FnMut(u16)) {
+        if self.renewals.is_due(now) {
+            // A turn without requests does not flush.
+            self.flush(now);
+        }
         let mut place = 0;
         while let Some((batch, call)) = self.sent.get_mut(place) {
             // Replies arrive in the reactor's turn, before this.
@@ -326,7 +335,8 @@ impl Confirmer {
 
     /// When [`poll`](Self::poll) is due, at the latest.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.sent.iter().map(|(batch, _)| batch.hedge_at).min()
+        let hedges = self.sent.iter().map(|(batch, _)| batch.hedge_at);
+        hedges.chain(self.renewals.next()).min()
     }
 
     /// Counts one answer, which is the read index unless it is a refusal. Returns the shard if its reads may be served.
@@ -358,9 +368,9 @@ impl Confirmer {
             let unconfirmed = replica.machine().applied().filter(|_| active(Mutant::ReadUnconfirmed));
             let mut decided = confirmed.map(|(_, at)| at);
             let result = match (confirmed, unconfirmed) {
-                (Some((read_index, _)), _) => replica.catch_up(read_index).await,
+                (Some((read_index, _)), _) => replica.catch_up_promptly(read_index).await,
                 (None, Some(applied)) => Ok(applied),
-                (None, None) => replica.linearize_noting(|| decided = Some(current().now())).await,
+                (None, None) => replica.linearize_promptly(|| decided = Some(current().now())).await,
             };
             let now = current().now();
             reads.end(result, decided.unwrap_or(now), now);

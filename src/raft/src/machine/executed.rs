@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use generation_engine::machine::Machine;
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::queue::TakeFront as _;
 
 use super::{State, StateMachine};
@@ -29,6 +30,10 @@ impl StateMachine {
     pub fn note_executed(&self, entry: Bytes) -> u64 {
         let mut state = self.0.state.borrow_mut();
         state.executed.push_back(entry);
+        if active(Mutant::WatchAheadOfCommit) {
+            let index = state.machine.shard().current_index();
+            state.history.iter_mut().for_each(|history| history.show(index));
+        }
         state.machine.executed_index()
     }
 

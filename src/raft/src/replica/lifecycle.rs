@@ -209,6 +209,7 @@ impl Replica {
             is_deferred: Cell::new(defers),
             contact: LeaderContact::new(CoreInstant::now()),
             stall: super::stall::Stall::default(),
+            lag: super::lag::Lag::default(),
             pending_appends: Cell::new(0),
             append_order: AppendOrder::default(),
             lease: Lease::default(),

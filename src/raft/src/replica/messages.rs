@@ -102,7 +102,7 @@ impl Replica {
     }
 
     /// Appends a leader's entries, unless they have a gap or contradict what this replica has committed.
-    async fn append(&self, request: AppendEntriesRequest<Types>, is_long: bool) -> Option<AppendReply> {
+    async fn append(&self, mut request: AppendEntriesRequest<Types>, is_long: bool) -> Option<AppendReply> {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         // openraft checks this in debug builds only.
         let first = request.prev_log_id.map_or(0, |previous| previous.index.wrapping_add(1));
@@ -143,6 +143,9 @@ impl Replica {
             let _ = self.0.machine.reached(committed).await;
         }
         order.pass(&request, last_index);
+        if let Some(last) = request.entries.last().filter(|_| active(Mutant::FollowerAheadOfCommit)) {
+            request.leader_commit = Some(last.log_id);
+        }
         let response = self.0.raft.append_entries(request).await;
         pending.update(|count| count - 1);
         response.ok().map(AppendReply::from)

@@ -65,17 +65,23 @@ impl Replica {
     /// Waits until the local state includes every write that was acknowledged before this call, and returns the read index. A follower
     /// that does not catch up in time redirects to its leader.
     pub async fn linearize(&self) -> Confirmed {
-        self.linearize_noting(|| ()).await
+        self.catch_up(self.confirmed_index().await?).await
     }
 
-    /// Like [`Replica::linearize`], and calls `on_confirmed` when the read index is known.
-    pub async fn linearize_noting(&self, on_confirmed: impl FnOnce()) -> Confirmed {
-        if let Some(applied) = self.alone() {
-            return Ok(applied);
-        }
-        let confirmed = self.confirmation().await.map_err(|_| ReadError::Stopped)??;
+    /// [`Replica::linearize`] for reads that the leader could serve instead, so that a follower waits only
+    /// [briefly](Self::catch_up_promptly). It calls `on_confirmed` when the read index is known.
+    pub async fn linearize_promptly(&self, on_confirmed: impl FnOnce()) -> Confirmed {
+        let confirmed = self.confirmed_index().await?;
         on_confirmed();
-        self.catch_up(confirmed).await
+        self.catch_up_promptly(confirmed).await
+    }
+
+    /// The read index of a round that begins after this call.
+    async fn confirmed_index(&self) -> Confirmed {
+        match self.reads_alone() {
+            Some(applied) => Ok(applied),
+            None => self.confirmation().await.map_err(|_| ReadError::Stopped)?,
+        }
     }
 
     /// Waits until a read index is applied, and returns it.
@@ -91,7 +97,7 @@ impl Replica {
         Ok(confirmed)
     }
 
-    /// The last applied entry, if this replica is the only voter, leads, and has applied an entry of its term. It then reads without asking.
+    /// The last applied entry, if this replica is the only voter, leads, and has applied an entry of its term.
     pub fn alone(&self) -> Option<LogId> {
         let metrics = self.0.metrics.borrow_watched();
         // Both the effective and the committed membership must have one voter.
@@ -102,6 +108,12 @@ impl Replica {
             && one(&metrics.committed_membership_config);
         let applied = self.0.machine.applied()?;
         (alone && applied.leader_id == metrics.vote.leader_id).then_some(applied)
+    }
+
+    /// The last applied entry, if this replica is [alone](Self::alone) and no learner can have applied more. It then reads without asking.
+    pub fn reads_alone(&self) -> Option<LogId> {
+        self.alone()
+            .filter(|applied| applied.index >= self.0.announced_commit.get())
     }
 
     /// The quorum for a batched confirmation. `None` where only [`Replica::linearize`] works: on a follower, a new leader, a sole voter,

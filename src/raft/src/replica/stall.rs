@@ -25,6 +25,11 @@ impl Stall {
         self.sent.update(|known| sent.unwrap_or(known));
     }
 
+    /// The highest index that a leader has called committed.
+    pub(super) fn committed(&self) -> u64 {
+        self.committed.get()
+    }
+
     /// Whether it was behind at the same index at all calls of the last [`PATIENCE`]. `committed` is by its own log,
     /// and `is_appending` says that appends wait for an answer.
     pub(super) fn has_lasted(&self, now: Instant, applied: u64, committed: u64, is_appending: bool) -> bool {

@@ -655,7 +655,9 @@ impl Connection {
         while let Some(entry) = self.pipeline.get(seq)
             && matches!(entry.state, State::Held(_) | State::HeldProcedure(_))
             && self.pipeline.blocker(entry).is_none_or(|previous| {
-                let overlaps = entry.class == Class::Read && previous.class == Class::Read && !entry.is_alone;
+                let overlaps = entry.class == Class::Read
+                    && (previous.class == Class::Read || active(Mutant::ReadPassesOwnWrite))
+                    && !entry.is_alone;
                 overlaps && matches!(previous.state, State::Started)
             })
         {

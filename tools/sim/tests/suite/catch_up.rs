@@ -263,3 +263,24 @@ fn a_snapshot_that_the_majority_waits_for_is_not_paced() {
     let (paced, unpaced) = (duration(false), duration(true));
     assert!(unpaced < paced * 4 / 5, "{unpaced:?} against {paced:?}");
 }
+
+#[test]
+fn a_follower_that_catches_up_sends_reads_to_the_leader_and_serves_them_afterwards() {
+    let mut trial = Trial::with_absence(ROOMY, Durability::Sync);
+    trial.limit_link(2);
+    let (cluster, follower) = (&mut trial.cluster, trial.follower);
+    cluster.sim.start(follower);
+    let key = &0_usize.to_le_bytes();
+    let is_redirected =
+        |cluster: &mut Cluster| status(&cluster.call(follower, Operation::Get { key })) == Status::Moved;
+    cluster.sim.run_for(500 * MS);
+    cluster.within(1_000 * MS, is_redirected);
+    for _ in 0..10 {
+        cluster.sim.run_for(20 * MS);
+        let began = cluster.sim.now();
+        assert!(is_redirected(cluster) && cluster.sim.now() < began + 5 * MS);
+    }
+    cluster.within(30_000 * MS, |cluster| {
+        cluster.call(follower, Operation::Get { key }).body == VALUE
+    });
+}

@@ -103,6 +103,31 @@ fn steady_reads_renew_the_lease_in_the_background() {
 }
 
 #[test]
+fn sparse_reads_keep_the_lease_until_a_second_after_the_last() {
+    let (mut cluster, leader, followers) = leased();
+    for _ in 0..5 {
+        cluster.sim.run_for(900 * MS);
+        cluster.call(leader, GET);
+    }
+    assert_eq!(counts(&mut cluster, leader), [6, 1]);
+    let mut messages_after = |pause: Duration| {
+        let sent = |cluster: &Cluster| -> u64 {
+            let peers = cluster.sim.peers(leader, 0);
+            let to = |node: &usize| peers.stats(*node as u64 + 1).unwrap().messages_sent;
+            followers.iter().map(to).sum()
+        };
+        cluster.sim.run_for(pause);
+        let before = sent(&cluster);
+        cluster.sim.run_for(900 * MS);
+        sent(&cluster) - before
+    };
+    let (renewing, idle) = (messages_after(Duration::ZERO), messages_after(1_000 * MS));
+    assert!(idle + 15 < renewing, "{renewing} messages, then {idle}");
+    cluster.call(leader, GET);
+    assert_eq!(counts(&mut cluster, leader), [6, 2]);
+}
+
+#[test]
 fn commands_use_the_lease_of_their_database_and_transactions_do_not() {
     let (mut cluster, leader, _) = leased();
     let connection = redis::connect(&mut cluster.sim, leader);

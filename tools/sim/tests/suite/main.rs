@@ -11,6 +11,7 @@ mod catch_up;
 mod chains;
 mod changes;
 mod commands;
+mod committed_reads;
 mod common;
 mod databases;
 mod disk;

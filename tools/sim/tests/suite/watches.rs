@@ -432,3 +432,20 @@ fn watchers_miss_nothing_unsaid_whatever_goes_wrong() {
         "{changes} changes were told, {missing} times some were missing"
     );
 }
+
+#[test]
+fn a_watch_shows_no_write_that_the_next_read_at_the_leader_lacks() {
+    guards_against(Mutant::WatchAheadOfCommit, || {
+        let (mut cluster, nodes) = crate::in_place::cluster_with(|_| ());
+        let (lane, sim) = (cluster.lane(nodes[0]), &mut cluster.sim);
+        let watching = Watching::begin(sim, lane, b"", [place(0)]);
+        watching.until(sim, |told| !told.is_empty());
+        for node in nodes {
+            sim.set_disk_weather(node, |disk| disk.sync = Duration::from_millis(80));
+        }
+        let (key, value) = (b"{a}", b"new");
+        send(sim, lane, Operation::Put { key, value }, RequestOptions::default());
+        watching.until(sim, |told| told.iter().any(|change| change.value == value));
+        assert_eq!(get(sim, lane, key).unwrap(), value);
+    });
+}

@@ -44,7 +44,7 @@ impl Executor<'_> {
         let is_settled = |replica: &group::Replica| replica.machine().with(|machine| machine.shard().is_settled());
         if let Some(replica) = replica
             .as_ref()
-            .filter(|replica| replica.alone().is_some() && is_settled(replica))
+            .filter(|replica| replica.reads_alone().is_some() && is_settled(replica))
         {
             if !batch.keys.is_empty() {
                 self.look_up_at_once(shard, (group, replica), batch);
@@ -108,7 +108,7 @@ impl Executor<'_> {
                 let is_settled = state.is_settled();
                 let are_final = lookups().all(|(key, reader)| {
                     (self.databases.admits((shard, state), reader.database, key) || active(Mutant::LeaseKeptInSplit))
-                        && (is_settled || state.obstacle(reader.database, key).is_none())
+                        && (is_settled || state.lookup_obstacle(reader.database, key).is_none())
                 });
                 for (key, reader) in lookups().take_while(|_| are_final) {
                     group.samples.note(|| state.hash_in(reader.database, key));
@@ -125,7 +125,7 @@ impl Executor<'_> {
         self.serve(shard, group, reads, Freshness::AsAsked(0));
     }
 
-    /// Answers the lookups of a batch at a confirmed leader, which has their keys and no uncommitted change of them.
+    /// Answers the lookups of a batch at a confirmed leader, which has their keys and the committed value of each.
     fn look_up_at_once(&mut self, shard: u16, (group, replica): (&mut Group, &group::Replica), batch: &mut Batch<'_>) {
         let machine = replica.machine();
         machine.with(|machine| {
@@ -241,7 +241,10 @@ impl Executor<'_> {
     fn not_confirmed(&mut self, shard: u16, group: &mut Group, read: Read, error: ReadError) {
         let now = self.moment.now;
         let replica = group.replica();
-        if let Consistency::Stale { max_age_ms } = read.consistency {
+        let leader_serves = replica.as_ref().is_some_and(|replica| group.cannot_catch_up(replica));
+        if let Consistency::Stale { max_age_ms } = read.consistency
+            && !(leader_serves && matches!(error, ReadError::NotLeader(Some(_))))
+        {
             let applied = replica.as_ref().and_then(|replica| replica.machine().applied());
             let age = group.age(current().since_boot(), applied.map_or(0, |applied| applied.index));
             let serves = replica.is_some_and(|replica| replica.is_sound() && !replica.has_ended());

@@ -60,13 +60,13 @@ impl Group {
                 let is_recent = |at| age_at(**since_boot, at) <= NODE_SESSION_AGE;
                 let has_answered = databases.answered.index(self.shard) <= replica.machine().shard_index()
                     || active(Mutant::AcknowledgedIgnored);
-                if replica.alone().is_some()
+                if replica.reads_alone().is_some()
                     || (is_wanted && has_answered && self.reads.confirmed_at(applied).is_some_and(is_recent))
                 {
                     return Readiness::Now(read, 0);
                 }
                 read.consistency = Consistency::Linearizable;
-                self.reads.push(read);
+                return self.queue(now, &replica, read);
             }
             Consistency::Session { shard, epoch, index } => {
                 let own = replica.config().machine.epoch;
@@ -90,7 +90,7 @@ impl Group {
                 self.wait_for(&replica, now, index, read);
             }
             Consistency::Stale { max_age_ms } => {
-                if replica.alone().is_some() {
+                if replica.reads_alone().is_some() {
                     return Readiness::Now(read, 0);
                 }
                 // While a leader is reachable, asking it is worth a round trip, because its answer is newer than the last audit.
@@ -115,7 +115,7 @@ impl Group {
         let is_transaction =
             matches!(read.what, What::Txn(_) | What::Executed(_)) && read.consistency != Routing::SINGLE_COMMAND;
         read.consistency = Consistency::Linearizable;
-        if replica.alone().is_some() {
+        if replica.reads_alone().is_some() {
             return Readiness::Now(read, 0);
         }
         let may_lease = !is_transaction || self.context.agreement.leases.covers_transactions();
@@ -154,7 +154,7 @@ impl Group {
         };
         if lease.is_first_use || lease.is_renewal_due {
             self.context.quiescer.asked(self.shard, now);
-            self.context.confirmer.borrow_mut().note_lease(self.shard, lease);
+            self.context.confirmer.borrow_mut().note_lease(self.shard, lease, now);
         }
         true
     }
@@ -172,7 +172,7 @@ impl Group {
     #[cold]
     fn read_unconfirmed(&mut self, now: Instant, replica: &Replica, mut read: Read) -> Readiness {
         read.consistency = Consistency::Linearizable;
-        if replica.alone().is_some() {
+        if replica.reads_alone().is_some() {
             return Readiness::Now(read, 0);
         }
         match (&read.what, self.term_id()) {
@@ -203,9 +203,10 @@ impl Group {
         Readiness::Later
     }
 
-    /// Whether this is a follower whose disk would keep a read waiting.
-    fn cannot_catch_up(&self, replica: &Replica) -> bool {
-        self.context.leadership.fitness().disk.is_some() && self.redirector.is_led_elsewhere(replica)
+    /// Whether this is a follower that would keep a read waiting, because its disk is faulty or it is far behind.
+    pub(crate) fn cannot_catch_up(&self, replica: &Replica) -> bool {
+        (self.context.leadership.fitness().disk.is_some() || replica.is_lagging())
+            && self.redirector.is_led_elsewhere(replica)
     }
 
     /// Whether a majority of the replicas is unreachable, so that no leader can be asked.

@@ -1,4 +1,6 @@
-//! Reads that may be served, and would see what is not final: an uncommitted change, or the slot of a long unit.
+//! Reads that are confirmed but must wait, because they would see an uncommitted change or the slot of a long unit.
+//!
+//! Most reads of strings do not wait for a commit, because the engine has their [committed value](Shard::lookup_obstacle).
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,9 +22,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_millis(300);
 /// What keeps a read from being served, if anything does.
 pub(crate) fn obstacle(state: &Shard, read: &Read) -> Option<Obstacle> {
     let of_key = |key| state.obstacle(read.database, key);
+    let of_string = |key| state.lookup_obstacle(read.database, key);
     match &read.what {
-        What::Entry(key) => of_key(key),
-        What::Txn(body) | What::UnconfirmedTxn(body, _) => Program::parse(body)?.keys().filter_map(of_key).max(),
+        What::Entry(key) => of_string(key),
+        What::Txn(body) => Program::parse(body)?.keys().filter_map(of_string).max(),
+        // `WATCH` waits, because a version that is about to be replaced would only abort its block.
+        What::UnconfirmedTxn(body, _) => Program::parse(body)?.keys().filter_map(of_key).max(),
         What::Query(body) => Query::decode(body, &Limits::default())
             .ok()?
             .keys()
