@@ -58,6 +58,10 @@ struct Table {
 }
 
 impl Outages {
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().outages.is_empty()
+    }
+
     /// The error that a request is expected to get, and from when on that counts as known. `is_unreachable` says whether the nodes of the
     /// request's shard are down, in which case the outage of any shard applies.
     pub(super) fn expected(

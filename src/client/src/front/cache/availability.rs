@@ -10,6 +10,7 @@ use crate::core::error::Error;
 use crate::core::routing::Target;
 use crate::core::transaction::{Condition, Op};
 use crate::front::handle::Client;
+use crate::front::health::NodeHealth;
 use crate::front::lease::is_transient;
 use crate::front::outages::{Access, Probe, Scope};
 use crate::front::state::Inner;
@@ -17,6 +18,9 @@ use crate::front::transaction::execute_alone;
 
 /// The delay between two probes of an outage.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The time without an answer after which a node is suspected of sharing an outage.
+const SILENCE: Duration = Duration::from_secs(1);
 
 /// What [`Cache::get_or_load`](crate::cache::Cache::get_or_load) does if the cluster is unreachable, overloaded or full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -47,15 +51,16 @@ pub(super) async fn unless_known_to_fail<T>(
     request: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     let (inner, name) = (&client.inner, (client.database, key));
-    let shard = inner.route(client.database, key).shard;
-    let scope = Scope { shard, access, timeout };
-    let expected = || inner.outages.expected(&scope, name, || is_unreachable(inner, shard));
+    let scope = || Scope {
+        shard: inner.route(client.database, key).shard,
+        access: access.clone(),
+        timeout,
+    };
     let known = async {
-        while let Some((confirmed_at, error)) = expected() {
-            if confirmed_at <= Instant::now() {
-                return error;
-            }
-            sleep_until(confirmed_at).await;
+        if !inner.outages.is_empty()
+            && let Some(error) = confirmed(inner, scope(), name).await
+        {
+            return error;
         }
         pending().await
     };
@@ -67,21 +72,42 @@ pub(super) async fn unless_known_to_fail<T>(
     if let Err(error) = &result
         && is_transient(error)
     {
-        // The map may have arrived meanwhile.
-        let scope = Scope {
-            shard: inner.route(client.database, key).shard,
-            ..scope
-        };
-        if let Some(probe) = inner.outages.report(&scope, name, error) {
-            tokio::spawn(probe_until_available(Arc::downgrade(inner), scope, probe));
-        }
+        report(inner, scope(), name, error);
     }
     result
 }
 
-fn is_unreachable(inner: &Inner, shard: u16) -> bool {
-    let replicas: Vec<Target> = inner.read_routes().replicas(shard).collect();
-    replicas.iter().all(|replica| inner.health.of(replica.node).is_down())
+/// The error of an outage that concerns a request. It waits for the confirmation of one that is only suspected.
+async fn confirmed(inner: &Arc<Inner>, scope: Scope, name: (u8, &[u8])) -> Option<Error> {
+    let all_replicas = |holds: fn(&NodeHealth) -> bool| {
+        let replicas: Vec<Target> = inner.read_routes().replicas(scope.shard).collect();
+        replicas.iter().all(|replica| holds(&inner.health.of(replica.node)))
+    };
+    let expected = || {
+        inner
+            .outages
+            .expected(&scope, name, || all_replicas(NodeHealth::is_down))
+    };
+    // During another shard's outage, one whose replicas are silent is probed too. Each shard would otherwise cost a call its timeout.
+    let is_silent = || all_replicas(|node| !node.has_answered_within(SILENCE));
+    if expected().is_none()
+        && let Some((_, error)) = inner.outages.expected(&scope, name, is_silent)
+    {
+        report(inner, scope.clone(), name, &error);
+    }
+    loop {
+        let (confirmed_at, error) = expected()?;
+        if confirmed_at <= Instant::now() {
+            return Some(error);
+        }
+        sleep_until(confirmed_at).await;
+    }
+}
+
+fn report(inner: &Arc<Inner>, scope: Scope, name: (u8, &[u8]), error: &Error) {
+    if let Some(probe) = inner.outages.report(&scope, name, error) {
+        tokio::spawn(probe_until_available(Arc::downgrade(inner), scope, probe));
+    }
 }
 
 /// Holds the client only during a request, so that an outage does not keep a dropped client alive.
