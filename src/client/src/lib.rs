@@ -77,7 +77,7 @@
 //!
 //! The default feature `tokio` provides [`Client`], on tokio and quinn. With `default-features = false` only the sans-IO [`core`] remains,
 //! for the simulator and for other runtimes. `tokio-aws-lc-rs` replaces `tokio` in a program that uses rustls with aws-lc-rs instead of
-//! ring. `json` adds the codec `cache::Json`.
+//! ring. `json` adds the codec `cache::Json`, and `zstd` the codec `cache::Zstd`.
 
 #![forbid(unsafe_code)]
 

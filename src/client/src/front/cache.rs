@@ -19,6 +19,8 @@ mod availability;
 mod batch;
 mod claim;
 mod codec;
+#[cfg(feature = "zstd")]
+mod compression;
 mod error;
 mod expiry;
 mod load;
@@ -26,6 +28,8 @@ mod metrics;
 mod miss;
 mod store;
 mod stored;
+#[cfg(feature = "zstd")]
+mod training;
 mod typed;
 
 pub use availability::WhenUnavailable;
@@ -33,6 +37,8 @@ pub(super) use batch::Batch;
 #[cfg(feature = "json")]
 pub use codec::Json;
 pub use codec::{Codec, CodecError, Raw, Utf8};
+#[cfg(feature = "zstd")]
+pub use compression::{Dictionary, Zstd, ZstdError};
 pub use error::{CacheError, LoadError};
 pub use metrics::CacheMetrics;
 pub use typed::Cache;

@@ -111,6 +111,14 @@ impl<C: Codec> Cache<C> {
     }
 }
 
+#[cfg(feature = "zstd")]
+impl<C: Codec> Cache<cache::Zstd<C>> {
+    /// As [`crate::Cache::train_dictionary`].
+    pub fn train_dictionary(&self, max_bytes: usize) -> Result<cache::Dictionary, CacheError> {
+        self.run(self.request.train_dictionary(max_bytes))
+    }
+}
+
 impl<C> Clone for Cache<C> {
     fn clone(&self) -> Self {
         Self {

@@ -32,6 +32,10 @@ pub enum CacheError {
         /// The number of values that it returned.
         values: usize,
     },
+    /// No dictionary could be trained.
+    #[cfg(feature = "zstd")]
+    #[error(transparent)]
+    Dictionary(#[from] super::compression::ZstdError),
 }
 
 /// Why [`Cache::get_or_load`](crate::cache::Cache::get_or_load) failed.

@@ -71,8 +71,8 @@ impl Client {
 /// the key by any client, in any protocol, invalidates the load.
 #[must_use = "an option applies only to the cache that it returns"]
 pub struct Cache<C> {
-    store: Store,
-    codec: Arc<C>,
+    pub(super) store: Store,
+    pub(super) codec: Arc<C>,
     ttl_of: Option<Arc<dyn TtlOf<C>>>,
 }
 

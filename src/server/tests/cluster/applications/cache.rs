@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use generation_client::WatchEvent;
-use generation_client::cache::{CacheError, Json, Raw, Utf8};
+use generation_client::cache::{CacheError, Json, Raw, Utf8, Zstd};
 
 use super::{HOUR, Paused, builder, cache_of, connect, load, start_in_memory, until, waiter};
 
@@ -48,6 +48,35 @@ async fn values_are_typed_and_one_of_another_format_is_loaded_again() {
         client.cache::<Raw>("").invalidate_all().await.unwrap_err().code(),
         "invalid_argument"
     );
+}
+
+#[tokio::test]
+async fn a_dictionary_is_trained_from_stored_values_and_an_unknown_one_causes_a_load() {
+    let cluster = start_in_memory();
+    let client = connect(&cluster).await;
+    let text = |number: u32| {
+        format!(
+            "Product {number} is in stock, and is usually shipped within {} working days.",
+            number % 9
+        )
+    };
+    let plain = client.cache::<Zstd<Utf8>>("c:");
+    assert!(matches!(
+        plain.train_dictionary(1_024).await,
+        Err(CacheError::Dictionary(_))
+    ));
+    client
+        .multi_put((0..500).map(|number| (format!("c:{number}"), text(number))))
+        .await;
+
+    let dictionary = plain.train_dictionary(1_024).await.unwrap();
+    let cache = client.cache_with("c:", Zstd::new(Utf8).dictionary(dictionary));
+    assert_eq!(cache.get("7").await.unwrap(), Some(text(7)));
+    cache.put("new", &text(999)).await.unwrap();
+    assert!(client.get("c:new").await.unwrap().value().unwrap().len() < text(999).len() / 2);
+    assert_eq!(cache.get("new").await.unwrap(), Some(text(999)));
+    let loaded = plain.get_or_load("new", || async { Ok::<_, ()>(text(1)) });
+    assert_eq!(loaded.await.unwrap(), text(1));
 }
 
 #[tokio::test]
