@@ -8,7 +8,7 @@ use clap::builder::ArgPredicate;
 use clap::{Args, Parser, Subcommand};
 
 use crate::compare::Row;
-use crate::engine::{Mode, RunSettings};
+use crate::engine::{Mode, Part, RunSettings};
 use crate::floor::MAX_WRITE_BYTES;
 use crate::peers::{Durability, Kind, Reads};
 use crate::schedule::{Arrival, LatenessLimit};
@@ -227,7 +227,7 @@ pub struct WorkloadArgs {
     /// Operations and their weights: get, put, cas, incr, multiget
     #[arg(long, value_name = "MIX", default_value = "get=90,put=10")]
     pub mix: Mix,
-    /// A workload of YCSB. It changes the defaults to zipf:0.99 and values of 1000 bytes
+    /// A workload of YCSB. It changes the defaults to the distribution ycsb and values of 1000 bytes
     #[arg(long, conflicts_with_all = ["mix", "command", "transactions"])]
     pub preset: Option<Preset>,
     /// Send this Redis command instead of the mix, with the placeholders `__key__`, `__same_key__` and `__data__`. Repeatable
@@ -240,9 +240,9 @@ pub struct WorkloadArgs {
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
     pub keys: u64,
-    /// uniform, zipf:THETA, hotspot:KEYS:OPERATIONS or sequential
+    /// uniform, zipf:THETA, ycsb, hotspot:KEYS:OPERATIONS or sequential
     #[arg(long, value_name = "LAW", default_value = "uniform")]
-    #[arg(default_value_if("preset", ArgPredicate::IsPresent, "zipf:0.99"))]
+    #[arg(default_value_if("preset", ArgPredicate::IsPresent, "ycsb"))]
     pub distribution: KeyDistribution,
     /// Length of a key in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 16)]
@@ -409,6 +409,7 @@ impl LoadArgs {
             mode,
             connections: self.connections,
             threads: self.threads,
+            generator: Part::WHOLE,
             client_cpus: self.client_cpus.clone(),
             warmup: seconds(self.warmup),
             duration: seconds(self.seconds),
@@ -584,7 +585,7 @@ pub struct CompareArgs {
     /// Value sizes
     #[arg(long, value_name = "SIZES", default_value = "100")]
     pub value_size: SizeDistribution,
-    /// uniform, zipf:THETA, hotspot:KEYS:OPERATIONS or sequential
+    /// uniform, zipf:THETA, ycsb, hotspot:KEYS:OPERATIONS or sequential
     #[arg(long, value_name = "LAW", default_value = "uniform")]
     pub distribution: KeyDistribution,
     /// CPUs of the servers [default: the first]
@@ -599,6 +600,14 @@ pub struct CompareArgs {
     /// Extra arguments for `generation dev`, such as --generation-args=--shards=4
     #[arg(long, value_name = "ARGS", value_delimiter = ' ', allow_hyphen_values = true)]
     pub generation_args: Vec<String>,
+    /// Also measure Generation with these further arguments, in the same rounds, such as --variant=--shards=16. Repeatable
+    #[arg(
+        long,
+        value_name = "ARGS",
+        allow_hyphen_values = true,
+        conflicts_with = "without_generation"
+    )]
+    pub variant: Vec<String>,
     /// Durability of Generation [default: memory, like Redis and memcached; sync for
     /// snapshot, replicated, failover and restart]
     #[arg(long, value_name = "LEVEL")]

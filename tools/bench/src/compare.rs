@@ -2,21 +2,24 @@
 //!
 //! Every round runs the baseline first and last (A B C A'), and every second round in reverse, so that a
 //! drifting machine cannot favour one. Ratios are taken within a round; the spread of A'/A is the noise floor,
-//! below which a difference is said to be none.
+//! below which a difference is said to be none. Each row begins with a run of every server that is not measured.
+
+mod loading;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use loading::{count_keys, load, load_keys, load_with};
+
 use crate::BenchError;
 use crate::engine::{Mode, Progress, RunContext, RunSettings, run};
 use crate::peers::Server;
-use crate::result::{Finding, RunResult};
+use crate::result::{Finding, RunResult, Unit};
 use crate::schedule::Arrival;
 use crate::system::{Environment, Probe};
-use crate::target::Connector;
-use crate::workload::{Class, CommandTemplate, KeyDistribution, Mix, WorkloadSpec};
+use crate::workload::{Class, Mix, WorkloadSpec};
 
 /// One line of a comparison: operation, connections and depth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,12 +157,16 @@ pub struct CompareSettings {
     /// Operations a second of an open loop, in which a row's depth has no meaning. `None`: a closed loop.
     #[serde(default)]
     pub rate_per_s: Option<f64>,
+    /// The further arguments of each variant of the baseline. The variants follow it among the servers.
+    #[serde(default)]
+    pub variants: Vec<String>,
 }
 
 impl CompareSettings {
-    /// Runs of a comparison of `servers` servers: in each round of each row every server once, and the baseline again.
+    /// Runs of a comparison of `servers` servers: for each row one of every server to warm up, then in each round every server once, and
+    /// the baseline again.
     pub fn runs(&self, servers: usize) -> usize {
-        self.rows.len() * self.rounds * (servers + 1)
+        self.rows.len() * (servers + self.rounds * (servers + 1))
     }
 
     /// How long `runs` runs take, loading apart.
@@ -222,6 +229,9 @@ impl Footprint {
         self.after_bytes.saturating_sub(self.before_bytes) as f64 / self.held()
     }
 }
+
+/// The name of the finding with the bytes of journal files that a run has added.
+const JOURNAL_GROWTH: &str = "journal growth";
 
 /// A side that works for less of the time is not what limits a closed loop.
 const IDLE: f64 = 0.9;
@@ -335,7 +345,20 @@ impl RowResult {
             let median = Spread::of(same.map(|count| count.value))?.median;
             Some(Finding::new(&first.name, median, first.unit))
         };
-        found().next().into_iter().flatten().filter_map(median).collect()
+        let first = found().next().into_iter().flatten();
+        first
+            .filter(|count| count.unit == Unit::PerOperation)
+            .filter_map(median)
+            .collect()
+    }
+
+    /// The runs of the baseline, in the order in which they were made.
+    pub fn baseline_runs(&self) -> impl Iterator<Item = &RunResult> {
+        self.rounds.iter().enumerate().flat_map(|(number, round)| {
+            let mut both = [round.first(), round.last()];
+            both.rotate_left(number % 2);
+            both.into_iter().flatten()
+        })
     }
 
     /// Whether server `index` did in every run what was asked: one that refuses, or has lost keys, does less work for an operation.
@@ -347,13 +370,18 @@ impl RowResult {
     /// How many times better the baseline is than server `index` (above 1: the baseline wins), within each round; `None` where either did
     /// less than was asked.
     pub fn ratio(&self, index: usize, metric: Metric) -> Option<Spread> {
+        self.ratio_between(0, index, metric)
+    }
+
+    /// [`Self::ratio`] for server `own` in place of the baseline.
+    pub fn ratio_between(&self, own: usize, index: usize, metric: Metric) -> Option<Spread> {
         // The baseline runs first and last.
         let last = self.rounds.first()?.len().checked_sub(1)?;
-        if ![0, index, last].into_iter().all(|index| self.is_whole(index)) {
+        if ![0, own, index, last].into_iter().all(|index| self.is_whole(index)) {
             return None;
         }
         Spread::of(self.rounds.iter().filter_map(|round| {
-            let (ours, theirs) = (metric.in_round(round, 0)?, metric.in_round(round, index)?);
+            let (ours, theirs) = (metric.in_round(round, own)?, metric.in_round(round, index)?);
             Some(if metric.higher_is_better() {
                 ours / theirs
             } else {
@@ -364,10 +392,14 @@ impl RowResult {
 
     /// Whether there is no difference to server `index`: it is below the noise floor, or the rounds do not agree on who is better.
     pub fn within_noise(&self, index: usize, metric: Metric) -> bool {
-        self.ratio(index, metric).is_some_and(|Spread { min, median, max }| {
-            let change = median.max(1.0 / median) - 1.0;
-            change <= self.noise(metric).unwrap_or(0.0) || (min < 1.0 && max > 1.0)
-        })
+        self.ratio(index, metric)
+            .is_some_and(|ratio| self.is_noise(ratio, metric))
+    }
+
+    /// Whether a ratio of this row allows no verdict.
+    pub fn is_noise(&self, Spread { min, median, max }: Spread, metric: Metric) -> bool {
+        let change = median.max(1.0 / median) - 1.0;
+        change <= self.noise(metric).unwrap_or(0.0) || (min < 1.0 && max > 1.0)
     }
 
     /// Whether the generator was the bottleneck of most runs against server `index`.
@@ -418,6 +450,10 @@ impl RowResult {
         if failed > 0 {
             remarks.push(format!("{failed} operations failed"));
         }
+        let grew = |count: &Finding| count.name == JOURNAL_GROWTH && count.value > 0.0;
+        if runs().any(|run| run.findings.iter().any(grew)) {
+            remarks.push("its journals still grew, so the figures include the allocation of their files".to_owned());
+        }
         let misses: u64 = runs().map(|run| run.misses).sum();
         if misses > 0 {
             remarks.push(format!(
@@ -436,127 +472,6 @@ impl RowResult {
                 Some((last / first).max(first / last) - 1.0)
             })
             .max_by(f64::total_cmp)
-    }
-}
-
-/// Loads the data set into a server, by writes in batches, and tells what it costs in resident memory.
-pub fn load(
-    server: &Server,
-    workload: &WorkloadSpec,
-    client_cpus: &[usize],
-    read_back: bool,
-    stop: &AtomicBool,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<Option<Footprint>, BenchError> {
-    let before = server.probe().resident_bytes();
-    load_keys(server.connector(), workload, client_cpus, stop, progress)?;
-    let after = server.probe().resident_bytes();
-    let found = read_back
-        .then(|| count_keys(server.connector(), workload, client_cpus, stop, progress))
-        .transpose()?;
-    Ok(before.zip(after).map(|(before_bytes, after_bytes)| Footprint {
-        before_bytes,
-        after_bytes,
-        entries: workload.keys,
-        found,
-    }))
-}
-
-/// Writes every key of a workload once.
-pub fn load_keys(
-    connector: &dyn Connector,
-    workload: &WorkloadSpec,
-    client_cpus: &[usize],
-    stop: &AtomicBool,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<(), BenchError> {
-    load_with(None, connector, workload, client_cpus, stop, progress)
-}
-
-/// Sends `command`, or else a put, once for every key of a workload.
-pub fn load_with(
-    command: Option<&CommandTemplate>,
-    connector: &dyn Connector,
-    workload: &WorkloadSpec,
-    client_cpus: &[usize],
-    stop: &AtomicBool,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<(), BenchError> {
-    let mix = command.map_or(Mix::only(Class::Put), |_| Mix::NONE);
-    let result = every_key(mix, command, connector, workload, client_cpus, stop, progress)?;
-    if result.failed() > 0 {
-        return Err(BenchError::Load(format!(
-            "{} of {} writes failed: {:?}{}",
-            result.failed(),
-            workload.keys,
-            result.failures,
-            result
-                .first_refusal
-                .as_ref()
-                .map_or_else(String::new, |text| format!("; first error: {text}"))
-        )));
-    }
-    Ok(())
-}
-
-/// Reads every key of a workload once and counts those that are there.
-pub fn count_keys(
-    connector: &dyn Connector,
-    workload: &WorkloadSpec,
-    client_cpus: &[usize],
-    stop: &AtomicBool,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<u64, BenchError> {
-    Ok(every_key(
-        Mix::only(Class::Get),
-        None,
-        connector,
-        workload,
-        client_cpus,
-        stop,
-        progress,
-    )?
-    .hits)
-}
-
-/// Does one thing to every key, in batches.
-fn every_key(
-    mix: Mix,
-    command: Option<&CommandTemplate>,
-    connector: &dyn Connector,
-    workload: &WorkloadSpec,
-    client_cpus: &[usize],
-    stop: &AtomicBool,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<RunResult, BenchError> {
-    let spec = WorkloadSpec {
-        mix,
-        commands: command.into_iter().cloned().collect(),
-        read_modify_write: false,
-        distribution: KeyDistribution::Sequential,
-        refill: false,
-        trace: None,
-        ttl_ms: 0,
-        ..workload.clone()
-    };
-    let settings = RunSettings {
-        mode: Mode::Closed {
-            depth: 64,
-            window: false,
-        },
-        connections: 16,
-        client_cpus: client_cpus.to_vec(),
-        warmup: Duration::ZERO,
-        duration: Duration::from_hours(1),
-        operations: Some(spec.keys),
-        // Longer than a failover, or than the snapshots that a full journal waits for.
-        repeat_for: Duration::from_secs(30),
-        ..RunSettings::default()
-    };
-    let result = run(connector, &spec, &settings, RunContext::plain(stop, progress))?;
-    match result.error {
-        Some(error) => Err(BenchError::Load(error)),
-        None => Ok(result),
     }
 }
 
@@ -634,23 +549,40 @@ fn carry_out(
         }
         comparison.footprints.push(resident);
     }
-    let mut done = 0;
+    if settings
+        .rows
+        .iter()
+        .any(|row| matches!(row.class, Class::Put | Class::Incr))
+    {
+        for server in servers.iter().filter(|server| server.journals().is_some()) {
+            observer.step(&format!("filling the journals of {}", server.name()));
+            let mut progress = |progress| observer.progress(progress);
+            loading::fill_journals(server, &settings.workload, &settings.client_cpus, stop, &mut progress)?;
+        }
+    }
+    let mut runner = Runner {
+        servers,
+        settings: &settings,
+        stop,
+        observer,
+        done: 0,
+    };
     for row in &settings.rows {
+        let mut discarded = vec![None; servers.len()];
+        if !runner.run_each(*row, (0..servers.len()).collect(), &mut discarded)? {
+            return Ok(());
+        }
         comparison.rows.push(RowResult {
             row: *row,
             rounds: Vec::new(),
         });
         for round in 0..settings.rounds {
             let mut results: Vec<Option<RunResult>> = vec![None; servers.len() + 1];
-            let outcome = carry_out_round(
-                servers,
-                &settings,
-                (*row, round),
-                &mut done,
-                &mut results,
-                stop,
-                observer,
-            );
+            let mut order: Vec<usize> = (0..=servers.len()).collect();
+            if round % 2 == 1 {
+                order.reverse();
+            }
+            let outcome = runner.run_each(*row, order, &mut results);
             let results = results.into_iter().flatten();
             if matches!(outcome, Ok(true)) {
                 if let Some(measured) = comparison.rows.last_mut() {
@@ -663,86 +595,99 @@ fn carry_out(
                 if round > 0
                     && let Some(measured) = comparison.rows.last()
                 {
-                    observer.row(comparison, measured);
+                    runner.observer.row(comparison, measured);
                 }
                 return outcome.map(|_| ());
             }
         }
         if let Some(measured) = comparison.rows.last() {
-            observer.row(comparison, measured);
+            runner.observer.row(comparison, measured);
         }
     }
     Ok(())
 }
 
-/// One round of a row: every server once, and the baseline again. `false` when somebody stopped it; what was measured is in
-/// `results` in any case, at the server's place. `done` counts the runs of the whole comparison.
-fn carry_out_round(
-    servers: &[Server],
-    settings: &CompareSettings,
-    (row, round): (Row, usize),
-    done: &mut usize,
-    results: &mut [Option<RunResult>],
-    stop: &AtomicBool,
-    observer: &mut dyn Observer,
-) -> Result<bool, BenchError> {
-    let spec = WorkloadSpec {
-        mix: Mix::only(row.class),
-        ..settings.workload.clone()
-    };
-    let closed = Mode::Closed {
-        depth: row.depth,
-        window: false,
-    };
-    let run_settings = RunSettings {
-        mode: settings.rate_per_s.map_or(closed, |rate_per_s| Mode::Open {
-            rate_per_s,
-            arrival: Arrival::Poisson,
-        }),
-        connections: row.connections,
-        threads: 1,
-        client_cpus: settings.client_cpus.clone(),
-        warmup: settings.warmup,
-        duration: settings.duration,
-        spin: !settings.client_cpus.is_empty(),
-        ..RunSettings::default()
-    };
-    let mut order: Vec<usize> = (0..=servers.len()).collect();
-    if round % 2 == 1 {
-        order.reverse();
-    }
-    for position in order {
-        let server = &servers[position % servers.len()];
-        let runs = settings.runs(servers.len());
-        let left = settings.time_of(runs - *done).as_secs();
-        *done += 1;
-        observer.step(&format!(
-            "run {done} of {runs}, {}:{:02} left: {row}, {}",
-            left / 60,
-            left % 60,
-            server.name()
-        ));
-        let mut progress = |progress| observer.progress(progress);
-        let context = RunContext {
-            probe: Some(server.probe() as &dyn Probe),
-            ..RunContext::plain(stop, &mut progress)
+/// Makes the runs of a comparison, and counts them.
+struct Runner<'a> {
+    servers: &'a [Server],
+    settings: &'a CompareSettings,
+    stop: &'a AtomicBool,
+    observer: &'a mut dyn Observer,
+    done: usize,
+}
+
+impl Runner<'_> {
+    /// Runs a row on the servers at the positions in `order`; the one behind the last is the baseline again. `false` when somebody
+    /// stopped it. What was measured is in `results` in any case, at the server's position.
+    fn run_each(&mut self, row: Row, order: Vec<usize>, results: &mut [Option<RunResult>]) -> Result<bool, BenchError> {
+        let Self {
+            servers,
+            settings,
+            stop,
+            observer,
+            done,
+        } = self;
+        let spec = WorkloadSpec {
+            mix: Mix::only(row.class),
+            ..settings.workload.clone()
         };
-        let before = server.counts();
-        let mut result = run(server.connector(), &spec, &run_settings, context)?;
-        if let Some((before, after)) = before.zip(server.counts()) {
-            result.findings = after.per_operation_since(&before);
+        let closed = Mode::Closed {
+            depth: row.depth,
+            window: false,
+        };
+        let run_settings = RunSettings {
+            mode: settings.rate_per_s.map_or(closed, |rate_per_s| Mode::Open {
+                rate_per_s,
+                arrival: Arrival::Poisson,
+            }),
+            connections: row.connections,
+            threads: 1,
+            client_cpus: settings.client_cpus.clone(),
+            warmup: settings.warmup,
+            duration: settings.duration,
+            spin: !settings.client_cpus.is_empty(),
+            ..RunSettings::default()
+        };
+        for position in order {
+            let server = &servers[position % servers.len()];
+            let runs = settings.runs(servers.len());
+            let left = settings.time_of(runs - *done).as_secs();
+            *done += 1;
+            observer.step(&format!(
+                "run {done} of {runs}, {}:{:02} left: {row}, {}",
+                left / 60,
+                left % 60,
+                server.name()
+            ));
+            let mut progress = |progress| observer.progress(progress);
+            let context = RunContext {
+                probe: Some(server.probe() as &dyn Probe),
+                ..RunContext::plain(stop, &mut progress)
+            };
+            let (before, journals) = (server.counts(), server.journals());
+            let mut result = run(server.connector(), &spec, &run_settings, context)?;
+            if let Some((before, after)) = before.zip(server.counts()) {
+                result.findings = after.per_operation_since(&before);
+                result.findings.push(after.snapshots_since(&before));
+            }
+            if let Some((before, after)) = journals.zip(server.journals()) {
+                let grown_bytes = after.bytes.saturating_sub(before.bytes);
+                result
+                    .findings
+                    .push(Finding::new(JOURNAL_GROWTH, grown_bytes as f64, Unit::Bytes));
+            }
+            server.name().clone_into(&mut result.target);
+            let error = result.error.clone();
+            results[position] = Some(result);
+            if let Some(error) = error {
+                return Err(BenchError::Load(error));
+            }
+            if stop.load(Ordering::Relaxed) {
+                return Ok(false);
+            }
         }
-        server.name().clone_into(&mut result.target);
-        let error = result.error.clone();
-        results[position] = Some(result);
-        if let Some(error) = error {
-            return Err(BenchError::Load(error));
-        }
-        if stop.load(Ordering::Relaxed) {
-            return Ok(false);
-        }
+        Ok(true)
     }
-    Ok(true)
 }
 
 #[cfg(test)]
@@ -811,6 +756,7 @@ mod tests {
             run(5.0, 0),
             run(250.0, 0),
             run(1.0, 7),
+            run(20.0, 0),
             run(30.0, 0),
         ]];
         let comparison = Comparison {
@@ -825,8 +771,9 @@ mod tests {
                 server_cpus: Vec::new(),
                 read_back: false,
                 rate_per_s: None,
+                variants: Vec::new(),
             },
-            servers: ["ours", "cheap", "dear", "lossy"].map(str::to_owned).to_vec(),
+            servers: ["ours", "cheap", "dear", "lossy", "close"].map(str::to_owned).to_vec(),
             footprints: Vec::new(),
             rows: vec![RowResult {
                 row: Row::SINGLE[0],
@@ -838,13 +785,28 @@ mod tests {
         };
         let mut at_rate = comparison.clone();
         at_rate.settings.rate_per_s = Some(500.0);
+        let mut with_variant = comparison.clone();
+        with_variant.settings.variants.push("--shards=1".to_owned());
+        let text = crate::report::summary::markdown(&[("here".to_owned(), with_variant)]);
+        assert!(
+            text.contains("| here, --shards=1 | GET 50x64 | dear | 5.00 | 250 | 50.0 | 50.0–50.0 |"),
+            "{text}"
+        );
+        assert!(!text.contains("| cheap |"), "{text}");
+        let text = crate::report::table::row(&comparison, &comparison.rows[0]);
+        assert!(
+            text.contains("ours, run by run") && text.contains("| 20.0 µs | 30.0 µs |"),
+            "{text}"
+        );
         let comparisons = [("here".to_owned(), comparison), ("there".to_owned(), at_rate)];
         let chart = crate::report::summary::chart(&comparisons).unwrap();
-        assert_eq!(chart.matches(" against ").count(), 2, "{chart}");
+        assert_eq!(chart.matches(" against ").count(), 3, "{chart}");
+        assert_eq!(chart.matches("#D55E00").count(), 1, "one loss: {chart}");
         let text = crate::report::summary::markdown(&comparisons);
         for expected in [
             "| here | GET 50x64 | cheap | 25.0 | 5.00 | **0.20** | 0.20–0.20 | 50 % |",
             "| dear | 25.0 | 250 | 10.0 |",
+            "| close | 25.0 | 20.0 | 0.80, within the noise |",
             "| lossy | 25.0 | 1.00 | none: operations failed |",
             "| there | 500 GET a second | cheap |",
             "here: the comparison ended early",

@@ -163,7 +163,9 @@ impl Observer for Screen {
 fn workload(args: &cli::WorkloadArgs, thresholds: &[Threshold]) -> Result<WorkloadSpec, BenchError> {
     let spec = args.spec().map_err(BenchError::Settings)?;
     for threshold in thresholds {
-        threshold.validate(&spec).map_err(BenchError::Settings)?;
+        threshold
+            .validate(&spec)
+            .map_err(|message| BenchError::Settings(format!("--require {message}")))?;
     }
     Ok(spec)
 }
@@ -568,6 +570,7 @@ fn start_generation(
     args: &CompareArgs,
     name: &str,
     durability: Durability,
+    variant: &str,
     cpus: &[usize],
 ) -> Result<Server, BenchError> {
     let settings = DevSettings {
@@ -582,20 +585,57 @@ fn start_generation(
             Scenario::Restart => Some(args.files.clone().unwrap_or_else(std::env::temp_dir)),
             _ => args.files.clone(),
         },
-        arguments: args.generation_args.clone(),
+        arguments: args
+            .generation_args
+            .iter()
+            .cloned()
+            .chain(variant.split_whitespace().map(str::to_owned))
+            .collect(),
     };
     Ok(Server::start_generation_with(&settings, args.reads)?)
+}
+
+fn usual_durability(args: &CompareArgs) -> Durability {
+    args.durability.unwrap_or(args.scenario.default_durability())
+}
+
+/// Starts the baseline, its variants and the peers, in that order.
+fn start_all(
+    args: &CompareArgs,
+    kinds: &[Kind],
+    cpus: &[usize],
+    screen: &mut Screen,
+) -> Result<Vec<Server>, BenchError> {
+    let mut servers = Vec::new();
+    if !args.without_generation {
+        screen.step("starting generation");
+        servers.push(start(args, None, cpus)?);
+    }
+    for variant in &args.variant {
+        let name = format!("generation[{variant}]");
+        screen.step(&format!("starting {name}"));
+        servers.push(start_generation(args, &name, usual_durability(args), variant, cpus)?);
+    }
+    for kind in kinds {
+        screen.step(&format!("starting {}", kind.name()));
+        servers.push(start(args, Some(*kind), cpus)?);
+    }
+    if args.resp {
+        for server in &mut servers {
+            server.use_resp(args.rate_limit)?;
+        }
+    }
+    Ok(servers)
 }
 
 /// Starts one server of a comparison (`None`: generation, the baseline).
 fn start(args: &CompareArgs, kind: Option<Kind>, cpus: &[usize]) -> Result<Server, BenchError> {
     let files = args.files.as_deref();
-    let usual = args.durability.unwrap_or(args.scenario.default_durability());
     let Some(kind) = kind else {
-        return start_generation(args, "generation", usual, cpus);
+        return start_generation(args, "generation", usual_durability(args), "", cpus);
     };
     Ok(match kind.durability() {
-        Some(durability) => start_generation(args, kind.name(), durability, cpus)?,
+        Some(durability) => start_generation(args, kind.name(), durability, "", cpus)?,
         None if args.scenario.nodes() > 1 => Server::start_replicated(kind, cpus, files)?,
         None => Server::start(kind, cpus, args.memory, files)?,
     })
@@ -620,6 +660,10 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         args.scenario,
         Scenario::Snapshot | Scenario::Failover | Scenario::Restart
     ) {
+        if !args.variant.is_empty() {
+            let message = "--variant needs the scenario single, footprint or replicated";
+            return Err(BenchError::Settings(message.to_owned()));
+        }
         return act_all(args, &workload, &kinds, stop);
     }
     let environment = Environment::capture();
@@ -641,24 +685,16 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         server_cpus: server_cpus.clone(),
         read_back: args.scenario == Scenario::Footprint,
         rate_per_s: args.rate,
+        variants: args.variant.clone(),
     };
     let mut screen = Screen::new(args.output.quiet);
-    let mut servers = Vec::new();
-    let baseline = (!args.without_generation).then_some(None);
-    for kind in baseline.into_iter().chain(kinds.into_iter().map(Some)) {
-        screen.step(&format!("starting {}", kind.map_or("generation", Kind::name)));
-        let mut server = start(args, kind, &server_cpus)?;
-        if args.resp {
-            server.use_resp(args.rate_limit)?;
-        }
-        servers.push(server);
-    }
+    let servers = start_all(args, &kinds, &server_cpus, &mut screen)?;
     let runs = settings.runs(servers.len());
     if runs > 0 && !args.output.quiet {
         let seconds = settings.time_of(runs).as_secs();
         screen.bar.suspend(|| {
             errln!(
-                "{} rows x {} rounds x {} servers, plus an A/A run: {runs} runs, about {} min {} s plus loading",
+                "{} rows x {} rounds x {} servers, plus warm-up and A/A runs: {runs} runs, about {} min {} s plus loading",
                 settings.rows.len(),
                 settings.rounds,
                 servers.len(),

@@ -4,7 +4,7 @@
 //! generators' clocks. One generator that fell behind or failed makes the whole result invalid.
 
 use crate::result::{IntervalResult, RunResult};
-use crate::settings::Mode;
+use crate::settings::{Mode, Part};
 
 /// Merges results; `None` if there are none. The load of the generators is that of the busiest.
 pub fn merge(results: impl IntoIterator<Item = RunResult>) -> Option<RunResult> {
@@ -19,6 +19,7 @@ fn add(mut all: RunResult, part: RunResult) -> RunResult {
     }
     all.settings.connections += part.settings.connections;
     all.settings.threads += part.settings.threads;
+    all.settings.generator = Part::WHOLE;
     let cpu_us = |run: &RunResult| run.client_cpu_us_per_operation * run.operations as f64;
     all.client_cpu_us_per_operation = (cpu_us(&all) + cpu_us(&part)) / (all.operations + part.operations).max(1) as f64;
     // Each generator has divided the server's time by its own operations only.
@@ -33,6 +34,7 @@ fn add(mut all: RunResult, part: RunResult) -> RunResult {
     all.measured_s = all.measured_s.max(part.measured_s);
     all.operations += part.operations;
     all.rate_per_s += part.rate_per_s;
+    all.sent += part.sent;
     all.completed += part.completed;
     all.unfinished += part.unfinished;
     all.unsent += part.unsent;

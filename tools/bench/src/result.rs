@@ -48,6 +48,10 @@ pub struct RunResult {
     pub operations: u64,
     /// Of these, a second.
     pub rate_per_s: f64,
+    /// Operations that were in flight at the end of the warm-up, or sent later. With `unsent`, it equals `completed` plus the failures.
+    /// Reports of release 0.6 and earlier lack it.
+    #[serde(default)]
+    pub sent: u64,
     /// Operations that ended well, those after the measured time included.
     pub completed: u64,
     /// Failures by kind.
@@ -120,6 +124,7 @@ impl RunResult {
             measured_s: 0.0,
             operations: 0,
             rate_per_s: 0.0,
+            sent: 0,
             completed: 0,
             failures: BTreeMap::new(),
             unfinished: 0,

@@ -9,6 +9,8 @@ use rand::rngs::SmallRng;
 use rand_distr::{Distribution, Exp1};
 use serde::{Deserialize, Serialize};
 
+use crate::settings::Part;
+
 /// How the gaps between arrivals are distributed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -45,6 +47,26 @@ impl Schedule {
             next_ns: start_ns as f64,
             rng: SmallRng::seed_from_u64(seed ^ ARRIVALS),
         }
+    }
+
+    /// The arrivals of one of several threads, each at `rate_per_s`, which together form one process of the same kind.
+    ///
+    /// # Panics
+    /// As [`Self::new`].
+    pub fn of_stream(arrival: Arrival, rate_per_s: f64, start_ns: u64, seed: u64, stream: Part) -> Self {
+        let mut schedule = Self::new(arrival, rate_per_s, start_ns, stream.seed(seed));
+        match arrival {
+            // Threads start at different moments, so their turns are counted from the zero of the run's clock.
+            Arrival::Constant => {
+                let turn = stream.index as f64 / stream.count as f64;
+                schedule.next_ns = ((schedule.next_ns / schedule.gap_ns - turn).ceil() + turn) * schedule.gap_ns;
+            }
+            // Otherwise all threads would send at their start.
+            Arrival::Poisson => {
+                schedule.pop_ns();
+            }
+        }
+        schedule
     }
 
     /// The intended time of the next operation.
@@ -216,5 +238,26 @@ mod tests {
         }
         assert_eq!(lateness.late, 11);
         assert!(lateness.verdict(&limit).expect("a verdict").contains("fell behind"));
+    }
+
+    /// The gaps between the arrivals of four threads that start at different times, each at 250 a second.
+    fn gaps_of_four_threads(arrival: Arrival) -> Vec<f64> {
+        let mut all_ns = Vec::new();
+        for index in 0..4 {
+            let mut schedule =
+                Schedule::of_stream(arrival, 250.0, 1 + 70_000 * index as u64, 0, Part { index, count: 4 });
+            all_ns.extend(std::iter::repeat_with(|| schedule.pop_ns()).take_while(|due_ns| *due_ns < 100_000_000_000));
+        }
+        all_ns.sort_unstable();
+        all_ns.windows(2).map(|pair| (pair[1] - pair[0]) as f64).collect()
+    }
+
+    #[test]
+    fn the_arrivals_of_several_threads_form_one_process() {
+        let gaps = gaps_of_four_threads(Arrival::Constant);
+        assert!(gaps.iter().all(|gap| (gap - 1e6).abs() < 2.0), "{:?}", &gaps[..8]);
+        let gaps = gaps_of_four_threads(Arrival::Poisson);
+        let longer = gaps.iter().filter(|gap| **gap > 1e6).count() as f64 / gaps.len() as f64;
+        assert!((longer - (-1.0_f64).exp()).abs() < 0.01, "{longer}");
     }
 }

@@ -37,6 +37,32 @@ impl std::fmt::Display for Mode {
     }
 }
 
+/// One of several equal parts of a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    /// Its position, below `count`.
+    pub index: usize,
+    /// The number of parts.
+    pub count: usize,
+}
+
+impl Part {
+    /// The only part.
+    pub const WHOLE: Self = Self { index: 0, count: 1 };
+
+    /// A seed for this part that is unrelated to those of the other parts, and to those of neighbouring seeds. The first keeps `seed`.
+    pub const fn seed(self, seed: u64) -> u64 {
+        // Not a multiple of the golden ratio, by which `seed_from_u64` steps: the states of two parts would overlap.
+        seed ^ (self.index as u64).wrapping_mul(0xd134_2543_de82_ef95)
+    }
+}
+
+impl Default for Part {
+    fn default() -> Self {
+        Self::WHOLE
+    }
+}
+
 /// How a run is carried out.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RunSettings {
@@ -46,6 +72,9 @@ pub struct RunSettings {
     pub connections: usize,
     /// Generator threads.
     pub threads: usize,
+    /// This generator's place among several that run together with the same settings. They take turns in scans, traces and arrivals.
+    #[serde(default)]
+    pub generator: Part,
     /// CPUs the generator threads are pinned to, in turn; empty = not pinned.
     pub client_cpus: Vec<usize>,
     /// Time before measuring starts.
@@ -82,6 +111,7 @@ impl Default for RunSettings {
             },
             connections: 8,
             threads: 1,
+            generator: Part::WHOLE,
             client_cpus: Vec::new(),
             warmup: Duration::from_secs(1),
             duration: Duration::from_secs(10),
@@ -98,8 +128,19 @@ impl Default for RunSettings {
 }
 
 impl RunSettings {
+    /// A thread's place among the threads of all generators.
+    pub const fn stream_of(&self, thread: usize) -> Part {
+        Part {
+            index: self.generator.index * self.threads + thread,
+            count: self.generator.count * self.threads,
+        }
+    }
+
     /// Checks every bound.
     pub fn validate(&self) -> Result<(), String> {
+        if self.generator.index >= self.generator.count {
+            return Err("a generator's index must be below the number of generators".to_owned());
+        }
         if self.threads == 0 || self.threads > 1_024 {
             return Err("--threads must be 1 to 1024".to_owned());
         }

@@ -161,12 +161,16 @@ pub fn sweep(
     each: impl FnMut(&RunResult, Verdict),
 ) -> Result<Found, BenchError> {
     let SweepContext { stop, probe, progress } = context;
+    let mut spec = spec.clone();
     let measure = |settings: &RunSettings| {
         let context = RunContext {
             probe,
             ..RunContext::plain(stop, &mut *progress)
         };
-        run(connector, spec, settings, context)
+        let result = run(connector, &spec, settings, context);
+        // With the same seed, a step would ask for the very keys that the last one has brought into a cache.
+        spec.seed = spec.seed.wrapping_add(1);
+        result
     };
     sweep_with(measure, settings, sweep, stop, each)
 }

@@ -5,13 +5,18 @@ use std::cmp::Ordering;
 use crate::measurement::Distribution;
 use crate::report::table::time;
 use crate::result::{RunResult, ThresholdResult};
+use crate::target::Failure;
 use crate::workload::{Class, CommandTemplate, WorkloadSpec};
 
 #[derive(Clone, Debug, PartialEq)]
 enum Figure {
-    Latency { operation: Option<String>, quantile: f64 },
-    FailedCount,
-    FailedPercent,
+    Latency {
+        operation: Option<String>,
+        quantile: f64,
+    },
+    /// Failures of one kind, or of all.
+    FailedCount(Option<Failure>),
+    FailedPercent(Option<Failure>),
     HitPercent,
     Rate,
 }
@@ -40,9 +45,12 @@ impl std::str::FromStr for Threshold {
                 .filter(|number| (0.0..=max).contains(number))
                 .ok_or(FORM)
         };
-        let (figure, limit) = match (name.to_lowercase().as_str(), limit.strip_suffix('%')) {
-            ("failed", None) => (Figure::FailedCount, number(limit, f64::MAX)?),
-            ("failed", Some(percent)) => (Figure::FailedPercent, number(percent, 100.0)?),
+        let name = name.to_lowercase();
+        let kind = Failure::ALL.into_iter().find(|kind| kind.name() == name);
+        let is_failure = name == "failed" || kind.is_some();
+        let (figure, limit) = match (name.as_str(), limit.strip_suffix('%')) {
+            (_, None) if is_failure => (Figure::FailedCount(kind), number(limit, f64::MAX)?),
+            (_, Some(percent)) if is_failure => (Figure::FailedPercent(kind), number(percent, 100.0)?),
             ("hits", Some(percent)) => (Figure::HitPercent, number(percent, 100.0)?),
             ("rate", None) => (Figure::Rate, number(limit, f64::MAX)?),
             (name, _) => {
@@ -79,6 +87,12 @@ impl std::str::FromStr for Threshold {
     }
 }
 
+impl std::fmt::Display for Threshold {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
 impl Threshold {
     /// Checks that the workload has the operation that the threshold names.
     pub fn validate(&self, spec: &WorkloadSpec) -> Result<(), String> {
@@ -95,7 +109,7 @@ impl Threshold {
             return Ok(());
         }
         Err(format!(
-            "--require {}: the workload has no {operation}, only {}",
+            "{}: the workload has no {operation}, only {}",
             self.text,
             names.join(", ")
         ))
@@ -109,6 +123,10 @@ impl Threshold {
                 (percent, format!("{percent:.3} %"))
             })
         };
+        let failed = |kind: &Option<Failure>| match kind {
+            Some(kind) => result.failures.get(kind.name()).copied().unwrap_or(0),
+            None => result.failed(),
+        };
         let measured = match &self.figure {
             Figure::Latency { operation, quantile } => {
                 let classes = result.classes.iter().filter(|class| {
@@ -119,10 +137,10 @@ impl Threshold {
                 let us = times.quantile_us(*quantile);
                 (times.count() > 0).then(|| (us, time(us)))
             }
-            Figure::FailedCount => result
+            Figure::FailedCount(kind) => result
                 .failed_share()
-                .map(|_| (result.failed() as f64, result.failed().to_string())),
-            Figure::FailedPercent => percent(result.failed(), result.completed),
+                .map(|_| (failed(kind) as f64, failed(kind).to_string())),
+            Figure::FailedPercent(kind) => percent(failed(kind), result.completed + result.failed() - failed(kind)),
             Figure::HitPercent => percent(result.hits, result.misses),
             Figure::Rate => Some((result.rate_per_s, format!("{:.1}/s", result.rate_per_s))),
         };
@@ -160,6 +178,8 @@ mod tests {
             "GET.max<1.5ms",
             "failed<=1%",
             "failed<2",
+            "busy<=1%",
+            "out_of_memory<=0",
             "rate>=99",
             "hits>=90%",
         ] {
@@ -172,6 +192,7 @@ mod tests {
             "cas.p50<1h",
             "failed<1%",
             "failed<=0",
+            "busy<1%",
             "rate>99",
             "hits>90%",
         ] {

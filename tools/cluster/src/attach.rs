@@ -57,8 +57,8 @@ fn measure(script: Script, hosts: &Hosts, keyspace: &Keyspace, stop: &AtomicBool
     let environment = Environment::capture();
     let before = observe::leaders(&keyspace.config)?;
     let spin = !hosts.share_cpus(0, 0, script.load.threads);
-    let (probes, load) = under_load(&script, hosts, keyspace, spin, stop, |_| ())?;
-    let missing = block_on(lost(keyspace, &probes))?;
+    let (mut probes, load) = under_load(&script, hosts, keyspace, spin, stop, |_| ())?;
+    let missing = block_on(lost(keyspace, &mut probes))?;
     let is_certain = missing == 0 || !observe::may_have_evicted(&keyspace.config)?;
     let after = observe::leaders(&keyspace.config)?;
     Ok(Report::from(Measured {

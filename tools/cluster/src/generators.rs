@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use generation_bench::engine::{Mode, RunSettings};
+use generation_bench::engine::{Mode, Part, RunSettings};
 use generation_bench::merge::merge;
 use generation_bench::result::RunResult;
 use generation_bench::schedule::Arrival;
@@ -17,7 +17,7 @@ use generation_cluster_load::LoadError;
 use crate::hosts::{Host, Hosts};
 use crate::keyspace::Keyspace;
 use crate::machine::{Request, Share};
-use crate::script::{MAX_THREADS, Script};
+use crate::script::Script;
 use crate::threads::{in_parallel, sleep};
 
 /// Interval at which the end of a load is polled.
@@ -70,8 +70,12 @@ impl<'a> Generators<'a> {
                 workload: keyspace.workload(&script.load),
                 settings: settings.clone(),
             };
-            // With equal seeds, all would send the same keys at the same moments.
-            share.workload.seed += (index * MAX_THREADS) as u64;
+            // With equal seeds, an overload or the next step of a search would repeat the keys of the first load.
+            share.workload.seed += number;
+            share.settings.generator = Part {
+                index,
+                count: hosts.len(),
+            };
             if let Mode::Open { rate_per_s, .. } = &mut share.settings.mode {
                 *rate_per_s /= hosts.len() as f64;
             }

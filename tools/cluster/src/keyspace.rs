@@ -46,6 +46,7 @@ impl Keyspace {
         WorkloadSpec {
             mix: mix.parse().expect("invariant: the weights add up to 100"),
             keys: load.keys,
+            distribution: load.distribution.clone(),
             key_len: self.prefix.len() + default.key_len,
             key_prefix: self.prefix.clone(),
             ttl_ms: self.ttl.map_or(0, |ttl| ttl.as_millis() as u64),

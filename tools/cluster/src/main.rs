@@ -24,11 +24,13 @@ mod machine;
 mod nodes;
 mod probe;
 mod report;
+mod requirement;
 mod scale;
 mod scenario;
 mod script;
 mod threads;
 mod timeline;
+mod verdict;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -47,8 +49,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use cleanup::Cleanup;
 use hosts::Hosts;
 use hosts::file::{HostsError, HostsFile};
-use report::Outcome;
 use script::{Script, ScriptError};
+use verdict::{Judged, Outcome, Verdict};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -64,8 +66,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
         generation-cluster-load --script storm.toml --html storm.html\n  \
         generation-cluster-load --script storm.toml --hosts hosts.toml --data logs\n  \
         generation-cluster-load --attach client.toml           # load on a cluster that exists\n\n\
-        Exit codes: 0 passed, 1 an acknowledged write or a host was lost, an event failed, a shard accepted no \
-        write or a scaling step found no rate, 2 usage, 5 the cluster failed to run."
+        Exit codes: 0 passed, 1 a threshold was not met, an acknowledged write or a host was lost, an event failed, a shard \
+        accepted no write or a scaling step found no rate, 2 usage, 5 the cluster failed to run."
 )]
 struct Args {
     /// Script of the run (TOML) [default: five nodes under load, no events].
@@ -182,7 +184,7 @@ fn perform(args: &Args) -> Result<bool, Failure> {
     for failure in hosts.failures() {
         errln!("error: {failure}");
     }
-    Ok(passed? && !stop.load(Ordering::Relaxed))
+    passed
 }
 
 /// Reads the script and the hosts, and checks them against the options.
@@ -244,10 +246,10 @@ fn measure(args: &Args, script: Script, hosts: &Hosts, program: &Program, stop: 
     if let Some(config) = &args.attach {
         // Its paths are relative to its own place, also if it is a symbolic link.
         let config = std::path::absolute(config).map_err(LoadError::system("--attach"))?;
-        return publish(args, &attach::run(script, hosts, config, args.database, stop)?);
+        return publish(args, &attach::run(script, hosts, config, args.database, stop)?, stop);
     }
     if let Some(scale) = &script.scale {
-        return publish(args, &scale::run(&script, scale, hosts, program, stop)?);
+        return publish(args, &scale::run(&script, scale, hosts, program, stop)?, stop);
     }
     let linked = script.events.iter().filter_map(|event| event.action.link()).flatten();
     hosts.check_loss(linked).map_err(|error| {
@@ -255,20 +257,22 @@ fn measure(args: &Args, script: Script, hosts: &Hosts, program: &Program, stop: 
             "`cut_link` and `lossy_link` need nft with root privileges (see `nft` in --print-hosts): {error}"
         ))
     })?;
-    publish(args, &scenario::run(&script, hosts, program, stop)?)
+    publish(args, &scenario::run(&script, hosts, program, stop)?, stop)
 }
 
-fn publish(args: &Args, report: &impl Outcome) -> Result<bool, Failure> {
-    out!("{}", report.text());
+fn publish(args: &Args, report: &impl Outcome, stop: &AtomicBool) -> Result<bool, Failure> {
+    let verdict = &Verdict::of(report, stop.load(Ordering::Relaxed));
+    out!("{verdict}\n{}", report.text());
     if let Some(path) = &args.json {
-        let json = serde_json::to_vec_pretty(report).map_err(|error| Failure::Page(error.to_string()))?;
+        let json =
+            serde_json::to_vec_pretty(&Judged { verdict, report }).map_err(|error| Failure::Page(error.to_string()))?;
         std::fs::write(path, json).map_err(LoadError::system(&path.display().to_string()))?;
     }
     if let Some(path) = &args.html {
-        let page = report.html().map_err(Failure::Page)?;
+        let page = report.html(verdict).map_err(Failure::Page)?;
         std::fs::write(path, page).map_err(LoadError::system(&path.display().to_string()))?;
     }
-    Ok(report.is_good())
+    Ok(verdict.passed)
 }
 
 /// Raises the limit on open files as far as it may be: each client has a socket.

@@ -1,8 +1,10 @@
 //! One write to each shard every few milliseconds, in an open loop: how long each shard had no service, what failed, and whether anything
 //! that was acknowledged is missing afterwards.
 //!
-//! Every write has a key of its own, so what was acknowledged can be looked for, one key after the other. A shard's time without service
-//! is the time between two acknowledgements that follow each other, whatever was written when.
+//! A shard's time without service is the time between two acknowledgements that follow each other, whatever was written when. The
+//! [`ledger`] chooses the keys, and says when writes are read back.
+
+pub(crate) mod ledger;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +14,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use generation_client::Client;
+use generation_client::{Client, Error, GetReply, State};
 use generation_cluster_load::LoadError;
 use generation_cluster_load::client::block_on;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
+use self::ledger::{Ledger, Write};
 use crate::keyspace::Keyspace;
 use crate::script::Probe;
 
@@ -61,9 +64,9 @@ pub(crate) struct ShardProbes {
     pub(crate) outages: Vec<Outage>,
     /// Failures by kind.
     pub(crate) failures: BTreeMap<String, u64>,
-    /// What the acknowledged keys begin with, and their numbers.
+    /// The writes that have yet to be read back.
     #[serde(skip)]
-    pub(crate) keys: (String, Vec<u64>),
+    pub(crate) ledger: Ledger,
     /// How long each write took.
     #[serde(skip)]
     pub(crate) took: Vec<Took>,
@@ -159,40 +162,51 @@ async fn of_shard(
     let mut ticks = tokio::time::interval(settings.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut under_way = FuturesUnordered::new();
-    let (mut sent, mut numbers, mut took) = (0, Vec::new(), Vec::new());
+    let mut reading = FuturesUnordered::new();
+    let (mut sent, mut ledger, mut took) = (0, Ledger::new(name), Vec::new());
     let mut acknowledged_s = vec![began.elapsed().as_secs_f64()];
     let mut failures: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         let ended = over.load(Ordering::Relaxed);
-        if ended && under_way.is_empty() {
+        if ended && under_way.is_empty() && reading.is_empty() {
             break;
         }
         tokio::select! {
             // Each takes its time-out at most, so there are never more than fit into that.
-            Some((number, from_s, result)) = under_way.next() => match result {
+            Some((write, from_s, result)) = under_way.next() => match result {
                 Ok(()) => {
                     let now_s = began.elapsed().as_secs_f64();
                     acknowledged_s.push(now_s);
                     took.push(Took { from_s, lasted_ms: (now_s - from_s) * 1e3 });
-                    numbers.push(number);
+                    ledger.acknowledged(write);
                 }
-                Err(kind) => {
+                Err((kind, state)) => {
+                    if state != State::InDoubt {
+                        ledger.not_executed(write);
+                    }
                     *failures.entry(kind).or_default() += 1;
                     took.push(Took { from_s, lasted_ms: f64::INFINITY });
                 }
             },
+            Some(read) = reading.next() => {
+                // A key that could not be read is tried again later.
+                let _ = settle(&mut ledger, read);
+            }
             due = ticks.tick(), if !ended => {
-                let number = sent;
+                let write = ledger.next_write();
                 sent += 1;
-                let key = format!("{name}{number}");
+                let (key, value) = (ledger.key(write), ledger.value(write));
                 let from_s = due.into_std().saturating_duration_since(began).as_secs_f64();
                 under_way.push(async move {
                     let put = match ttl {
-                        Some(ttl) => client.put(&key, &key).ttl(ttl).await,
-                        None => client.put(&key, &key).await,
+                        Some(ttl) => client.put(&key, &value).ttl(ttl).await,
+                        None => client.put(&key, &value).await,
                     };
-                    (number, from_s, put.map(drop).map_err(|error| error.code().to_owned()))
+                    (write, from_s, put.map(drop).map_err(|error| (error.code().to_owned(), error.state())))
                 });
+                if reading.is_empty() && let Some(writes) = ledger.take_due() {
+                    reading.push(read(client, &ledger, writes));
+                }
             }
         }
     }
@@ -200,10 +214,10 @@ async fn of_shard(
     ShardProbes {
         shard,
         sent,
-        acknowledged: numbers.len() as u64,
+        acknowledged: acknowledged_s.len() as u64 - 1,
         outages: outages(&acknowledged_s, began.elapsed().as_secs_f64(), least_ms),
         failures,
-        keys: (name, numbers),
+        ledger,
         took,
     }
 }
@@ -218,21 +232,42 @@ fn outages(acknowledged_s: &[f64], end_s: f64, least_ms: f64) -> Vec<Outage> {
     gaps.filter(|gap| gap.lasted_ms >= least_ms).collect()
 }
 
-/// Looks for every acknowledged write, and counts those that are not there or are something else.
-pub(crate) async fn lost(keyspace: &Keyspace, probes: &[ShardProbes]) -> Result<u64, LoadError> {
-    let client = keyspace.connect(SEARCH).await?;
-    let mut lost = 0;
-    for ShardProbes {
-        keys: (name, numbers), ..
-    } in probes
-    {
-        for batch in numbers.chunks(BATCH) {
-            let keys: Vec<String> = batch.iter().map(|number| format!("{name}{number}")).collect();
-            for (key, read) in keys.iter().zip(client.multi_get(&keys).await) {
-                let read = read.map_err(|error| LoadError::Client(format!("{key} cannot be read: {error}")))?;
-                lost += u64::from(read.value().is_none_or(|value| value != key.as_bytes()));
+/// Writes, each with what its key holds.
+type ReadBack = Vec<(Write, Result<GetReply, Error>)>;
+
+fn read<'c>(client: &'c Client, ledger: &Ledger, writes: Vec<Write>) -> impl Future<Output = ReadBack> + use<'c> {
+    let keys: Vec<String> = writes.iter().map(|write| ledger.key(*write)).collect();
+    async move { writes.into_iter().zip(client.multi_get(&keys).await).collect() }
+}
+
+/// Enters what was read into the ledger. The error names a key that could not be read.
+fn settle(ledger: &mut Ledger, read: ReadBack) -> Result<(), LoadError> {
+    let mut outcome = Ok(());
+    for (write, reply) in read {
+        match reply {
+            Ok(reply) => ledger.read_back(write, reply.value().map(AsRef::as_ref)),
+            Err(error) => {
+                outcome = Err(LoadError::Client(format!(
+                    "{} cannot be read: {error}",
+                    ledger.key(write)
+                )));
+                ledger.unread(write);
             }
         }
+    }
+    outcome
+}
+
+/// Reads back the remaining acknowledged writes, and counts those of the whole run that were not there or were something else.
+pub(crate) async fn lost(keyspace: &Keyspace, probes: &mut [ShardProbes]) -> Result<u64, LoadError> {
+    let client = keyspace.connect(SEARCH).await?;
+    let mut lost = 0;
+    for ShardProbes { ledger, .. } in probes {
+        for batch in ledger.take_all().chunks(BATCH) {
+            let found = read(&client, ledger, batch.to_vec()).await;
+            settle(ledger, found)?;
+        }
+        lost += ledger.lost();
     }
     client.close().await;
     Ok(lost)

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use generation_bench::report::html::{Section, render_with};
 use generation_bench::report::{FORMAT, Report as BenchReport, table};
-use generation_bench::result::RunResult;
+use generation_bench::result::{RunResult, ThresholdResult};
 use generation_bench::system::Environment;
 use serde::Serialize;
 
@@ -14,6 +14,7 @@ use crate::events::Happened;
 use crate::hosts::HostReport;
 use crate::probe::{Outage, ShardProbes};
 use crate::script::Script;
+use crate::verdict::{Outcome, Verdict};
 
 /// Version of the JSON's layout.
 pub(crate) const LAYOUT: u32 = 3;
@@ -84,6 +85,8 @@ pub(crate) struct Report {
     pub(crate) gossip_bytes: BTreeMap<u64, u64>,
     /// The load.
     pub(crate) load: Option<RunResult>,
+    /// The script's thresholds, and whether they were met.
+    pub(crate) thresholds: Vec<ThresholdResult>,
 }
 
 /// The parts of a report that are measured; the rest follows from them.
@@ -109,7 +112,12 @@ impl From<Measured> for Report {
         let histogram = histogram(lasted.map(|outage| outage.lasted_ms));
         let interrupted = Interrupted::by(&measured.events, &measured.probes);
         let writes = Writes::by(&measured.events, &measured.probes, false);
+        let requirements = measured.script.requirements();
+        let thresholds = requirements
+            .iter()
+            .map(|requirement| requirement.check(measured.load.as_ref(), &measured.probes));
         Self {
+            thresholds: thresholds.collect(),
             writes_with_failures: Writes::by(&measured.events, &measured.probes, true),
             interrupted,
             writes,
@@ -305,11 +313,6 @@ impl Report {
         }
         let led = |led: &BTreeMap<u64, u64>| by_node(led.iter().map(|(node, count)| (*node, *count)));
         let mut cluster = Vec::new();
-        cluster.extend(
-            self.leftover
-                .clone()
-                .map(|leftover| row("FAILED to delete its keys", leftover)),
-        );
         if let Some(startup) = &self.startup {
             let idle_cpu = self
                 .idle_cpu
@@ -361,10 +364,29 @@ impl Report {
                 by_node(self.gossip_bytes.iter().map(|(node, bytes)| (*node, *bytes))),
             ));
         }
-        if let Some(load) = &self.load {
-            cluster.push(row("load failures by kind", counts(&load.failures)));
-        }
         cluster
+    }
+
+    /// The account of the load, and what limits the meaning of its figures.
+    fn load_rows(&self) -> Vec<Vec<String>> {
+        let Some(load) = &self.load else { return Vec::new() };
+        let [p50, p99] = [0.5, 0.99].map(|quantile| table::time(load.latency_us(quantile)));
+        let failures = match load.failed() {
+            0 => "none".to_owned(),
+            _ => table::failure_kinds(load),
+        };
+        let mut rows = vec![
+            row("workload", table::headline(load)),
+            row("operations", (load.sent + load.unsent).to_string()),
+            row(
+                "successes",
+                format!("{}, {} a second", load.completed, table::short(load.rate_per_s)),
+            ),
+            row("failures", failures),
+            row("latency", format!("p50 {p50}, p99 {p99}")),
+        ];
+        rows.extend(load.invalid.iter().map(|reason| row("note", reason.clone())));
+        rows
     }
 
     /// The sections of text and page.
@@ -380,7 +402,7 @@ impl Report {
             .zip(&self.writes_with_failures.meanwhile_p99_ms)
             .map(|(event, p99_ms)| {
                 let what = match &event.error {
-                    Some(error) => format!("{}: FAILED: {error}", event.text),
+                    Some(error) => format!("{}: failed: {error}", event.text),
                     None => event.text.clone(),
                 };
                 let p99 = p99_ms.map_or(String::new(), short_ms);
@@ -404,7 +426,13 @@ impl Report {
                 counts(&probes.failures),
             ]
         });
+        let thresholds = self.thresholds.iter().map(|checked| {
+            let word = if checked.met { "met" } else { "not met" };
+            vec![checked.threshold.clone(), checked.measured.clone(), word.to_owned()]
+        });
         let sections = [
+            section("Thresholds", &["threshold", "measured", "result"], thresholds.collect()),
+            section("Load", &["", ""], self.load_rows()),
             section("Cluster", &["", ""], self.cluster()),
             section(
                 "Events",
@@ -454,55 +482,55 @@ pub(crate) fn tables(sections: Vec<Section>) -> String {
     text
 }
 
-/// The result of any kind of run.
-pub(crate) trait Outcome: Serialize {
-    /// Whether the run passed.
-    fn is_good(&self) -> bool;
-
-    /// The report for a terminal.
-    fn text(&self) -> String;
-
-    /// The report as one page.
-    fn html(&self) -> Result<String, String>;
-}
-
 impl Outcome for Report {
-    /// Whether every event was carried out, every shard has taken writes, and nothing that was acknowledged is missing.
-    fn is_good(&self) -> bool {
-        self.lost.unwrap_or(0) == 0
-            && self.leftover.is_none()
-            && self.hosts.iter().all(|host| host.failure.is_none())
-            && self.events.len() == self.script.events.len()
-            && self.events.iter().all(|event| event.error.is_none())
-            && self.probes.iter().all(|probes| probes.acknowledged > 0)
-            && self.load.as_ref().is_none_or(|load| load.error.is_none())
+    fn failures(&self) -> Vec<String> {
+        let mut reasons = Vec::new();
+        reasons.extend(
+            self.lost
+                .filter(|lost| *lost > 0)
+                .map(|lost| format!("{lost} acknowledged writes were lost")),
+        );
+        for host in &self.hosts {
+            reasons.extend(
+                host.failure
+                    .iter()
+                    .map(|cause| format!("host {} was lost: {cause}", host.name)),
+            );
+        }
+        for event in &self.events {
+            reasons.extend(event.error.iter().map(|error| format!("{}: {error}", event.text)));
+        }
+        if let skipped @ 1.. = self.script.events.len().saturating_sub(self.events.len()) {
+            reasons.push(format!("{skipped} events were not carried out"));
+        }
+        if let silent @ 1.. = self.probes.iter().filter(|probes| probes.acknowledged == 0).count() {
+            reasons.push(format!("{silent} shards accepted no write"));
+        }
+        let error = self.load.as_ref().and_then(|load| load.error.as_ref());
+        reasons.extend(error.map(|error| format!("the load ended early: {error}")));
+        let missed = self.thresholds.iter().filter(|checked| !checked.met);
+        reasons.extend(missed.map(|checked| format!("{} is not met ({})", checked.threshold, checked.measured)));
+        reasons.extend(self.leftover.clone());
+        reasons
     }
 
     fn text(&self) -> String {
-        let mut text = self.load.as_ref().map(table::failures).unwrap_or_default();
-        text.push_str(&tables(self.sections()));
-        if let Some(load) = &self.load {
-            let _ = writeln!(text, "\nLoad: {}", table::headline(load));
-            let [p50, p99] = [0.5, 0.99].map(|quantile| table::time(load.latency_us(quantile)));
-            let _ = writeln!(
-                text,
-                "  {} successes/s, p50 {p50}, p99 {p99}",
-                table::short(load.rate_per_s)
-            );
-            for reason in load.error.iter().chain(&load.invalid) {
-                let _ = writeln!(text, "  invalid: {reason}");
-            }
-        }
-        text
+        tables(self.sections())
     }
 
-    fn html(&self) -> Result<String, String> {
+    fn html(&self, verdict: &Verdict) -> Result<String, String> {
+        // The verdict and the tables have these remarks, which the harness would show as a verdict of its own.
+        let without_remarks = |load: &RunResult| RunResult {
+            invalid: Vec::new(),
+            error: None,
+            ..load.clone()
+        };
         let report = BenchReport::Runs {
             format: FORMAT,
             environment: Box::new(self.environment.clone()),
-            runs: self.load.iter().cloned().collect(),
+            runs: self.load.iter().map(without_remarks).collect(),
         };
-        render_with(&report, "Cluster under load", &self.sections())
+        render_with(&report, "Cluster under load", &verdict.reasons, &self.sections())
     }
 }
 
@@ -510,6 +538,7 @@ impl Outcome for Report {
 mod tests {
     use super::*;
     use crate::probe::Took;
+    use crate::probe::ledger::Ledger;
 
     #[test]
     fn a_kill_interrupts_the_shards_whose_service_ends_with_it() {
@@ -529,7 +558,7 @@ mod tests {
                 .map(|&(from_s, lasted_ms)| Outage { from_s, lasted_ms })
                 .collect(),
             failures: BTreeMap::new(),
-            keys: (String::new(), Vec::new()),
+            ledger: Ledger::default(),
             took: Vec::new(),
         };
         let events = [event(1.0, true), event(5.0, false), event(8.0, true)];
@@ -564,7 +593,7 @@ mod tests {
             acknowledged: 400,
             outages: Vec::new(),
             failures: BTreeMap::new(),
-            keys: (String::new(), Vec::new()),
+            ledger: Ledger::default(),
             took: took.collect(),
         };
         let mut probes = [probes];

@@ -18,8 +18,9 @@ use serde::Serialize;
 use crate::cluster::Cluster;
 use crate::generators::{self, Generators};
 use crate::hosts::{HostReport, Hosts};
-use crate::report::{LAYOUT, Outcome, tables};
+use crate::report::{LAYOUT, tables};
 use crate::script::{Scale, Script};
+use crate::verdict::{self, Outcome};
 use crate::{fill, threads};
 
 /// Warm-up of each run.
@@ -237,29 +238,24 @@ impl ScaleReport {
             .to_vec(),
             rows: self.steps.iter().map(row).collect(),
         };
-        let error = self.error.clone().map(|error| Section {
-            title: "Ended early".to_owned(),
-            header: vec![String::new()],
-            rows: vec![vec![error]],
-        });
-        error
-            .into_iter()
-            .chain([steps])
-            .chain(HostReport::section(&self.hosts))
-            .collect()
+        std::iter::once(steps).chain(HostReport::section(&self.hosts)).collect()
     }
 }
 
 impl Outcome for ScaleReport {
-    fn is_good(&self) -> bool {
-        self.error.is_none() && self.steps.iter().all(|step| step.rate_per_s.is_some())
+    fn failures(&self) -> Vec<String> {
+        let without_rate = self.steps.iter().filter(|step| step.rate_per_s.is_none());
+        without_rate
+            .map(|step| format!("{} × {} cores: no rate is within the bound", step.nodes, step.cores))
+            .chain(self.error.iter().map(|error| format!("it ended early, at {error}")))
+            .collect()
     }
 
     fn text(&self) -> String {
         tables(self.sections())
     }
 
-    fn html(&self) -> Result<String, String> {
+    fn html(&self, verdict: &verdict::Verdict) -> Result<String, String> {
         let point = |step: &Step| {
             Some(scaling::Point {
                 nodes: step.nodes,
@@ -272,6 +268,7 @@ impl Outcome for ScaleReport {
         scaling::render(
             "Throughput by nodes and cores",
             &self.environment,
+            &verdict.reasons,
             &points,
             &self.sections(),
         )
@@ -319,8 +316,11 @@ mod tests {
                 "50 % hosts share CPUs; max_rate is the limit"
             ]
         );
-        assert!(!report.is_good());
-        let page = report.html().unwrap();
+        let page = report.html(&verdict::Verdict::of(&report, false)).unwrap();
+        assert!(
+            page.contains("FAILED: 1 × 1 cores: no rate is within the bound<"),
+            "{page}"
+        );
         assert_eq!(
             page.lines()
                 .filter(|line| line.contains("<circle") && line.contains("#FFFFFF"))

@@ -27,7 +27,7 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
     let before = observe::leaders(cluster.client())?;
     let spin = !cluster.shares_cpus(1);
     let mut events = Vec::new();
-    let (probes, load) = under_load(script, hosts, &cluster.keyspace, spin, stop, |timeline| {
+    let (mut probes, load) = under_load(script, hosts, &cluster.keyspace, spin, stop, |timeline| {
         events = Player::new(&cluster, timeline).play();
     })?;
     let settling = match settle(&cluster) {
@@ -36,7 +36,9 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
         settled => Some(settled?),
     };
     let keeps = script.cluster.policy == "no-evict";
-    let lost = keeps.then(|| block_on(lost(&cluster.keyspace, &probes))).transpose()?;
+    let lost = keeps
+        .then(|| block_on(lost(&cluster.keyspace, &mut probes)))
+        .transpose()?;
     let after = observe::leaders(cluster.client())?;
     let gossip_bytes = observe::gossip_bytes(cluster.client())?;
     // It fails only on a lost host, which the report names.

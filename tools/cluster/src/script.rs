@@ -2,10 +2,14 @@
 //!
 //! Whatever cannot work is refused before anything is started, with the key or the event that says it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use generation_bench::workload::KeyDistribution;
 use serde::{Deserialize, Serialize};
+
+use crate::keyspace::Keyspace;
+use crate::requirement::Requirement;
 
 /// The documented defaults.
 pub(crate) const DEFAULT: &str = include_str!("default.toml");
@@ -21,7 +25,7 @@ const MAX_SHARDS: u64 = 4_096;
 /// Highest rate, in operations a second.
 const MAX_RATE: u32 = 100_000_000;
 /// Most threads of a generator.
-pub(crate) const MAX_THREADS: usize = 256;
+const MAX_THREADS: usize = 256;
 /// Most connections of a generator to each core.
 const MAX_CONNECTIONS: usize = 100_000;
 
@@ -67,6 +71,9 @@ pub(crate) struct Script {
     /// How long the cluster is left alone before that.
     #[serde(with = "time")]
     pub(crate) idle: Duration,
+    /// The thresholds that the run must meet; see [`Self::requirements`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    require: Option<Vec<Requirement>>,
     /// The nodes.
     pub(crate) cluster: Cluster,
     /// The load.
@@ -204,6 +211,9 @@ pub(crate) struct Load {
     pub(crate) reads: u32,
     /// Keys.
     pub(crate) keys: u64,
+    /// How often each key is asked for.
+    #[serde(with = "distribution")]
+    pub(crate) distribution: KeyDistribution,
     /// Bytes of a value.
     pub(crate) value: u32,
     /// Whether every key is written before the load begins.
@@ -413,6 +423,7 @@ impl Default for Script {
         Self {
             duration: Duration::from_secs(30),
             idle: Duration::from_secs(2),
+            require: None,
             cluster: Cluster::default(),
             load: Load::default(),
             probe: Probe::default(),
@@ -447,6 +458,7 @@ impl Default for Load {
             connections: 4,
             reads: 50,
             keys: 10_000,
+            distribution: KeyDistribution::Uniform,
             value: 100,
             fill: false,
         }
@@ -473,6 +485,12 @@ impl Cluster {
 }
 
 impl Script {
+    /// The thresholds that it states, or else the defaults for a script of its kind.
+    pub(crate) fn requirements(&self) -> Vec<Requirement> {
+        let defaults = || Requirement::defaults(self.load.rate > 0.0, !self.events.is_empty());
+        self.require.clone().unwrap_or_else(defaults)
+    }
+
     /// How many nodes there are at most: those of the beginning and all that join.
     pub(crate) fn all_nodes(&self) -> u64 {
         let added = self.events.iter().map(|event| match event.action {
@@ -505,8 +523,34 @@ impl Script {
             },
         })?;
         script.validate((MAX_NODES_PER_HOST * hosts.max(1) as u64).min(MAX_NODES))?;
+        script.validate_requirements()?;
         script.events.sort_by_key(|event| event.at);
         Ok(script)
+    }
+
+    fn validate_requirements(&self) -> Result<(), ScriptError> {
+        if self.require.is_some() && self.scale.is_some() {
+            return wrong(
+                "require",
+                "a scaling test is judged by scale.p99; remove the thresholds".into(),
+            );
+        }
+        let workload = Keyspace::whole(PathBuf::new()).workload(&self.load);
+        for requirement in self.require.iter().flatten() {
+            let Requirement::Load(threshold) = requirement else {
+                continue;
+            };
+            if self.load.rate == 0.0 {
+                return wrong(
+                    "require",
+                    format!("{threshold}: there is no load, because load.rate is 0"),
+                );
+            }
+            threshold
+                .validate(&workload)
+                .or_else(|message| wrong("require", message))?;
+        }
+        Ok(())
     }
 
     fn validate_cluster(&self, max_nodes: u64) -> Result<(), ScriptError> {
@@ -675,6 +719,22 @@ mod time {
     }
 }
 
+/// Distributions of keys, as the harness's `--distribution` takes them.
+mod distribution {
+    use generation_bench::workload::KeyDistribution;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(distribution: &KeyDistribution, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(distribution)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<KeyDistribution, D::Error> {
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(serde::de::Error::custom)
+    }
+}
+
 /// Durations that need not be there.
 mod optional_time {
     use std::time::Duration;
@@ -789,6 +849,15 @@ mod tests {
             ("scale.nodes = [1, 3]".to_owned(), "counts from 3 to 64"),
             ("scale.cores = [2, 1]".to_owned(), "scale.cores: must be an ascending"),
             ("scale.shards_per_core = 400".to_owned(), "1 to 4096 shards"),
+            ("load.distribution = 'pareto'".to_owned(), "unknown distribution"),
+            ("require = ['p99<5']".to_owned(), "line 1: `p99<5`: expected a time"),
+            (
+                "require = ['probes.outage>1s']".to_owned(),
+                "such as 'probes.outage<=2s'",
+            ),
+            ("require = ['cas.p99<1s']".to_owned(), "the workload has no cas"),
+            ("require = ['rate>1']\nload.rate = 0".to_owned(), "there is no load"),
+            ("require = []\n[scale]".to_owned(), "judged by scale.p99"),
             ("load.threads = 0".to_owned(), "load.threads"),
             (event("start = \"all\""), "start = \"stopped\""),
             (event("reconnect = 0"), "number of clients must be"),

@@ -135,9 +135,8 @@ fn run(directory: &Path, arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-/// Runs a script to its end, which has to be a good one: nothing lost, service for every shard, and events that say what is `wanted`
-/// of them. Returns what was printed and the page.
-fn play(script: &str, shards: usize, wanted: &[&str]) -> (String, String) {
+/// Runs a script, and checks its exit code, its verdict and its account. Returns what was printed, the JSON and the page.
+fn judge(script: &str, passes: bool) -> (String, Value, String) {
     /// One cluster at a time: what they are asked for has to be answered in time.
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -157,8 +156,31 @@ fn play(script: &str, shards: usize, wanted: &[&str]) -> (String, String) {
     let output = run(directory.path(), &arguments);
     let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(0), "{text}\n{errors}");
+    assert_eq!(output.status.code(), Some(i32::from(!passes)), "{text}\n{errors}");
     let report: Value = serde_json::from_slice(&fs::read(directory.path().join("report.json")).unwrap()).unwrap();
+    let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
+    assert_eq!(report["verdict"]["passed"], passes);
+    for shown in [&*text, &page] {
+        let verdicts = ["PASSED", "FAILED", "Invalid run"].map(|word| shown.matches(word).count());
+        assert_eq!(verdicts, [passes.into(), (!passes).into(), 0], "{shown}");
+    }
+    let count = |value: &Value| value.as_u64().unwrap();
+    let failed = |part: &Value| part["failures"].as_object().unwrap().values().map(count).sum::<u64>();
+    let load = &report["load"];
+    assert_eq!(
+        count(&load["sent"]) + count(&load["unsent"]),
+        count(&load["completed"]) + failed(load)
+    );
+    for shard in report["probes"].as_array().unwrap() {
+        assert_eq!(count(&shard["sent"]), count(&shard["acknowledged"]) + failed(shard));
+    }
+    (text.into_owned(), report, page)
+}
+
+/// Runs a script to its end, which has to be a good one: nothing lost, service for every shard, and events that say what is `wanted`
+/// of them. Returns what was printed and the page.
+fn play(script: &str, shards: usize, wanted: &[&str]) -> (String, String) {
+    let (text, report, page) = judge(script, true);
     assert_eq!(report["lost"], 0);
     let probes = report["probes"].as_array().unwrap();
     assert_eq!(probes.len(), shards);
@@ -175,8 +197,40 @@ fn play(script: &str, shards: usize, wanted: &[&str]) -> (String, String) {
     for (event, wanted) in events.iter().zip(wanted) {
         assert!(event.starts_with(wanted), "{event}, not {wanted}");
     }
-    let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
-    (text.into_owned(), page)
+    (text, page)
+}
+
+#[test]
+fn a_run_fails_when_its_load_is_refused_unless_its_script_allows_that() {
+    let script = r#"
+        duration = "4s"
+        idle = "1s"
+        cluster = { nodes = 1, shards = 1, replicas = 1, memory = "1MiB" }
+        load = { rate = 50, reads = 0, keys = 1000000, value = 30000 }
+        probe = { timeout = "10s" }
+    "#;
+    let (text, ..) = judge(script, false);
+    assert!(text.starts_with("FAILED: failed<=1% is not met"), "{text}");
+    let (text, report, _) = judge(&format!("{script}\nrequire = ['rate>0']"), true);
+    assert!(
+        report["load"]["failures"]
+            .as_object()
+            .is_some_and(|kinds| !kinds.is_empty()),
+        "{text}"
+    );
+}
+
+#[test]
+fn probes_reuse_their_keys_and_lose_nothing() {
+    let script = r#"
+        duration = "8s"
+        idle = "1s"
+        require = ["probes.failed<=0"]
+        cluster = { nodes = 1, shards = 1, replicas = 1, durability = "memory" }
+        load = { rate = 20, threads = 2, distribution = "sequential" }
+        probe = { interval = "5ms", timeout = "10s" }
+    "#;
+    play(script, 1, &[]);
 }
 
 #[test]

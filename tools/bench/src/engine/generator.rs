@@ -3,6 +3,8 @@
 //! Invariants: in an open loop the latency of an operation starts at its intended send time, whatever
 //! held the send back; an operation in flight has exactly one entry in the slab; nothing here blocks but
 //! [`Target::poll`], and the pause before refused operations are repeated.
+//!
+//! Every operation that has not ended when the warm-up does is recorded exactly once, as a success or a failure, however the run ends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,10 +19,13 @@ use crate::measurement::{Counters, Ended};
 use crate::schedule::{Lateness, Schedule};
 use crate::system::{CpuSample, Probe};
 use crate::target::{Completion, Failure, Outcome, Request, Target, TargetError, Token};
-use crate::workload::{Class, KeyBuffer, Operation, Series, Trace, ValuePool, Words, Workload, WorkloadSpec};
+use crate::workload::{Class, KeyBuffer, Operation, Trace, ValuePool, Words, Workload, WorkloadSpec};
 
 /// What a target that has refused operations is left alone for before they are repeated.
 const REPEAT_PAUSE: Duration = Duration::from_millis(2);
+
+/// The longest wait for the last replies after a stop, so that Ctrl-C is quick whatever the drain time is.
+const DRAIN_AFTER_STOP: Duration = Duration::from_secs(2);
 
 /// An operation that was sent and not yet answered.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +45,8 @@ pub(super) struct ThreadResult {
     pub(super) lateness: Lateness,
     /// Start and end of the measured time on the run's clock.
     pub(super) measured_ns: (u64, u64),
+    /// Operations in flight at the end of the warm-up, and those sent later.
+    pub(super) sent: u64,
     /// Operations that completed within the measured time.
     pub(super) in_window: u64,
     /// Operations never answered within the drain time; in the histograms with their age as lower bound.
@@ -77,10 +84,14 @@ pub(super) struct Generator<'a> {
     /// Operations still to be sent, in a run that ends by their number.
     budget: Option<u64>,
     phase: Phase,
-    /// Start and planned end: arrivals between them are measured.
+    /// Start and end of the measured time. The end is the planned one, unless the run ends before it.
     measured_ns: (u64, u64),
     /// When the end was noticed: completions are counted until then.
     observed_end_ns: u64,
+    /// When the wait for the last replies ends.
+    drain_end_ns: u64,
+    /// See [`ThreadResult::sent`]. It is counted apart from the outcomes, which must add up to it.
+    sent: u64,
     unfinished: u64,
     /// See [`RunSettings::repeat_for`]; zero once an operation was given up, so that a target that stays away is waited for once.
     repeat_ns: u64,
@@ -136,10 +147,11 @@ impl<'a> Generator<'a> {
         let max_value = max_value
             .max(spec.value_size.max_bytes())
             .min(crate::workload::MAX_VALUE_BYTES);
+        let stream = settings.stream_of(thread);
         Self {
             outstanding: vec![0; target.connections()],
             target,
-            workload: Workload::new(spec, trace, thread, settings.threads),
+            workload: Workload::new(spec, trace, stream.index, stream.count),
             spec,
             settings,
             clock,
@@ -156,6 +168,8 @@ impl<'a> Generator<'a> {
             phase: Phase::WarmUp,
             measured_ns: (0, 0),
             observed_end_ns: 0,
+            drain_end_ns: 0,
+            sent: 0,
             unfinished: 0,
             repeat_ns: duration_ns(settings.repeat_for),
             next_interval: 0,
@@ -172,57 +186,57 @@ impl<'a> Generator<'a> {
 
     /// Runs to the end of the measured time, a stop or a lost target; always brings back what was measured.
     pub(super) fn run(mut self, thread: usize) -> ThreadResult {
-        let outcome = match self.settings.mode {
+        // Without a warm-up the first operation is measured already.
+        let start_ns = match self.advance_phase(self.clock.now_ns()) {
+            Phase::WarmUp => self.clock.now_ns(),
+            _ => self.measured_ns.0,
+        };
+        match self.settings.mode {
             Mode::Open { rate_per_s, arrival } => {
                 let rate = rate_per_s / self.settings.threads as f64;
-                let seed = self.spec.seed.wrapping_add(thread as u64);
-                let schedule = Schedule::new(arrival, rate, self.clock.now_ns(), seed);
-                self.open_loop(schedule)
+                let stream = self.settings.stream_of(thread);
+                let mut schedule = Schedule::of_stream(arrival, rate, start_ns, self.spec.seed, stream);
+                let outcome = self.open_loop(&mut schedule);
+                self.end_early();
+                self.record_unsent(&mut schedule);
+                self.finish(outcome)
             }
-            Mode::Closed { depth, window } => self.closed_loop(depth, window),
-        };
-        self.finish(outcome)
+            Mode::Closed { depth, window } => {
+                let outcome = self.closed_loop(depth, window);
+                self.end_early();
+                self.finish(outcome)
+            }
+        }
+    }
+
+    /// Records the arrivals that were due and never sent. They were still asked for, so they are unanswered, not absent.
+    fn record_unsent(&mut self, schedule: &mut Schedule) {
+        let now_ns = self.clock.now_ns();
+        while schedule.peek_ns() < self.measured_ns.1 {
+            let age_ns = now_ns.saturating_sub(schedule.pop_ns());
+            self.lateness.held += 1;
+            self.unfinished += 1;
+            self.recorder
+                .record_unsent(self.workload.next_operation().series, age_ns);
+        }
     }
 
     /// Closes the account, whatever ended the run.
     fn finish(mut self, outcome: Result<bool, TargetError>) -> ThreadResult {
         let now_ns = self.clock.now_ns();
-        if self.phase == Phase::WarmUp {
-            self.measured_ns = (now_ns, now_ns);
-            self.observed_end_ns = now_ns;
-        } else if self.phase == Phase::Measure {
-            self.end_measurement(now_ns);
-            self.measured_ns.1 = now_ns;
-        }
-        let (interrupted, error) = match outcome {
-            Ok(interrupted) => (interrupted, None),
-            Err(error) => {
-                // Replies that came before the target was lost still count.
-                for completion in std::mem::take(&mut self.completions) {
-                    self.account(&completion, now_ns);
-                }
-                (false, Some(error))
-            }
+        let (interrupted, error, failure) = match outcome {
+            Ok(interrupted) => (interrupted, None, Failure::Unanswered),
+            Err(error) => (false, Some(error), Failure::ConnectionLost),
         };
-        let failure = if error.is_some() {
-            Failure::ConnectionLost
-        } else {
-            Failure::Unanswered
-        };
-        if interrupted {
-            // Nobody waited for their replies, so nothing is known of them.
-            self.in_flight.clear();
+        let mut left = Vec::new();
+        // Replies that came before the target was lost still count. An operation that has only read has not ended.
+        for completion in std::mem::take(&mut self.completions) {
+            left.extend(self.account(&completion, now_ns).map(|(operation, _)| operation));
         }
-        let left: Vec<_> = self.in_flight.drain().collect();
+        left.extend(self.in_flight.drain());
         for operation in left {
-            self.keep(&operation, now_ns, Outcome::Failed(failure));
-            self.unanswered(
-                operation.operation.series,
-                operation.intended_ns,
-                operation.sent_ns,
-                now_ns,
-                failure,
-            );
+            self.unfinished += 1;
+            self.record(&operation, now_ns, Outcome::Failed(failure));
         }
         self.recorder.end_interval(self.next_interval);
         // Ends the recorder, and with it the channel: the monitor waits for that.
@@ -232,6 +246,7 @@ impl<'a> Generator<'a> {
             counters,
             lateness: self.lateness,
             measured_ns: (self.measured_ns.0, self.observed_end_ns),
+            sent: self.sent,
             in_window: self.in_window,
             unfinished: self.unfinished,
             client_cpu_ns: self.client_cpu_ns,
@@ -244,29 +259,20 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Accounts an operation that was asked for and never answered: its age so far is a lower bound.
-    fn unanswered(&mut self, class: Series, intended_ns: u64, sent_ns: u64, now_ns: u64, failure: Failure) {
-        if intended_ns >= self.measured_ns.0 && intended_ns < self.measured_ns.1 {
-            self.unfinished += 1;
-            let (latency_ns, service_ns) = (now_ns.saturating_sub(intended_ns), now_ns.saturating_sub(sent_ns));
-            self.recorder
-                .record(class, latency_ns, service_ns, Outcome::Failed(failure));
-        }
-    }
-
     /// Sends what is due, whatever is still unanswered. Returns whether it was interrupted.
-    fn open_loop(&mut self, mut schedule: Schedule) -> Result<bool, TargetError> {
+    fn open_loop(&mut self, schedule: &mut Schedule) -> Result<bool, TargetError> {
         let max_in_flight = self.settings.max_in_flight;
         let mut connection = self.outstanding.len() - 1;
         let mut held_before_ns = 0;
         let mut idle = false;
-        loop {
+        let interrupted = loop {
             let mut now_ns = self.clock.now_ns();
             if self.advance_phase(now_ns) == Phase::Drain {
-                break;
+                break false;
             }
             if self.stop.load(Ordering::Relaxed) {
-                return Ok(true);
+                self.end_early();
+                break true;
             }
             self.round(now_ns, idle);
             idle = schedule.peek_ns() > now_ns;
@@ -289,13 +295,12 @@ impl<'a> Generator<'a> {
             self.target.flush()?;
             let wait = self.wait_before(schedule.peek_ns(), now_ns);
             idle &= !self.receive(wait)?;
-        }
+        };
         // What was due before the end goes out as soon as it has a place, within the drain time.
-        let deadline_ns = self.clock.now_ns() + duration_ns(self.settings.drain);
         while schedule.peek_ns() < self.measured_ns.1 {
             let now_ns = self.clock.now_ns();
             if self.in_flight.len() >= max_in_flight {
-                if now_ns >= deadline_ns || self.stop.load(Ordering::Relaxed) {
+                if self.is_drain_over() {
                     break;
                 }
                 held_before_ns = now_ns;
@@ -312,19 +317,8 @@ impl<'a> Generator<'a> {
             connection = self.connection_after(connection);
             self.send(connection, operation, intended_ns, now_ns)?;
         }
-        // Arrivals that never found a place were still asked for: they are unanswered, not absent.
-        let drained = self.drain(deadline_ns);
-        let now_ns = self.clock.now_ns();
-        while schedule.peek_ns() < self.measured_ns.1 {
-            let intended_ns = schedule.pop_ns();
-            let class = self.workload.next_operation().series;
-            if intended_ns >= self.measured_ns.0 {
-                self.lateness.held += 1;
-                self.unfinished += 1;
-                self.recorder.record_unsent(class, now_ns.saturating_sub(intended_ns));
-            }
-        }
-        drained.map(|()| false)
+        self.drain()?;
+        Ok(interrupted)
     }
 
     /// Chooses the next connection in turn. With one for each operation in flight, they are a pool,
@@ -341,18 +335,13 @@ impl<'a> Generator<'a> {
     /// Keeps `depth` operations on each connection: one for one (`window`), or a whole batch when the last
     /// one has come back.
     fn closed_loop(&mut self, depth: u32, window: bool) -> Result<bool, TargetError> {
-        // Without a warm-up the first operation is measured already.
-        self.advance_phase(self.clock.now_ns());
         let now_ns = self.clock.now_ns();
         for connection in 0..self.target.connections() {
             self.fill(connection, depth, now_ns)?;
         }
         self.target.flush()?;
         let mut freed = Vec::with_capacity(self.target.connections());
-        loop {
-            if self.stop.load(Ordering::Relaxed) {
-                return Ok(true);
-            }
+        let interrupted = loop {
             let wait = if self.settings.spin {
                 Duration::ZERO
             } else {
@@ -364,15 +353,19 @@ impl<'a> Generator<'a> {
             self.round(now_ns, idle);
             let spent = self.budget == Some(0) && self.in_flight.is_empty();
             if self.advance_phase(now_ns) == Phase::Drain || spent {
-                break;
+                break false;
+            }
+            if self.stop.load(Ordering::Relaxed) {
+                break true;
             }
             for connection in freed.drain(..) {
                 self.fill(connection, depth, now_ns)?;
             }
             self.target.flush()?;
-        }
-        self.drain(self.clock.now_ns() + duration_ns(self.settings.drain))?;
-        Ok(false)
+        };
+        self.end_early();
+        self.drain()?;
+        Ok(interrupted)
     }
 
     /// Sends until `depth` operations stand on the connection.
@@ -390,13 +383,22 @@ impl<'a> Generator<'a> {
     }
 
     /// Waits for what is in flight, up to the drain time.
-    fn drain(&mut self, deadline_ns: u64) -> Result<(), TargetError> {
+    fn drain(&mut self) -> Result<(), TargetError> {
         self.target.flush()?;
-        while !self.in_flight.is_empty() && self.clock.now_ns() < deadline_ns && !self.stop.load(Ordering::Relaxed) {
+        while !self.in_flight.is_empty() && !self.is_drain_over() {
             self.receive(Duration::from_millis(1))?;
             self.target.flush()?;
         }
         Ok(())
+    }
+
+    /// Whether the wait for the last replies has ended. A stop shortens it.
+    fn is_drain_over(&mut self) -> bool {
+        let now_ns = self.clock.now_ns();
+        if self.stop.load(Ordering::Relaxed) {
+            self.drain_end_ns = self.drain_end_ns.min(now_ns + duration_ns(DRAIN_AFTER_STOP));
+        }
+        now_ns >= self.drain_end_ns
     }
 
     /// How long the sockets may be waited for before the next send.
@@ -423,6 +425,7 @@ impl<'a> Generator<'a> {
             sent_ns: now_ns,
             writing: false,
         }) as Token;
+        self.sent += 1;
         self.outstanding[connection] += 1;
         self.keys.clear();
         match operation.series.class {
@@ -504,24 +507,29 @@ impl<'a> Generator<'a> {
         }
         let now_ns = self.clock.now_ns();
         let mut completions = std::mem::take(&mut self.completions);
-        let mut repeats = false;
-        for completion in completions.drain(..) {
+        let (mut repeats, mut handled) = (false, 0);
+        let outcome = completions.iter().try_for_each(|completion| {
+            handled += 1;
             self.outstanding[completion.connection] -= 1;
-            if let Some(refused) = self.take_refused(&completion, now_ns) {
-                self.send(completion.connection, refused.operation, refused.intended_ns, now_ns)?;
+            if let Some(refused) = self.take_refused(completion, now_ns) {
                 repeats = true;
-                continue;
+                // It is still one operation.
+                self.sent -= 1;
+                return self.send(completion.connection, refused.operation, refused.intended_ns, now_ns);
             }
-            if let Some((operation, version)) = self.account(&completion, now_ns) {
-                self.follow_up(completion.connection, operation, version, now_ns)?;
-                continue;
+            if let Some((operation, version)) = self.account(completion, now_ns) {
+                return self.follow_up(completion.connection, operation, version, now_ns);
             }
             let left = self.outstanding[completion.connection];
             if depth.map_or(left == 0, |depth| left < depth) {
                 freed.push(completion.connection);
             }
-        }
+            Ok(())
+        });
+        // If the target was lost meanwhile, the others are left for the end of the run.
+        completions.drain(..handled);
         self.completions = completions;
+        outcome?;
         if repeats {
             // They leave with the next flush.
             std::thread::sleep(REPEAT_PAUSE);
@@ -546,18 +554,19 @@ impl<'a> Generator<'a> {
         self.in_flight.try_remove(token)
     }
 
-    /// Keeps one operation, where the run does.
+    /// Records the end of an operation after the warm-up, whenever it began. The age of one without a reply is a lower bound.
     #[inline]
-    fn keep(&mut self, operation: &InFlight, now_ns: u64, outcome: Outcome) {
+    fn record(&mut self, operation: &InFlight, now_ns: u64, outcome: Outcome) {
+        let latency_ns = now_ns.saturating_sub(operation.intended_ns);
+        let service_ns = now_ns.saturating_sub(operation.sent_ns);
+        self.recorder
+            .record(operation.operation.series, latency_ns, service_ns, outcome);
         let start_ns = self.measured_ns.0;
-        if let Some(ended) = &mut self.ended
-            && self.phase != Phase::WarmUp
-            && operation.intended_ns >= start_ns
-        {
+        if let Some(ended) = &mut self.ended {
             ended.push(Ended {
                 class: operation.operation.series.class,
                 key: operation.operation.key,
-                intended_ns: operation.intended_ns - start_ns,
+                intended_ns: operation.intended_ns.saturating_sub(start_ns),
                 ended_ns: now_ns.saturating_sub(start_ns),
                 failure: match outcome {
                     Outcome::Failed(failure) => Some(failure),
@@ -582,19 +591,14 @@ impl<'a> Generator<'a> {
         if class == Class::Rmw && !operation.writing && !matches!(completion.outcome, Outcome::Failed(_)) {
             return Some((operation, None));
         }
-        self.keep(&operation, now_ns, completion.outcome);
-        if self.phase != Phase::WarmUp {
+        if self.phase == Phase::WarmUp {
+            self.sent -= 1;
+        } else {
             // A server that refuses quickly is not a fast one.
             if self.phase == Phase::Measure && !matches!(completion.outcome, Outcome::Failed(_)) {
                 self.in_window += 1;
             }
-            let in_time = self.phase == Phase::Measure || operation.intended_ns < self.measured_ns.1;
-            if operation.intended_ns >= self.measured_ns.0 && in_time {
-                let latency_ns = now_ns.saturating_sub(operation.intended_ns);
-                let service_ns = now_ns.saturating_sub(operation.sent_ns);
-                self.recorder
-                    .record(operation.operation.series, latency_ns, service_ns, completion.outcome);
-            }
+            self.record(&operation, now_ns, completion.outcome);
         }
         if self.spec.refill && class == Class::Get && completion.outcome == Outcome::Miss && self.phase != Phase::Drain
         {
@@ -667,7 +671,28 @@ impl<'a> Generator<'a> {
         if let (Some(start), Some(end)) = (self.server_start.take(), self.probe.and_then(Probe::sample)) {
             self.server_cpu = Some((start, end));
         }
+        self.begin_drain(now_ns);
+    }
+
+    /// Ends the warm-up or the measured time before its planned end, unless it is over.
+    fn end_early(&mut self) {
+        let now_ns = self.clock.now_ns();
+        match self.phase {
+            Phase::WarmUp => {
+                self.measured_ns = (now_ns, now_ns);
+                self.begin_drain(now_ns);
+            }
+            Phase::Measure => {
+                self.measured_ns.1 = self.measured_ns.1.min(now_ns);
+                self.end_measurement(now_ns);
+            }
+            Phase::Drain => {}
+        }
+    }
+
+    fn begin_drain(&mut self, now_ns: u64) {
         self.observed_end_ns = now_ns;
+        self.drain_end_ns = now_ns.saturating_add(duration_ns(self.settings.drain));
         self.phase = Phase::Drain;
     }
 }

@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::SystemTime;
 
 pub use crate::measurement::{Counters, Distribution, Ended, MAX_LATENCY_NS, merge_histogram, new_histogram};
-pub use crate::settings::{Mode, RunSettings};
+pub use crate::settings::{Mode, Part, RunSettings};
 pub use script::{Notes, Script};
 
 use crate::clock::Clock;
@@ -263,6 +263,7 @@ fn merge(
     let (mut rate_per_s, mut in_window, mut unfinished, mut client_cpu_ns) = (0.0, 0, 0, 0);
     let (mut measured_s, mut server, mut error, mut interrupted) = (0.0_f64, None, None, false);
     let (mut idle_ns, mut generating_s, mut ended) = (0, 0.0, Vec::new());
+    let sent = threads.iter().map(|thread| thread.sent).sum();
     let start_ns = threads.iter().map(|thread| thread.measured_ns.0).min().unwrap_or(0);
     for thread in threads {
         let window_s = (thread.measured_ns.1 - thread.measured_ns.0) as f64 / 1e9;
@@ -324,6 +325,7 @@ fn merge(
         measured_s,
         operations: in_window,
         rate_per_s,
+        sent,
         completed: counters.completed,
         failures: counters
             .failures

@@ -25,10 +25,20 @@ const COUNTERS: [(&str, &str); 4] = [
 pub struct Counts {
     requests: u64,
     commands: u64,
+    snapshots: u64,
     values: [Option<u64>; COUNTERS.len()],
 }
 
 impl Counts {
+    /// How many snapshots were written.
+    pub fn snapshots_since(&self, before: &Self) -> Finding {
+        Finding::new(
+            "snapshots",
+            self.snapshots.saturating_sub(before.snapshots) as f64,
+            Unit::Count,
+        )
+    }
+
     /// How much each counter has grown for each request.
     pub fn per_operation_since(&self, before: &Self) -> Vec<Finding> {
         let requests = match self.commands.saturating_sub(before.commands) {
@@ -62,6 +72,7 @@ impl Server {
         Some(Counts {
             requests: sum(REQUESTS)?,
             commands: sum(COMMANDS).unwrap_or(0),
+            snapshots: sum("node.snapshots").unwrap_or(0),
             values: COUNTERS.map(|(name, _)| sum(name)),
         })
     }
@@ -76,6 +87,7 @@ mod tests {
         let counts = |requests, values| Counts {
             requests,
             commands: 0,
+            snapshots: 0,
             values,
         };
         let before = counts(100, [Some(10), Some(0), Some(7), None]);

@@ -291,7 +291,7 @@ struct Stats {
 }
 
 /// All files in a directory and those in it.
-fn files_below(directory: &Path) -> Result<Vec<std::fs::DirEntry>, PeerError> {
+pub(super) fn files_below(directory: &Path) -> Result<Vec<std::fs::DirEntry>, PeerError> {
     let failed = || PeerError::system(directory.display().to_string());
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(failed())? {

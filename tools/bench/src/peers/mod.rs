@@ -10,6 +10,7 @@ mod counts;
 mod etcd;
 mod generation;
 mod install;
+mod journals;
 mod ports;
 mod redis;
 
@@ -35,6 +36,7 @@ pub use certificates::Certificates;
 pub use counts::Counts;
 pub use generation::{DevSettings, Durability, Features, Reads, program as generation_program};
 use install::Program;
+pub use journals::Journals;
 use ports::{free_port, free_ports};
 
 /// A kind of server that can be started.

@@ -13,6 +13,9 @@ use super::PeerError;
 /// The project's tests and `generation dev --port 0` use none of these.
 const PORTS: Range<u16> = 30_000..32_000;
 
+/// A node of Generation gossips this far above its own port, where a client's socket may be.
+const GOSSIP_DISTANCE: u16 = 10_000;
+
 /// Keeps the first ports of processes with neighbouring ids apart.
 const PROCESS_DISTANCE: usize = 97;
 
@@ -26,7 +29,11 @@ pub(super) fn free_ports(count: usize) -> Result<u16, PeerError> {
     static TAKEN: AtomicUsize = AtomicUsize::new(0);
     let is_free = |port: u16| {
         let address = ("127.0.0.1", port);
-        PORTS.contains(&port) && TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+        PORTS.contains(&port)
+            && TcpListener::bind(address).is_ok()
+            && [port, port + GOSSIP_DISTANCE]
+                .into_iter()
+                .all(|port| UdpSocket::bind((address.0, port)).is_ok())
     };
     let start = std::process::id() as usize * PROCESS_DISTANCE;
     let next = |_| PORTS.start + ((start + TAKEN.fetch_add(count, Ordering::Relaxed)) % PORTS.len()) as u16;

@@ -1,4 +1,5 @@
 //! Ratios as one SVG image: a bar for each, to the right of 1 for a win and to the left for a loss, on a logarithmic scale.
+//! One within the noise is grey.
 
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
@@ -14,12 +15,14 @@ const MARGIN: f64 = 44.0;
 /// Distinguishable without red against green (Okabe and Ito).
 const WIN: RGBColor = RGBColor(0, 114, 178);
 const LOSS: RGBColor = RGBColor(213, 94, 0);
+const NO_VERDICT: RGBColor = RGBColor(160, 160, 160);
 const GRID: RGBColor = RGBColor(215, 215, 215);
 
 /// One ratio. Above 1 it is a win.
 pub(super) struct Bar {
     pub(super) label: String,
     pub(super) ratio: f64,
+    pub(super) is_noise: bool,
     /// The ratio, as the tables print it.
     pub(super) figure: String,
 }
@@ -50,6 +53,7 @@ pub(super) fn draw(title: &str, bars: &[Bar]) -> Result<String, String> {
             } else {
                 (WIN, HPos::Left, 5)
             };
+            let colour = if bar.is_noise { NO_VERDICT } else { colour };
             let end = x_of(bar.ratio);
             let (left, right) = (end.min(x_of(1.0)), end.max(x_of(1.0)));
             area.draw(&Rectangle::new([(left, y - 6), (right, y + 6)], colour.filled()))?;
@@ -72,6 +76,7 @@ mod tests {
         let bar = |label: &str, ratio: f64| Bar {
             label: label.to_owned(),
             ratio,
+            is_noise: false,
             figure: ratio.to_string(),
         };
         let svg = draw("title", &[bar("<b>", 0.25), bar("two", 4.0), bar("three", 70.0)]).unwrap();

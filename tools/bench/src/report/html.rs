@@ -79,12 +79,25 @@ impl Section {
     }
 }
 
-/// Renders a report under a title of its own, with tables in front of its runs.
+/// Writes the verdict of a test, which has passed if there is no reason why it failed.
+fn test_verdict(failed_because: &[String]) -> String {
+    if failed_because.is_empty() {
+        return "<p><strong>PASSED</strong></p>".to_owned();
+    }
+    format!("<p class=\"bad\">FAILED: {}</p>", escape(&failed_because.join("; ")))
+}
+
+/// Renders the report of a test: its title, its verdict, its tables, and then its runs. It has passed if `failed_because` is empty.
 ///
 /// # Errors
 /// What the plotting crate says of a chart it cannot draw.
-pub fn render_with(report: &Report, title: &str, sections: &[Section]) -> Result<String, String> {
-    let mut body = lead(report);
+pub fn render_with(
+    report: &Report,
+    title: &str,
+    failed_because: &[String],
+    sections: &[Section],
+) -> Result<String, String> {
+    let mut body = test_verdict(failed_because);
     for section in sections {
         section.write(&mut body);
     }

@@ -1,13 +1,14 @@
 //! Several comparisons for a page of documentation: CPU times, latencies and counts as Markdown, and the CPU times' ratios as a chart.
 //!
-//! A figure is the median of the rounds, and a ratio is the quotient of the two figures that are printed beside it.
+//! A figure is the median of the rounds, and a ratio is the quotient of the two figures that are printed beside it. A ratio
+//! within the noise is neither a win nor a loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use super::chart::{self, Bar};
 use super::table::warnings;
-use crate::compare::{Comparison, Metric, RowResult};
+use crate::compare::{Comparison, Metric, RowResult, Spread};
 
 /// A number with two decimals below 10, and one below 100.
 fn figure(value: f64) -> String {
@@ -15,11 +16,12 @@ fn figure(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-/// The baseline and one peer in one row.
+/// The baseline or one of its variants, and one peer, in one row.
 struct Pair<'c> {
-    label: &'c str,
+    label: String,
     comparison: &'c Comparison,
     row: &'c RowResult,
+    own: usize,
     peer: usize,
 }
 
@@ -38,21 +40,36 @@ impl Pair<'_> {
 
     /// The peer's figure over the baseline's. `None` if either did less work than was asked.
     fn ratio(&self, metric: Metric) -> Option<f64> {
-        self.row.ratio(self.peer, metric)?;
+        self.rounds(metric)?;
         let printed = |server| self.figure(server, metric).parse::<f64>().ok();
-        Some(printed(self.peer)? / printed(0)?)
+        Some(printed(self.peer)? / printed(self.own)?)
+    }
+
+    /// The ratios of the rounds.
+    fn rounds(&self, metric: Metric) -> Option<Spread> {
+        self.row.ratio_between(self.own, self.peer, metric)
+    }
+
+    /// Whether the printed ratio, or the median of the rounds, allows no verdict.
+    fn is_noise(&self, metric: Metric) -> bool {
+        self.rounds(metric)
+            .zip(self.ratio(metric))
+            .is_some_and(|(rounds, median)| {
+                self.row.is_noise(rounds, metric) || self.row.is_noise(Spread { median, ..rounds }, metric)
+            })
     }
 
     /// The cells of both figures and their ratio.
     fn cells(&self, metric: Metric) -> String {
         let ratio = match self.ratio(metric) {
+            Some(ratio) if self.is_noise(metric) => format!("{}, within the noise", figure(ratio)),
             Some(ratio) if ratio < 1.0 => format!("**{}**", figure(ratio)),
             Some(ratio) => figure(ratio),
             None => "none: operations failed".to_owned(),
         };
         format!(
             "{} | {} | {ratio}",
-            self.figure(0, metric),
+            self.figure(self.own, metric),
             self.figure(self.peer, metric)
         )
     }
@@ -63,13 +80,22 @@ fn pairs(comparisons: &[(String, Comparison)], at_rate: bool) -> Vec<Pair<'_>> {
     let mut pairs = Vec::new();
     for (label, comparison) in comparisons {
         if comparison.settings.rate_per_s.is_some() == at_rate {
+            let variants = comparison
+                .settings
+                .variants
+                .iter()
+                .map(|variant| format!("{label}, {variant}"));
+            let labels: Vec<_> = std::iter::once(label.clone()).chain(variants).collect();
             for row in &comparison.rows {
-                pairs.extend((1..comparison.servers.len()).map(|peer| Pair {
-                    label,
-                    comparison,
-                    row,
-                    peer,
-                }));
+                for (own, label) in labels.iter().enumerate() {
+                    pairs.extend((labels.len()..comparison.servers.len()).map(|peer| Pair {
+                        label: label.clone(),
+                        comparison,
+                        row,
+                        own,
+                        peer,
+                    }));
+                }
             }
         }
     }
@@ -99,6 +125,7 @@ pub fn chart(comparisons: &[(String, Comparison)]) -> Result<String, String> {
         Some(Bar {
             label: format!("{}: {} against {}", pair.label, pair.row.row, pair.peer_name()),
             ratio,
+            is_noise: pair.is_noise(Metric::ServerCpu),
             figure: figure(ratio),
         })
     };
@@ -116,12 +143,12 @@ fn cpu_times(pairs: &[Pair<'_>]) -> String {
     text += "|---|---|---|---|---|---|---|---|\n";
     for pair in pairs {
         let (label, row, peer, cells) = (
-            pair.label,
+            &pair.label,
             pair.row.row,
             pair.peer_name(),
             pair.cells(Metric::ServerCpu),
         );
-        let rounds = pair.row.ratio(pair.peer, Metric::ServerCpu);
+        let rounds = pair.rounds(Metric::ServerCpu);
         let rounds = rounds.map_or_else(String::new, |all| format!("{}–{}", figure(all.min), figure(all.max)));
         let noise = pair.row.noise(Metric::ServerCpu);
         let noise = noise.map_or_else(String::new, |noise| format!("{:.0} %", noise * 100.0));
@@ -137,7 +164,7 @@ fn latencies(pairs: &[Pair<'_>]) -> String {
     text += "|---|---|---|---|---|---|---|---|---|\n";
     let mut late = Vec::new();
     for pair in pairs {
-        let (label, rate) = (pair.label, pair.comparison.settings.rate_per_s.unwrap_or_default());
+        let (label, rate) = (&pair.label, pair.comparison.settings.rate_per_s.unwrap_or_default());
         let load = format!("{rate} {} a second", pair.row.row.class.name().to_uppercase());
         let (p50, p99) = (pair.cells(Metric::P50), pair.cells(Metric::P99));
         let _ = writeln!(text, "| {label} | {load} | {} | {p50} | {p99} |", pair.peer_name());
@@ -153,10 +180,12 @@ fn latencies(pairs: &[Pair<'_>]) -> String {
     text
 }
 
-/// What the baseline has counted.
+/// What the baseline and its variants have counted.
 fn counts(pairs: &[Pair<'_>]) -> String {
-    let rows = pairs.iter().filter(|pair| pair.peer == 1);
-    let mut counted = rows.map(|pair| (pair, pair.row.counts(0))).peekable();
+    let rows = pairs
+        .iter()
+        .filter(|pair| pair.peer == 1 + pair.comparison.settings.variants.len());
+    let mut counted = rows.map(|pair| (pair, pair.row.counts(pair.own))).peekable();
     let Some((_, first)) = counted.peek() else {
         return String::new();
     };
@@ -193,7 +222,10 @@ fn machine(comparisons: &[(String, Comparison)]) -> String {
             let number = version
                 .split([' ', '='])
                 .find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
-            versions.insert(server.split('-').next().unwrap_or_default(), number.unwrap_or_default());
+            versions.insert(
+                server.split(['-', '[']).next().unwrap_or_default(),
+                number.unwrap_or_default(),
+            );
         }
         if comparison.error.is_some() || comparison.interrupted {
             doubts.insert(format!("{label}: the comparison ended early"));

@@ -118,7 +118,7 @@ pub fn yielded(result: &RunResult) -> String {
 }
 
 /// The failures of a run by kind, the most frequent first.
-fn failure_kinds(result: &RunResult) -> String {
+pub fn failure_kinds(result: &RunResult) -> String {
     let sent = result.failures.iter().map(|(kind, count)| {
         let unsent = if kind == Failure::Unanswered.name() {
             result.unsent
@@ -388,7 +388,35 @@ pub fn row(comparison: &Comparison, row: &RowResult) -> String {
     for remark in row.remarks_on(&comparison.servers, server_cpus) {
         let _ = writeln!(text, "{remark}");
     }
+    if let Some(baseline) = comparison.servers.first()
+        && row.noise(Metric::ServerCpu).is_some_and(|noise| noise > NOISY)
+    {
+        text += &run_by_run(baseline, row);
+    }
     text
+}
+
+/// The noise of a row's CPU time above which the baseline's runs are shown one by one.
+const NOISY: f64 = 0.2;
+
+/// The baseline's runs in their order. If its counts vary with its CPU time, the server did different work. Otherwise the machine varied.
+fn run_by_run(baseline: &str, row: &RowResult) -> String {
+    let runs: Vec<_> = row.baseline_runs().collect();
+    let mut header = vec![format!("{baseline}, run by run")];
+    header.extend((1..=runs.len()).map(|number| number.to_string()));
+    let mut lines = table(&header.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut add = |name: &str, cell: &dyn Fn(&RunResult) -> Option<String>| {
+        let cells = runs.iter().map(|run| cell(run).unwrap_or_else(|| "-".to_owned()));
+        lines.add_row(std::iter::once(name.to_owned()).chain(cells));
+    };
+    add("CPU/op", &|run| Metric::ServerCpu.of(run).map(time));
+    add("CPU steal time", &|run| Some(format!("{:.0} %", run.stolen * 100.0)));
+    for Finding { name, .. } in runs.iter().take(1).flat_map(|run| &run.findings) {
+        add(name, &|run| {
+            run.findings.iter().find(|count| count.name == *name).map(figure)
+        });
+    }
+    format!("{lines}\n")
 }
 
 /// Where it was measured and what was: the machine, the servers, and what speaks against believing the figures.

@@ -1,4 +1,4 @@
-//! Which key an operation touches: uniform, zipf or hotspot.
+//! Which key an operation touches: uniform, zipf, YCSB's, hotspot or sequential.
 //!
 //! Ranks are scattered over the key space by a multiplier coprime to its size, so that popular keys are
 //! not neighbours in the order in which the data set was loaded.
@@ -8,6 +8,9 @@ use rand::rngs::SmallRng;
 use rand_distr::{Distribution, Zipf};
 use serde::{Deserialize, Serialize};
 
+use super::ycsb::ScrambledZipf;
+use crate::settings::Part;
+
 /// How often each key is asked for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
@@ -16,9 +19,11 @@ pub enum KeyDistribution {
     Uniform,
     /// The i-th most popular key in proportion to `i^-theta`.
     Zipf {
-        /// Skew; YCSB uses 0.99.
+        /// Skew.
         theta: f64,
     },
+    /// YCSB's: Zipf's law with 0.99 over ten billion items, which are hashed onto the keys.
+    Ycsb,
     /// A few keys get most of the operations.
     Hotspot {
         /// Share of the keys that is hot, 0 to 1.
@@ -50,7 +55,7 @@ impl KeyDistribution {
 impl std::str::FromStr for KeyDistribution {
     type Err = String;
 
-    /// Parses `uniform`, `zipf[:0.99]`, `hotspot[:0.1:0.9]` (share of keys, share of operations) or `sequential`.
+    /// Parses `uniform`, `zipf[:0.99]`, `ycsb`, `hotspot[:0.1:0.9]` (share of keys, share of operations) or `sequential`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = text.split(':');
         let name = parts.next().unwrap_or_default();
@@ -62,6 +67,7 @@ impl std::str::FromStr for KeyDistribution {
         let distribution = match name {
             "uniform" => Self::Uniform,
             "zipf" => Self::Zipf { theta: number(0.99)? },
+            "ycsb" => Self::Ycsb,
             "hotspot" => Self::Hotspot {
                 keys: number(0.1)?,
                 operations: number(0.9)?,
@@ -69,7 +75,7 @@ impl std::str::FromStr for KeyDistribution {
             "sequential" => Self::Sequential,
             _ => {
                 return Err(format!(
-                    "unknown distribution {text:?}: use uniform, zipf:0.99, hotspot:0.1:0.9 or sequential"
+                    "unknown distribution {text:?}: use uniform, zipf:0.99, ycsb, hotspot:0.1:0.9 or sequential"
                 ));
             }
         };
@@ -87,6 +93,7 @@ impl std::fmt::Display for KeyDistribution {
             Self::Uniform => f.write_str("uniform"),
             Self::Zipf { theta } => write!(f, "zipf:{theta}"),
             Self::Hotspot { keys, operations } => write!(f, "hotspot:{keys}:{operations}"),
+            Self::Ycsb => f.write_str("ycsb"),
             Self::Sequential => f.write_str("sequential"),
         }
     }
@@ -96,8 +103,9 @@ impl std::fmt::Display for KeyDistribution {
 enum Draw {
     Uniform,
     Zipf(Zipf<f64>),
+    Ycsb(ScrambledZipf),
     Hotspot { hot: u64, operations: f64 },
-    Sequential { next: u64 },
+    Sequential { next: u64, step: u64 },
 }
 
 /// Draws key numbers below the number of keys.
@@ -113,8 +121,16 @@ impl KeySource {
     ///
     /// # Panics
     /// If the distribution was not validated.
-    #[allow(clippy::cast_sign_loss, reason = "shares are validated to lie between 0 and 1")]
     pub fn new(distribution: &KeyDistribution, count: u64) -> Self {
+        Self::of_stream(distribution, count, Part::WHOLE)
+    }
+
+    /// The source of one of several threads, which take turns in a scan.
+    ///
+    /// # Panics
+    /// As [`Self::new`].
+    #[allow(clippy::cast_sign_loss, reason = "shares are validated to lie between 0 and 1")]
+    pub fn of_stream(distribution: &KeyDistribution, count: u64, stream: Part) -> Self {
         let draw = match *distribution {
             KeyDistribution::Uniform => Draw::Uniform,
             KeyDistribution::Zipf { theta } => {
@@ -124,7 +140,11 @@ impl KeySource {
                 hot: ((count as f64 * keys) as u64).clamp(1, count),
                 operations,
             },
-            KeyDistribution::Sequential => Draw::Sequential { next: 0 },
+            KeyDistribution::Ycsb => Draw::Ycsb(ScrambledZipf::new()),
+            KeyDistribution::Sequential => Draw::Sequential {
+                next: stream.index as u64 % count,
+                step: stream.count as u64 % count,
+            },
         };
         Self {
             draw,
@@ -151,9 +171,11 @@ impl KeySource {
                 };
                 scatter(rank, self.multiplier, self.count)
             }
-            Draw::Sequential { next } => {
+            Draw::Ycsb(zipf) => zipf.key(rng.random(), self.count),
+            Draw::Sequential { next, step } => {
                 let key = *next;
-                *next = if key + 1 == self.count { 0 } else { key + 1 };
+                let left = self.count - key;
+                *next = if *step < left { key + *step } else { *step - left };
                 key
             }
         }
@@ -240,7 +262,7 @@ mod tests {
 
     #[test]
     fn distributions_read_as_they_print_and_nonsense_is_refused() {
-        for text in ["uniform", "zipf:0.99", "hotspot:0.1:0.9", "sequential"] {
+        for text in ["uniform", "zipf:0.99", "ycsb", "hotspot:0.1:0.9", "sequential"] {
             assert_eq!(text.parse::<KeyDistribution>().unwrap().to_string(), text);
         }
         for text in [

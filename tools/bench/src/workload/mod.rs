@@ -9,6 +9,7 @@ mod keys;
 mod preset;
 mod sizes;
 mod trace;
+mod ycsb;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use std::sync::Arc;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
+
+use crate::settings::Part;
 
 pub use command::{CommandTemplate, MAX_COMMANDS, Words};
 pub use keys::{KeyDistribution, KeySource};
@@ -357,7 +360,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// The stream of thread `thread` of `threads`; a trace is dealt out to the threads in turn.
+    /// The stream of thread `thread` of `threads`, over all generators. A trace or a scan is dealt out to the threads in turn.
     pub fn new(spec: &WorkloadSpec, trace: Option<Arc<Trace>>, thread: usize, threads: usize) -> Self {
         let mut total = 0;
         let mut classes = Vec::new();
@@ -365,12 +368,16 @@ impl Workload {
             total += weight;
             classes.push((total, series));
         }
+        let stream = Part {
+            index: thread,
+            count: threads,
+        };
         Self {
             classes,
             total,
-            keys: KeySource::new(&spec.distribution, spec.keys),
+            keys: KeySource::of_stream(&spec.distribution, spec.keys, stream),
             sizes: SizeSource::new(&spec.value_size),
-            rng: SmallRng::seed_from_u64(spec.seed ^ (thread as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+            rng: SmallRng::seed_from_u64(stream.seed(spec.seed)),
             trace: trace.map(|trace| (trace, thread, threads)),
         }
     }
@@ -635,5 +642,52 @@ mod tests {
             .is_err()
         );
         assert!(spec.validate().is_ok());
+    }
+
+    /// How often each key is drawn by three generators of two threads, the most frequent first.
+    fn counts_of_six_threads(distribution: &str, keys: u64, each: usize) -> Vec<u32> {
+        let spec = WorkloadSpec {
+            distribution: distribution.parse().unwrap(),
+            keys,
+            ..WorkloadSpec::default()
+        };
+        let mut counts = vec![0; keys as usize];
+        for (index, thread) in (0..3).flat_map(|index| [(index, 0), (index, 1)]) {
+            let settings = crate::settings::RunSettings {
+                threads: 2,
+                generator: Part { index, count: 3 },
+                ..Default::default()
+            };
+            let stream = settings.stream_of(thread);
+            let mut workload = Workload::new(&spec, None, stream.index, stream.count);
+            (0..each).for_each(|_| counts[workload.next_key() as usize] += 1);
+        }
+        counts.sort_unstable_by(|a, b| b.cmp(a));
+        counts
+    }
+
+    #[test]
+    fn threads_and_generators_take_turns_in_a_scan() {
+        assert_eq!(counts_of_six_threads("sequential", 600, 100), [1; 600]);
+        assert_eq!(counts_of_six_threads("sequential", 100, 50), [3; 100]);
+        assert_eq!(counts_of_six_threads("sequential", 4, 2), [3; 4]);
+    }
+
+    #[test]
+    fn every_skew_holds_over_threads_and_generators() {
+        for (distribution, hottest, wanted) in [
+            ("ycsb", 1, 0.038),
+            ("ycsb", 10, 0.118),
+            ("zipf:0.99", 1, 0.078),
+            ("hotspot:0.001:0.9", 100, 0.9),
+        ] {
+            let counts = counts_of_six_threads(distribution, 100_000, 30_000);
+            let share = f64::from(counts[..hottest].iter().sum::<u32>()) / 180_000.0;
+            assert!((share / wanted - 1.0).abs() < 0.04, "{distribution}: {share}");
+        }
+        // Independent draws, as many as there are keys, reach 63 % of them.
+        let counts = counts_of_six_threads("uniform", 60_000, 10_000);
+        let reached = counts.iter().filter(|count| **count > 0).count();
+        assert!((37_400..38_400).contains(&reached), "{reached}");
     }
 }

@@ -1,5 +1,7 @@
 //! The harness against servers that misbehave, and against real nodes.
 
+mod accounting;
+mod compare;
 mod console;
 mod dev;
 mod harness;

@@ -195,7 +195,7 @@ fn presets_have_the_mixes_of_ycsb_and_f_writes_what_it_has_read() {
         let spec = node.run_well("generation", &format!("--preset ycsb-{preset}")).workload;
         assert_eq!(
             format!("{} {} {}", spec.mix, spec.distribution, spec.value_size),
-            format!("{mix} zipf:0.99 1000")
+            format!("{mix} ycsb 1000")
         );
     }
 }

@@ -122,7 +122,7 @@ fn read(path: &Path) -> Result<Vec<u8>, LoadError> {
 /// A remote host in a report.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct HostReport {
-    name: String,
+    pub(crate) name: String,
     role: &'static str,
     hardware: Hardware,
     /// The reason why it was lost, if it was.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use plotters::prelude::*;
 
-use super::{COLOURS, Curve, FONT, Section, draw_curves, escape, page, round_number, svg};
+use super::{COLOURS, Curve, FONT, Section, draw_curves, escape, page, round_number, svg, test_verdict};
 use crate::system::Environment;
 
 /// The result of one cluster.
@@ -26,19 +26,21 @@ impl Point {
     }
 }
 
-/// Renders the chart, and tables below it. The ideal passes through the first point.
+/// Renders the verdict, the chart, and tables below it. The ideal passes through the first point.
 pub fn render(
     title: &str,
     environment: &Environment,
+    failed_because: &[String],
     points: &[Point],
     sections: &[Section],
 ) -> Result<String, String> {
-    let mut body = match points.first() {
+    let mut body = test_verdict(failed_because);
+    body += &match points.first() {
         Some(first) => {
             chart(first, points)?
                 + "<p class=\"small\">A hollow point does not show the cluster's own limit. The table gives the reason.</p>"
         }
-        None => "<p class=\"bad\">No step found a rate within the bound.</p>".to_owned(),
+        None => "<p>No step found a rate within the bound.</p>".to_owned(),
     };
     for section in sections {
         section.write(&mut body);
