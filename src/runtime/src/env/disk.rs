@@ -1,7 +1,8 @@
 //! A core's directory over its [`Files`]: files are opened with `O_DIRECT` where the file system knows it, so what was written never
 //! sits in a page cache that a failed sync could lose behind our back.
 //!
-//! Listing a directory, making one, its length and asking for free space block for microseconds; all happen at the start, or seldom.
+//! Whatever may wait for the disk runs on another thread. The core itself asks only for a file's length and for the free space, which a
+//! local file system answers from memory.
 //! A removed file is never closed on the core, because that close frees its blocks and can wait for the disk.
 
 use std::ffi::CString;
@@ -82,6 +83,17 @@ impl CoreDisk {
     }
 }
 
+/// The names in a directory; none if it does not exist.
+fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    // Names that are no UTF-8 are nobody's we know.
+    let names = entries.map(|entry| Ok(entry?.file_name().into_string().ok()));
+    names.filter_map(io::Result::transpose).collect()
+}
+
 /// A path as the kernel takes it.
 fn c_string(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)
@@ -118,18 +130,14 @@ impl CoreDisk {
 #[async_trait(?Send)]
 impl Directory for CoreDisk {
     async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(self.directory(directory)?) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
-        };
-        // Names that are no UTF-8 are nobody's we know.
-        let names = entries.map(|entry| Ok(entry?.file_name().into_string().ok()));
-        names.filter_map(io::Result::transpose).collect()
+        let path = self.directory(directory)?;
+        self.files.call(move || names_in(&path)).await
     }
 
     async fn create_directory(&self, directory: &str) -> io::Result<()> {
         let path = self.directory(directory)?;
-        fs::create_dir_all(&path)?;
+        let wanted = path.clone();
+        self.files.call(move || fs::create_dir_all(wanted)).await?;
         let mut made = path.as_path();
         while let Some(parent) = made.parent().filter(|_| made != &*self.root) {
             self.sync(parent).await?;
@@ -333,7 +341,8 @@ impl CoreFile {
                 .await?;
             defer().await;
         }
-        Ok(rustix::fs::ftruncate(self.file(), len)?)
+        let file = Arc::clone(self.file());
+        self.files.call(move || Ok(rustix::fs::ftruncate(&file, len)?)).await
     }
 
     /// Writes all of `bytes`, each piece durably if that `is_durable`.

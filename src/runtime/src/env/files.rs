@@ -173,6 +173,17 @@ impl Files {
         }
     }
 
+    /// Makes any other system calls that may wait for the disk, on another thread. It is for what happens seldom.
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        match &self.driver {
+            Driver::Ring(ring) => ring.call(work).await,
+            Driver::Threads(threads) => threads.call(work).await,
+        }
+    }
+
     /// Removes a file.
     pub(super) async fn remove(&self, path: CString) -> io::Result<()> {
         match &self.driver {

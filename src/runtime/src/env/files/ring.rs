@@ -3,8 +3,9 @@
 //! # What holds
 //! - **What the kernel reads and writes outlives the operation.** Buffers, paths and files belong to the operation's record until its
 //!   completion was seen, even if nobody waits any more; a ring that is dropped with operations under way leaks them.
-//! - An operation is submitted when it is asked for. One that completes at once, as on a file system in memory, has completed when
-//!   it is first polled.
+//! - An operation is submitted when it is asked for.
+//! - **The core never runs the file system's code.** Every operation goes to one of the kernel's workers. Otherwise the kernel would first
+//!   try it on this thread, and even a direct write can wait there: ext4 updates the file's timestamps in its own journal.
 
 use std::cell::RefCell;
 use std::ffi::CString;
@@ -12,7 +13,7 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::task::{Poll, Waker};
 
 use futures_util::TryFutureExt as _;
@@ -20,8 +21,14 @@ use generation_node::env::disk::Blocks;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
+use super::threads;
+
 /// Operations submitted and not completed that the kernel takes without waiting.
 const ENTRIES: u32 = 128;
+
+/// The most workers that the kernel starts for a core's files. With its default of four for each processor, a journal write could wait
+/// for a worker behind the reads and writes of snapshots.
+const WORKERS: u32 = 32;
 
 /// Longest read in one operation, in bytes: its result is an `i32`.
 const READ_BYTES: usize = 1 << 30;
@@ -79,6 +86,8 @@ impl Ring {
     /// A ring without operations.
     pub(super) fn new() -> io::Result<Self> {
         let ring = IoUring::new(ENTRIES)?;
+        // Before Linux 5.15 the default stays.
+        let _ = ring.submitter().register_iowq_max_workers(&mut [WORKERS, 0]);
         // SAFETY: the ring is open, and is not moved or closed before its descriptor has been copied.
         let borrowed = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) };
         let descriptor = rustix::io::fcntl_dupfd_cloexec(borrowed, 0)?;
@@ -188,10 +197,8 @@ impl Ring {
     }
 
     pub(super) fn close(&self, file: OwnedFd) -> impl Future<Output = io::Result<()>> + use<> {
-        // Without the flag the kernel would do it on this thread.
         let entry = opcode::Close::new(types::Fd(file.into_raw_fd())).build();
-        self.run(&entry.flags(squeue::Flags::ASYNC), Held::default())
-            .map_ok(drop)
+        self.run(&entry, Held::default()).map_ok(drop)
     }
 
     pub(super) async fn rename(&self, from: CString, to: CString) -> io::Result<()> {
@@ -213,8 +220,29 @@ impl Ring {
         self.run(&entry.build(), held).await.map(drop)
     }
 
-    /// Runs an operation to its end. What it points to must be in `held`.
+    /// Runs `work`, for which the ring has no operation, on a thread of its own. The ring waits for the end of a pipe that the thread holds.
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let ((reader, writer), (sender, receiver)) = (io::pipe()?, mpsc::sync_channel(1));
+        threads::spawn("files", move || {
+            // Nobody may wait any more.
+            let _ = sender.send(work());
+            drop(writer);
+        })?;
+        let reader = Arc::new(OwnedFd::from(reader));
+        let entry = opcode::PollAdd::new(types::Fd(reader.as_raw_fd()), libc::POLLIN as u32);
+        self.run_as_it_is(&entry.build(), Held::of(&reader)).await?;
+        receiver.try_recv().map_err(io::Error::other)?
+    }
+
+    /// Runs an operation to its end, on one of the kernel's workers. What it points to must be in `held`.
     fn run(&self, entry: &squeue::Entry, held: Held) -> impl Future<Output = io::Result<(i32, Held)>> + use<> {
+        self.run_as_it_is(&entry.clone().flags(squeue::Flags::ASYNC), held)
+    }
+
+    fn run_as_it_is(&self, entry: &squeue::Entry, held: Held) -> impl Future<Output = io::Result<(i32, Held)>> + use<> {
         let submitted = self.inner.borrow_mut().submit(entry, held);
         let mut waiting = submitted.map(|key| Waiting {
             ring: self.clone(),

@@ -150,8 +150,7 @@ impl FileThreads {
         ] {
             for _ in 0..count {
                 let (queue, completions) = (Arc::clone(queue), Arc::clone(&inner.completions));
-                let builder = thread::Builder::new().name(name.into()).stack_size(STACK_BYTES);
-                builder.spawn(move || serve(&queue, &completions))?;
+                spawn(name, move || serve(&queue, &completions))?;
             }
         }
         Ok(Self(Rc::new(inner)))
@@ -252,6 +251,13 @@ impl FileThreads {
         self.run(&self.0.other, move || retry_on_intr(|| fs::unlink(&*path)))
     }
 
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        self.run(&self.0.other, move || Ok(work())).await?
+    }
+
     /// Queues `work` at once.
     fn run<T: Send + 'static>(
         &self,
@@ -274,10 +280,19 @@ impl FileThreads {
     }
 }
 
+/// Starts a thread for blocking system calls.
+pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let builder = thread::Builder::new().name(name.into()).stack_size(STACK_BYTES);
+    let spawned = builder.spawn(move || {
+        // It has inherited the core's one processor, where it would wait for the core's time slice to end. If this fails, it does so.
+        let _ = sched_getaffinity(Some(getpid())).and_then(|all| sched_setaffinity(None, &all));
+        work();
+    });
+    spawned.map(drop)
+}
+
 /// The life of a thread.
 fn serve(queue: &Queue, completions: &Completions) {
-    // It has inherited the core's one processor, where it would wait for the core's time slice to end. If this fails, it does so.
-    let _ = sched_getaffinity(Some(getpid())).and_then(|all| sched_setaffinity(None, &all));
     while let Some(Job { number, work }) = queue.pop() {
         work();
         completions.push(number);
