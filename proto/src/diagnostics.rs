@@ -121,6 +121,10 @@ Reason {
     DiskSlow = 9,
     /// It was removed from its cluster.
     Removed = 10,
+    /// Its wall clock is far from the time that the other nodes confirm.
+    ClockWrong = 11,
+    /// One of its cores is stuck, or was a moment ago.
+    CoreStuck = 12,
 }
 }
 

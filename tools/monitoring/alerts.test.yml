@@ -159,6 +159,20 @@ tests:
             exp_annotations:
               summary: "The disk of c is slow, so the node hands its leaderships over."
               runbook: "docs/operations/unfit-node.md#what-to-do"
+  - name: CoreStuck fires for ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'generation_core_stuck{job="generation",instance="a"}', values: '0x9 1 0x30'}
+    alert_rule_test:
+      - {alertname: GenerationCoreStuck, eval_time: 9m}
+      - alertname: GenerationCoreStuck
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations:
+              summary: "A core of a was stuck, so the node handed its leaderships over. Check its log."
+              runbook: "docs/operations/unfit-node.md#what-to-do"
+      - {alertname: GenerationCoreStuck, eval_time: 30m}
   - name: Overloaded is silent
     interval: 1m
     input_series:

@@ -71,6 +71,14 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $labels.fault }}, so the node hands its leaderships over."
           runbook: "docs/operations/unfit-node.md#what-to-do"
+      # A core that stays stuck fails the scrape, which raises GenerationNodeDown.
+      - alert: GenerationCoreStuck
+        expr: max_over_time(generation_core_stuck[10m]) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A core of {{ $labels.instance }} was stuck, so the node handed its leaderships over. Check its log."
+          runbook: "docs/operations/unfit-node.md#what-to-do"
       - alert: GenerationOverloaded
         expr: generation_overloaded_cores > 0
         for: 5m

@@ -25,5 +25,6 @@ pub mod progress;
 pub mod queue;
 pub mod splits;
 pub mod stats;
+pub mod ticks;
 pub mod time;
 pub mod view;

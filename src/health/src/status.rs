@@ -38,8 +38,11 @@ impl Status {
     /// # Errors
     /// Only if no node answers.
     pub async fn of(client: &Client) -> Result<Self, Error> {
-        let map = client.map().await?;
+        let mut map = client.map().await?;
         let survey = Survey::take(client, &map).await?;
+        for (number, shard) in map.shards.iter_mut().enumerate() {
+            survey.update_replicas(number, shard);
+        }
         let backups = Schedules::of(client, survey.nodes()).await;
         let zones = Zones::fetch(client, &survey).await;
         let databases = quotas::report(&survey);

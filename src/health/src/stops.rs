@@ -1,5 +1,5 @@
-//! Whether every group keeps its majority without some nodes. Nodes whose stop is reserved, and nodes to which no other is connected,
-//! count as stopped too.
+//! Whether every group keeps its majority without some nodes. Nodes whose stop is reserved, unfit nodes, and nodes to which no other is
+//! connected count as stopped too.
 
 use std::collections::BTreeMap;
 
@@ -68,11 +68,13 @@ impl StopCheck {
         reasons
     }
 
-    /// Why a node that responds cannot be relied on. The replicas of an idle shard look current even if their node is cut off.
+    /// Why a node that responds cannot be relied on. The replicas of an idle shard look current even if their node is cut off,
+    /// or its disk hangs.
     fn exclusion(&self, node: u64) -> Option<String> {
         let is_connected = self.survey.nodes().any(|other| self.survey.is_connected(other, node));
         reservation(&self.survey, node)
             .or_else(|| (!is_connected).then(|| "no other node is connected to it".to_owned()))
+            .or_else(|| warnings::faults(&self.survey, node).into_iter().next())
     }
 }
 
@@ -82,4 +84,43 @@ pub(crate) fn reservation(survey: &Survey, node: u64) -> Option<String> {
     Some(format!(
         "its stop is reserved for {left_s} s more; `generation cluster can-stop {node} --release` ends that"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::survey::Member;
+
+    /// Three connected nodes with one shard, of which the third has a counter.
+    fn check(counter: &str, value: u64) -> StopCheck {
+        let connections = || (1..=3).map(|peer| (format!("core.0.peer.{peer}.connections"), 1));
+        let mut counters: BTreeMap<u64, BTreeMap<_, _>> = (1..=3).map(|node| (node, connections().collect())).collect();
+        counters.get_mut(&3).unwrap().insert(counter.to_owned(), value);
+        let shard = Health {
+            group: Group::Shard(0),
+            leader: Some(1),
+            voters: 3,
+            members: (1..=3).map(|node| (node, Member::Voter)).collect(),
+        };
+        StopCheck {
+            survey: Survey::of_nodes(counters),
+            groups: vec![shard],
+        }
+    }
+
+    #[test]
+    fn an_unfit_node_may_stop_and_no_other() {
+        assert_eq!(check("node.clock_skew_ms", 900).reasons_against(&[2]), [""; 0]);
+        for (counter, value, reason) in [
+            ("node.clock_skew_ms", 7_200_000, "node 3: clock is 7200000 ms off"),
+            ("node.disk_hung", 1, "node 3: disk is hung"),
+            ("node.disk_full", 1, "node 3: disk is full"),
+            ("node.core_stuck", 1, "node 3: a core was stuck"),
+        ] {
+            let check = check(counter, value);
+            let reasons = check.reasons_against(&[2]);
+            assert!(reasons.iter().any(|line| line.starts_with(reason)), "{reasons:?}");
+            assert_eq!(check.reasons_against(&[3]), [""; 0]);
+        }
+    }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
-use generation_proto::map::{Map, NodeState};
+use generation_proto::map::{Map, NodeState, Replica, Shard};
 
 use self::partitions::Partitions;
 use crate::catch_up::CatchUps;
@@ -273,8 +273,14 @@ impl Survey {
     #[cfg(test)]
     pub(crate) fn of_counters<'a>(node: u64, counters: impl IntoIterator<Item = (&'a str, u64)>) -> Self {
         let counters = counters.into_iter().map(|(name, value)| (name.to_owned(), value));
+        Self::of_nodes([(node, counters.collect())].into())
+    }
+
+    /// A survey in which all nodes answer.
+    #[cfg(test)]
+    pub(crate) fn of_nodes(counters: BTreeMap<u64, BTreeMap<String, u64>>) -> Self {
         Self {
-            counters: [(node, counters.collect())].into(),
+            counters,
             ..Self::default()
         }
     }
@@ -368,7 +374,7 @@ impl Survey {
     pub fn health(&self, group: Group, planned: impl IntoIterator<Item = u64>, hinted: u64) -> Health {
         let holders = self
             .nodes()
-            .filter(|node| self.of_group(*node, group, "replica") > Some(0));
+            .filter(|node| self.of_group(*node, group, "replica") > Some(0) && !self.has_broken_disk(*node, group));
         let members = planned.into_iter().chain(holders);
         let mut members: BTreeMap<u64, Member> = members.map(|node| (node, self.member(node, group))).collect();
         let running = members.keys().copied().filter(|node| members[node].can_vote());
@@ -395,6 +401,39 @@ impl Survey {
         health
     }
 
+    /// Whether a node cannot write a group's log. It then keeps its replica, and its old map, even after the group has rebuilt that elsewhere.
+    fn has_broken_disk(&self, node: u64, group: Group) -> bool {
+        self.member(node, group) == Member::Failed || self.get(node, "node.disk_hung") == Some(1)
+    }
+
+    /// Takes a shard's replicas from its leader if the map lists one on a broken disk, because the map may come from that node.
+    pub(crate) fn update_replicas(&self, number: usize, shard: &mut Shard) {
+        let group = Group::Shard(number);
+        let is_doubtful = shard
+            .replicas
+            .iter()
+            .any(|replica| self.has_broken_disk(replica.node, group));
+        let is_current = |leader: &u64| self.of_group(*leader, group, "term") >= Some(shard.term);
+        let Some(leader) = self.claimant(group).filter(|leader| is_doubtful && is_current(leader)) else {
+            return;
+        };
+        let follows = |node: &u64| self.of_group(leader, group, &format!("follower.{node}.lag")).is_some();
+        let followers: Vec<u64> = self
+            .nodes()
+            .chain(self.silent.iter().copied())
+            .filter(follows)
+            .collect();
+        // The first release names no followers.
+        if followers.is_empty() {
+            return;
+        }
+        let replica_on = |node| {
+            let listed = shard.replicas.iter().find(|replica| replica.node == node);
+            listed.copied().unwrap_or(Replica { id: 0, node, core: 0 })
+        };
+        shard.replicas = followers.into_iter().chain([leader]).map(replica_on).collect();
+    }
+
     /// Every shard, with the replicas that the map lists.
     pub fn shards(&self, map: &Map) -> Vec<Health> {
         let shards = map.shards.iter().enumerate();
@@ -411,6 +450,17 @@ impl Survey {
         let (hidden, missing): (Vec<u64>, Vec<u64>) = self.silent.iter().partition(|node| self.is_up(**node));
         if !missing.is_empty() {
             problems.push(format!("no response from {}", nodes(missing.iter().copied())));
+        }
+        let is_unfit = |node: &u64| {
+            self.nodes()
+                .any(|other| self.get(other, &format!("node.unfit_peer.{node}")) == Some(1))
+        };
+        let (unfit, hidden): (Vec<u64>, Vec<u64>) = hidden.into_iter().partition(is_unfit);
+        if !unfit.is_empty() {
+            problems.push(format!(
+                "no response from {}, which other nodes know to be unfit; if its log says that a core is stuck, restart it",
+                nodes(unfit)
+            ));
         }
         if !hidden.is_empty() {
             problems.push(format!(
@@ -649,6 +699,40 @@ mod tests {
             pending(&[wiped.health(SHARD, 1..=3, 1)]),
             ["shard 0: node 2 has no replica yet"]
         );
+    }
+
+    #[test]
+    fn a_failed_replica_is_listed_only_until_its_group_has_rebuilt_it() {
+        let mut survey = healthy();
+        survey.counters.insert(4, BTreeMap::new());
+        set(&mut survey, 4, "shard.0.replica", 9);
+        set(&mut survey, 4, "node.journal_failed", 1);
+        let replicas = [1, 2, 4].map(|node| Replica {
+            id: node,
+            node,
+            core: 0,
+        });
+        for (followers, expected) in [([2, 4], [1, 2, 4]), ([2, 3], [1, 2, 3])] {
+            survey
+                .counters
+                .get_mut(&1)
+                .unwrap()
+                .retain(|name, _| !name.contains("follower"));
+            for node in followers {
+                set(&mut survey, 1, &format!("shard.0.follower.{node}.lag"), 0);
+            }
+            let mut shard = Shard {
+                epoch: 1,
+                term: 0,
+                leader: 4,
+                replicas: replicas.to_vec(),
+            };
+            survey.update_replicas(0, &mut shard);
+            let listed: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
+            assert_eq!(listed, expected.into());
+            let members = survey.health(SHARD, listed, 0).members;
+            assert_eq!(members.get(&4), expected.contains(&4).then_some(&Member::Failed));
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ const TOLERATED_POLICY_AGE_MS: u64 = 2_000;
 const EXPIRY_NOTICE_S: u64 = 30 * 86_400;
 
 /// The counters of the faults that make a node unfit, with their warnings.
-const FAULTS: [(&str, &str); 4] = [
+const FAULTS: [(&str, &str); 5] = [
     (
         "node.disk_full",
         "disk is full, so it leads only shards that no other node can take; free space in its data directory",
@@ -33,6 +33,10 @@ const FAULTS: [(&str, &str); 4] = [
     (
         "node.disk_slow",
         "disk is much slower than those of the other nodes, so it leads only shards that no other node can take; check the disk",
+    ),
+    (
+        "node.core_stuck",
+        "a core was stuck for over 2 s, so it leads only shards that no other node can take; check its log, disk and CPU limit",
     ),
     (
         "node.link_lossy",
@@ -49,14 +53,8 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             "journal has failed, so writes are not acknowledged; check the node's log, then restart it".to_owned(),
         );
     }
-    let faults = FAULTS.into_iter().filter(|(counter, _)| get(counter).is_some());
-    warnings.extend(faults.map(|(_, warning)| warning.to_owned()));
-    if let Some(skew_ms) = get("node.clock_skew_ms").filter(|skew_ms| *skew_ms > TOLERATED_SKEW_MS) {
-        warnings.push(format!(
-            "clock is {skew_ms} ms off from the other nodes; check time synchronisation"
-        ));
-    }
-    if let Some(step_ms) = get("node.clock_step_ms") {
+    warnings.extend(faults(survey, node));
+    if let Some(step_ms) = get("node.clock_step_ms").filter(|_| get("node.clock_wrong").is_none()) {
         warnings.push(format!(
             "clock jumped by {step_ms} ms; expiry ignores the jump until a majority of the nodes has agreed with it for a minute"
         ));
@@ -99,6 +97,20 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
         format!("its link to node {peer} is broken, so node {relay} relays their traffic; check the network and firewalls between them")
     }));
     warnings
+}
+
+/// The faults of a node's clock, disk, cores and links that make it unfit to lead, one line each.
+pub(crate) fn faults(survey: &Survey, node: u64) -> Vec<String> {
+    let has = |counter| survey.get(node, counter) > Some(0);
+    let found = FAULTS.into_iter().filter(|(counter, _)| has(counter));
+    let mut faults: Vec<String> = found.map(|(_, warning)| warning.to_owned()).collect();
+    let skew_ms = survey.get(node, "node.clock_skew_ms").unwrap_or(0);
+    if skew_ms > TOLERATED_SKEW_MS || has("node.clock_wrong") {
+        faults.push(format!(
+            "clock is {skew_ms} ms off from the other nodes; check time synchronisation"
+        ));
+    }
+    faults
 }
 
 /// A warning if a certificate ends within 30 days. `kind` is `node`, `ca`, `http`, `redis` or `client`, and `expires_s` is Unix time.
@@ -270,6 +282,8 @@ mod tests {
             ("node.disk_slow", "disk is much slower"),
             ("node.overloaded_cores", "is overloaded on 1 of"),
             ("node.link_lossy", "links lose packets"),
+            ("node.core_stuck", "a core was stuck"),
+            ("node.clock_wrong", "clock is"),
         ] {
             let warnings = |value| of_node(&Survey::of_counters(1, [(counter, value)]), 1, 0);
             assert_eq!(warnings(0), [""; 0]);

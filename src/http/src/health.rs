@@ -148,6 +148,8 @@ fn explain(unready: &[Unready]) -> String {
             Reason::DiskFull => return "the disk is full\n".into(),
             Reason::DiskHung => return "the disk is hung: a journal write does not complete\n".into(),
             Reason::DiskSlow => return "the disk is much slower than those of the other nodes\n".into(),
+            Reason::ClockWrong => return "the clock is over a second off from the other nodes\n".into(),
+            Reason::CoreStuck => return "a core was stuck a moment ago; see the node's log\n".into(),
             Reason::Failed => "the replica has failed; see the node's log",
             Reason::Joining => "the replica does not vote yet",
             Reason::NoMajority => "a majority of the replicas is unreachable",

@@ -334,6 +334,12 @@ mutants! {
     FullDiskLeads = "full-disk-leads",
     /// A node whose disk completes no write goes on leading.
     HungDiskLeads = "hung-disk-leads",
+    /// A node follows its own wall clock until a majority agrees with it, whatever the other clocks say.
+    UnconfirmedClockFollowed = "unconfirmed-clock-followed",
+    /// The idle shards of a stuck core are not woken.
+    StuckCoreKeepsShards = "stuck-core-keeps-shards",
+    /// The replicas of a node whose disk has failed are not rebuilt while its process lives.
+    FailedDiskKeepsReplicas = "failed-disk-keeps-replicas",
     /// A node that shuts down does not wait for its leaderships to move.
     HandOverUnawaited = "hand-over-unawaited",
     /// A node gets its leaderships back however often it fails.

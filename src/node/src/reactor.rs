@@ -30,7 +30,7 @@ pub use self::startup::StartError;
 use generation_env::types::config::{CoreConfig, NodeLimits};
 use generation_env::types::memory::Pool;
 use generation_env::types::mesh::{Agreed, MeshMessage};
-use generation_env::types::time::{NodeClock, Verdict};
+use generation_env::types::time::{NodeClock, Reading, Verdict};
 use generation_env::{CoreId, Env};
 use generation_peers::{Peers, Routed};
 use generation_raft::runtime::{Tasks, spawn, within};
@@ -368,6 +368,10 @@ impl Core {
         if let Some(control) = &mut self.control {
             control.poll_controller(&mut self.service);
             control.poll_fitness(&mut self.service, now);
+            if self.clock.awaits_verdict() {
+                // Requests are refused meanwhile, so this does not wait for a tick.
+                self.judge_clock(now, &moment.clock);
+            }
         }
         if self.env.stopping() {
             let (control, driver) = (self.control.as_ref(), &mut self.socket.driver);
@@ -467,7 +471,7 @@ impl Core {
     fn flush(&mut self, Moment { now, clock, .. }: Moment) -> bool {
         let more = self
             .peers
-            .flush(now, clock.wall_ms, &mut self.socket.driver, |liveness| {
+            .flush(now, clock.system_ms, &mut self.socket.driver, |liveness| {
                 self.service.broadcast(|| MeshMessage::Peer(liveness));
             });
         while let Some((node, addr)) = self.peers.next_probe() {
@@ -519,19 +523,28 @@ impl Core {
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
         self.set_agreed(agreed.as_ref());
         self.service.tick(now, &clock, &self.env);
-        self.review_peers(now, clock.wall_ms);
+        self.review_peers(now, clock.system_ms);
+        self.judge_clock(now, &clock);
         if let Some(control) = &mut self.control {
             control.tick(&mut self.service, now, stopping);
         }
-        // A standalone node is its own majority.
-        let verdict = self.control.as_ref().map_or(Verdict::Agreed, Control::clock_verdict);
-        self.clock.judge(verdict, &clock);
         self.service.set_clock_step(self.clock.held_ms());
         self.service.tick_watches(now);
         self.recovery.tick(&mut self.service, now, stopping);
         if let Some(redis) = &mut self.redis {
             redis.tick(&mut self.service, now);
         }
+    }
+
+    /// Has the core's time follow the comparison of the nodes' clocks, from the next turn on.
+    #[cold]
+    fn judge_clock(&mut self, now: Instant, reading: &Reading) {
+        let verdict = match &self.control {
+            Some(control) => control.clock_verdict(&mut self.service, now, reading),
+            // A standalone node is its own majority.
+            None => Verdict::Agreed(reading.base_of(0)),
+        };
+        self.clock.judge(verdict, reading);
     }
 
     fn review_peers(&mut self, now: Instant, now_ms: u64) {

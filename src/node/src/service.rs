@@ -512,7 +512,7 @@ impl Service {
     /// Prepares a turn. The front ends submit their requests after this.
     pub(crate) fn begin(&mut self, moment: Moment) {
         self.replies.set_time(moment.clock.wall_ms);
-        self.access.set_time(moment.now, moment.clock.wall_ms);
+        self.access.set_time(moment.now, moment.clock.credentials_ms());
         if self.router.refresh() {
             self.resize_tables();
         }

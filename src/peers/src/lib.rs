@@ -450,9 +450,9 @@ impl Peers {
         self.shared.exchange.borrow().pool.clock_offset_ms(node)
     }
 
-    /// The same of all nodes that live and have said it lately, as core 0 sees them.
-    pub fn clock_offsets(&self, now: Instant) -> Vec<(u64, i64)> {
-        self.shared.exchange.borrow().pool.clock_offsets(now)
+    /// The same of all nodes that live and have said it lately, as core 0 sees them. `unix_ms` is this node's wall clock.
+    pub fn clock_offsets(&self, now: Instant, unix_ms: u64) -> Vec<(u64, i64)> {
+        self.shared.exchange.borrow().pool.clock_offsets(now, unix_ms)
     }
 
     /// The source address of a live node's connections, on core 0.

@@ -38,6 +38,6 @@ pub mod zones;
 
 pub use leaders::leaders;
 pub use load::rate_of;
-pub use observed::{GroupSeen, NodeSeen, Observed};
+pub use observed::{GroupSeen, NodeSeen, Observed, Storage};
 pub use step::Step;
 pub use view::{ACCESS_POLICY_KEY, ApplyError, Changed, Cluster, DeltaError, name_key};

@@ -703,6 +703,7 @@ fn core_config(
         bridge: None,
         forward_native: false,
         splits: generation_node::SplitSignals::default(),
+        ticks: generation_node::CoreTicks::default(),
         progress: StartProgress::default(),
     })
 }

@@ -1,7 +1,7 @@
 //! The node's environment, made of memory.
 
 use std::cell::{Cell, RefCell};
-use std::future::{Future, ready};
+use std::future::{Future, poll_fn, ready};
 use std::panic::resume_unwind;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -49,6 +49,18 @@ impl SimEnv {
     /// This core as the node takes it.
     pub fn handle(&self) -> Env {
         Env::new(self.clone())
+    }
+
+    /// Makes a task of this core, which is not polled while the core is stuck.
+    pub(crate) fn on_core(&self, mut task: Task) -> Task {
+        let (world, node, core) = (Rc::clone(&self.world), self.node, usize::from(self.core));
+        Box::pin(poll_fn(move |context| {
+            if let Some(ready) = &mut world.borrow_mut().nodes[node].cores[core].stuck {
+                ready.push(context.waker().clone());
+                return Poll::Pending;
+            }
+            task.as_mut().poll(context)
+        }))
     }
 
     /// Runs `task` on this core until it ends.
@@ -129,6 +141,7 @@ impl Environment for SimEnv {
     }
 
     fn spawn_task(&self, task: Task) {
+        let task = self.on_core(task);
         self.world.borrow_mut().spawned.push((self.node, task));
     }
 

@@ -77,6 +77,8 @@ fn impair(health: &mut Health, kind: &IncidentKind, nodes: usize) {
         | IncidentKind::Rot { node, .. }
         | IncidentKind::Rollback { node }
         | IncidentKind::Freeze { node, .. }
+        | IncidentKind::StuckCore { node, .. }
+        | IncidentKind::WrongBoot { node, .. }
         // It ends with a restart.
         | IncidentKind::FailedSync { node, .. } => health.down.extend([node]),
         IncidentKind::SlowDisk { node, .. }

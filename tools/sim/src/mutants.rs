@@ -67,6 +67,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::RemovalUnapplied | Mutant::WakeLost => &["redis-queues"],
         Mutant::FullDiskLeads => &["fitness-full-disk"],
         Mutant::HungDiskLeads => &["fitness-stalled-disk"],
+        Mutant::UnconfirmedClockFollowed => &["fitness-wrong-clock"],
+        Mutant::StuckCoreKeepsShards => &["fitness-stuck-core"],
         Mutant::HandOverUnawaited => &["fitness-stops"],
         Mutant::FlapsForgotten => &["fitness-flapping"],
         Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],

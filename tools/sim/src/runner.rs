@@ -178,6 +178,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         what,
     }));
     violations.extend(formed_twice(&sim, &plan));
+    violations.extend(time_ahead(&sim, &plan));
     violations.extend(unanswered(&history, &plan));
     let orders = course
         .administrator
@@ -220,6 +221,23 @@ fn formed_twice(sim: &Sim, plan: &Plan) -> Option<Violation> {
     (plan.group.is_none() && formed > groups + begun_in_vain).then(|| Violation {
         property: "formation",
         what: format!("groups were formed {formed} times, and there are {groups}"),
+    })
+}
+
+/// One clock that is wrong at boot advances no shard's time. That time never goes back, so the end of a run shows it.
+fn time_ahead(sim: &Sim, plan: &Plan) -> Option<Violation> {
+    /// The most by which clocks that count as right may differ.
+    const TOLERATED_MS: u64 = 1_000;
+    let is_wrong_boot = |incident: &Incident| matches!(incident.kind, IncidentKind::WrongBoot { .. });
+    plan.incidents.iter().find(|incident| is_wrong_boot(incident))?;
+    let mut replicas = (0..plan.nodes).flat_map(|node| sim.see(node));
+    let ahead = replicas.find(|replica| replica.time_ms > sim.wall_clock(replica.node).0 + TOLERATED_MS)?;
+    Some(Violation {
+        property: "time",
+        what: format!(
+            "the time of shard {} is ahead of every clock, so entries have expired early",
+            ahead.shard
+        ),
     })
 }
 
@@ -457,7 +475,7 @@ impl<'a> Course<'a> {
             self.impairments.note(number, begins);
             if begins {
                 *self.counts.entry(incident.kind.name()).or_default() += 1;
-                self.begin(sim, &incident.kind);
+                self.begin(sim, workload, &incident.kind);
             } else {
                 self.end(sim, workload, &incident.kind);
             }
@@ -568,7 +586,7 @@ impl<'a> Course<'a> {
         }
     }
 
-    fn begin(&mut self, sim: &mut Sim, kind: &IncidentKind) {
+    fn begin(&mut self, sim: &mut Sim, workload: &mut dyn Clients, kind: &IncidentKind) {
         match kind {
             IncidentKind::Kill(nodes, how) => {
                 for &node in nodes {
@@ -614,6 +632,14 @@ impl<'a> Course<'a> {
                 weather.duplicate_per_mille += duplicate_per_mille;
             }),
             IncidentKind::Clock { node, by_ms } => sim.step_clock(*node, *by_ms),
+            IncidentKind::WrongBoot { node, by_ms } => {
+                sim.kill(*node, Kill::Power);
+                sim.step_clock(*node, *by_ms);
+                if self.down[*node] == 0 {
+                    self.start(sim, workload, *node);
+                }
+            }
+            IncidentKind::StuckCore { node, core } => sim.set_stuck(*node, *core, true),
             IncidentKind::Drift { node, ppm } => sim.set_drift(*node, *ppm),
             IncidentKind::Overload(resource, rate) => sim.set_capacity(self.plan.nodes, *resource, *rate),
             IncidentKind::SlowDisk { node, stall } => sim.set_disk_weather(*node, |weather| {
@@ -682,7 +708,10 @@ impl<'a> Course<'a> {
                 weather.loss_per_mille -= loss_per_mille;
                 weather.duplicate_per_mille -= duplicate_per_mille;
             }),
-            IncidentKind::Clock { node, by_ms } => sim.step_clock(*node, -by_ms),
+            IncidentKind::Clock { node, by_ms } | IncidentKind::WrongBoot { node, by_ms } => {
+                sim.step_clock(*node, -by_ms)
+            }
+            IncidentKind::StuckCore { node, core } => sim.set_stuck(*node, *core, false),
             IncidentKind::Drift { node, .. } => sim.set_drift(*node, 0),
             IncidentKind::Overload(resource, _) => sim.set_capacity(self.plan.nodes, *resource, 0),
             IncidentKind::SlowDisk { node, .. }

@@ -112,6 +112,8 @@ pub const SCENARIOS: &[Scenario] = &[
     fitness::STALLED_DISK,
     fitness::STOPS,
     fitness::FLAPPING,
+    fitness::WRONG_CLOCK,
+    fitness::STUCK_CORE,
     broken_links::NATIVE,
     broken_links::FORWARDED,
     broken_links::REDIS,
@@ -255,6 +257,20 @@ pub enum IncidentKind {
         /// By how much, in milliseconds.
         by_ms: i64,
     },
+    /// A node is restarted with a wrong wall clock, which is corrected in the end.
+    WrongBoot {
+        /// The node.
+        node: usize,
+        /// By how much, in milliseconds.
+        by_ms: i64,
+    },
+    /// One core of a node is not polled, while the others go on.
+    StuckCore {
+        /// The node.
+        node: usize,
+        /// The core.
+        core: u16,
+    },
     /// A node's clocks run at another speed.
     Drift {
         /// The node.
@@ -337,6 +353,8 @@ impl IncidentKind {
             Self::Congestion(_) => "congestion",
             Self::Storm { .. } => "storm",
             Self::Clock { .. } => "clock jump",
+            Self::WrongBoot { .. } => "wrong clock at boot",
+            Self::StuckCore { .. } => "stuck core",
             Self::Drift { .. } => "clock drift",
             Self::Overload(..) => "overload",
             Self::SlowDisk { .. } => "slow disk",

@@ -340,7 +340,8 @@ impl Sim {
                 }
                 running.set(running.get() - 1);
             };
-            self.executor.spawn(node, Box::pin(task));
+            let task = self.env(node, core).on_core(Box::pin(task));
+            self.executor.spawn(node, task);
         }
     }
 
@@ -426,6 +427,7 @@ impl Sim {
             bridge: None,
             forward_native: setup.forwards,
             splits: generation_node::SplitSignals::default(),
+            ticks: generation_node::CoreTicks::default(),
             progress: generation_node::StartProgress::default(),
         }
     }
@@ -789,6 +791,16 @@ impl Sim {
             world.change_clock(node, |clock, now| clock.set_stopped(now, false));
         }
         self.executor.thaw(node);
+    }
+
+    /// Stops polling one core of a node, as a system call that does not return would, or lets it go on. A kill ends that too.
+    pub fn set_stuck(&mut self, node: usize, core: CoreId, is_stuck: bool) {
+        let stuck = &mut self.world.borrow_mut().nodes[node].cores[usize::from(core)].stuck;
+        if is_stuck {
+            stuck.get_or_insert_default();
+        } else {
+            stuck.take().into_iter().flatten().for_each(std::task::Waker::wake);
+        }
     }
 
     /// Has something happen to a node at a named point of its code.

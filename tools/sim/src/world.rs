@@ -39,6 +39,8 @@ pub(crate) struct Inbox {
     /// A task of the core wants it to take a turn.
     pub(crate) woken: bool,
     pub(crate) waker: Option<Waker>,
+    /// While the core is stuck, its tasks that are ready.
+    pub(crate) stuck: Option<Vec<Waker>>,
 }
 
 impl Inbox {
@@ -294,7 +296,6 @@ impl World {
             MeshMessage::Drained => (4, 0),
             MeshMessage::Peer(liveness) => (5, liveness.node as usize),
             MeshMessage::Shards(views) => (6, views.len()),
-            MeshMessage::Clocks(clocks) => (7, clocks.wrong.len()),
             MeshMessage::Cluster(cluster) => (8, cluster.epoch() as usize),
             MeshMessage::Hints(hints) => (9, hints.len()),
             MeshMessage::Watch(request) => (10, request.number as usize),

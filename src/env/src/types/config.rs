@@ -308,6 +308,8 @@ pub struct CoreConfig {
     pub databases: DatabasesConfig,
     /// What the cores tell each other about splits.
     pub splits: super::splits::SplitSignals,
+    /// Where the cores show each other that they run.
+    pub ticks: super::ticks::CoreTicks,
     /// Where the cores count the work of their start.
     pub progress: super::progress::StartProgress,
     /// Longest key and value accepted.

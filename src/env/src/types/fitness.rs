@@ -1,6 +1,8 @@
-//! What keeps a live node from leading: the state of its disk or its links, a stop in progress, or repeated failures.
+//! The verdict on a live node's health: the state of its clock, disk, cores and links, a stop in progress, or repeated failures.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::types::clocks::Clocks;
 
 /// What is wrong with a disk, from the mildest to the worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,8 +33,14 @@ pub struct Fitness {
     pub disk: Option<DiskFault>,
     /// This node's links lose many more packets than those between other nodes.
     pub is_lossy: bool,
-    /// Other nodes with a disk fault or lossy links.
+    /// One of this node's cores is stuck, or was a moment ago.
+    pub has_stuck_core: bool,
+    /// The clocks of this node and the others.
+    pub clocks: Clocks,
+    /// Other nodes with a disk fault, a stuck core or lossy links.
     pub impaired: BTreeSet<u64>,
+    /// The disk faults of other nodes. A node with a stuck core reports a hung disk, because that core's journal completes no write.
+    pub disks: BTreeMap<u64, DiskFault>,
     /// Other nodes that are shutting down.
     pub stopping: BTreeSet<u64>,
     /// Other nodes that have failed repeatedly, and not stayed up for long enough since.
@@ -40,9 +48,14 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Whether this node has a disk fault or lossy links.
+    /// Whether this node has a disk fault, a stuck core or lossy links.
     pub const fn is_impaired(&self) -> bool {
-        self.disk.is_some() || self.is_lossy
+        self.disk.is_some() || self.has_stuck_core || self.is_lossy
+    }
+
+    /// The worst fault of this node's journals. That of a stuck core completes no write.
+    pub fn storage_fault(&self) -> Option<DiskFault> {
+        self.disk.max(self.has_stuck_core.then_some(DiskFault::Hung))
     }
 
     /// Whether another node could lead, as far as it has reported.

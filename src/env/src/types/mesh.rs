@@ -18,7 +18,6 @@ use generation_placement::cluster::Cluster;
 use generation_proto::Frame;
 use generation_proto::map::Shard;
 
-use crate::types::clocks::Clocks;
 use crate::types::databases::Standing;
 use crate::types::datagram::Datagram;
 use crate::types::fitness::{DiskState, Fitness};
@@ -42,8 +41,6 @@ pub enum MeshMessage {
     Peer(PeerLiveness),
     /// Changes of the sender's shards.
     Shards(Vec<ShardView>),
-    /// From core 0: the state of the cluster's clocks.
-    Clocks(Clocks),
     /// From core 0: the format and the settings that are in force.
     Agreed(Box<Agreed>),
     /// The sender's journal has failed.

@@ -1,7 +1,9 @@
 //! Judges, on core 0, whether this node and the nodes that it monitors are fit to lead.
 //!
 //! ```text
-//! every core's disk ─┐                  ┌─▶ Fitness, for the leadership of every core
+//! every core's disk ─┐                  ┌─▶ Fitness, for every core's time, leadership and readiness, and for the controller
+//! the cores' ticks ──┤                  │
+//! peers' clocks ─────┤                  │
 //! peers' reports ────┼─▶ the assessor ──┼─▶ this node's report, to its peers
 //! lost packets ──────┤                  │
 //! peers' silences ───┘                  └─▶ nodes that are down, for the failure detector
@@ -12,10 +14,12 @@
 //! - A disk is slow only in comparison with those of most other nodes, so disks that are equally slow move no leader. The same holds
 //!   for lossy links.
 //! - A node is declared down early only if another node finds it silent too. A broken link, or a stall of this node, is not enough.
-//! - Nothing here affects safety: it decides only when leaderships move.
+//! - Only the comparison of clocks affects safety. The rest decides when leaderships and replicas move.
 //!
 //! Not here: what follows for a shard ([`super::leadership`]).
 
+mod comparison;
+pub(crate) mod cores;
 pub(crate) mod disk;
 mod flaps;
 mod links;
@@ -31,9 +35,11 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
 use generation_env::types::config::{CoreConfig, Timing};
 use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
+use generation_env::types::time::Reading;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, Liveness, PeerId, Peers};
 
+use self::comparison::ClockComparison;
 use self::disk::Slowness;
 use self::flaps::Flaps;
 use self::links::LinkWatch;
@@ -52,6 +58,8 @@ pub(crate) struct Assessor {
     links: LinkWatch,
     disks: BTreeMap<CoreId, DiskState>,
     slowness: Slowness,
+    has_stuck_core: bool,
+    comparison: ClockComparison,
     silences: Silences,
     /// Leaders of an earlier release may read on leases, which are always waited for.
     awaits_leases: bool,
@@ -78,6 +86,8 @@ impl Assessor {
             links: LinkWatch::default(),
             disks: BTreeMap::new(),
             slowness: Slowness::default(),
+            has_stuck_core: false,
+            comparison: ClockComparison::default(),
             silences,
             awaits_leases: true,
             flaps: Flaps::default(),
@@ -95,6 +105,16 @@ impl Assessor {
     pub(crate) fn set_disk(&mut self, core: CoreId, state: DiskState) {
         self.disks.insert(core, state);
         self.is_stale = true;
+    }
+
+    /// Records whether one of this node's cores is stuck.
+    pub(crate) const fn set_stuck_core(&mut self, has_stuck_core: bool) {
+        self.has_stuck_core = has_stuck_core;
+    }
+
+    /// Compares this node's clock with those of the other `nodes`, among which it counts.
+    pub(crate) fn compare_clocks(&mut self, nodes: usize, now: Instant, reading: &Reading) {
+        self.is_stale |= self.comparison.update((self.node, nodes), &self.peers, now, reading);
     }
 
     /// Takes in another node's report. A malformed one is ignored.
@@ -168,8 +188,14 @@ impl Assessor {
             let reports = self.reports.iter().filter(|(_, (report, _))| holds(report));
             reports.map(|(node, _)| *node).collect()
         };
+        let disks = self.reports.iter();
         let mut fitness = Fitness {
             disk,
+            has_stuck_core: self.has_stuck_core,
+            clocks: self.comparison.clocks().clone(),
+            disks: disks
+                .filter_map(|(node, (report, _))| Some((*node, report.disk?)))
+                .collect(),
             is_lossy: self.links.report().is_lossy,
             impaired: reporting(|report| report.disk.is_some() || report.links.is_lossy),
             stopping: reporting(|report| report.is_stopping),
@@ -185,7 +211,7 @@ impl Assessor {
         fitness.flapping = self.flaps.flapping(now);
 
         let report = Report {
-            disk,
+            disk: fitness.storage_fault(),
             is_stopping,
             write_ms,
             links: self.links.report().clone(),

@@ -3,8 +3,8 @@
 //! Every node computes the same placement from its view ([`generation_env::types::view::View::leaders`]): leaders are spread evenly over the fit
 //! nodes, and return when a node does. A node is *fit* if it is alive, its clock is right, and it is neither drained nor leaving.
 //!
-//! A node with a faulty disk or lossy links, or that is shutting down, *yields*: it spreads its shards over the others by the same rule, at
-//! once. The others keep their placement and only withhold transfers from it, as they do from a flapping node ([`super::fitness`]), so
+//! A node with a faulty disk, a stuck core or lossy links, or that is shutting down, *yields*: it spreads its shards over the others by the
+//! same rule, at once. The others keep their placement and only withhold transfers from it, as they do from a flapping node ([`super::fitness`]), so
 //! nodes need not agree on who yields.
 //!
 //! A fit node whose clients send nearly all of a shard's requests takes the place of that shard's preferred leader ([`super::affinity`]).
@@ -35,7 +35,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
-use generation_env::types::clocks::Clocks;
 use generation_env::types::fitness::Fitness;
 use generation_env::types::view::Views;
 use generation_raft::replica::Replica;
@@ -98,7 +97,6 @@ pub(crate) struct Leadership {
     notices: MoveNotices,
     /// Transfers that were started towards a shard's clients.
     transfers_to_clients: Cell<u64>,
-    clocks: RefCell<Clocks>,
     fitness: RefCell<Fitness>,
     is_stopping: Cell<bool>,
     /// Whether this node may campaign.
@@ -149,7 +147,6 @@ impl Leadership {
             affinity: Affinity::new(node, follows_clients, now),
             notices: MoveNotices::default(),
             transfers_to_clients: Cell::new(0),
-            clocks: RefCell::default(),
             fitness: RefCell::default(),
             is_stopping: Cell::new(false),
             may_lead: Rc::new(Cell::new(true)),
@@ -246,6 +243,13 @@ impl Leadership {
         self.looked.set(None);
     }
 
+    /// Overrides what core 0 has last found about stuck cores, because it may be one of them.
+    pub(crate) fn set_stuck_core(&self, has_stuck_core: bool) {
+        if std::mem::replace(&mut self.fitness.borrow_mut().has_stuck_core, has_stuck_core) != has_stuck_core {
+            self.looked.set(None);
+        }
+    }
+
     /// Follows the cluster's format.
     pub(crate) fn set_format(&self, format: u8) {
         if self.format.replace(format) != format {
@@ -258,40 +262,10 @@ impl Leadership {
         Rc::clone(&self.may_lead)
     }
 
-    /// The state of the clocks.
-    pub(crate) fn clocks(&self) -> Clocks {
-        self.clocks.borrow().clone()
-    }
-
-    /// Updates the state of the clocks.
-    pub(crate) fn set_clocks(&self, clocks: Clocks) {
-        let is_right = !clocks.wrong.contains(&self.node);
-        if self.has_right_clock() != is_right {
-            let skew_ms = clocks.skew_ms;
-            if is_right {
-                tracing::info!(
-                    skew_ms,
-                    "this node's clock is back in sync; it is eligible for leadership again"
-                );
-            } else {
-                tracing::error!(
-                    skew_ms,
-                    "this node's clock is out of sync, so it will not lead any shard: check its time synchronisation"
-                );
-            }
-        }
-        self.clocks.replace(clocks);
-        self.looked.set(None);
-    }
-
-    fn has_right_clock(&self) -> bool {
-        !self.clocks.borrow().wrong.contains(&self.node)
-    }
-
     /// Re-evaluates the nodes if `news`, the count of liveness changes, or the view has changed. Call it periodically, before
     /// [`Leadership::transfer_target`].
     pub(crate) fn look(&self, now: Instant, news: u64, is_alive: impl Fn(u64) -> bool) {
-        let (view, clocks) = (self.views.get(), self.clocks.borrow());
+        let (view, fitness) = (self.views.get(), self.fitness.borrow());
         let looked = Some((news, view.version));
         if self.looked.replace(looked) == looked {
             return;
@@ -302,12 +276,12 @@ impl Leadership {
             } else {
                 is_alive(**node)
             };
-            lives && member.may_lead && !clocks.wrong.contains(node)
+            lives && member.may_lead && fitness.clocks.may_lead(**node)
         });
         let found: BTreeSet<u64> = fit.map(|(node, _)| *node).collect();
         // Where every disk is faulty, the faults are no reason to delay elections.
-        let defers = self.yields() && found.iter().any(|node| self.fitness.borrow().is_able(*node));
-        self.may_lead.set(self.has_right_clock() && !defers);
+        let defers = self.yields() && found.iter().any(|node| fitness.is_able(*node));
+        self.may_lead.set(fitness.clocks.may_lead(self.node) && !defers);
         let mut fit = self.fit.borrow_mut();
         if fit.nodes != found || fit.version != view.version {
             let mut leaders = OnceCell::new();

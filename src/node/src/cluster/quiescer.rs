@@ -12,7 +12,7 @@
 //!   entries, so that no other can be elected.
 //! - A core that was stalled grants no pre-vote until it has had time to hear from its leaders. Otherwise a stall of a machine that several
 //!   nodes share would depose healthy leaders, and leave their writes in doubt.
-//! - When a replica ends on a live node, the others are woken, because nothing else would make them hold an election.
+//! - When a replica ends on a live node, or its core is stuck, the others are woken, because nothing else would make them hold an election.
 //!
 //! Not here: liveness, the protocol itself, and the course of a campaign ([`Replica::campaign`]).
 
@@ -229,12 +229,24 @@ impl Quiescer {
         if told >= LAST_WORDS {
             return;
         }
-        let (verb, term) = (QuiesceVerb::Wake, replica.term());
-        let wake = Quiesce { verb, term, index: 0 };
         let members = replica.members();
-        let nodes = members.all.values().map(|place| place.node);
-        let others = nodes.filter(|node| *node != self.node);
-        self.act(shard, others.map(|node| Action::Send(node, wake)).collect());
+        self.wake_elsewhere(shard, members.all.values().map(|place| place.node), replica.term());
+    }
+
+    /// Wakes a shard's replicas on those of `nodes` that are not this one. The shard may belong to another core.
+    pub(crate) fn wake_elsewhere(&self, shard: u16, nodes: impl Iterator<Item = u64>, term: u64) {
+        let verb = QuiesceVerb::Wake;
+        for node in nodes.filter(|node| *node != self.node) {
+            self.send(node, shard, Quiesce { verb, term, index: 0 });
+        }
+    }
+
+    fn send(&self, node: u64, shard: u16, message: Quiesce) {
+        if let Some(to) = self.transport.at(node, shard) {
+            let payload = Bytes::copy_from_slice(&message.to_bytes());
+            // If the message is lost, the replica stays awake or a heartbeat wakes it.
+            let _ = self.peers.send(to, shard, Kind::Quiesce.code(), payload);
+        }
     }
 
     /// Time since a shard's replica was last seen quiesced. Call it periodically.
@@ -309,17 +321,7 @@ impl Quiescer {
         };
         for action in actions {
             match action {
-                Action::Send(node, message) => {
-                    if let Some(to) = self.transport.at(node, shard) {
-                        // If the message is lost, the replica stays awake or a heartbeat wakes it.
-                        let _ = self.peers.send(
-                            to,
-                            shard,
-                            Kind::Quiesce.code(),
-                            Bytes::copy_from_slice(&message.to_bytes()),
-                        );
-                    }
-                }
+                Action::Send(node, message) => self.send(node, shard, message),
                 Action::StopClock => {
                     replica.raft().runtime_config().tick(false);
                     replica.rest().set_quiesced(true);

@@ -10,7 +10,7 @@ use std::time::Instant;
 use generation_env::types::config::CoreConfig;
 use generation_env::types::gossip::LeaderHint;
 use generation_env::types::mesh::{Agreed, MeshMessage};
-use generation_env::types::time::Verdict;
+use generation_env::types::time::{Reading, Verdict};
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
 use generation_peers::{PeerId, Peers};
@@ -18,6 +18,7 @@ use generation_placement::cluster::Cluster;
 
 use super::yielding::{SharedAssessor, Yielding};
 use crate::cluster::controller::persisted;
+use crate::cluster::fitness::cores::CoreWatch;
 use crate::service::Service;
 use crate::shard::balancer::Balancer;
 use crate::shard::group::GroupContext;
@@ -62,8 +63,9 @@ impl Control {
         upkeep: Upkeep,
         assessor: SharedAssessor,
     ) -> Self {
+        let cores = CoreWatch::new((env.core(), env.cores()), config.ticks.clone());
         Self {
-            yielding: Yielding::new(Rc::clone(&context), assessor),
+            yielding: Yielding::new(Rc::clone(&context), assessor, cores),
             env,
             config,
             peers,
@@ -116,7 +118,6 @@ impl Control {
                 self.set_cluster(service, &cluster);
                 self.persist(cluster);
             }
-            MeshMessage::Clocks(clocks) => context.leadership.set_clocks(clocks),
             MeshMessage::Disk(state) => self.yielding.set_disk(from, state),
             MeshMessage::Fitness(fitness) => context.leadership.set_fitness(*fitness),
             MeshMessage::Removed(is_removed) => service.set_removed(is_removed),
@@ -156,7 +157,6 @@ impl Control {
             service.set_policy_age(controller.survey.policy_age(now));
         }
         if self.env.core() == 0 {
-            self.compare_clocks(service, now);
             self.announce_removal(service);
         }
         self.yielding.tick(service, now, self.env.stopping());
@@ -182,9 +182,16 @@ impl Control {
         self.yielding.next_deadline()
     }
 
-    /// What the other nodes' clocks say about this one's.
-    pub(super) fn clock_verdict(&self) -> Verdict {
-        self.context.leadership.clocks().verdict(self.config.node)
+    /// The time that the nodes' clocks support. Core 0 compares them first.
+    pub(super) fn clock_verdict(&self, service: &mut Service, now: Instant, reading: &Reading) -> Verdict {
+        let nodes = || {
+            // In a large cluster a node compares its clock with its neighbours' only.
+            let view = self.context.views.get();
+            neighbours(&self.config, &view, std::iter::empty()).map_or(view.members.len(), |near| near.len() + 1)
+        };
+        self.yielding.compare_clocks(nodes, now, reading);
+        self.poll_fitness(service, now);
+        self.context.leadership.fitness().clocks.verdict
     }
 
     /// Announces a stop, and advances the transfer of every leadership. Returns whether nothing is left to wait for.
@@ -197,6 +204,7 @@ impl Control {
 
     /// Stops the replicas.
     pub(super) async fn stop(&self) {
+        self.yielding.end();
         if let Some(controller) = &self.context.controller {
             controller.group.shards.stop().await;
         }
@@ -298,23 +306,6 @@ impl Control {
             service.broadcast(|| MeshMessage::Hints(hints.clone()));
             service.set_hints(&hints);
             self.hints = hints;
-        }
-    }
-
-    fn compare_clocks(&self, service: &mut Service, now: Instant) {
-        let (leadership, view) = (&self.context.leadership, self.context.views.get());
-        let mut clocks = leadership.clocks();
-        let offsets = self.peers.clock_offsets(now);
-        clocks.judge(self.config.node, &offsets);
-        // In a large cluster a node compares its clock with its neighbours' only.
-        let near = neighbours(&self.config, &view, std::iter::empty());
-        clocks.count(near.map_or(view.members.len(), |near| near.len() + 1), &offsets);
-        if clocks != leadership.clocks() {
-            service.broadcast(|| MeshMessage::Clocks(clocks.clone()));
-            if let Some(controller) = &self.context.controller {
-                controller.survey.set_clocks(clocks.clone());
-            }
-            leadership.set_clocks(clocks);
         }
     }
 }

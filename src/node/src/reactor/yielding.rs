@@ -1,18 +1,21 @@
-//! A core's part in keeping leaderships on fit nodes: it samples its disks, passes fitness between core 0 and the others, and follows the
-//! hand-overs of a node that yields.
+//! A core's part in keeping leaderships on fit nodes: it samples its disks, watches the other cores, passes fitness between core 0 and
+//! the others, and follows the hand-overs of a node that yields.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Instant;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
-use generation_env::types::fitness::{DiskFault, DiskState};
+use generation_env::types::fitness::{DiskFault, DiskState, Fitness};
 use generation_env::types::mesh::MeshMessage;
+use generation_env::types::time::Reading;
 use generation_env::types::view::CONTROLLER;
 use generation_raft::replica::Replica;
 use generation_raft::transport::Transport;
 
 use crate::cluster::fitness::Assessor;
+use crate::cluster::fitness::cores::{CoreWatch, WakeUp};
 use crate::cluster::fitness::disk::DiskWatch;
 use crate::cluster::leadership::Leadership;
 use crate::service::Service;
@@ -29,19 +32,21 @@ pub(super) struct Yielding {
     watches: [DiskWatch; 2],
     /// The state that core 0 knows.
     reported: DiskState,
+    cores: CoreWatch,
 }
 
 impl Yielding {
-    pub(super) fn new(context: Rc<GroupContext>, assessor: SharedAssessor) -> Self {
+    pub(super) fn new(context: Rc<GroupContext>, assessor: SharedAssessor, cores: CoreWatch) -> Self {
         Self {
             context,
             assessor,
             watches: Default::default(),
             reported: DiskState::default(),
+            cores,
         }
     }
 
-    /// Samples this core's disks, and on core 0 assesses the nodes. Call it periodically.
+    /// Samples this core's disks and the other cores, and on core 0 assesses the nodes. Call it periodically.
     pub(super) fn tick(&mut self, service: &mut Service, now: Instant, is_stopping: bool) {
         let [of_shards, of_controller] = &mut self.watches;
         let mut sample = self.context.shards.sample_disk(now);
@@ -61,7 +66,51 @@ impl Yielding {
                 service.post(0, MeshMessage::Disk(state));
             }
         }
+        self.watch_cores(now);
         self.assess(service, now, is_stopping);
+    }
+
+    fn watch_cores(&mut self, now: Instant) {
+        for wake_up in self.cores.observe(now) {
+            self.wake_shards_of(wake_up);
+        }
+        let has_stuck_core = self.cores.has_fault(now);
+        match &self.assessor {
+            Some(assessor) => assessor.borrow_mut().set_stuck_core(has_stuck_core),
+            None => self.context.leadership.set_stuck_core(has_stuck_core),
+        }
+    }
+
+    /// Wakes the other replicas of a stuck core's groups. Those of an idle group watch only this node, so they would never hold an election.
+    fn wake_shards_of(&self, WakeUp { core, is_first }: WakeUp) {
+        if is_first {
+            tracing::error!(
+                core,
+                "a core is stuck; other nodes take over its shards. Restart the node if this lasts"
+            );
+        }
+        if active(Mutant::StuckCoreKeepsShards) {
+            return;
+        }
+        let (context, view) = (&self.context, self.context.views.get());
+        let shards = (0..view.targets.len() as u16).filter(|shard| context.assignment.core(*shard) == core);
+        for shard in shards.chain((core == 0).then_some(CONTROLLER)) {
+            context
+                .quiescer
+                .wake_elsewhere(shard, view.targets(shard).iter().copied(), 0);
+        }
+    }
+
+    /// Has the other cores stop watching this one, whose loop has ended.
+    pub(super) fn end(&self) {
+        self.cores.end();
+    }
+
+    /// Compares this node's clock with those of the other `nodes`, on core 0. The next assessment has the result.
+    pub(super) fn compare_clocks(&self, nodes: impl FnOnce() -> usize, now: Instant, reading: &Reading) {
+        if let Some(assessor) = &self.assessor {
+            assessor.borrow_mut().compare_clocks(nodes(), now, reading);
+        }
     }
 
     /// Records the state of a core's disk, on core 0.
@@ -96,11 +145,9 @@ impl Yielding {
         if fitness == *leadership.fitness() {
             return;
         }
-        if fitness.disk != leadership.fitness().disk {
-            log_disk(fitness.disk);
-        }
-        if fitness.is_lossy != leadership.fitness().is_lossy {
-            log_links(fitness.is_lossy);
+        log_changes(self.context.node, &leadership.fitness(), &fitness);
+        if let Some(controller) = &self.context.controller {
+            controller.survey.set_fitness(fitness.clone());
         }
         service.broadcast(|| MeshMessage::Fitness(Box::new(fitness.clone())));
         leadership.set_fitness(fitness);
@@ -146,6 +193,36 @@ fn awaits_successor(replica: &Replica, leadership: &Leadership, transport: &Tran
     (replica.leads() || replica.is_changing_leader())
         && replica.has_quorum(|node| transport.is_alive(node))
         && nodes.any(|node| transport.is_alive(node) && leadership.may_succeed(node))
+}
+
+fn log_changes(node: u64, before: &Fitness, after: &Fitness) {
+    if after.disk != before.disk {
+        log_disk(after.disk);
+    }
+    if after.is_lossy != before.is_lossy {
+        log_links(after.is_lossy);
+    }
+    if before.has_stuck_core && !after.has_stuck_core {
+        tracing::info!("all cores run; this node is eligible for leadership again");
+    }
+    let skew_ms = after.clocks.skew_ms;
+    match (before.clocks.wrong.contains(&node), after.clocks.wrong.contains(&node)) {
+        (false, true) => tracing::error!(
+            skew_ms,
+            "this node's clock is out of sync, so it will not lead any shard: check its time synchronisation"
+        ),
+        (true, false) => tracing::info!(
+            skew_ms,
+            "this node's clock is back in sync; it is eligible for leadership again"
+        ),
+        _ => {}
+    }
+    if before.clocks.behind.is_empty() && !after.clocks.behind.is_empty() {
+        tracing::warn!(
+            skew_ms,
+            "the known clocks disagree and none has a majority; expiry follows the earliest. Check their time synchronisation"
+        );
+    }
 }
 
 fn log_disk(fault: Option<DiskFault>) {

@@ -256,6 +256,9 @@ impl Group {
         if !replica.has_quorum(|node| self.context.transport.is_alive(node)) {
             return Err(Refused::NoQuorum);
         }
+        if self.clock.is_waiting() {
+            return Err(self.refusal_without_time(&replica));
+        }
         let awaits_settings = self.awaits_settings(&replica);
         if awaits_settings && self.context.agreement.get().is_informed {
             // It only has to apply the log of its predecessor, which takes a round trip.

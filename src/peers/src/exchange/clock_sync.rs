@@ -8,17 +8,37 @@ use generation_proto::peer::Ping;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Age at which an estimate is no longer used.
-pub(super) const MAX_AGE: Duration = Duration::from_secs(15);
+const MAX_AGE: Duration = Duration::from_secs(15);
 
-/// A longer round trip gives no estimate, which could be wrong by half of it.
+/// A longer round trip gives only a rough estimate, because it could be wrong by half of it.
 const MAX_ROUND_TRIP_MS: u64 = 500;
 
+/// A step of this node's wall clock by more than this voids the estimates, which are relative to it.
+const MAX_STEP_MS: u64 = 500;
+
 /// The result of one ping.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sample {
     pub(super) round_trip_us: u64,
-    /// How far the remote clock is ahead.
-    pub(super) offset_ms: Option<i64>,
+    /// How far the remote clock is ahead. If the sample is rough, this is the smallest offset that it proves.
+    pub(super) offset_ms: i64,
+    is_rough: bool,
+    at: Instant,
+    /// This node's wall clock then.
+    unix_ms: u64,
+}
+
+impl Sample {
+    /// Whether it still holds at `now`, when the wall clock shows `unix_ms`.
+    pub(super) fn is_valid(&self, now: Instant, unix_ms: u64) -> bool {
+        let age = now.saturating_duration_since(self.at);
+        age < MAX_AGE && unix_ms.abs_diff(self.unix_ms + age.as_millis() as u64) <= MAX_STEP_MS
+    }
+
+    /// Whether it should take the place of an older sample.
+    pub(super) fn replaces(&self, older: &Self) -> bool {
+        !self.is_rough || older.is_rough || !older.is_valid(self.at, self.unix_ms)
+    }
 }
 
 /// See the module.
@@ -58,10 +78,15 @@ impl ClockSync {
         let elapsed = self.elapsed_ns(now).checked_sub(pong.echo)?;
         let round_trip_ms = elapsed / 1_000_000;
         let midpoint_ms = unix_ms.saturating_sub(round_trip_ms / 2);
+        let offset_ms = pong.unix_ms.wrapping_sub(midpoint_ms).cast_signed();
+        let is_rough = round_trip_ms > MAX_ROUND_TRIP_MS;
+        let error_ms = if is_rough { (round_trip_ms / 2).cast_signed() } else { 0 };
         Some(Sample {
             round_trip_us: elapsed / 1_000,
-            offset_ms: (round_trip_ms <= MAX_ROUND_TRIP_MS)
-                .then(|| pong.unix_ms.wrapping_sub(midpoint_ms).cast_signed()),
+            offset_ms: offset_ms - offset_ms.clamp(-error_ms, error_ms),
+            is_rough,
+            at: now,
+            unix_ms,
         })
     }
 
@@ -89,15 +114,17 @@ mod tests {
             )
             .unwrap()
         };
-        assert_eq!(
-            sample(20, 10_310),
-            Sample {
-                round_trip_us: 20_000,
-                offset_ms: Some(300)
-            }
+        let exact = sample(20, 10_310);
+        assert_eq!((exact.round_trip_us, exact.offset_ms), (20_000, 300));
+        assert_eq!(sample(500, 10_000).offset_ms, -250);
+        let rough = sample(600, 10_000);
+        assert_eq!((rough.offset_ms, sample(600, 20_000).offset_ms), (0, 9_400));
+        assert!(exact.replaces(&rough) && !rough.replaces(&exact));
+        let later = origin + ms(1_120);
+        assert!(
+            exact.is_valid(later, 11_020) && !exact.is_valid(later, 12_020),
+            "the own clock has stepped"
         );
-        assert_eq!(sample(500, 10_000).offset_ms, Some(-250));
-        assert_eq!(sample(501, 10_000).offset_ms, None);
         assert_eq!(sync.sample(origin, 10_000, ping), None);
     }
 

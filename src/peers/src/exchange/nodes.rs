@@ -53,8 +53,8 @@ pub(super) struct Node {
     /// The data directory that its hello named, and the one that it must name.
     pub(super) directory: Option<u128>,
     pub(super) expected: Option<u128>,
-    /// How far its clock was ahead, in milliseconds, and when that was measured.
-    pub(super) clock_offset: Option<(i64, Instant)>,
+    /// How far its clock was ahead.
+    pub(super) clock_offset: Option<super::clock_sync::Sample>,
     pub(super) distance: Distance,
     pub(super) packets: PacketCounts,
     pub(super) stats: PeerStats,

@@ -130,6 +130,7 @@ impl Exchange {
         if is_hello {
             if let Some(link) = read_hello(&mut self.pool, driver, index, lane, &message.payload)? {
                 self.greeted(driver, index, link);
+                self.monitor.ask_time(&mut self.pool, now_ms, key, link);
             }
             self.monitor.heard(&mut self.pool, driver, node, false);
             return Ok(());

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::clock_sync;
 use super::nodes::Node;
 use super::pool::Pool;
 use crate::lane::BULK;
@@ -59,14 +58,14 @@ impl Pool {
     }
 
     pub(crate) fn clock_offset_ms(&self, node: u64) -> Option<i64> {
-        self.nodes.get(node)?.clock_offset.map(|(offset_ms, _)| offset_ms)
+        self.nodes.get(node)?.clock_offset.map(|sample| sample.offset_ms)
     }
 
     /// The live nodes with a recent estimate of how far their clocks are ahead of this one, in milliseconds.
-    pub(crate) fn clock_offsets(&self, now: Instant) -> Vec<(u64, i64)> {
+    pub(crate) fn clock_offsets(&self, now: Instant, unix_ms: u64) -> Vec<(u64, i64)> {
         let fresh = self.nodes.iter().filter(|node| node.is_alive()).filter_map(|node| {
-            let (offset_ms, at) = node.clock_offset?;
-            (now.saturating_duration_since(at) < clock_sync::MAX_AGE).then_some((node.id, offset_ms))
+            let sample = node.clock_offset.filter(|sample| sample.is_valid(now, unix_ms))?;
+            Some((node.id, sample.offset_ms))
         });
         fresh.collect()
     }

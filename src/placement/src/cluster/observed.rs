@@ -30,6 +30,8 @@ pub struct NodeSeen {
     pub clock_ok: bool,
     /// Whether it has replicas that only a restart brings back.
     pub has_failed: bool,
+    /// Whether it can write to its disk.
+    pub storage: Storage,
     /// Bytes that its replicas with a vote take. Whoever plans adds what is on its way.
     pub used_bytes: u64,
     /// Bytes that they may take; 0 where that is not known, or not limited.
@@ -42,6 +44,24 @@ pub struct NodeSeen {
     pub records: u64,
     /// Whether it has been behind on the records for seconds without progress, as happens when its disk is full.
     pub records_stalled: bool,
+}
+
+/// Whether a live node can write to its disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Storage {
+    /// It reports nothing to the contrary.
+    #[default]
+    Working,
+    /// Its disk has no room. It keeps its replicas, and gets no further ones.
+    Full {
+        /// For how long, in milliseconds.
+        for_ms: u64,
+    },
+    /// Its disk has failed or hangs, or a core is stuck. Its replicas are lost in time, like those of a dead node.
+    Broken {
+        /// For how long, in milliseconds.
+        for_ms: u64,
+    },
 }
 
 /// What is seen of a group, as its leader has reported it lately. Replicas are named by their nodes.
@@ -81,17 +101,23 @@ impl Observed {
         self.nodes.get(&node).is_some_and(|seen| seen.alive && !seen.has_failed)
     }
 
-    /// The nodes that may lead: whole, their clocks right, meant to lead.
+    /// Whether a node answers, and can store another replica.
+    pub fn can_store(&self, node: u64) -> bool {
+        self.is_whole(node) && self.storage(node) == Storage::Working
+    }
+
+    /// The state of a node's disk.
+    pub(super) fn storage(&self, node: u64) -> Storage {
+        self.nodes.get(&node).map_or(Storage::Working, |seen| seen.storage)
+    }
+
+    /// The nodes that may lead: their disks work, their clocks are right, and they are meant to lead.
     pub fn fit(&self, cluster: &Cluster) -> BTreeSet<u64> {
         let up = cluster
             .nodes()
             .filter(|node| node.state == NodeState::Up)
             .map(|node| node.id);
-        let is_well = |id: &u64| {
-            self.nodes
-                .get(id)
-                .is_some_and(|seen| seen.alive && seen.clock_ok && !seen.has_failed)
-        };
+        let is_well = |id: &u64| self.can_store(*id) && self.nodes.get(id).is_some_and(|seen| seen.clock_ok);
         up.filter(is_well).collect()
     }
 

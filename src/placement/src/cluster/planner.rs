@@ -10,7 +10,8 @@
 //!   node that was to come is lost: its place goes to another, while the voters are still what they were.
 //! - **Never a majority lost**: a majority of the old and of the new targets is alive.
 //! - **Nothing on hearsay**: without a majority of nodes nothing is changed, and a dead node's replica is made anew only where
-//!   the shard's own leader has not heard that node either, and it has been dead for [`Config::replace_after_ms`].
+//!   the shard's own leader has not heard that node either, and it has been dead for [`Config::replace_after_ms`]. The replicas of a live node
+//!   are made anew once it has itself reported [broken storage](super::Storage::Broken) for as long.
 //! - **Bounded**: [`Config::moves_per_node`] and [`Config::moves_total`] bound the replicas on their way, those under way included. Shards that are
 //!   next to empty ([`GroupSeen::bytes`] 0) do not count.
 //! - **It settles**: each step brings targets nearer to what is wanted by an order that only falls (lost replicas, missing ones, leaving
@@ -122,8 +123,8 @@ pub enum Reason {
         /// The group's targets.
         targets: Vec<u64>,
     },
-    /// A node that is to have a replica does not answer.
-    #[error("is waiting for node {node}, which is unreachable")]
+    /// A node that is to have a replica does not answer, or cannot store it.
+    #[error("is waiting for node {node}, which is unreachable or cannot write to its disk")]
     Waiting {
         /// The node.
         node: u64,

@@ -445,7 +445,7 @@ impl Cause {
         match self {
             Self::Founded => "founded",
             Self::FillUp => "fill-up",
-            Self::Dead => "dead node",
+            Self::Dead => "dead node or disk",
             Self::Leaving => "leaving node",
             Self::Zones => "zones",
             Self::Surplus => "surplus",

@@ -247,7 +247,8 @@ impl Site<'_> {
     fn set_clock(&self, place: usize, off_ms: i64) -> io::Result<()> {
         let clock = self.nodes[place].clock.as_ref();
         let clock = clock.ok_or_else(|| io::Error::other("it has no clock of its own"))?;
-        self.moments.set_clocks(Clock::LAG);
+        // The time in the node's replies changes once more when it has compared its clock with the others.
+        self.moments.set_clocks(Clock::LAG + Duration::from_secs(1));
         clock.set(off_ms)
     }
 }

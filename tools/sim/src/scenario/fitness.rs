@@ -78,6 +78,53 @@ pub(super) const FLAPPING: Scenario = Scenario {
     },
 };
 
+/// A node boots with a wrong clock, and later the others are restarted, so that no majority of right clocks is left.
+pub(super) const WRONG_CLOCK: Scenario = Scenario {
+    name: "fitness-wrong-clock",
+    about: "replicated nodes of which one boots with a wrong clock, while one or all of the others are restarted",
+    plan: |dice| {
+        let (mut plan, node) = steady(dice, 15_000, (2_000, 2_000, 300));
+        let by_ms = (60_000 + dice.below(7_200_000)).cast_signed() * if dice.chance(750) { 1 } else { -1 };
+        add(&mut plan, 4_000, 6_000, IncidentKind::WrongBoot { node, by_ms });
+        let (absent, other) = ((node + 1) % plan.nodes, (node + 2) % plan.nodes);
+        let at_ms = 3_000 + dice.below(3_000);
+        add(
+            &mut plan,
+            at_ms,
+            9_000 - at_ms,
+            IncidentKind::Kill(vec![absent], any_kill(dice)),
+        );
+        if dice.chance(600) {
+            let restart = IncidentKind::Kill(vec![node, other], any_kill(dice));
+            add(&mut plan, 6_200, 1 + dice.below(500), restart);
+        }
+        plan.incidents.sort_by_key(|incident| incident.at);
+        plan
+    },
+};
+
+/// A core is stuck, often while its shards are idle.
+pub(super) const STUCK_CORE: Scenario = Scenario {
+    name: "fitness-stuck-core",
+    about: "replicated nodes of which one has a stuck core, while every request must succeed through the other nodes",
+    plan: |dice| {
+        let (mut plan, node) = steady(dice, 13_000, (3_000, 4_500, 1_500));
+        (plan.setup.cores, plan.setup.shards) = (2, 6);
+        if dice.chance(400) {
+            // Rare requests let the shards quiesce.
+            plan.workload.operations = 40;
+        }
+        let core = dice.below(2) as u16;
+        add(
+            &mut plan,
+            3_500 + dice.below(500),
+            9_000,
+            IncidentKind::StuckCore { node, core },
+        );
+        plan
+    },
+};
+
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }

@@ -525,7 +525,10 @@ impl Agent {
             let clock_ms = match current.stage {
                 // Another node's clock may have decided.
                 _ if setup.any_node => None,
-                Stage::Sent { node, clock, .. } if sim.wall_clock(node).1 == clock.1 => Some(clock.0),
+                // A node whose clock is ahead of the others goes by their time, and says so.
+                Stage::Sent { node, clock, .. } if sim.wall_clock(node).1 == clock.1 => {
+                    Some(clock.0.min(meta.server_time_ms))
+                }
                 _ => None,
             };
             let mut reply = Reply {

@@ -1,4 +1,4 @@
-//! Nodes that are alive and should not lead: faulty disks and links, stops and repeated failures. And how long a silent leader is waited for.
+//! Nodes that are alive and should not lead: faulty clocks, disks, cores and links, stops and repeated failures. And how long a silent leader is waited for.
 
 use std::time::{Duration, Instant};
 
@@ -159,6 +159,49 @@ fn a_node_with_a_hung_disk_hands_over_and_says_why() {
 #[test]
 fn a_node_with_a_slow_disk_hands_over_and_says_why() {
     disk_fault_moves_leaders(|disk| disk.sync = ms(60), "node.disk_slow", Reason::DiskSlow);
+}
+
+#[test]
+fn a_node_with_a_wrong_clock_is_not_ready_until_that_is_corrected() {
+    let mut cluster = cluster(13);
+    for (by_ms, is_wrong) in [(5_000, true), (-5_000, false)] {
+        cluster.sim.step_clock(0, by_ms);
+        cluster.pass(1);
+        assert_eq!(unready(&mut cluster, 0).contains(&Reason::ClockWrong), is_wrong);
+        assert_eq!(cluster.stat(0, "node.clock_wrong"), Some(is_wrong.into()));
+    }
+}
+
+#[test]
+fn a_stuck_core_loses_its_idle_shards_and_its_node_says_why() {
+    guards_against(Mutant::StuckCoreKeepsShards, || {
+        // Shard 0 is led by core 0 of the first node, and shard 1 by core 1 of the second.
+        for (node, core) in [(1, 1), (0, 0)] {
+            let (mut cluster, others) = (cluster(14), [(node + 1) % 3, (node + 2) % 3]);
+            cluster.pass(3);
+            assert_eq!(cluster.stat(node, &format!("shard.{core}.leads")), Some(1));
+            assert_eq!(cluster.stat(node, &format!("shard.{core}.quiesced")), Some(1));
+            cluster.sim.set_stuck(node, core, true);
+            cluster.pass(4);
+            assert_eq!(led(&mut cluster, others[0]) + led(&mut cluster, others[1]), 3);
+            let longest = Load::new(&mut cluster, &others, ms(100)).run(&mut cluster, Duration::from_secs(7));
+            assert!(longest < ms(50), "{longest:?}");
+
+            cluster.sim.set_stuck(node, core, false);
+            cluster.pass(1);
+            // Core 0 reports on the others.
+            if core > 0 {
+                assert_eq!(cluster.stat(node, "node.core_stuck"), Some(1));
+                assert_eq!(
+                    cluster.stat(others[0], &format!("node.unfit_peer.{}", node + 1)),
+                    Some(1)
+                );
+                assert!(unready(&mut cluster, node).contains(&Reason::CoreStuck));
+            }
+            cluster.eventually("it leads again", |cluster| (led(cluster, node) == 1).then_some(()));
+            assert_eq!(cluster.stat(node, "node.core_stuck"), Some(0));
+        }
+    });
 }
 
 #[test]

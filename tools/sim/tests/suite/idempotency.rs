@@ -129,7 +129,8 @@ fn claims_and_whole_replies_survive_snapshots_and_restarts_and_then_expire() {
     let used = |cluster: &mut Cluster, node| cluster.stat(node, "node.memory.idempotency_keys.used_bytes");
     assert!(used(&mut cluster, 0) > Some(70_000));
     cluster.sim.skip_clock(Duration::from_secs(602));
-    cluster.pass(1);
+    // A jump of the clocks counts once it has lasted for a minute.
+    cluster.pass(62);
     execute(&mut cluster, INCR, plain);
     cluster.eventually("the sweep", |cluster| {
         (0..3).all(|node| used(cluster, node) == Some(0)).then_some(())

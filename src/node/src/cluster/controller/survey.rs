@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::format::Feature;
-use generation_env::types::clocks::Clocks;
+use generation_env::types::fitness::{DiskFault, Fitness};
 use generation_env::types::gossip::{Gossip, LeaderHint};
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerId};
-use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed};
+use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Storage};
 use generation_raft::replica::Replica;
 
 use super::access::PolicyState;
@@ -38,7 +38,9 @@ pub(crate) struct Survey {
     silence: Silence,
     policy: PolicyState,
     pub(super) budgets: BudgetGate,
-    clocks: RefCell<Clocks>,
+    fitness: RefCell<Fitness>,
+    /// Live nodes that cannot write to their disks, and whether that is only for lack of space.
+    unwritable: Stalls<u64, bool>,
     /// Shards without a live leader, with their epochs.
     leaderless: Stalls<u16, u32>,
     /// Live nodes that report outdated records, with the version.
@@ -61,7 +63,8 @@ impl Survey {
             gossiping: Gossiping::new(gossip),
             silence: Silence::default(),
             policy: PolicyState::new(now),
-            clocks: RefCell::default(),
+            fitness: RefCell::default(),
+            unwritable: Stalls::default(),
             leaderless: Stalls::default(),
             outdated: Stalls::default(),
         }
@@ -71,6 +74,7 @@ impl Survey {
     pub(super) fn reset(&self) {
         self.leaderless.clear();
         self.outdated.clear();
+        self.unwritable.clear();
     }
 
     /// Sets the shards that this node leads.
@@ -192,9 +196,9 @@ impl Survey {
         self.policy.age(now, in_contact && !is_behind())
     }
 
-    /// Sets the latest comparison of the nodes' clocks.
-    pub(crate) fn set_clocks(&self, clocks: Clocks) {
-        self.clocks.replace(clocks);
+    /// Sets the latest verdict on the nodes' health.
+    pub(crate) fn set_fitness(&self, fitness: Fitness) {
+        self.fitness.replace(fitness);
     }
 
     /// The state of the cluster according to the failure detector and the nodes' reports.
@@ -202,7 +206,7 @@ impl Survey {
         let cluster = self.group.records.get();
         let own = self.group.own.info.node;
         let own_report = self.own_report();
-        let wrong = self.clocks.borrow().wrong.clone();
+        let wrong = self.fitness.borrow().clocks.wrong.clone();
         let mut seen = Observed::default();
         for node in cluster.nodes() {
             let node_seen = NodeSeen {
@@ -251,7 +255,34 @@ impl Survey {
             }
         }
         self.observe_stalls(&cluster, &mut seen, now);
+        self.observe_storage(&mut seen, now);
         seen
+    }
+
+    /// Adds to `seen` which live nodes cannot write to their disks, and for how long.
+    fn observe_storage(&self, seen: &mut Observed, now: Instant) {
+        let fitness = self.fitness.borrow();
+        for (id, node) in &mut seen.nodes {
+            let fault = if *id == self.group.own.info.node {
+                fitness.storage_fault()
+            } else {
+                fitness.disks.get(id).copied()
+            };
+            let fault = fault.max(node.has_failed.then_some(DiskFault::Failed));
+            let lasted_ms = |is_full| self.unwritable.observe(*id, is_full, now).as_millis() as u64;
+            node.storage = match fault.filter(|_| node.alive) {
+                Some(DiskFault::Failed | DiskFault::Hung) => Storage::Broken {
+                    for_ms: lasted_ms(false),
+                },
+                Some(DiskFault::Full) => Storage::Full {
+                    for_ms: lasted_ms(true),
+                },
+                Some(DiskFault::Slow) | None => {
+                    self.unwritable.resolve(id);
+                    Storage::Working
+                }
+            };
+        }
     }
 
     /// Adds to `seen` which nodes are stuck at outdated records, and for how long shards have had no leader.

@@ -16,10 +16,10 @@ use generation_raft::shards::DiskSample;
 const HUNG_AFTER: Duration = Duration::from_secs(2);
 
 /// The most that the time between two samples counts for.
-const MAX_STEP: Duration = Duration::from_millis(200);
+pub(super) const MAX_STEP: Duration = Duration::from_millis(200);
 
 /// How long a fault must have been absent to have ended.
-const RECOVERED_FOR: Duration = Duration::from_secs(5);
+pub(super) const RECOVERED_FOR: Duration = Duration::from_secs(5);
 
 /// A disk is slow if its median write takes at least this long, and [`SLOW_FACTOR`] times as long as on most other nodes, for [`SLOW_FOR`].
 const SLOW_MS: u32 = 50;

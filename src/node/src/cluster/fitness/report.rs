@@ -5,6 +5,8 @@
 //! flags  1: it is stopping · 2: `links` is present, from format 9 on
 //! links  u8 is lossy, u8 usual loss in percent, u8 count, { u64 node, u8 loss in percent }
 //! ```
+//!
+//! A stuck core is reported as a hung disk, because its journal completes no write.
 
 use std::collections::BTreeMap;
 

@@ -44,7 +44,7 @@ impl Executor<'_> {
         let is_settled = |replica: &group::Replica| replica.machine().with(|machine| machine.shard().is_settled());
         if let Some(replica) = replica
             .as_ref()
-            .filter(|replica| replica.reads_alone().is_some() && is_settled(replica))
+            .filter(|replica| replica.reads_alone().is_some() && is_settled(replica) && !group.clock.is_waiting())
         {
             if !batch.keys.is_empty() {
                 self.look_up_at_once(shard, (group, replica), batch);

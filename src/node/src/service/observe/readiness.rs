@@ -1,4 +1,4 @@
-//! Whether this core's replicas vote and have caught up, and the node's disk works.
+//! Whether this core's replicas vote and have caught up, and the node's clock, disk and cores work.
 //!
 //! A follower cannot tell from its own log that it has caught up. So each replica is probed like a linearizable read: a majority confirms
 //! the leader's commit index, and the replica applies up to there. Probes run only while somebody asks, and do not wake a quiesced group.
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_env::types::fitness::DiskFault;
+use generation_env::types::fitness::{DiskFault, Fitness};
 use generation_env::types::view::CONTROLLER;
 use generation_proto::diagnostics::{Reason, Unready};
 use generation_raft::types::ReplicaId;
@@ -56,7 +56,9 @@ impl Readiness {
         if context.core != 0 {
             return;
         }
-        report(None, context.leadership.fitness().disk.and_then(reason_of));
+        for reason in faults(&context.leadership.fitness(), context.node) {
+            report(None, reason);
+        }
         if let Some(controller) = &context.controller {
             let (replica, has_failed) = (controller.group.replica(), controller.group.shards.failure().is_some());
             let reason = self.check(context, (CONTROLLER, is_wanted(CONTROLLER)), replica, has_failed, now);
@@ -107,6 +109,15 @@ impl Readiness {
         }
         (!is_within(VALID)).then_some(Reason::Behind)
     }
+}
+
+/// The faults of a node that make it unready. Lossy links do not, because it still serves its clients.
+fn faults(fitness: &Fitness, node: u64) -> [Option<Reason>; 3] {
+    [
+        fitness.disk.and_then(reason_of),
+        fitness.clocks.wrong.contains(&node).then_some(Reason::ClockWrong),
+        fitness.has_stuck_core.then_some(Reason::CoreStuck),
+    ]
 }
 
 const fn reason_of(fault: DiskFault) -> Option<Reason> {

@@ -44,7 +44,7 @@ pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {
         stats::encode_of_core(context.core, name, value, out);
     }
     if context.core == 0 {
-        stats::encode_of_node("link_lossy", context.leadership.fitness().is_lossy.into(), out);
+        encode_fitness(context, out);
     }
     let journal = context.shards.journal();
     journal.sync_times().encode(context.core, "journal_sync", out);
@@ -52,6 +52,16 @@ pub(super) fn encode(context: &GroupContext, out: &mut BytesMut) {
         && let Some(bytes) = journal.available_bytes()
     {
         stats::encode_of_node("disk_available_bytes", bytes, out);
+    }
+}
+
+fn encode_fitness(context: &GroupContext, out: &mut BytesMut) {
+    let fitness = context.leadership.fitness();
+    stats::encode_of_node("link_lossy", fitness.is_lossy.into(), out);
+    stats::encode_of_node("clock_wrong", fitness.clocks.wrong.contains(&context.node).into(), out);
+    stats::encode_of_node("core_stuck", fitness.has_stuck_core.into(), out);
+    for node in &fitness.impaired {
+        stats::encode_of_node(&format!("unfit_peer.{node}"), 1, out);
     }
 }
 

@@ -42,6 +42,9 @@ impl Group {
         if !replica.is_sound() {
             return Readiness::Never(read.origin, self.redirector.to_other_replicas(&replica));
         }
+        if self.clock.is_waiting() {
+            return Readiness::Never(read.origin, self.refusal_without_time(&replica));
+        }
         if !self.reads.has_room(1) {
             return Readiness::Never(read.origin, Refused::Busy);
         }
@@ -186,7 +189,7 @@ impl Group {
 
     /// Whether [`Group::read_now`] would queue so many linearizable reads, at a replica that is not alone.
     pub(crate) fn takes_reads(&self, replica: &Replica, count: usize) -> bool {
-        replica.is_sound() && self.reads.has_room(count) && !self.cannot_catch_up(replica)
+        replica.is_sound() && !self.clock.is_waiting() && self.reads.has_room(count) && !self.cannot_catch_up(replica)
     }
 
     /// Queues linearizable reads that the group [takes](Self::takes_reads).

@@ -97,7 +97,7 @@ impl Group {
         [
             u64::from(self.context.shards.journal().is_durable()),
             u64::from(self.context.shards.failure().is_some()),
-            self.context.leadership.clocks().skew_ms.unsigned_abs(),
+            fitness.clocks.skew_ms.unsigned_abs(),
             u64::from(self.context.agreement.leases.covers_transactions()),
             self.context.shards.journal().limit_bytes(),
             self.context.shards.throttled().as_millis() as u64,

@@ -10,6 +10,7 @@ use generation_engine::settings::Key;
 use generation_engine::{Policy, Rule};
 use generation_env::types::time::{Reading, ShardTime};
 
+use super::redirect::Refused;
 use super::{Group, Replica, Token};
 use crate::shard::proposer::{Answer, Write};
 
@@ -24,7 +25,32 @@ impl Group {
             .replica()
             .map(|replica| replica.machine().with(|machine| machine.head()));
         let (applied_ms, offset_ms) = head.map_or((0, 0), |head| (head.time_ms, head.clock_offset_ms));
-        self.clock.read(reading, applied_ms, offset_ms)
+        let time = self.clock.read(reading, applied_ms, offset_ms);
+        if !reading.is_compared() && self.needs_other_clocks(reading) {
+            return self.clock.wait(applied_ms);
+        }
+        time
+    }
+
+    /// Whether the shard has to wait until this node has compared its clock. A replica that follows and reaches no majority does not: it
+    /// serves only weak reads, and changes nothing.
+    #[cold]
+    fn needs_other_clocks(&self, reading: &Reading) -> bool {
+        self.replica().is_some_and(|replica| match replica.voters() {
+            ..=1 => !reading.is_alone(),
+            _ => replica.leads() || !self.is_cut_off(&replica),
+        })
+    }
+
+    /// The refusal of a request while the shard's time [waits](generation_env::types::time::ShardClock::is_waiting).
+    #[cold]
+    pub(super) fn refusal_without_time(&self, replica: &Replica) -> Refused {
+        if self.is_cut_off(replica) {
+            Refused::NoQuorum
+        } else {
+            // The other clocks are a round trip away.
+            Refused::Transferring
+        }
     }
 
     /// Whether the shard's first write has to wait, because it would fix a configuration that only this node's file vouches for.

@@ -12,6 +12,7 @@ use super::Monitor;
 use crate::Liveness;
 use crate::detector::Finding;
 use crate::exchange::Delivery;
+use crate::exchange::nodes::Node;
 use crate::exchange::pool::Pool;
 
 impl Monitor {
@@ -83,20 +84,21 @@ impl Monitor {
         }
         let mut findings = Vec::new();
         detector.step(pool.now, |finding| findings.push(finding));
-        if self.clock_sync.take_round(pool.now) {
-            // The detector pings only silent nodes, and only from one side of a pair. Clock offsets need a ping to every node.
-            let pinged = findings.iter().filter_map(|finding| match finding {
-                Finding::Ping(node) => Some(*node),
-                Finding::Suspected(_) | Finding::Probe(_) => None,
-            });
-            let pinged: BTreeSet<usize> = pinged.collect();
-            let others = pool
-                .nodes
-                .iter()
-                .enumerate()
-                .filter(|(index, node)| node.is_alive() && node.is_near() && !pinged.contains(index));
-            findings.extend(others.map(|(index, _)| Finding::Ping(index)));
+        // The detector pings only silent nodes, and only from one side of a pair. Clock offsets need a ping to every node.
+        let is_round = self.clock_sync.take_round(pool.now);
+        let lacks_offset = |node: &Node| {
+            node.clock_offset
+                .is_none_or(|sample| !sample.is_valid(pool.now, now_ms))
+        };
+        let others = pool.nodes.iter().enumerate();
+        let others = others.filter(|(_, node)| node.is_alive() && node.is_near() && (is_round || lacks_offset(node)));
+        let mut unasked: BTreeSet<usize> = others.map(|(index, _)| index).collect();
+        for finding in &findings {
+            if let Finding::Ping(node) = finding {
+                unasked.remove(node);
+            }
         }
+        findings.extend(unasked.into_iter().map(Finding::Ping));
         for finding in findings {
             match finding {
                 Finding::Suspected(node) => self.set_alive(pool, driver, node, false),
@@ -112,6 +114,13 @@ impl Monitor {
                     }
                 }
             }
+        }
+    }
+
+    /// Asks for a node's time on a new connection of the failure detectors, unless it is known. A starting node serves only after the answer.
+    pub(in crate::exchange) fn ask_time(&self, pool: &mut Pool, now_ms: u64, key: ConnectionKey, link: usize) {
+        if self.has_detector() && pool.is_monitoring(link) && pool.nodes[pool.links[link].node].clock_offset.is_none() {
+            pool.send_ping(key, control::PING, self.clock_sync.ping(pool.now, now_ms));
         }
     }
 
@@ -141,6 +150,8 @@ impl Monitor {
         let restarted = std::mem::replace(&mut node.incarnation, incarnation) != 0;
         let id = node.id;
         if restarted {
+            // Its machine may have booted with another time.
+            node.clock_offset = None;
             tracing::info!(node = id, "a peer has restarted");
             pool.close_all(
                 driver,
@@ -195,8 +206,8 @@ impl Monitor {
                 };
                 let node = &mut pool.nodes[node];
                 node.stats.round_trip_us = sample.round_trip_us;
-                if let Some(offset_ms) = sample.offset_ms {
-                    node.clock_offset = Some((offset_ms, pool.now));
+                if node.clock_offset.is_none_or(|older| sample.replaces(&older)) {
+                    node.clock_offset = Some(sample);
                 }
             }
             _ => {}

@@ -167,7 +167,7 @@ pub fn propose(cluster: &Cluster, seen: &Observed, named: Option<u16>) -> Result
     };
     let is_usable = |node: u64| {
         let is_up = cluster.node(node).is_some_and(|node| node.state == NodeState::Up);
-        is_up && seen.is_whole(node) && memory::budget_of(cluster, node).is_some()
+        is_up && seen.can_store(node) && memory::budget_of(cluster, node).is_some()
     };
     let has_room = |node: u64| is_usable(node) && lack(node, &|group| group.bytes) == 0;
     let can_make_room = |node: u64| can_evict && is_usable(node) && lack(node, &|group| group.pinned_bytes) == 0;

@@ -7,7 +7,7 @@ use generation_engine::mutants::{Mutant, active};
 use super::change::{Change, Group};
 use super::{Budget, Reason};
 use crate::cluster::memory;
-use crate::cluster::observed::{GroupSeen, Observed};
+use crate::cluster::observed::{GroupSeen, Observed, Storage};
 use crate::cluster::placement::{Layout, Successors, with, without};
 use crate::cluster::records::{Cause, Config, Node, NodeState, RecordKey};
 use crate::cluster::splits::Splits;
@@ -18,7 +18,7 @@ use crate::cluster::view::Cluster;
 pub(super) enum Need {
     /// The replica on this node is lost; with so many others alive, the fewest first.
     Lost {
-        /// Targets that answer.
+        /// Targets that answer, and whose disks work.
         alive: usize,
         /// The node.
         node: u64,
@@ -79,10 +79,7 @@ impl<'a> Rules<'a> {
         };
         let why = match change.cause {
             Cause::FillUp => format!("{} of {} replicas", group.targets.len(), self.size),
-            Cause::Dead => {
-                let dead_for_ms = change.parting.map_or(0, |node| self.dead_for_ms(node));
-                format!("it has been dead for {} s", dead_for_ms / 1000)
-            }
+            Cause::Dead => change.parting.map(|node| self.loss(node)).unwrap_or_default(),
             Cause::Leaving => "it is being decommissioned".to_owned(),
             Cause::Zones => "too many replicas were in one zone".to_owned(),
             Cause::Surplus => format!("{} replicas, target is {}", group.targets.len(), self.size),
@@ -94,14 +91,36 @@ impl<'a> Rules<'a> {
         format!("{}: {what}: {why}", group.key)
     }
 
-    /// For how long a node has been dead.
-    pub(super) fn dead_for_ms(&self, id: u64) -> u64 {
-        self.seen.nodes.get(&id).map_or(0, |seen| seen.dead_for_ms)
+    /// Why a node's replica is given up.
+    fn loss(&self, id: u64) -> String {
+        match self.seen.storage(id) {
+            Storage::Working => {
+                let dead_for_ms = self.seen.nodes.get(&id).map_or(0, |seen| seen.dead_for_ms);
+                format!("it has been dead for {} s", dead_for_ms / 1000)
+            }
+            Storage::Full { for_ms } => format!("its disk has been full for {} s", for_ms / 1000),
+            Storage::Broken { for_ms } => format!("its disk or a core has not worked for {} s", for_ms / 1000),
+        }
     }
 
-    /// Whether a node has been dead for too long.
+    /// Whether a node has been dead, or its disk broken, for too long.
     fn is_lost(&self, id: u64) -> bool {
         is_lost(self.seen, self.config, id)
+    }
+
+    /// Whether a node's replica takes no part in a group: the node itself says so, or the group's leader cannot reach it.
+    fn is_absent(&self, report: &GroupSeen, id: u64) -> bool {
+        self.is_broken(id) || report.silent.contains(&id)
+    }
+
+    fn is_broken(&self, id: u64) -> bool {
+        matches!(self.seen.storage(id), Storage::Broken { .. })
+    }
+
+    /// Whether a replica that is on its way to a node has waited for it for too long.
+    fn is_given_up(&self, id: u64) -> bool {
+        self.is_lost(id)
+            || matches!(self.seen.storage(id), Storage::Full { for_ms } if for_ms >= self.config.replace_after_ms)
     }
 
     /// Whether records want a node to hold nothing.
@@ -112,7 +131,7 @@ impl<'a> Rules<'a> {
     /// Whether a node can be given replicas.
     pub(super) fn is_usable(&self, id: u64) -> bool {
         let has_budget = !memory::is_recorded(self.cluster) || memory::budget_of(self.cluster, id).is_some();
-        self.node(id).is_some_and(|node| node.state == NodeState::Up) && self.seen.is_whole(id) && has_budget
+        self.node(id).is_some_and(|node| node.state == NodeState::Up) && self.seen.can_store(id) && has_budget
     }
 
     /// Whether a replica of so many bytes, of a shard with these targets, fits a node beside what is on its way there.
@@ -196,8 +215,9 @@ impl<'a> Rules<'a> {
                 .copied()
                 .filter(|target| self.is_lost(*target) && !self.is_leaving(*target))
         };
-        let confirmed = lost().find(|target| report.silent.contains(target));
-        let alive = targets.iter().filter(|target| self.seen.is_alive(**target)).count();
+        let confirmed = lost().find(|target| self.is_absent(report, *target));
+        let works = |target: &&u64| self.seen.is_alive(**target) && !self.is_broken(**target);
+        let alive = targets.iter().filter(works).count();
         if let Some(node) = confirmed {
             return Some(Need::Lost { alive, node });
         }
@@ -231,7 +251,7 @@ impl<'a> Rules<'a> {
         };
         let change = match need {
             Need::Lost { node, .. } => {
-                if !report.silent.contains(&node) {
+                if !self.is_absent(report, node) {
                     return Err(Reason::Unconfirmed { node });
                 }
                 let joining = best(&without(targets, node), Some(node))?;
@@ -252,7 +272,7 @@ impl<'a> Rules<'a> {
             Need::Surplus => {
                 let spare = |among: &dyn Fn(u64) -> bool| self.layout.spare(group.number, targets, among);
                 // The dead first, so that the others keep their majority.
-                let dead = spare(&|node| !self.seen.is_alive(node));
+                let dead = spare(&|node| !self.seen.is_alive(node) || self.is_broken(node));
                 let node = dead
                     .or_else(|| spare(&|node| self.is_leaving(node)))
                     .or_else(|| spare(&|_| true));
@@ -315,7 +335,7 @@ impl<'a> Rules<'a> {
     ) -> Option<Result<Change, Reason>> {
         let mut absent = group
             .joining(report)
-            .filter(|node| !self.seen.is_alive(*node) || self.is_leaving(*node));
+            .filter(|node| !self.seen.is_alive(*node) || self.is_leaving(*node) || self.is_given_up(*node));
         let node = absent.next()?;
         let parting: Vec<u64> = report
             .voters
@@ -324,7 +344,7 @@ impl<'a> Rules<'a> {
             .filter(|voter| !group.targets.contains(voter))
             .collect();
         let is_one_change = group.joining(report).count() == 1 && parting.len() <= 1;
-        if report.changing || !is_one_change || !(self.is_lost(node) || self.is_leaving(node)) {
+        if report.changing || !is_one_change || !(self.is_given_up(node) || self.is_leaving(node)) {
             return Some(Err(Reason::Waiting { node }));
         }
         let rest = without(group.targets, node);
@@ -363,5 +383,8 @@ impl<'a> Rules<'a> {
 
 fn is_lost(seen: &Observed, config: &Config, node: u64) -> bool {
     let seen = seen.nodes.get(&node);
-    seen.is_some_and(|seen| !seen.alive && seen.dead_for_ms >= config.replace_after_ms)
+    seen.is_some_and(|seen| match seen.storage {
+        Storage::Broken { for_ms } => for_ms >= config.replace_after_ms && !active(Mutant::FailedDiskKeepsReplicas),
+        Storage::Working | Storage::Full { .. } => !seen.alive && seen.dead_for_ms >= config.replace_after_ms,
+    })
 }

@@ -163,3 +163,50 @@ fn a_node_whose_full_disk_holds_up_a_departure_is_named() {
     until(&mut sim, lanes[0], |map| map.nodes.len() == 3);
     assert_eq!(progress(&mut sim, lanes[0]).stuck, [""; 0]);
 }
+
+#[test]
+fn the_replicas_of_a_live_node_that_cannot_write_are_rebuilt_and_return_after_its_restart() {
+    let faults: [fn(&mut Sim); 3] = [
+        |sim| sim.fail_syncs(3, u64::MAX),
+        |sim| sim.set_disk_weather(3, |disk| disk.is_hung = true),
+        |sim| sim.set_stuck(3, 1, true),
+    ];
+    guards_against(Mutant::FailedDiskKeepsReplicas, || {
+        for fault in faults {
+            let (mut sim, lanes) = cluster_of(&setup(2), 64, 4, 3);
+            sim.run_for(Duration::from_secs(10));
+            let map = map_of(&mut sim, lanes[0]);
+            let keys: Vec<_> = (0..SHARDS).map(|shard| key_of(&map, shard)).collect();
+            let held = |sim: &mut Sim| shares(&map_of(sim, lanes[0]))[&4].0;
+            fault(&mut sim);
+            // A fault of the disk shows at its next write.
+            for key in &keys {
+                for lane in &lanes {
+                    send(
+                        &mut sim,
+                        *lane,
+                        Operation::Put { key, value: b"first" },
+                        RequestOptions::default(),
+                    );
+                }
+            }
+            sim.run_for(Duration::from_secs(8));
+            assert!(held(&mut sim) > 0, "replace_after has not passed");
+            for key in &keys {
+                write(&mut sim, &lanes[..3], 0, key, b"second");
+            }
+            sim.run_for(Duration::from_secs(15));
+            assert_eq!(held(&mut sim), 0);
+            settled(&mut sim, lanes[0], 3);
+
+            sim.kill(3, Kill::Process);
+            sim.fail_syncs(3, 0);
+            sim.set_disk_weather(3, |disk| disk.is_hung = false);
+            for key in &keys {
+                assert_eq!(read(&mut sim, &lanes[..3], 0, key).unwrap(), b"second");
+            }
+            sim.start(3);
+            until(&mut sim, lanes[0], |map| shares(map)[&4].1 > 0);
+        }
+    });
+}

@@ -1,4 +1,4 @@
-//! Wall clocks that jump.
+//! Wall clocks that jump, or are wrong from the start.
 
 use super::*;
 
@@ -80,4 +80,92 @@ fn shard_time_that_is_ahead_of_the_wall_clock_runs_on_and_counts_downtime() {
         assert!(matches!(ttl_ms(&mut cluster, "hour"), Some(3_420_000..=3_427_000)));
         assert_expires_on_time(&mut cluster);
     }
+}
+
+const TWO_HOURS_MS: i64 = 7_200_000;
+
+/// Checks that an entry of an hour is there with the time that it has left, and that a new one expires on time.
+fn assert_time_is_right(cluster: &mut Cluster, left_ms: std::ops::Range<u64>) {
+    let ttl_ms = ttl_ms(cluster, "hour");
+    assert!(ttl_ms.is_some_and(|ttl_ms| left_ms.contains(&ttl_ms)), "{ttl_ms:?}");
+    assert_expires_on_time(cluster);
+}
+
+#[test]
+fn a_node_that_boots_with_a_wrong_clock_keeps_the_majoritys_time_when_that_is_gone() {
+    guards_against(Mutant::UnconfirmedClockFollowed, || {
+        for by_ms in [TWO_HOURS_MS, -TWO_HOURS_MS] {
+            let mut cluster = Cluster::new(4, setup(3));
+            cluster.put_for("hour", 3_600_000);
+            cluster.kill(2);
+            cluster.sim.step_clock(2, by_ms);
+            cluster.sim.start(2);
+            cluster.pass(3);
+            // The wrong node gets entries that node 1 lacks, so no other can be elected.
+            cluster.kill(1);
+            assert_eq!(cluster.fill("a", 1), 1);
+            cluster.kill(0);
+            cluster.pass(20);
+            assert_eq!(cluster.stat(2, "node.clock_wrong"), Some(1));
+            cluster.sim.start(1);
+            assert_eq!(cluster.leader(), 2);
+            assert_time_is_right(&mut cluster, 3_560_000..3_578_000);
+        }
+    });
+}
+
+#[test]
+fn a_wrong_clock_after_a_restart_of_all_nodes_expires_nothing() {
+    guards_against(Mutant::UnconfirmedClockFollowed, || {
+        // Without a clock, a node stays down.
+        for clocks in [
+            [Some(TWO_HOURS_MS), Some(0), None],
+            [Some(TWO_HOURS_MS), Some(0), Some(0)],
+            [Some(TWO_HOURS_MS), Some(0), Some(2 * TWO_HOURS_MS)],
+        ] {
+            let mut cluster = Cluster::new(5, setup(3));
+            cluster.put_for("hour", 3_600_000);
+            cluster.put_for("minute", 60_000);
+            cluster.pass(1);
+            (0..3).for_each(|node| cluster.kill(node));
+            cluster.pass(100);
+            for (node, by_ms) in (0..3).filter_map(|node| Some((node, clocks[node]?))) {
+                cluster.sim.step_clock(node, by_ms);
+                cluster.sim.start(node);
+                cluster.pass(2);
+            }
+            assert_eq!(status(&cluster.get("minute")), Status::NotFound, "downtime counts");
+            assert_time_is_right(&mut cluster, 3_480_000..3_500_000);
+            cluster.pass(8);
+            assert_time_is_right(&mut cluster, 3_470_000..3_490_000);
+            assert!(cluster.stat(0, "node.clock_skew_ms") > Some(7_000_000));
+        }
+    });
+}
+
+#[test]
+fn a_node_that_boots_behind_leaves_the_leading_to_one_with_a_confirmed_time() {
+    let mut cluster = Cluster::new(6, setup(3));
+    cluster.put_for("hour", 3_600_000);
+    cluster.pass(100);
+    cluster.kill(0);
+    cluster.kill(2);
+    cluster.sim.step_clock(0, -TWO_HOURS_MS);
+    cluster.sim.start(0);
+    cluster.pass(8);
+    assert_eq!(cluster.leader(), 1);
+    assert_time_is_right(&mut cluster, 3_485_000..3_493_000);
+}
+
+#[test]
+fn a_step_that_reaches_the_nodes_one_after_the_other_is_held_back_by_all() {
+    let mut cluster = Cluster::new(7, setup(3));
+    cluster.put_for("hour", 3_600_000);
+    for node in [1, 2, 0] {
+        cluster.sim.step_clock(node, DAY_MS);
+        cluster.pass(5);
+    }
+    cluster.pass(20);
+    assert_eq!(cluster.leader(), 0);
+    assert_eq!(status(&cluster.get("hour")), Status::Ok);
 }

@@ -6,7 +6,7 @@ use super::world::{REPLICA_BYTES, World};
 use crate::cluster::placement::tests::node;
 use crate::cluster::planner::{Reason, Stuck, plan};
 use crate::cluster::records::{Cause, NodeState, RecordKey};
-use crate::cluster::{Cluster, Observed, rate_of};
+use crate::cluster::{Cluster, Observed, Storage, rate_of};
 
 fn held(world: &World) -> Vec<u64> {
     let layout = world.layout();
@@ -188,6 +188,60 @@ fn a_leaving_node_is_not_gone_while_a_group_may_go_by_an_older_record() {
         let failed = seen.nodes.get_mut(&3).unwrap();
         (failed.records, failed.has_failed) = (0, true);
     }));
+}
+
+/// The planned steps while some nodes' disks are in these states.
+fn steps_with(world: &World, disks: &[(u64, Storage)]) -> Vec<String> {
+    let mut seen = world.observe();
+    for (node, storage) in disks {
+        seen.nodes.get_mut(node).unwrap().storage = *storage;
+    }
+    let steps = plan(&world.cluster, &seen).steps;
+    steps.into_iter().map(|step| step.text).collect()
+}
+
+#[test]
+fn the_replicas_of_a_broken_disk_are_rebuilt_in_time_where_there_is_room() {
+    let mut world = World::of(5, &[""], 10, 3);
+    world.settle();
+    let for_ms = world.cluster.config().unwrap().replace_after_ms;
+    let (broken, full) = (Storage::Broken { for_ms }, Storage::Full { for_ms });
+    assert_eq!(
+        steps_with(&world, &[(1, Storage::Broken { for_ms: for_ms - 1 })]),
+        [""; 0]
+    );
+    assert_eq!(steps_with(&world, &[(1, full)]), [""; 0]);
+    let adds = |steps: &[String], node| {
+        steps
+            .iter()
+            .any(|step| step.contains(&format!("add node {node}, replacing node 1")))
+    };
+    let steps = steps_with(&world, &[(1, broken)]);
+    let taker = (2..=5).find(|node| adds(&steps, *node)).unwrap();
+    let steps = steps_with(&world, &[(1, broken), (taker, full)]);
+    assert!(
+        !adds(&steps, taker) && (2..=5).any(|node| adds(&steps, node)),
+        "{steps:?}"
+    );
+    let all: Vec<_> = (1..=5).map(|node| (node, broken)).collect();
+    assert!(steps_with(&world, &all).iter().all(|step| !step.contains("add node")));
+}
+
+#[test]
+fn a_replica_on_its_way_to_a_disk_that_stays_unwritable_goes_elsewhere() {
+    let mut world = World::of(3, &[""], 4, 3);
+    world.settle();
+    let node = world.join("", 1);
+    world.reconcile();
+    let for_ms = world.cluster.config().unwrap().replace_after_ms;
+    let is_redirected = |storage| {
+        let steps = steps_with(&world, &[(node, storage)]);
+        steps
+            .iter()
+            .any(|step| step.contains(&format!("replacing node {node}")))
+    };
+    assert!(is_redirected(Storage::Full { for_ms }) && is_redirected(Storage::Broken { for_ms }));
+    assert!(!is_redirected(Storage::Full { for_ms: for_ms - 1 }));
 }
 
 #[test]

@@ -191,6 +191,7 @@ impl World {
                 dead_for_ms,
                 clock_ok: !self.astray.contains(id),
                 has_failed: false,
+                storage: crate::cluster::Storage::Working,
                 used_bytes: self.used(*id),
                 limit_bytes: memory::budget_of(&self.cluster, *id).unwrap_or(self.limit_bytes),
                 file_budget_bytes: self.files.get(id).copied().unwrap_or(0),
