@@ -552,11 +552,11 @@ mod tests {
     fn large_values_leave_their_keys() {
         let histories = Histories::new(100_000, || ());
         let mut history = History::new(0, 0, &histories);
-        put(&mut history, 1, &[0; 40_000]);
-        put(&mut history, 2, &[0; 200_000]);
+        put(&mut history, 1, &vec![0; 40_000]);
+        put(&mut history, 2, &vec![0; 200_000]);
         assert_eq!(values(&history, 0), Some(vec![true, false]));
-        put(&mut history, 3, &[0; 40_000]);
-        put(&mut history, 4, &[0; 40_000]);
+        put(&mut history, 3, &vec![0; 40_000]);
+        put(&mut history, 4, &vec![0; 40_000]);
         assert_eq!(values(&history, 0), Some(vec![false, false, true, true]));
     }
 
@@ -570,7 +570,7 @@ mod tests {
         assert_eq!(values(&busy, 4_600), Some(vec![true; 400]));
         assert_eq!(values(&busy, 4_000), None);
         for index in 1..=40 {
-            put(&mut quiet, index, &[0; 20_000]);
+            put(&mut quiet, index, &vec![0; 20_000]);
             assert!(histories.used() <= 100_000);
         }
         assert_eq!(values(&quiet, 0), Some(vec![false; 40]));

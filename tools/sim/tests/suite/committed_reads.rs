@@ -19,26 +19,26 @@ fn slow_down(sim: &mut Sim, nodes: &[usize]) {
     }
 }
 
-/// Runs the `setup` commands at a leader, slows all disks, and sends it the `writes`, each for a log entry of its own.
+/// Runs the `setup` commands at a leader, slows all disks, and sends it the `pending` writes, each for a log entry of its own.
 /// Returns the cluster, the leader and the writes' connections. The key `{a}` starts as `old`.
-fn while_writing(setup: &[&[&str]], writes: &[&[&str]]) -> (Cluster, usize, Vec<RespConnection>) {
+fn while_writing(setup: &[&[&str]], pending: &[&[&str]]) -> (Cluster, usize, Vec<RespConnection>) {
     let (mut cluster, nodes) = cluster_with(|_| ());
     let (sim, leader) = (&mut cluster.sim, nodes[0]);
     for command in setup {
         assert!(!matches!(ask(sim, leader, command), Resp::Error(_)));
     }
-    let writers: Vec<_> = writes.iter().map(|_| connect(sim, leader)).collect();
+    let writers: Vec<_> = pending.iter().map(|_| connect(sim, leader)).collect();
     sim.run_for(20 * MS);
     slow_down(sim, &nodes);
-    for (writer, write) in writers.iter().zip(writes) {
-        writer.send(sim, write);
+    for (writer, command) in writers.iter().zip(pending) {
+        writer.send(sim, command);
         sim.run_for(3 * MS);
     }
     let replica = sim.replicas(leader)[0].replica(0).unwrap();
     let uncommitted = replica
         .machine()
         .with(|state| state.executed_index() - state.log_index());
-    assert_eq!(uncommitted, writes.len() as u64);
+    assert_eq!(uncommitted, pending.len() as u64);
     (cluster, leader, writers)
 }
 

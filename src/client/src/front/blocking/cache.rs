@@ -56,8 +56,8 @@ impl<C: Codec> Cache<C> {
     ) -> Result<C::Value, LoadError<E>> {
         let mut batch = self.look_up_all(&Keys::new([key])?)?;
         if self.run(batch.next())?.is_some() {
-            let loaded = batch.run_blocking(loader).map(|value| vec![value]);
-            self.run(batch.finish(Some(loaded)))?;
+            let values = batch.run_blocking(loader).map(|value| vec![value]);
+            self.run(batch.finish(Some(values)))?;
         }
         Ok(batch.into_value())
     }
@@ -71,8 +71,8 @@ impl<C: Codec> Cache<C> {
         let mut keys = Keys::new(keys)?;
         let mut batch = self.look_up_all(&keys)?;
         while let Some(positions) = self.run(batch.next())? {
-            let loaded = batch.run_blocking(|| loader(keys.take(&positions)));
-            self.run(batch.finish(Some(loaded)))?;
+            let values = batch.run_blocking(|| loader(keys.take(&positions)));
+            self.run(batch.finish(Some(values)))?;
         }
         Ok(batch.into_values())
     }

@@ -190,8 +190,8 @@ impl<C: Codec> Batch<C> {
         &mut self,
         loader: impl Future<Output = Result<Vec<C::Value>, E>>,
     ) -> Result<(), LoadError<E>> {
-        let loaded = load::run(&self.loads, loader).await;
-        self.finish(loaded).await
+        let values = load::run(&self.loads, loader).await;
+        self.finish(values).await
     }
 
     /// Runs a blocking loader. Its result goes to [`Batch::finish`].

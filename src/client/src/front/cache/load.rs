@@ -125,7 +125,7 @@ impl Supervisor {
             }
             // After an invalidation the callers wait for another loader.
             Some(Outcome::Failed(error)) if self.turn.is_some() => {
-                flight.publish(Instant::now(), Shared::Failed(error))
+                flight.publish(Instant::now(), Shared::Failed(error));
             }
             Some(Outcome::Failed(_)) | None => {}
         }

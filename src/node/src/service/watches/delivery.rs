@@ -34,6 +34,17 @@ pub(super) struct Delivery<'t> {
     pub(super) compacted: &'t mut u64,
 }
 
+const fn notice_kind(change: ChangeKind) -> NoticeKind {
+    match change {
+        ChangeKind::Put => NoticeKind::Put,
+        // To a watcher a collection is absent.
+        ChangeKind::Delete | ChangeKind::Create | ChangeKind::Edit => NoticeKind::Delete,
+        ChangeKind::Evict => NoticeKind::Evict,
+        ChangeKind::Expire => NoticeKind::Expire,
+        ChangeKind::Flush => NoticeKind::Compacted,
+    }
+}
+
 impl Delivery<'_> {
     /// Appends the pending notices. Returns `false` if it ran out of room or scan budget.
     pub(super) fn append(&mut self, history: &mut History, reached: Reached) -> bool {
@@ -119,14 +130,7 @@ impl Delivery<'_> {
                     .as_ref()
                     .map_or_else(|| self.watcher.value(change), |note| Text::Flat(note));
                 Notice {
-                    kind: match change.kind {
-                        ChangeKind::Put => NoticeKind::Put,
-                        // To a watcher a collection is absent.
-                        ChangeKind::Delete | ChangeKind::Create | ChangeKind::Edit => NoticeKind::Delete,
-                        ChangeKind::Evict => NoticeKind::Evict,
-                        ChangeKind::Expire => NoticeKind::Expire,
-                        ChangeKind::Flush => NoticeKind::Compacted,
-                    },
+                    kind: notice_kind(change.kind),
                     shard: self.shard,
                     epoch: reached.epoch,
                     version: change.version,

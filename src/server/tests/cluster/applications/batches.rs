@@ -60,7 +60,7 @@ async fn a_batch_stores_nothing_that_was_invalidated_or_miscounted() {
         short.await,
         Err(LoadError::Cache(CacheError::ValueCount { keys: 2, values: 1 }))
     ));
-    let long = cache.get_or_load_many(["a"; 1_001], async |_| Err(()));
+    let long = cache.get_or_load_many(vec!["a"; 1_001], async |_| Err(()));
     assert!(matches!(long.await, Err(LoadError::Cache(CacheError::Request(_)))));
 
     // In a task, because the future has to be `Send`.
