@@ -42,6 +42,10 @@ pub struct CacheGuide;
 pub struct CommandGuide;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/queue.md")]
+pub struct QueueGuide;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/atomic.md")]
 pub struct AtomicGuide;
 

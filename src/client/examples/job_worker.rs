@@ -1,53 +1,65 @@
 //! A job queue whose jobs survive the failure of any node, and of their worker.
 //!
-//! A worker moves a job to a list of its own, and removes it from there in the block that stores its result. One that starts again
-//! finds the job that it had taken.
+//! A job is delivered until it is acknowledged, so its work has to be safe to repeat. Here that is storing its result.
 //!
 //! With `generation dev` running: `cargo run -p generation-client --example job_worker`
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use generation_client::Client;
-use generation_client::command::{Command, CommandError};
+use generation_client::cache::Utf8;
+use generation_client::queue::QueueError;
+use generation_client::{Client, Queue};
+use tokio::time::timeout;
 
-/// The tag puts the keys of a queue in one slot. In production they belong in a database that does not evict.
-const WAITING: &str = "example:{squares}:waiting";
-const RESULTS: &str = "example:{squares}:results";
+/// In production a queue belongs in a database that does not evict.
+const WORDS: &str = "example:words";
+const LENGTHS: &str = "example:lengths";
 
-const JOBS: u64 = 30;
+const JOBS: &str = "every job is delivered until one of these three workers has acknowledged it";
 
-/// Works until the queue has been empty for half a second. Returns how many jobs it has done.
-async fn work(client: &Client, name: &str) -> Result<u64, CommandError> {
-    let taken = format!("example:{{squares}}:taken:{name}");
-    let mut unfinished: Option<u64> = client.command("LINDEX").key(&taken).arg(0).fetch().await?;
-    let mut done = 0;
+/// Works until no job is left. Returns how many it has done.
+async fn work(client: &Client, words: &Queue<Utf8>) -> Result<u64, QueueError> {
+    let (mut worker, mut done) = (words.worker(), 0);
     loop {
-        if let Some(job) = unfinished {
-            let store = Command::new("HSET").key(RESULTS).arg(job).arg(job * job);
-            client.block([store, Command::new("LPOP").key(&taken)]).run().await?;
-            done += 1;
-        }
-        let take = client
-            .command("BLMOVE")
-            .key(WAITING)
-            .key(&taken)
-            .args(["LEFT", "RIGHT"]);
-        unfinished = take.arg(0.5).fetch().await?;
-        if unfinished.is_none() {
-            return Ok(done);
+        // Giving up on `recv` loses no job.
+        match timeout(Duration::from_millis(500), worker.recv()).await {
+            Ok(job) => {
+                let job = job?;
+                let word = job.value();
+                client
+                    .command("HSET")
+                    .key(LENGTHS)
+                    .arg(word)
+                    .arg(word.len())
+                    .run()
+                    .await?;
+                done += u64::from(job.ack().await?);
+            }
+            Err(_) if words.backlog().await? == 0 => return Ok(done),
+            Err(_) => {}
         }
     }
 }
 
-pub(crate) async fn run(client: &Client) -> Result<(), CommandError> {
+pub(crate) async fn run(client: &Client) -> Result<(), QueueError> {
     let client = client.exactly_once();
-    client.command("DEL").key(RESULTS).run().await?;
-    client.command("RPUSH").key(WAITING).args(1..=JOBS).run().await?;
-    let done = try_join_all(["a", "b", "c"].map(|name| work(&client, name))).await?;
-    let results: BTreeMap<u64, u64> = client.command("HGETALL").key(RESULTS).fetch().await?;
+    let words = client.queue::<Utf8>(WORDS).lease(Duration::from_secs(2));
+    client.command("DEL").key(LENGTHS).run().await?;
+    for word in JOBS.split(' ') {
+        words.send(&word.to_owned()).await?;
+    }
+    // This worker dies with its job. Another gets that job when its lease has expired.
+    drop(words.worker().recv().await?);
+
+    let done = try_join_all([(); 3].map(|()| work(&client, &words))).await?;
     println!("the workers did {done:?} jobs");
-    assert_eq!(results, (1..=JOBS).map(|job| (job, job * job)).collect());
+    let lengths: BTreeMap<String, usize> = client.command("HGETALL").key(LENGTHS).fetch().await?;
+    assert_eq!(
+        lengths,
+        JOBS.split(' ').map(|word| (word.to_owned(), word.len())).collect()
+    );
     Ok(())
 }
 

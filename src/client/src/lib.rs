@@ -36,6 +36,7 @@
 //! [`Client::cache`] is a typed read-through cache, whose [`Cache::get_or_load`] loads a value once for all processes.
 //! [`Client::transaction`] and [`Client::update`] change several keys atomically, and [`Client::lock`] is a distributed lock.
 //! [`Client::command`] runs any Redis command, and [`Client::subscribe`] receives messages.
+//! [`Client::queue`] is a typed job queue with acknowledgements.
 //! [`Client::collection`] and [`Client::load_collection`] carry whole hashes, sets, sorted sets, lists and streams.
 //!
 //! Programs without an async runtime use [`blocking::Client`], which has the same operations.
@@ -69,7 +70,8 @@
 //! - **A write is never executed twice.** A request that was not executed ([`Error::NotSent`]) is retried within its timeout and a retry
 //!   budget that all requests share. A write that may have been executed returns [`Error::InDoubt`], even a put, because another client
 //!   may have written the key in between. [`Client::exactly_once`] retries such writes safely, with sequence numbers.
-//! - **Requests can be cancelled.** Dropping a future frees its resources in the client. Its request may or may not be executed.
+//! - **Requests can be cancelled.** Dropping a future frees its resources in the client. Its request may or may not be executed. A future
+//!   that is not polled holds up no other request.
 //! - **Resources are bounded**: the number and size of requests in flight on each connection, retries, and time.
 //! - **Nodes are authenticated by their certificates** (`generation://CLUSTER/node/ID`), not by their addresses.
 //!
@@ -106,7 +108,7 @@ pub use self::front::{
     probed_udp_payload,
 };
 #[cfg(feature = "_front")]
-pub use self::front::{blocking, cache, cache::Cache, command};
+pub use self::front::{blocking, cache, cache::Cache, command, queue, queue::Queue};
 pub use generation_proto::Map;
 pub use generation_proto::collection::{Kind as CollectionKind, stream};
 pub use generation_proto::trace::{ParseTraceError, TraceContext};

@@ -50,7 +50,11 @@ impl Connection {
     async fn send(&self, commands: &[u8], key: Option<&[u8]>, is_pipeline: bool) -> Result<Vec<u8>, Error> {
         let request = self.client.encoded(commands, key);
         let request = if self.is_resp3 { request } else { request.resp2() };
-        if is_pipeline { request.pipeline() } else { request }.send().await
+        if is_pipeline {
+            request.send_pipeline().await
+        } else {
+            request.send().await
+        }
     }
 
     /// The replies to a pipeline, one after the other. An atomic one has only that of `EXEC`.
@@ -60,20 +64,9 @@ impl Connection {
                 Command::new(name).check_for_pipeline()?;
             }
         }
-        if pipeline.is_transaction() || !self.client.is_exactly_once() {
-            let key = pipeline.cmd_iter().find_map(likely_key);
-            return self
-                .send(&pipeline.get_packed_pipeline(), key, !pipeline.is_transaction())
-                .await;
-        }
-        let (commands, mut replies) = (pipeline.cmd_iter().collect::<Vec<_>>(), Vec::new());
-        for (done, command) in commands.into_iter().enumerate() {
-            let sent = self
-                .send(&command.get_packed_command(), likely_key(command), false)
-                .await;
-            replies.extend(sent.map_err(|error| error.after_commands(done))?);
-        }
-        Ok(replies)
+        let key = pipeline.cmd_iter().find_map(likely_key);
+        self.send(&pipeline.get_packed_pipeline(), key, !pipeline.is_transaction())
+            .await
     }
 }
 

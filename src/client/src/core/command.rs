@@ -4,10 +4,15 @@ mod argument;
 mod convert;
 mod error;
 mod exchange;
+mod streams;
 mod value;
+mod words;
 
 pub use self::argument::{Command, ToArg};
 pub use self::convert::FromValue;
 pub use self::error::CommandError;
 pub use self::exchange::{Exchange, Step};
+pub use self::streams::StreamEnds;
 pub use self::value::{ServerError, Value};
+#[cfg(feature = "_front")]
+pub(crate) use self::words::{name_of, take_head, take_words};

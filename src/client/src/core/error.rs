@@ -406,7 +406,7 @@ pub enum ConnectError {
     /// The blocking client was called inside an asynchronous runtime.
     #[error(
         "the blocking client was called inside an asynchronous runtime, where it would block every task on the \
-         thread: use generation_client::Client there"
+         thread: use generation_client::Client there, or spawn_blocking"
     )]
     InAsync,
     /// The client could not connect to any seed.

@@ -4,6 +4,8 @@
 //! requests of a client share, so that retries cannot multiply the load on a failing cluster. A failure to connect sends nothing and
 //! is not charged to the budget; the delay between connection attempts limits those. The budget is a token bucket that is filled by
 //! requests instead of by time, like Finagle's `RetryBudget` and gRPC's retry throttling (proposal A6).
+//!
+//! An empty budget only slows a [numbered](Attempts::numbered) write down. Giving it up could lose its result, such as a popped element.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -22,7 +24,8 @@ pub struct RetryPolicy {
     pub max_backoff: Duration,
     /// The retries or hedges that 100 requests add to the budget. For example, 20 allows one for every five requests in the long run.
     pub budget_percent: u32,
-    /// The initial and maximum size of the budget, in retries. 0 disables retries and hedges.
+    /// The initial and maximum size of the budget, in retries. 0 disables retries and hedges. Otherwise an exactly-once write is
+    /// retried without budget too, after the longest backoff.
     pub budget_capacity: u32,
 }
 
@@ -127,6 +130,8 @@ pub struct Attempts {
     in_session: bool,
     /// Whether it is a read whose attempts may have less time than the request.
     is_read: bool,
+    /// `Some` for a numbered write: whether an attempt may have been executed.
+    is_in_doubt: Option<bool>,
     /// Attempts after the first.
     made: u32,
     /// Those of them that waited.
@@ -147,6 +152,9 @@ const FREE_REDIRECTS: u32 = 4;
 /// The time that a retry of a write needs at least, unless that is more than a fifth of its timeout.
 const WRITE_MARGIN: Duration = Duration::from_millis(100);
 
+/// A write in doubt is not retried in the last part of its timeout that is this long.
+const LAST_RETRY: Duration = Duration::from_millis(10);
+
 /// An attempt that times out sooner has not shown that its node is silent.
 const FAIR_ATTEMPT: Duration = Duration::from_secs(1);
 
@@ -158,6 +166,7 @@ impl Attempts {
             margin: Duration::ZERO,
             in_session,
             is_read: false,
+            is_in_doubt: None,
             made: 0,
             paced: 0,
             redirects: 0,
@@ -176,6 +185,30 @@ impl Attempts {
     pub fn of_write(self, timeout: Duration) -> Self {
         let margin = WRITE_MARGIN.min(timeout / 5);
         Self { margin, ..self }
+    }
+
+    /// Marks the request as a write with a session number. An empty budget does not end it, and once it is in doubt, it is retried up to
+    /// its deadline whatever delay a node asks for.
+    #[must_use]
+    pub const fn numbered(self) -> Self {
+        Self {
+            is_in_doubt: Some(false),
+            ..self
+        }
+    }
+
+    /// Records whether a numbered write is in doubt, where that does not follow from its errors.
+    pub fn set_in_doubt(&mut self, is_in_doubt: bool) {
+        self.is_in_doubt = self.is_in_doubt.map(|_| is_in_doubt);
+    }
+
+    /// The timeout by which an attempt that begins `now` is paced, if the request began at zero. The pacer refuses a request that has used
+    /// most of its timeout, so a write in doubt counts only what is left.
+    pub fn allowed(&self, now: Duration) -> Duration {
+        match self.is_in_doubt {
+            Some(true) => self.deadline.saturating_sub(now).max(FAIR_ATTEMPT).min(self.deadline),
+            _ => self.deadline,
+        }
     }
 
     /// Allows `count` retries after a misconfigured node: one that rejects this client's certificate, has an invalid certificate, or
@@ -214,6 +247,9 @@ impl Attempts {
         if !self.classify(error, redirected).may_resend(true, self.in_session) || now >= self.deadline {
             return None;
         }
+        if error.state() == State::InDoubt {
+            self.set_in_doubt(true);
+        }
         if redirected && self.redirects < FREE_REDIRECTS {
             self.redirects += 1;
             self.made += 1;
@@ -221,20 +257,30 @@ impl Attempts {
         }
         let backoff = jittered(backoff(policy, self.paced), random);
         // The node's advice is a floor, and the jitter on top of it keeps the refused from coming back all at once.
-        let delay = error.retry_after().map_or(backoff, |floor| floor + backoff);
-        if now + delay + self.margin >= self.deadline {
-            return None;
-        }
+        let mut delay = self.fit(error.retry_after().map_or(backoff, |floor| floor + backoff), now)?;
         if let Error::NotSent(NotSent::Connect(cause)) = error {
             self.mismatches -= u32::from(cause.is_mismatch());
             // A redirect that could not be followed has closed no circle.
             self.redirects = self.redirects.saturating_sub(1);
         } else if !budget.withdraw() && !self.gave_up(error) {
-            return None;
+            if self.is_in_doubt.is_none() || policy.budget_capacity == 0 {
+                return None;
+            }
+            let longest = jittered(policy.max_backoff, random);
+            delay = delay.max(longest.min(self.deadline.saturating_sub(now + self.margin) / 2));
         }
         self.paced += 1;
         self.made += 1;
         Some(delay)
+    }
+
+    /// The delay before a retry that should wait for `delay`. `None`: it would be too late.
+    fn fit(&self, delay: Duration, now: Duration) -> Option<Duration> {
+        let left = self.deadline.saturating_sub(now);
+        match self.is_in_doubt {
+            Some(true) => (left >= LAST_RETRY).then(|| delay.min(left / 2)),
+            _ => (delay + self.margin < left).then_some(delay),
+        }
     }
 
     /// Whether a read gave up an attempt before its time. It did so while there was budget, and must not fail for it now.
@@ -461,6 +507,31 @@ mod tests {
         assert!(retries(attempts.of_read(), 10));
         assert!(!retries(write(5_000), 100) && retries(write(5_000), 110));
         assert!(!retries(write(100), 20) && retries(write(100), 30));
+    }
+
+    #[test]
+    fn a_numbered_write_is_slowed_by_an_empty_budget_and_in_doubt_only_at_its_deadline() {
+        let policy = RetryPolicy {
+            budget_capacity: 1,
+            budget_percent: 0,
+            ..RetryPolicy::default()
+        };
+        let (budget, timeout) = (Budget::new(&policy), Duration::from_secs(30));
+        let numbered = || Attempts::new(timeout, true).of_write(timeout).numbered();
+        assert!(budget.withdraw());
+        let after =
+            |attempts: &mut Attempts, error: &Error, now| attempts.after(error, false, now, &policy, &budget, 7);
+        assert!(after(&mut numbered(), &busy(0), Duration::ZERO).unwrap() >= policy.max_backoff / 2);
+        assert_eq!(after(&mut numbered(), &busy(60_000), Duration::ZERO), None);
+        for (later, most_retries) in [(lost(), 130), (busy(60_000), 15)] {
+            let mut attempts = numbered();
+            let mut now = after(&mut attempts, &lost(), Duration::ZERO).unwrap();
+            while let Some(delay) = after(&mut attempts, &later, now) {
+                now += delay;
+            }
+            assert!(now < timeout && now + LAST_RETRY > timeout, "{now:?}");
+            assert!(attempts.retries() <= most_retries, "{}", attempts.retries());
+        }
     }
 
     #[test]

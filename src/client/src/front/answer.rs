@@ -74,6 +74,7 @@ pub(crate) fn keep(part: &Bytes) -> Bytes {
 }
 
 /// A failed attempt. `redirected`: a better target is known for the next one.
+#[derive(Clone)]
 pub(crate) struct Failure {
     pub(crate) error: Error,
     pub(crate) redirected: bool,

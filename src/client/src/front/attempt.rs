@@ -8,20 +8,21 @@ use bytes::BytesMut;
 use generation_proto::backup::Backup;
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use generation_proto::reply::MultiResult;
-use generation_proto::trace::TraceContext;
 use generation_proto::{
-    Class, Consistency as Kind, Frame, Opcode, Operation, Reply, Request, RequestOptions, Status, command, forward,
-    overload,
+    Class, Consistency as Kind, Frame, Limits, Opcode, Operation, Reply, Request, RequestOptions, Status, command,
+    forward, overload,
 };
 use tokio::time::Instant;
 
+use super::admission::{Admission, Refused};
 use super::answer::{Answer, Failure, lost, protocol_error};
-use super::connection::{Connection, LARGE_REQUEST_BYTES};
+use super::connection::{Connection, Ended, LARGE_REQUEST_BYTES};
 use super::detours::{BYPASS_AFTER, is_forwardable};
 use super::pacer::Pacer;
 use super::pool::Key;
 use super::state::Inner;
 use super::streams::Loss;
+pub(super) use super::tasks::TRACE;
 use crate::core::error::{ConnectError, Error, NotSent, Refusal, Rejected};
 use crate::core::refresh::Reason;
 use crate::core::reply::Meta;
@@ -30,11 +31,6 @@ use crate::core::silence::Hearing;
 
 /// Subtracted from the deadline sent to a node, so that its reply arrives before the client times out.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
-
-tokio::task_local! {
-    /// The trace that the current task's requests belong to.
-    pub(super) static TRACE: TraceContext;
-}
 
 /// The addressee of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +61,7 @@ impl Inner {
         operation: Operation<'_>,
         len: usize,
         mut options: RequestOptions,
-        (deadline, mut until): (Instant, Instant),
+        (deadline, until): (Instant, Instant),
         allowed: Duration,
     ) -> Result<Answer, Failure> {
         let key = Key::of(target);
@@ -81,36 +77,35 @@ impl Inner {
             None => Box::pin(self.connection_for(shard, target, may_bypass, (until, allowed))).await?,
         };
         check_value(&operation, &connection)?;
-        let (mut sent, is_write) = (Instant::now(), operation.opcode().is_write());
-        let (pacer, mut place) = (to.shard().map(|_| connection.pacer(is_write)), None);
+        let is_write = operation.opcode().is_write();
+        let pacer = to.shard().map(|_| connection.pacer(is_write));
         if let Some(pacer) = pacer.filter(|_| len < LARGE_REQUEST_BYTES && connection.is_crowded(len)) {
             pacer.engage(allowed);
         }
-        if let Some(pacer) = pacer.filter(|pacer| pacer.is_active()) {
-            let entered = Box::pin(pacer.enter(len, deadline, allowed)).await;
-            place = Some(entered.ok_or_else(|| overloaded(&connection, deadline))?);
-            until = deadline.min(until + sent.elapsed());
-            sent = Instant::now();
-        }
-        if connection.is(Hearing::Silent) && to.shard().is_some() && options.consistency == Kind::Linearizable {
-            let held = self.unless_bypassed(target, may_bypass, self.hold(shard, target, &connection, until));
-            if let Err(loss) = Box::pin(held).await.ok_or_else(|| self.bypassed(target))? {
-                // A request held back by the node's silence counts against the node like an unanswered one.
-                if matches!(loss, Loss::TimedOut { .. })
-                    && connection.health.unanswered(target.addr, sent, self.random())
-                {
-                    self.unreachable(target);
-                }
-                return Err(not_answered(loss, target, &connection, &operation, allowed));
-            }
-            sent = Instant::now();
-        }
-        let left = deadline.saturating_duration_since(sent);
-        if left.is_zero() {
-            // The time was spent queueing in the client.
+        let admission = Admission {
+            target,
+            shard,
+            len,
+            is_write,
+            is_paced: pacer.is_some(),
+            is_held: to.shard().is_some() && options.consistency == Kind::Linearizable,
+            may_bypass,
+            deadline,
+            until,
+            allowed,
+        };
+        let (room, until) = match admission.at_once(&connection) {
+            Some(room) => (room, until),
+            None => Box::pin(admission.wait(self, &connection))
+                .await
+                .map_err(|refused| self.not_admitted(to, &admission, &connection, &operation, refused))?,
+        };
+        let sent = Instant::now();
+        if until <= sent {
+            // The time was spent in the client.
             return Err(Error::from(NotSent::Timeout { after: allowed }).into());
         }
-        options.deadline_ms = Some(deadline_ms(left));
+        options.deadline_ms = Some(deadline_ms(deadline.saturating_duration_since(sent)));
         let encode = |id, out: &mut BytesMut| {
             let start = out.len();
             encode(&Request { id, options, operation }, out);
@@ -125,22 +120,25 @@ impl Inner {
         );
         let alone = len >= LARGE_REQUEST_BYTES || has_long_reply;
         let underway = connection.health.load().begin();
-        let frame = if alone {
+        let Ended { reply, at } = if alone {
             // Sending a large write to the same leader again would only compete with the first copy for the link.
             let is_worth_waiting = || is_write && shard.is_some_and(|shard| !self.is_replaced(shard, target));
-            let answer = connection.request_alone(len, (deadline, until), is_worth_waiting, encode);
+            let answer = connection.request_alone((room, len), (deadline, until), is_worth_waiting, encode);
             match shard {
                 Some(shard) => Box::pin(self.unless_replaced(shard, target, &connection, answer)).await,
                 None => Box::pin(answer).await,
             }
         } else {
-            connection.request(shard, len, (deadline, until), encode).await
+            match connection.send(shard, room, (deadline, until), encode) {
+                Ok(in_flight) => in_flight.await,
+                Err(loss) => Ended::now(Err(loss)),
+            }
         };
-        drop((underway, place));
-        match frame {
+        drop(underway);
+        match reply {
             Ok(frame) => {
                 // Only small reads measure latency: a write includes replication, and a page depends on its size.
-                let delay = connection.health.answered(sent, !is_write && !alone);
+                let delay = connection.health.answered((sent, at), !is_write && !alone);
                 if let Some(pacer) = pacer {
                     self.pace(pacer, &frame, len, delay, allowed);
                 }
@@ -149,7 +147,33 @@ impl Inner {
                 }
                 self.read(to, target, key, &operation, connection, frame, allowed)
             }
-            Err(loss) => Err(self.unanswered(to, target, &connection, &operation, (sent, allowed), loss)),
+            Err(loss) => Err(self.unanswered(to, target, &connection, &operation, (sent, at, allowed), loss)),
+        }
+    }
+
+    /// The failure of an attempt that has waited in vain to be sent.
+    fn not_admitted(
+        self: &Arc<Self>,
+        to: To,
+        admission: &Admission,
+        connection: &Connection,
+        operation: &Operation<'_>,
+        refused: Refused,
+    ) -> Failure {
+        let (target, allowed, now) = (admission.target, admission.allowed, Instant::now());
+        match refused {
+            Refused::Overloaded => overloaded(connection, admission.deadline).into(),
+            Refused::Bypassed => self.bypassed(target),
+            Refused::Silent(loss, since) => {
+                // A request held back by the node's silence counts against the node like an unanswered one.
+                if matches!(loss, Loss::TimedOut { .. })
+                    && connection.health.unanswered(target.addr, since, self.random())
+                {
+                    self.unreachable(target);
+                }
+                not_answered(loss, target, connection, operation, allowed)
+            }
+            Refused::Full(loss) => self.unanswered(to, target, connection, operation, (now, now, allowed), loss),
         }
     }
 
@@ -198,14 +222,14 @@ impl Inner {
         }
     }
 
-    /// Updates routes and node health after a request that was `sent` at that time, with this timeout, got no reply.
+    /// Updates routes and node health after a request with this timeout, which was `sent` and has `ended` at those times, got no reply.
     pub(super) fn unanswered(
         self: &Arc<Self>,
         to: To,
         target: Target,
         connection: &Connection,
         operation: &Operation<'_>,
-        (sent, allowed): (Instant, Duration),
+        (sent, ended, allowed): (Instant, Instant, Duration),
         loss: Loss,
     ) -> Failure {
         match loss {
@@ -216,7 +240,7 @@ impl Inner {
                 if to.shard().is_some() && !connection.is(Hearing::Silent) {
                     connection
                         .pacer(operation.opcode().is_write())
-                        .timed_out(sent.elapsed(), allowed);
+                        .timed_out(ended.saturating_duration_since(sent), allowed);
                 }
                 if connection.health.unanswered(target.addr, sent, self.random()) {
                     self.unreachable(target);
@@ -414,7 +438,7 @@ fn is_refused_for_overload(frame: &Frame) -> bool {
         && Reply::decode(frame).is_ok_and(|reply| overload::is_refusal(&reply))
 }
 
-/// The error of a request that has waited in vain for an overloaded core. It is not retried.
+/// The error of a request that has waited in vain for an overloaded core. Only a write in doubt is retried after it.
 fn overloaded(connection: &Connection, deadline: Instant) -> Error {
     NotSent::Busy {
         peer: connection.peer.addr.clone(),
@@ -493,16 +517,6 @@ pub(super) fn is_administrative_change(operation: &Operation<'_>) -> bool {
 }
 
 pub(super) fn check_value(operation: &Operation<'_>, connection: &Connection) -> Result<(), Error> {
-    if let Operation::Put { value, .. } = operation {
-        let limit = connection.peer.limits.max_value_len;
-        if value.len() > limit {
-            return Err(Rejected::ValueTooLarge {
-                len: value.len(),
-                limit,
-            }
-            .into());
-        }
-    }
     if connection.peer.minor < command::MINOR
         && matches!(operation, Operation::Job(job) if command::is_program(job.program))
     {
@@ -511,16 +525,28 @@ pub(super) fn check_value(operation: &Operation<'_>, connection: &Connection) ->
             format!("{peer} runs a release that takes no commands over the native protocol: upgrade all nodes");
         return Err(Rejected::InvalidArgument(message).into());
     }
+    check_size(operation, &connection.peer.limits)
+}
+
+/// Rejects a request that is too large for a node with these limits.
+#[inline]
+pub(super) fn check_size(operation: &Operation<'_>, limits: &Limits) -> Result<(), Error> {
+    if let Operation::Put { value, .. } = operation {
+        let (len, limit) = (value.len(), limits.max_value_len);
+        if len > limit {
+            return Err(Rejected::ValueTooLarge { len, limit }.into());
+        }
+    }
     if let Operation::Load(load) = operation {
-        let limit = connection.peer.limits.max_value_len;
+        let limit = limits.max_value_len;
         // A frame above the node's limit would close the connection. The node checks shorter items by their kind.
-        if load.key.len() + load.items.bytes().len() > connection.peer.limits.max_txn_len() {
+        if load.key.len() + load.items.bytes().len() > limits.max_txn_len() {
             let len = load.items.bytes().len();
             return Err(Rejected::ValueTooLarge { len, limit }.into());
         }
     }
     if let Operation::Txn(txn) | Operation::TxnRead(txn) = operation {
-        let (len, limit) = (txn.body().len(), connection.peer.limits.max_txn_len());
+        let (len, limit) = (txn.body().len(), limits.max_txn_len());
         if len > limit {
             let message = format!("the transaction has {len} bytes, more than the limit of {limit}: split it");
             return Err(Rejected::InvalidArgument(message).into());

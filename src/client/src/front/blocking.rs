@@ -29,10 +29,11 @@
 //! # });
 //! ```
 //!
-//! Calls inside an async runtime, including `spawn_blocking` threads, fail with [`ConnectError::InAsync`], because blocking would
-//! stall the runtime's other tasks. Use [`crate::Client`] there.
+//! Calls from async code fail with [`ConnectError::InAsync`], because blocking would stall the runtime's other tasks. Use
+//! [`crate::Client`] there, or `spawn_blocking`.
 
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -40,11 +41,13 @@ use futures_util::StreamExt;
 use generation_proto::Map;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
+use tokio::task::coop;
 use tokio::time::sleep;
 
 pub use self::atomic::{Election, Lock, LockGuard, Observer};
 pub use self::cache::Cache;
 pub use self::command::Subscription;
+pub use self::queue::{Job, Queue, Worker};
 use super::client::ClientBuilder;
 use super::events::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
@@ -99,17 +102,33 @@ impl Background {
 
 /// A runtime panics when it is blocked on within another; this is the error instead.
 fn outside_of_async() -> Result<(), ConnectError> {
-    match Handle::try_current() {
-        Ok(_) => Err(ConnectError::InAsync),
-        Err(_) => Ok(()),
+    if Handle::try_current().is_ok() && has_task_budget() {
+        return Err(ConnectError::InAsync);
     }
+    Ok(())
+}
+
+/// Whether tokio limits the work that this thread may do before it yields. It does while it polls a future, and not where blocking is
+/// allowed. Tokio has no direct way to ask.
+fn has_task_budget() -> bool {
+    let context = &mut Context::from_waker(Waker::noop());
+    // Dropping this puts back all that is used up below.
+    let Poll::Ready(_restore) = coop::poll_proceed(context) else {
+        return true;
+    };
+    // A budget is one byte.
+    (0..=u8::MAX).any(|_| {
+        coop::poll_proceed(context)
+            .map(|unit| unit.made_progress())
+            .is_pending()
+    })
 }
 
 impl ClientBuilder {
     /// Connects like [`ClientBuilder::connect`], and returns a blocking client.
     ///
     /// # Errors
-    /// Those of `connect`, and [`ConnectError::InAsync`] inside an async runtime.
+    /// Those of `connect`, and [`ConnectError::InAsync`] in async code.
     pub fn connect_blocking(self) -> Result<Client, ConnectError> {
         outside_of_async()?;
         let background = Background::start()?;
@@ -392,6 +411,7 @@ mod atomic;
 mod cache;
 mod collection;
 mod command;
+mod queue;
 
 /// What a request on several keys does when it is sent.
 macro_rules! send_all {

@@ -13,9 +13,12 @@
 //! ```
 
 mod call;
+mod execution;
+mod pipeline;
 mod requests;
 mod subscription;
 
 pub use self::requests::{Batch, Encoded, Request};
+pub(super) use self::subscription::is_transient;
 pub use self::subscription::{Event, Message, Subscription};
 pub use crate::core::command::{Command, CommandError, FromValue, ServerError, ToArg, Value};

@@ -6,13 +6,15 @@
 //! are owed it also looks whether the node says anything at all ([`crate::core::silence`]).
 //!
 //! Invariants:
-//! - What is unanswered is bounded by `IN_FLIGHT` permits of `PERMIT_BYTES` each; beyond that callers wait.
+//! - What is unanswered is bounded by `IN_FLIGHT` permits of `PERMIT_BYTES` each; beyond that callers wait. A request gives
+//!   its [`Room`] back when it ends, and not when its caller takes the result.
 //! - A request has a deadline, and an earlier time at which its attempt is given up for another. The latter moves on by the path's round trips,
 //!   and while a large reply is arriving: another attempt would have to transfer as much.
 //! - A future that is dropped leaves no entry behind. Where its request is still in the buffer its permits follow it out.
 //! - When the connection ends, each request learns whether it can have been executed: if it was handed to QUIC, unless the node
 //!   stopped in good order, which it does only after it has answered what it took (close code `shutting down`).
 
+mod room;
 mod transfer;
 mod waits;
 
@@ -29,9 +31,11 @@ use generation_proto::{
 };
 use quinn::{ReadError, RecvStream, SendStream, VarInt};
 use tokio::sync::futures::Notified;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+pub(crate) use self::room::Room;
+use self::room::{Freed, Held};
 use super::health::NodeHealth;
 use super::idle::{CHECK_INTERVAL, IdleTimer, now_ms};
 use super::mailbox::Mailbox;
@@ -104,9 +108,9 @@ pub(crate) struct Connection {
     pub(crate) health: Arc<NodeHealth>,
     quic: quinn::Connection,
     state: Mutex<State>,
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     /// For reads and for writes, because a slow log need not delay reads.
-    pacers: [Pacer; 2],
+    pacers: [Arc<Pacer>; 2],
     /// Room for large requests on their way. A node keeps at most one longest frame's worth of unfinished ones for a connection
     /// and leaves what is beyond it unread, where it uses up the connection's flow control.
     uploads: Arc<Semaphore>,
@@ -132,7 +136,7 @@ struct State {
     batch: u64,
     /// Datagrams that were sent before this side closed the connection.
     sent_before_end: u64,
-    /// Permits of requests in `out` whose callers went away.
+    /// Permits of requests in `out` that have ended, or whose callers went away.
     orphans: usize,
     writer: Option<Waker>,
     /// Requests on streams of their own that are unanswered.
@@ -163,12 +167,27 @@ struct Waiting {
     shard: Option<u16>,
     /// Since when another node is known to lead it, as the core counts time.
     replaced: Option<Duration>,
+    held: Held,
     progress: Progress,
 }
 
 enum Progress {
     Unanswered(Option<Waker>),
-    Done(Result<Frame, Loss>),
+    Done(Ended),
+}
+
+/// The result of a request.
+pub(crate) struct Ended {
+    pub(crate) reply: Result<Frame, Loss>,
+    /// When it ended. Its caller may look much later, which says nothing about the node.
+    pub(crate) at: Instant,
+}
+
+impl Ended {
+    pub(crate) fn now(reply: Result<Frame, Loss>) -> Self {
+        let at = Instant::now();
+        Self { reply, at }
+    }
 }
 
 impl Connection {
@@ -216,7 +235,7 @@ impl Connection {
                 closed: None,
                 ended: false,
             }),
-            permits: Semaphore::new(IN_FLIGHT),
+            permits: Arc::new(Semaphore::new(IN_FLIGHT)),
             pacers: Default::default(),
             sweeper: Notify::new(),
             open: AtomicBool::new(true),
@@ -244,7 +263,7 @@ impl Connection {
 
     /// What paces writes, or reads.
     #[inline]
-    pub(super) fn pacer(&self, is_write: bool) -> &Pacer {
+    pub(super) fn pacer(&self, is_write: bool) -> &Arc<Pacer> {
         &self.pacers[usize::from(is_write)]
     }
 
@@ -286,14 +305,25 @@ impl Connection {
     /// Sends a request on the lane and waits for its reply. `len` is about how many bytes `encode` will append; `shard` is what it is about,
     /// if it goes to whoever leads that.
     pub(crate) async fn request(
-        &self,
+        self: &Arc<Self>,
         shard: Option<u16>,
         len: usize,
         (deadline, until): (Instant, Instant),
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Result<Frame, Loss> {
-        let permit = self.permit(len, until).await?;
-        self.enqueue(shard, permit, (deadline, until), None, encode)?.await
+        let room = self.room(len, until).await?;
+        self.send(shard, room, (deadline, until), encode)?.await.reply
+    }
+
+    /// Sends a request on the lane that has its room.
+    pub(super) fn send(
+        &self,
+        shard: Option<u16>,
+        room: Room,
+        times: (Instant, Instant),
+        encode: impl FnOnce(u64, &mut BytesMut),
+    ) -> Result<InFlight<'_>, Loss> {
+        self.enqueue(shard, room.into(), times, None, encode)
     }
 
     /// Sends a request of about `len` bytes on the lane, for the task of `waker`. `None`: nothing was sent, because the connection
@@ -309,9 +339,16 @@ impl Connection {
         if len >= PERMIT_BYTES && self.is_crowded(len) {
             return None;
         }
-        let permit = self.permits.try_acquire_many(permits_for(len)).ok()?;
-        self.enqueue(Some(shard), permit, times, Some(waker.clone()), encode)
-            .ok()
+        let permits = permits_for(len);
+        self.permits.try_acquire_many(permits).ok()?.forget();
+        self.enqueue(
+            Some(shard),
+            Held::of(permits as usize),
+            times,
+            Some(waker.clone()),
+            encode,
+        )
+        .ok()
     }
 
     /// Opens a stream. While the node allows no more, callers queue.
@@ -369,36 +406,25 @@ impl Connection {
         }
     }
 
-    async fn permit(&self, len: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, Loss> {
-        let permits = permits_for(len);
-        if let Ok(permit) = self.permits.try_acquire_many(permits) {
-            return Ok(permit);
-        }
-        // Waiting is the exception: boxed, it does not make every request's future larger.
-        match Box::pin(timeout_at(deadline, self.permits.acquire_many(permits))).await {
-            Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) => Err(Loss::NotExecuted(self.closed_reason())),
-            Err(_) => Err(Loss::TimedOut { queued: false }),
-        }
-    }
-
     fn closed_reason(&self) -> Arc<str> {
         self.lock().closed.clone().unwrap_or_else(|| "closed".into())
     }
 
-    fn enqueue<'c>(
-        &'c self,
+    fn enqueue(
+        &self,
         shard: Option<u16>,
-        permit: SemaphorePermit<'c>,
+        held: Held,
         (deadline, until): (Instant, Instant),
         waker: Option<Waker>,
         encode: impl FnOnce(u64, &mut BytesMut),
-    ) -> Result<InFlight<'c>, Loss> {
+    ) -> Result<InFlight<'_>, Loss> {
         let is_registered = waker.is_some();
         let mut guard = self.lock();
         let state = &mut *guard;
-        if let Some(reason) = &state.closed {
-            return Err(Loss::NotExecuted(reason.clone()));
+        if let Some(reason) = state.closed.clone() {
+            drop(guard);
+            self.give_back(held);
+            return Err(Loss::NotExecuted(reason));
         }
         let id = state.pending.next_id();
         if state.out.capacity() - state.out.len() < 1024 {
@@ -412,6 +438,7 @@ impl Connection {
             until,
             shard,
             replaced: None,
+            held,
             progress: Progress::Unanswered(waker),
         });
         let writer = state.writer.take();
@@ -429,9 +456,15 @@ impl Connection {
         Ok(InFlight {
             connection: self,
             id,
-            permit: Some(permit),
+            is_taken: false,
             is_registered,
         })
+    }
+
+    fn give_back(&self, held: Held) {
+        let mut freed = Freed::default();
+        freed.add(held);
+        freed.release(&self.permits);
     }
 
     /// The state. A caller that panicked while it encoded left at worst half a frame, for which the node closes the connection.
@@ -455,12 +488,13 @@ impl Connection {
     }
 
     /// Hands replies to those who wait for them.
-    fn complete(&self, frames: &mut Vec<Frame>, wakers: &mut Vec<Waker>) {
+    fn complete(&self, frames: &mut Vec<Frame>, freed: &mut Freed) {
+        let at = Instant::now();
         let mut state = self.lock();
         let mut is_late = false;
         for frame in frames.drain(..) {
             match state.pending.get_mut(frame.request_id) {
-                Some(waiting) => wakers.extend(waiting.finish(Ok(frame))),
+                Some(waiting) => waiting.finish(Ok(frame), at, freed),
                 None if frame.request_id == LISTENING => self.hear(&frame),
                 None if frame.request_id == PROBE => {}
                 // Nobody waits for it: its time had passed, or another answer came first.
@@ -471,9 +505,7 @@ impl Connection {
         if is_late {
             self.health.answered_late();
         }
-        for waker in wakers.drain(..) {
-            waker.wake();
-        }
+        freed.release(&self.permits);
     }
 
     /// The node tells who leads shards.
@@ -492,17 +524,16 @@ impl Connection {
         let mut guard = self.lock();
         let state = &mut *guard;
         let batch = state.batch;
-        let mut wakers: Vec<Waker> = state.writer.take().into_iter().collect();
+        let (mut freed, now) = (Freed::default(), Instant::now());
+        freed.wakers.extend(state.writer.take());
         for waiting in state.pending.iter_mut().filter(|waiting| waiting.batch >= batch) {
-            wakers.extend(waiting.finish(Err(Loss::NotExecuted(reason.clone()))));
+            waiting.finish(Err(Loss::NotExecuted(reason.clone())), now, &mut freed);
         }
         state.out = BytesMut::new();
         state.closed.get_or_insert_with(|| reason.clone());
         drop(guard);
         self.permits.close();
-        for waker in wakers {
-            waker.wake();
-        }
+        freed.release(&self.permits);
     }
 
     /// Ends every request on the lane: no reply will come. `refused`: the node has not executed what it did not answer.
@@ -513,21 +544,19 @@ impl Connection {
             return;
         }
         tracing::debug!(peer = %self.peer.addr, core = self.peer.core, %reason, "connection ended");
-        let mut wakers = Vec::new();
+        let (mut freed, now) = (Freed::default(), Instant::now());
         for waiting in state.pending.iter_mut() {
             let loss = if refused {
                 Loss::NotExecuted(reason.clone())
             } else {
                 Loss::Lost(reason.clone())
             };
-            wakers.extend(waiting.finish(Err(loss)));
+            waiting.finish(Err(loss), now, &mut freed);
         }
         drop(state);
         self.sweeper.notify_one();
         self.set_hearing(Hearing::Heard);
-        for waker in wakers {
-            waker.wake();
-        }
+        freed.release(&self.permits);
     }
 
     /// Gives up what is past its deadline, or was sent to a leader that is gone; says when to look again, unless the connection has ended.
@@ -543,7 +572,7 @@ impl Connection {
         if state.ended {
             return None;
         }
-        if state.pending.is_empty() && state.alone == 0 {
+        if state.alone == 0 && (state.pending.is_empty() || state.pending.iter_mut().all(|waiting| waiting.is_done())) {
             state.silence.rest();
             state.earliest = None;
             drop(guard);
@@ -554,7 +583,7 @@ impl Connection {
         if state.refused_at == Some(heard) {
             hearing = Hearing::Gone;
         }
-        let mut wakers = Vec::new();
+        let mut freed = Freed::default();
         let was_probed = std::mem::replace(&mut state.probed, hearing != Hearing::Heard);
         if state.probed && !was_probed && state.closed.is_none() {
             // A node that works at something has nothing to acknowledge meanwhile.
@@ -564,36 +593,39 @@ impl Connection {
                 operation: Operation::Ping { payload: &[] },
             }
             .encode(&mut state.out);
-            wakers.extend(state.writer.take());
+            freed.wakers.extend(state.writer.take());
             tokio::spawn(probe_port(Arc::clone(self), heard));
         }
         if state.outlived || state.earliest.is_some_and(|earliest| earliest <= now) {
             let (mut earliest, mut outlived) = (None, false);
             for waiting in state.pending.iter_mut() {
-                if matches!(waiting.progress, Progress::Done(_)) {
+                if waiting.is_done() {
                     continue;
                 }
                 let end = attempt_end((waiting.deadline, waiting.until), rtt, state.arriving);
-                if end <= now {
-                    wakers.extend(waiting.finish(Err(Loss::TimedOut { queued: true })));
+                let loss = if end <= now {
+                    Loss::TimedOut { queued: true }
                 } else if waiting
                     .replaced
                     .is_some_and(|replaced| is_lost(replaced, hearing, time))
                 {
-                    wakers.extend(waiting.finish(Err(Loss::Replaced { sent: true })));
+                    Loss::Replaced { sent: true }
                 } else {
                     outlived |= waiting.replaced.is_some();
                     earliest = Some(earliest.map_or(end, |earliest: Instant| earliest.min(end)));
+                    continue;
+                };
+                if waiting.batch == state.batch {
+                    state.orphans += std::mem::take(&mut waiting.held.permits);
                 }
+                waiting.finish(Err(loss), now, &mut freed);
             }
             (state.earliest, state.outlived) = (earliest, outlived);
         }
         let look = now + LOOK;
         let next = state.earliest.map_or(look, |earliest| earliest.min(look));
         drop(guard);
-        for waker in wakers {
-            waker.wake();
-        }
+        freed.release(&self.permits);
         self.set_hearing(hearing);
         Some(next)
     }
@@ -631,14 +663,16 @@ impl Drop for Owed<'_> {
 }
 
 impl Waiting {
-    /// Sets the result, once; gives the waker of whoever waits.
-    fn finish(&mut self, result: Result<Frame, Loss>) -> Option<Waker> {
-        match std::mem::replace(&mut self.progress, Progress::Done(result)) {
-            Progress::Unanswered(waker) => waker,
-            done @ Progress::Done(_) => {
-                self.progress = done;
-                None
-            }
+    const fn is_done(&self) -> bool {
+        matches!(self.progress, Progress::Done(_))
+    }
+
+    /// Sets the result, unless it has one.
+    fn finish(&mut self, reply: Result<Frame, Loss>, at: Instant, freed: &mut Freed) {
+        if let Progress::Unanswered(waker) = &mut self.progress {
+            freed.wakers.extend(waker.take());
+            freed.add(std::mem::take(&mut self.held));
+            self.progress = Progress::Done(Ended { reply, at });
         }
     }
 }
@@ -647,14 +681,14 @@ impl Waiting {
 pub(super) struct InFlight<'c> {
     connection: &'c Connection,
     id: u64,
-    /// `None` once the reply was taken.
-    permit: Option<SemaphorePermit<'c>>,
+    /// Its result was taken.
+    is_taken: bool,
     /// The task that polls it first was registered when it was sent, so that poll has nothing to do.
     is_registered: bool,
 }
 
 impl Future for InFlight<'_> {
-    type Output = Result<Frame, Loss>;
+    type Output = Ended;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if std::mem::take(&mut self.is_registered) {
@@ -674,7 +708,7 @@ impl Future for InFlight<'_> {
         }
         let waiting = state.pending.remove(self.id);
         drop(state);
-        self.permit = None;
+        self.is_taken = true;
         match waiting.map(|waiting| waiting.progress) {
             Some(Progress::Done(result)) => Poll::Ready(result),
             _ => unreachable!("invariant: checked above under the same lock"),
@@ -684,16 +718,18 @@ impl Future for InFlight<'_> {
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        let Some(permit) = self.permit.take() else {
+        if self.is_taken {
+            return;
+        }
+        let mut state = self.connection.lock();
+        let Some(mut waiting) = state.pending.remove(self.id) else {
             return;
         };
-        let mut state = self.connection.lock();
-        let waiting = state.pending.remove(self.id);
-        let in_buffer = waiting.is_some_and(|waiting| waiting.batch == state.batch);
-        if in_buffer && state.closed.is_none() {
-            state.orphans += permit.num_permits();
-            permit.forget();
+        if waiting.batch == state.batch && state.closed.is_none() {
+            state.orphans += std::mem::take(&mut waiting.held.permits);
         }
+        drop(state);
+        self.connection.give_back(waiting.held);
     }
 }
 
@@ -755,7 +791,7 @@ enum End {
 /// Reads until the lane ends; says why it did.
 async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &mut Decoder) -> End {
     let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
-    let (mut frames, mut wakers) = (Vec::new(), Vec::new());
+    let (mut frames, mut freed) = (Vec::new(), Freed::default());
     loop {
         let count = match recv.read_chunks(&mut chunks).await {
             Ok(Some(count)) => count,
@@ -770,7 +806,7 @@ async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &m
                     Ok(Some(frame)) => frames.push(frame),
                     Ok(None) => break,
                     Err(error) => {
-                        connection.complete(&mut frames, &mut wakers);
+                        connection.complete(&mut frames, &mut freed);
                         return End::Broken(PROTOCOL, format!("protocol violation by the node: {error}"));
                     }
                 }
@@ -779,7 +815,7 @@ async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &m
         if decoder.buffered_len() >= ARRIVING_BYTES {
             connection.lock().arriving = Some(Instant::now());
         }
-        connection.complete(&mut frames, &mut wakers);
+        connection.complete(&mut frames, &mut freed);
     }
 }
 

@@ -9,18 +9,17 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use generation_proto::{Frame, Operation, Request, RequestOptions};
+use generation_proto::{Operation, Request, RequestOptions};
 use tokio::time::{Instant, timeout_at};
 
 use super::answer::{Answer, Failure};
 use super::attempt::{To, check_value, deadline_ms, encode, request_len};
-use super::connection::{Connection, InFlight, LARGE_REQUEST_BYTES};
+use super::connection::{Connection, Ended, InFlight, LARGE_REQUEST_BYTES};
 use super::dispatch::Failed;
 use super::hedging::Read;
 use super::placement::Route;
 use super::pool::Key;
 use super::state::Inner;
-use super::streams::Loss;
 use crate::core::consistency::Consistency;
 use crate::core::error::Error;
 use crate::core::routing::Target;
@@ -81,13 +80,14 @@ impl Inner {
                 let _underway = connection.health.load().begin();
                 let answer = 'answered: {
                     let Some(policy) = self.settings.hedge.filter(|_| call.is_any_replicas()) else {
-                        let frame = (&mut in_flight).await;
-                        break 'answered self.conclude(&call, target, &connection, start, frame);
+                        let ended = (&mut in_flight).await;
+                        break 'answered self.conclude(&call, target, &connection, start, ended);
                     };
                     let delay = self.latencies[0].delay(policy.delay).min(call.allowed);
-                    if let Ok(frame) = timeout_at(start + delay, &mut in_flight).await {
-                        let answer = self.conclude(&call, target, &connection, start, frame);
-                        break 'answered answer.inspect(|_| self.latencies[0].note(start.elapsed()));
+                    if let Ok(ended) = timeout_at(start + delay, &mut in_flight).await {
+                        let latency = ended.at.saturating_duration_since(start);
+                        let answer = self.conclude(&call, target, &connection, start, ended);
+                        break 'answered answer.inspect(|_| self.latencies[0].note(latency));
                     }
                     Box::pin(self.hedge_directly(&call, target, &connection, start, delay, in_flight)).await
                 };
@@ -146,12 +146,12 @@ impl Inner {
         target: Target,
         connection: &Arc<Connection>,
         start: Instant,
-        frame: Result<Frame, Loss>,
+        Ended { reply, at }: Ended,
     ) -> Result<Answer, Failure> {
         let to = To::Shard(call.route.shard);
-        let frame = frame
-            .map_err(|loss| self.unanswered(to, target, connection, call.operation, (start, call.allowed), loss))?;
-        let delay = connection.health.answered(start, call.consistency.is_some());
+        let frame = reply
+            .map_err(|loss| self.unanswered(to, target, connection, call.operation, (start, at, call.allowed), loss))?;
+        let delay = connection.health.answered((start, at), call.consistency.is_some());
         let (pacer, len) = (
             connection.pacer(call.consistency.is_none()),
             request_len(call.operation),
@@ -187,8 +187,8 @@ impl Inner {
             allowed: call.allowed,
         };
         let first = pin!(async {
-            let frame = in_flight.await;
-            self.conclude(call, target, connection, start, frame)
+            let ended = in_flight.await;
+            self.conclude(call, target, connection, start, ended)
         });
         self.hedge_after(first, start, delay, &self.latencies[0], target, &read)
             .await

@@ -114,17 +114,18 @@ impl NodeHealth {
         self.origin.elapsed()
     }
 
-    /// The node answered what was sent at `sent`. `is_measured`: the time it took says how quick it is.
+    /// The node `answered` what was `sent`, at those times. `is_measured`: the time it took says how quick it is.
     /// Returns how long that took.
-    pub(crate) fn answered(&self, sent: Instant, is_measured: bool) -> Duration {
-        let now = Instant::now();
-        let delay = now.saturating_duration_since(sent);
-        let at = now.saturating_duration_since(self.origin);
+    pub(crate) fn answered(&self, (sent, answered): (Instant, Instant), is_measured: bool) -> Duration {
+        let delay = answered.saturating_duration_since(sent);
+        let at = answered.saturating_duration_since(self.origin);
+        // A caller may look at its reply long after it has arrived.
+        let at = at.max(Duration::from_nanos(self.answered_ns.load(Ordering::Relaxed)));
         self.answered_ns.store(at.as_nanos() as u64, Ordering::Relaxed);
         if is_measured {
             self.load.measure(delay, at);
         }
-        if self.in_trouble.load(Ordering::Relaxed) {
+        if self.in_trouble.load(Ordering::Relaxed) && answered.elapsed() < TELLING_SILENCE {
             self.is_well();
         }
         delay

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::state::Inner;
+use super::tasks::drive;
 use crate::core::error::{Error, NotSent};
 use crate::core::retry::jittered;
 
@@ -26,13 +27,18 @@ impl Inner {
         }
         let deadline = Instant::now() + after;
         self.ensure_background();
-        tokio::select! {
-            biased;
-            () = self.closing.raised() => Err(NotSent::Closed.into()),
-            () = self.first_map.known() => Ok(deadline.saturating_duration_since(Instant::now())),
-            error = Box::pin(self.ask_seeds()) => Err(error),
-            () = sleep_until(deadline) => Err(self.first_map.last_error().unwrap_or(NotSent::Timeout { after }.into())),
-        }
+        let inner = Arc::clone(self);
+        drive(async move {
+            tokio::select! {
+                biased;
+                () = inner.closing.raised() => Err(NotSent::Closed.into()),
+                () = inner.first_map.known() => Ok(()),
+                error = inner.ask_seeds() => Err(error),
+                () = sleep_until(deadline) => Err(inner.first_map.last_error().unwrap_or(NotSent::Timeout { after }.into())),
+            }
+        })
+        .await?;
+        Ok(deadline.saturating_duration_since(Instant::now()))
     }
 
     /// Asks until it is dropped, or until an error that only another configuration would cure.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, timeout_at};
 
-use super::connection::Connection;
+use super::connection::{Connection, Ended};
 use super::pool::Key;
 use super::state::Inner;
 use super::streams::Loss;
@@ -102,13 +102,13 @@ impl Inner {
     }
 
     /// Awaits the reply on a dedicated stream, unless the node falls silent and another one leads the shard.
-    pub(super) async fn unless_replaced<T>(
+    pub(super) async fn unless_replaced(
         &self,
         shard: u16,
         target: Target,
         connection: &Connection,
-        answer: impl Future<Output = Result<T, Loss>>,
-    ) -> Result<T, Loss> {
+        answer: impl Future<Output = Ended>,
+    ) -> Ended {
         let _owed = connection.owes();
         let replaced = async {
             loop {
@@ -124,7 +124,7 @@ impl Inner {
         };
         match select(std::pin::pin!(answer), std::pin::pin!(replaced)).await {
             Either::Left((answer, _)) => answer,
-            Either::Right(((), _)) => Err(Loss::Replaced { sent: true }),
+            Either::Right(((), _)) => Ended::now(Err(Loss::Replaced { sent: true })),
         }
     }
 

@@ -16,6 +16,7 @@ use super::handle::Client;
 use super::hints::{Hint, LockState, Subscription};
 use super::lease::{Lease, LockGuard, RETRY_DELAY, is_transient};
 use super::state::FOREVER;
+use super::tasks::claim;
 use super::transaction::Transact;
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::{backoff, jittered};
@@ -83,6 +84,7 @@ impl Lock {
     }
 
     /// Waits for the lock, also through outages of the cluster. Dropping the future gives up, and releases what it may have acquired.
+    /// A future that is not polled when its turn comes releases the lock again, and queues anew when it is polled.
     pub async fn acquire(&self) -> Result<LockGuard, Error> {
         loop {
             if let Some(guard) = self.acquire_within(FOREVER).await? {
@@ -105,16 +107,21 @@ impl Lock {
         let (inner, start) = (&self.client.inner, Instant::now());
         let deadline = start + wait.min(FOREVER);
         let give_up = deadline.max(start + inner.allowed(None));
-        let state = self.client.hints.of(self.client.database, &self.key);
-        let acquiring = async {
-            // A waiter whose time ends in the queue still asks once, because the lock may be free at this moment.
-            let _turn = if wait.is_zero() {
-                None
-            } else {
-                timeout_at(deadline, state.turn.lock()).await.ok()
-            };
-            self.contend(&state, deadline, give_up).await
-        };
+        let acquiring = claim(|| {
+            let lock = self.clone();
+            async move {
+                let state = lock.client.hints.of(lock.client.database, &lock.key);
+                // A waiter whose time ends in the queue still asks once, because the lock may be free at this moment.
+                let _turn = if wait.is_zero() {
+                    None
+                } else {
+                    timeout_at(deadline, state.turn.lock()).await.ok()
+                };
+                lock.contend(&state, deadline, give_up).await
+            }
+        });
+        // A guard that nobody takes begins its release before this stops counting.
+        let acquiring = inner.cleanups.track(acquiring);
         tokio::select! {
             biased;
             () = inner.closing.raised() => Err(NotSent::Closed.into()),

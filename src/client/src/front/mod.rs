@@ -4,15 +4,16 @@
 //!
 //! | layer | files, in order |
 //! |---|---|
-//! | transport | [`lifetime`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`] |
+//! | transport | [`lifetime`], [`tasks`], [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`idle`], [`socket`], [`quic`] |
 //! | connections | [`watch_table`], [`connection`], [`seed_routes`], [`pool`], [`answer`], [`subscriptions`] |
-//! | cluster state | [`seeds`], [`sessions`], [`running`], [`outages`], [`own_changes`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
-//! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
+//! | cluster state | [`seeds`], [`sessions`], [`running`], [`command_keys`], [`outages`], [`own_changes`], [`first_map`], [`state`], [`leaders`], [`maps`], [`lazy`], [`announcements`], [`background`] |
+//! | requests | [`detours`], [`admission`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`direct`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`events`], [`outbox`], [`feeds`], [`watch`], [`near`], [`flight`], [`hints`] |
 //! | operations | [`handle`], [`transaction`], [`staging`], [`collection`], [`long`], [`ops`], [`multi`], [`prefix`] |
-//! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`command`], [`blocking`] |
+//! | interface | [`lease`], [`lock`], [`client`], [`cache`], [`command`], [`queue`], [`blocking`] |
 
 mod acknowledgements;
+mod admission;
 mod announcements;
 mod answer;
 mod attempt;
@@ -22,6 +23,7 @@ pub mod cache;
 mod client;
 mod collection;
 pub mod command;
+mod command_keys;
 mod config;
 mod connection;
 mod crypto;
@@ -61,6 +63,7 @@ mod placement;
 mod pool;
 mod prefix;
 mod probe;
+pub mod queue;
 mod quic;
 mod renewal;
 mod running;
@@ -75,6 +78,7 @@ mod state;
 mod streams;
 mod subscriptions;
 mod targets;
+mod tasks;
 mod tls;
 mod transaction;
 mod upload;

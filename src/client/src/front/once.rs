@@ -6,24 +6,29 @@
 //! - **A write keeps its number** through all its attempts, until its reply is in or its caller has gone. It gets a number in another
 //!   session only if no attempt can have been executed.
 //! - What an earlier attempt may have done outweighs what the last one did not: such a write ends in doubt.
+//! - **No write waits for another's caller.** A task polls each write, and one of its own opens a session.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use generation_proto::{Operation, RequestOptions, ShardSession};
-use tokio::sync::OwnedMutexGuard;
+use bytes::BytesMut;
+use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
+use generation_proto::{Decoder, Frame, Limits, Operation, Request, RequestOptions, ShardSession, Side};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::answer::{Answer, Failure};
-use super::attempt::{To, request_len};
-use super::sessions::{Begun, Number, Sessions};
+use super::attempt::{To, check_size, request_len};
+use super::connection::LARGE_REQUEST_BYTES;
+use super::sessions::{Begun, MAX_COPIED_BYTES, Number, SessionCell, Sessions};
 use super::state::Inner;
-use crate::core::error::{Error, NotSent, Rejected, State};
+use super::tasks::{claim, drive, spawn};
+use crate::core::error::{Error, NotSent, Refusal, Rejected};
 use crate::core::retry::{Attempts, Causes, Doubt};
 
 /// How long an attempt waits for its reply before the write is sent again: longer than a node that is well ever takes.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+/// How long writes wait for one attempt to open a session, which is also its shortest timeout.
+const OPENING: Duration = Duration::from_secs(3);
 /// How long the closing of sessions may take all in all.
 const CLOSING: Duration = Duration::from_secs(1);
 
@@ -44,6 +49,22 @@ pub(crate) struct Unanswered {
 impl From<Error> for Unanswered {
     fn from(error: Error) -> Self {
         Self { error, partial: None }
+    }
+}
+
+/// The numbers that a write needs, and the time that it has.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Write {
+    pub(super) shard: u16,
+    /// One for each key.
+    pub(super) count: u64,
+    pub(super) deadline: Instant,
+    pub(super) allowed: Duration,
+}
+
+impl Write {
+    fn late(self) -> Error {
+        NotSent::Timeout { after: self.allowed }.into()
     }
 }
 
@@ -74,62 +95,68 @@ impl Inner {
         count: u64,
         operation: Operation<'_>,
         len: usize,
-        mut options: RequestOptions,
+        options: RequestOptions,
         allowed: Duration,
+        unfinished: impl Fn(&Answer) -> Option<Unfinished> + Send + 'static,
+    ) -> Result<Answer, Unanswered> {
+        let (inner, cell, deadline) = (Arc::clone(self), sessions.of_shard(shard), Instant::now() + allowed);
+        let write = Write {
+            shard,
+            count,
+            deadline,
+            allowed,
+        };
+        let mut permits = None;
+        if len >= LARGE_REQUEST_BYTES {
+            check_size(&operation, &self.pool.limits().0)?;
+            let bytes = len.min(MAX_COPIED_BYTES) as u32;
+            let acquire = || timeout_at(deadline, Arc::clone(&cell.copies).acquire_many_owned(bytes));
+            permits = Box::pin(claim(acquire)).await.map_err(|_| write.late())?.ok();
+        }
+        let frame = copy(operation, options);
+        drive(async move {
+            let _permits = permits;
+            let operation = operation_of(&frame, write)?;
+            inner
+                .write_once(&cell, write, (operation, len), options, unfinished)
+                .await
+        })
+        .await
+    }
+
+    /// The attempts of [`Inner::call_once`].
+    async fn write_once(
+        self: &Arc<Self>,
+        cell: &Arc<SessionCell>,
+        write: Write,
+        (operation, len): (Operation<'_>, usize),
+        mut options: RequestOptions,
         unfinished: impl Fn(&Answer) -> Option<Unfinished>,
     ) -> Result<Answer, Unanswered> {
-        let (cell, to) = (sessions.of_shard(shard), To::Shard(shard));
-        let start = Instant::now();
-        let deadline = start + allowed;
-        let in_time = || NotSent::Timeout { after: allowed };
+        let Write {
+            shard,
+            deadline,
+            allowed,
+            ..
+        } = write;
+        let (to, start) = (To::Shard(shard), deadline - allowed);
         let mut attempts = Attempts::new(allowed, true)
             .of_write(allowed)
+            .numbered()
             .tolerating_mismatches(self.mismatches(to));
         let (mut doubt, mut partial, mut reopened) = (Doubt::default(), None, false);
         let mut causes = Causes::default();
         let mut number: Option<Number> = None;
-        let mut opening: Option<(OwnedMutexGuard<()>, u128)> = None;
         self.budget.deposit();
         loop {
-            if number.is_none() && opening.is_none() {
-                match cell.begin(count) {
-                    Begun::Numbered(begun) => number = Some(begun),
-                    Begun::Queued(turn) => {
-                        number = before(deadline, turn).await.ok_or_else(|| Error::from(in_time()))?.ok();
-                        continue;
-                    }
-                    Begun::Closed if self.closing.is_raised() => return Err(Error::from(NotSent::Closed).into()),
-                    Begun::Closed => {
-                        let lock = Arc::clone(&cell.opening).lock_owned();
-                        let guard = before(deadline, lock).await.ok_or_else(|| Error::from(in_time()))?;
-                        if !cell.is_open() {
-                            opening = Some((guard, self.session_id()?));
-                        }
-                        continue;
-                    }
-                }
-            }
-            let times = (deadline, deadline.min(Instant::now() + PATIENCE));
-            let failure = if let Some((_, id)) = &mut opening {
-                let open = Operation::OpenSession(ShardSession { id: *id, shard });
-                let (len, plain) = (request_len(&open), RequestOptions::default());
-                match self.try_once(to, &attempts, open, len, plain, times, allowed).await {
-                    Ok(_) => {
-                        cell.opened(*id);
-                        opening = None;
-                        continue;
-                    }
-                    Err(failure) => {
-                        if failure.error.state() != State::NotSent {
-                            *id = self.session_id()?;
-                        }
-                        failure.without_effect()
-                    }
-                }
-            } else {
-                options.session = number.as_ref().map(Number::again);
-                let sent = self.try_once(to, &attempts, operation, len, options, times, allowed);
-                match sent.await {
+            let failure = if let Some(number) = &number {
+                options.session = Some(number.again());
+                let times = (deadline, deadline.min(Instant::now() + PATIENCE));
+                let allowed = attempts.allowed(start.elapsed());
+                match self
+                    .try_once(to, &attempts, operation, len, options, times, allowed)
+                    .await
+                {
                     Ok(answer) => match unfinished(&answer) {
                         None => return Ok(answer),
                         Some(Unfinished { error, some_done }) => {
@@ -143,12 +170,19 @@ impl Inner {
                     Err(failure) if is_outcome(&failure.error) => return Err(failure.error.into()),
                     Err(failure) => failure,
                 }
+            } else {
+                match self.number(cell, write, attempts).await {
+                    Ok(begun) => {
+                        number = Some(begun);
+                        continue;
+                    }
+                    Err(failure) => failure,
+                }
             };
             if let Some(sent) = &number {
-                let id = sent.session.id;
                 let expired = matches!(failure.error, Error::Rejected(Rejected::SessionExpired));
                 if expired {
-                    cell.expired(id);
+                    sent.expired();
                 }
                 if expired && doubt.is_none() && partial.is_none() && !reopened {
                     reopened = true;
@@ -178,53 +212,84 @@ impl Inner {
         }
     }
 
-    /// Takes a number for a command, with one attempt to open the session if need be. `None`: the client may not write, and so may
-    /// open none. Its command may still be a read.
+    /// Takes the numbers of a write. It fails if an attempt to open the session does. Only a task may poll it.
     pub(super) async fn number(
         self: &Arc<Self>,
-        sessions: &Sessions,
-        shard: u16,
-        attempts: &Attempts,
-        (deadline, allowed): (Instant, Duration),
-    ) -> Result<Option<Number>, Failure> {
-        let (cell, late) = (sessions.of_shard(shard), || {
-            Error::from(NotSent::Timeout { after: allowed })
-        });
+        cell: &Arc<SessionCell>,
+        write: Write,
+        attempts: Attempts,
+    ) -> Result<Number, Failure> {
         loop {
-            let _opening = match cell.begin(1) {
-                Begun::Numbered(number) => return Ok(Some(number)),
-                Begun::Queued(turn) => match before(deadline, turn).await.ok_or_else(late)? {
-                    Ok(number) => return Ok(Some(number)),
-                    Err(_) => continue,
-                },
-                Begun::Closed if self.closing.is_raised() => return Err(Error::from(NotSent::Closed).into()),
-                Begun::Closed => before(deadline, cell.opening.lock()).await.ok_or_else(late)?,
-            };
-            if cell.is_open() {
-                continue;
-            }
-            let (id, times) = (self.session_id()?, (deadline, deadline.min(Instant::now() + PATIENCE)));
-            let (open, plain) = (
-                Operation::OpenSession(ShardSession { id, shard }),
-                RequestOptions::default(),
-            );
-            let opened = self.try_once(
-                To::Shard(shard),
-                attempts,
-                open,
-                request_len(&open),
-                plain,
-                times,
-                allowed,
-            );
-            match Box::pin(opened).await {
-                Ok(_) => cell.opened(id),
-                Err(failure) if matches!(failure.error, Error::Rejected(Rejected::PermissionDenied(_))) => {
-                    return Ok(None);
+            match cell.begin(write.count) {
+                Begun::Numbered(number) => return Ok(number),
+                Begun::Queued(turn) => {
+                    if let Ok(number) = timeout_at(write.deadline, turn).await.map_err(|_| write.late())? {
+                        return Ok(number);
+                    }
                 }
-                Err(failure) => return Err(failure.without_effect()),
+                Begun::Closed if self.closing.is_raised() => return Err(Error::from(NotSent::Closed).into()),
+                Begun::Closed if write.deadline <= Instant::now() => return Err(write.late().into()),
+                Begun::Closed => self.join_opening(cell, write, attempts).await?,
             }
         }
+    }
+
+    /// Waits for an attempt to open a session. That outlives the write which has begun it, whose timeout may be nearly over.
+    async fn join_opening(
+        self: &Arc<Self>,
+        cell: &Arc<SessionCell>,
+        write: Write,
+        attempts: Attempts,
+    ) -> Result<(), Failure> {
+        let Some((mut opening, report)) = cell.opening(Instant::now() + OPENING) else {
+            return Ok(());
+        };
+        if let Some(report) = report {
+            let (inner, cell) = (Arc::clone(self), Arc::clone(cell));
+            spawn(async move {
+                match inner.open_session(write, &attempts).await {
+                    Ok(id) => cell.opened(id),
+                    Err(failure) => drop(report.send_replace(Some(failure.without_effect()))),
+                }
+            });
+        }
+        let ended = timeout_at(
+            write.deadline.min(opening.until),
+            opening.failure.wait_for(Option::is_some),
+        )
+        .await;
+        match ended.ok().and_then(|failure| failure.ok()?.clone()) {
+            Some(failure) if matches!(failure.error, Error::NotSent(NotSent::Timeout { .. })) => {
+                Err(write.late().into())
+            }
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
+    }
+
+    async fn open_session(self: &Arc<Self>, write: Write, attempts: &Attempts) -> Result<u128, Failure> {
+        let (id, shard, allowed, now) = (
+            self.session_id()?,
+            write.shard,
+            write.allowed.max(OPENING),
+            Instant::now(),
+        );
+        let (open, plain) = (
+            Operation::OpenSession(ShardSession { id, shard }),
+            RequestOptions::default(),
+        );
+        let times = (now + allowed, now + PATIENCE);
+        self.try_once(
+            To::Shard(shard),
+            attempts,
+            open,
+            request_len(&open),
+            plain,
+            times,
+            allowed,
+        )
+        .await?;
+        Ok(id)
     }
 
     /// One attempt, at whoever is thought to lead.
@@ -251,8 +316,45 @@ impl Inner {
     }
 }
 
-async fn before<T>(deadline: Instant, wait: impl Future<Output = T>) -> Option<T> {
-    timeout_at(deadline, wait).await.ok()
+/// Copies a request, so that a task can send it.
+fn copy(operation: Operation<'_>, options: RequestOptions) -> Frame {
+    let mut bytes = BytesMut::new();
+    Request {
+        id: 0,
+        options,
+        operation,
+    }
+    .encode(&mut bytes);
+    let mut decoder = Decoder::new(Side::Server, bytes.len());
+    decoder.feed(bytes.freeze());
+    decoder
+        .next_frame()
+        .ok()
+        .flatten()
+        .expect("invariant: it was encoded here")
+}
+
+/// The operation of a [`copy`]. An invalid one is refused as a node would refuse it.
+fn operation_of(frame: &Frame, write: Write) -> Result<Operation<'_>, Error> {
+    let limits = Limits {
+        max_key_len: MAX_KEY_LEN,
+        max_value_len: MAX_VALUE_LEN,
+    };
+    let request = Request::decode(frame, &limits).map_err(|error| {
+        Refusal {
+            status: error.status().code(),
+            shard: write.shard,
+            version: 0,
+            peer: "the client",
+            message: &error.to_string(),
+            retry_after: None,
+            age: None,
+            is_write: true,
+            timeout: write.allowed,
+        }
+        .error()
+    })?;
+    Ok(request.operation)
 }
 
 /// Whether a write ended so when it was executed.

@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use generation_proto::overload::{REQUEST_BYTES, Sample, Window, latest_start, target_of};
@@ -57,8 +57,8 @@ pub(super) struct Pacer {
 }
 
 /// A request's room in the window.
-pub(super) struct Place<'p> {
-    pacer: &'p Pacer,
+pub(super) struct Place {
+    pacer: Arc<Pacer>,
     bytes: usize,
     /// `None` once it is known to be admitted.
     admission: Option<oneshot::Receiver<()>>,
@@ -72,10 +72,15 @@ impl Pacer {
     }
 
     /// Waits for room for a request that has been `allowed` the time up to `deadline`. `None`: its answer would be late.
-    pub(super) async fn enter(&self, len_bytes: usize, deadline: Instant, allowed: Duration) -> Option<Place<'_>> {
+    pub(super) async fn enter(
+        self: &Arc<Self>,
+        len_bytes: usize,
+        deadline: Instant,
+        allowed: Duration,
+    ) -> Option<Place> {
         let (bytes, since, (admit, admission)) = (len_bytes + REQUEST_BYTES, deadline - allowed, oneshot::channel());
         let mut place = Place {
-            pacer: self,
+            pacer: Arc::clone(self),
             bytes,
             admission: None,
         };
@@ -145,7 +150,7 @@ impl Pacer {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Place {
     fn drop(&mut self) {
         let mut state = self.pacer.lock();
         if self
@@ -167,7 +172,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn after_a_refusal_a_request_waits_for_room_and_gives_up_before_its_deadline() {
-        let (pacer, start) = (Pacer::default(), Instant::now());
+        let (pacer, start) = (Arc::<Pacer>::default(), Instant::now());
         pacer.observe(100, SECOND / 10, SECOND, false);
         assert!(!pacer.is_active());
         pacer.observe(100, Duration::ZERO, SECOND, true);
@@ -182,7 +187,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn room_goes_to_all_that_fit_without_their_tasks_and_comes_back_if_they_have_gone() {
         use futures_util::FutureExt as _;
-        let pacer = Pacer::default();
+        let pacer = Arc::<Pacer>::default();
         pacer.engage(SECOND);
         let enter = |len| Box::pin(pacer.enter(len, Instant::now() + SECOND, SECOND));
         let (first, mut waiting) = (enter(1 << 20).await, [0; 8].map(enter));

@@ -16,14 +16,14 @@ use generation_proto::collection::Kind;
 use generation_proto::limits::MAX_BATCH;
 use generation_proto::reply::{Page, PageEntry, ReplyError};
 use generation_proto::{Operation, RequestOptions, request};
-use tracing::Instrument as _;
 
 use super::answer::Answer;
-use super::attempt::{TRACE, To};
+use super::attempt::To;
 use super::lifetime::AbortOnDrop;
 use super::options::{common_options, database_option, read_options};
 use super::pieces;
 use super::state::Inner;
+use super::tasks::spawn;
 use crate::core::collection::ListedCollection;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
@@ -507,11 +507,7 @@ impl ScanStream {
             } else {
                 Need::Later
             };
-            let page = async move { scan.listing(cursor).await }.in_current_span();
-            let task = match TRACE.try_with(|context| *context) {
-                Ok(context) => tokio::spawn(TRACE.scope(context, page)),
-                Err(_) => tokio::spawn(page),
-            };
+            let task = spawn(async move { scan.listing(cursor).await });
             self.ahead = Ahead::Asked(AbortOnDrop(task), need);
         }
         if let Ahead::Asked(page, need) = &mut self.ahead

@@ -273,8 +273,9 @@ impl<'s> Scatter<'s> {
             Operation::MultiDelete(keys) => keys.len_bytes(),
             _ => 0,
         };
-        let outcomes = |answer: &Answer| self.outcomes((shard, members.len()), answer);
-        let unfinished = |answer: &Answer| match outcomes(answer) {
+        let (reader, batch) = (self.reader(), (shard, members.len()));
+        let outcomes = |answer: &Answer| self.reader().outcomes(batch, answer);
+        let unfinished = move |answer: &Answer| match reader.outcomes(batch, answer) {
             Ok(outcomes) => {
                 let some_done = !outcomes
                     .iter()
@@ -524,7 +525,7 @@ impl<'s> Scatter<'s> {
 
     /// Splits the reply into one result per key, in order.
     fn results(&self, batch: &Batch, answer: &Answer) -> Result<Vec<Outcome>, Error> {
-        let outcomes = self.outcomes((batch.shard, batch.members.len()), answer)?;
+        let outcomes = self.reader().outcomes((batch.shard, batch.members.len()), answer)?;
         let mut last = None;
         for outcome in &outcomes {
             // A batch spans several shards, each with its own leader.
@@ -537,6 +538,23 @@ impl<'s> Scatter<'s> {
         Ok(outcomes)
     }
 
+    fn reader(&self) -> ReplyReader {
+        ReplyReader {
+            inner: Arc::clone(self.inner),
+            opcode: self.opcode,
+            allowed: self.allowed,
+        }
+    }
+}
+
+/// Reads the replies to a request's batches.
+struct ReplyReader {
+    inner: Arc<Inner>,
+    opcode: Opcode,
+    allowed: Duration,
+}
+
+impl ReplyReader {
     fn outcomes(&self, (shard, count): (u16, usize), answer: &Answer) -> Result<Vec<Outcome>, Error> {
         let body = answer.body();
         let mut outcomes = Vec::with_capacity(count);

@@ -6,9 +6,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use generation_proto::{Session, ShardSession};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::Instant;
 
+use super::answer::Failure;
 use crate::core::session::WriteSession;
+
+/// The bytes of large requests that a shard's writes may hold as copies. Further ones wait before they are copied.
+pub(super) const MAX_COPIED_BYTES: usize = 32 << 20;
 
 /// The sessions of one client, by shard.
 #[derive(Default)]
@@ -17,11 +22,30 @@ pub(crate) struct Sessions {
 }
 
 /// The session in one shard.
-#[derive(Default)]
 pub(super) struct SessionCell {
     open: Mutex<Option<Open>>,
-    /// Held by whoever opens a session.
-    pub(super) opening: Arc<tokio::sync::Mutex<()>>,
+    opening: Mutex<Option<Opening>>,
+    /// Permits for [`MAX_COPIED_BYTES`].
+    pub(super) copies: Arc<Semaphore>,
+}
+
+impl Default for SessionCell {
+    fn default() -> Self {
+        Self {
+            open: Mutex::default(),
+            opening: Mutex::default(),
+            copies: Arc::new(Semaphore::new(MAX_COPIED_BYTES)),
+        }
+    }
+}
+
+/// An attempt to open a session, which all waiting writes share.
+#[derive(Clone)]
+pub(super) struct Opening {
+    /// It closes when the attempt ends, after a failure has been sent.
+    pub(super) failure: watch::Receiver<Option<Failure>>,
+    /// When it is no longer waited for, because its runtime may have stopped running.
+    pub(super) until: Instant,
 }
 
 struct Open {
@@ -71,8 +95,21 @@ impl SessionCell {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn is_open(&self) -> bool {
-        self.lock().is_some()
+    /// The attempt to open a session that is under way. If there is none, the caller makes one, and reports to the sender.
+    /// `None`: a session is open.
+    pub(super) fn opening(&self, until: Instant) -> Option<(Opening, Option<watch::Sender<Option<Failure>>>)> {
+        let mut opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(running) = &*opening
+            && running.failure.has_changed().is_ok()
+            && running.failure.borrow().is_none()
+            && Instant::now() < running.until
+        {
+            return Some((running.clone(), None));
+        }
+        self.lock().is_none().then(|| {
+            let (sender, failure) = watch::channel(None);
+            (opening.insert(Opening { failure, until }).clone(), Some(sender))
+        })
     }
 
     /// Asks for `count` consecutive numbers.
@@ -93,8 +130,9 @@ impl SessionCell {
         Begun::Queued(turn)
     }
 
+    /// Takes a new session, unless another attempt has been quicker.
     pub(super) fn opened(&self, id: u128) {
-        *self.lock() = Some(Open {
+        self.lock().get_or_insert_with(|| Open {
             session: WriteSession::new(id),
             queue: VecDeque::new(),
         });

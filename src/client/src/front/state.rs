@@ -11,6 +11,7 @@ use generation_proto::{Map, splitmix};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
+use super::command_keys::CommandKeys;
 use super::first_map::FirstMap;
 use super::health::Health;
 use super::lifetime::{Cleanups, Restartable, Signal};
@@ -95,6 +96,7 @@ pub(crate) struct Inner {
     /// Raised when the client begins to close. Its connections stay open for the `cleanups`.
     pub(super) closing: Signal,
     pub(super) running: Running,
+    pub(super) command_keys: CommandKeys,
     pub(super) cleanups: Cleanups,
     /// Origin of [`Inner::now`].
     origin: Instant,
@@ -198,6 +200,7 @@ impl Inner {
             background: Restartable::default(),
             closing: Signal::default(),
             running: Running::default(),
+            command_keys: CommandKeys::default(),
             cleanups: Cleanups::default(),
             origin,
         })

@@ -198,7 +198,7 @@ async fn exchange(connection: &Connection) -> Result<Infallible, Loss> {
     }
 }
 
-async fn ping(connection: &Connection) -> Result<(), Loss> {
+async fn ping(connection: &Arc<Connection>) -> Result<(), Loss> {
     loop {
         sleep(PING_INTERVAL).await;
         if connection.watches.stop_if_empty() {

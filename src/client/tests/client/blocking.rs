@@ -126,6 +126,21 @@ fn inside_a_runtime_it_says_so_and_does_not_panic() {
 }
 
 #[test]
+fn it_works_on_the_blocking_threads_of_a_runtime_and_not_in_its_tasks() {
+    let (runtime, node, client) = start();
+    let other = client.clone();
+    let in_task = runtime.spawn(async move {
+        let code = other.get("k").send().unwrap_err().code();
+        // Asking has used up nothing of the task's budget.
+        (code, tokio::task::coop::has_budget_remaining())
+    });
+    assert_eq!(runtime.block_on(in_task).unwrap(), ("in_async", true));
+    let written = runtime.spawn_blocking(move || client.exactly_once().put("k", "v").send().map(drop));
+    runtime.block_on(written).unwrap().unwrap();
+    assert_eq!(node.stored(b"k").unwrap(), b"v");
+}
+
+#[test]
 fn a_client_that_is_dropped_takes_its_connections_with_it() {
     let (_runtime, node, client) = start();
     node.script(|_| Act::Never);

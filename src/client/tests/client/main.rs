@@ -13,11 +13,13 @@ mod leaders;
 mod lifetimes;
 mod links;
 mod once;
+mod paused;
 mod reachability;
 mod replicas;
 mod routing;
 mod scans;
 mod seeds;
+mod spans;
 mod watches;
 
 use std::time::Duration;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use generation_client::{Client, State};
+use generation_client::{Client, RetryPolicy, State};
 use generation_proto::{Opcode, ReplyOptions, Status};
 
 use crate::fake::{Act, Authority, FakeNode, Seen, key_of_shard};
@@ -138,4 +138,39 @@ async fn many_writes_at_once_share_a_session_and_its_window() {
     counts.sort_unstable();
     assert!(counts.into_iter().eq(1..=1_500));
     assert_eq!(node.count(Opcode::OpenSession), 1);
+}
+
+#[tokio::test]
+async fn an_empty_retry_budget_does_not_end_a_write() {
+    let authority = Authority::new();
+    let node = FakeNode::start(&authority, 1, 1);
+    let retry = RetryPolicy {
+        budget_capacity: 1,
+        budget_percent: 0,
+        max_backoff: Duration::from_millis(20),
+        ..RetryPolicy::default()
+    };
+    let builder = authority.builder(&[&node]).retry(retry).timeout(Duration::from_mins(1));
+    let client = builder.connect().await.unwrap().exactly_once();
+    node.script(|seen| match (seen.opcode, seen.nth) {
+        (Opcode::Incr, 0) => Act::ServeAndClose,
+        (Opcode::Incr, 1..6) => Act::Refuse(Status::NoQuorum, ReplyOptions::default()),
+        _ => Act::Serve,
+    });
+    assert_eq!(client.incr("n", 1).await.unwrap().counter, 1);
+    assert_eq!(client.metrics().retries_left, 0);
+}
+
+#[tokio::test]
+async fn a_session_is_opened_although_every_caller_leaves_before_that() {
+    let (_authority, node, client) = start().await;
+    client.get("n").await.unwrap();
+    node.delay(Opcode::OpenSession, Duration::from_millis(200));
+    let impatient = async {
+        while tokio::time::timeout(Duration::from_millis(50), client.incr("n", 1))
+            .await
+            .is_err()
+        {}
+    };
+    tokio::time::timeout(Duration::from_secs(20), impatient).await.unwrap();
 }

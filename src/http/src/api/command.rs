@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Request, State};
 use generation_client::command::{ServerError, Value};
-use generation_client::core::command::{Exchange, Step};
+use generation_client::core::command::{Exchange, Step, StreamEnds};
 use generation_proto::command::WAITING_HOLD;
 use generation_proto::retry::Attempt;
 use generation_proto::{RequestOptions, Status};
@@ -59,13 +59,10 @@ pub(super) async fn command(
         let routes = state.routes(&caller, 0).await?;
         keyed.claim(&caller, caller.deadline(), &routes, database).await?;
     }
+    let slot = caller.routing().placement.slot_of(database, &key);
+    let (lookup, resolved);
     let mut call = Call {
-        exchange: Exchange::new(
-            &commands,
-            0,
-            database,
-            caller.routing().placement.slot_of(database, &key),
-        ),
+        exchange: Exchange::new(&commands, 0, database, slot),
         budget: state.budget(&caller),
         charges: Vec::new(),
         began: Instant::now(),
@@ -73,8 +70,15 @@ pub(super) async fn command(
         number: RequestOptions::default(),
         has_own_pipe: false,
         caller,
-        keyed,
+        keyed: None,
     };
+    if let Some(ends) = StreamEnds::of(&commands) {
+        lookup = ends.lookup();
+        call.exchange = Exchange::new(&lookup, 0, database, slot);
+        resolved = ends.resolve(&call.run().await?).map_err(|error| failure(&error))?;
+        call.exchange = Exchange::new(&resolved, 0, database, slot);
+    }
+    call.keyed = keyed;
     match call.run().await {
         Ok(Value::Error(error)) => Err(failure(&error)),
         Ok(result) => Ok(Json(CommandResult { result })),

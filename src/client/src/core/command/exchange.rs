@@ -87,6 +87,11 @@ impl<'c> Exchange<'c> {
         matches!(self.last, Some(Outcome::Waiting | Outcome::Listening))
     }
 
+    /// Whether the next request lets a blocking command take an element.
+    pub const fn is_ready(&self) -> bool {
+        matches!(self.last, Some(Outcome::Ready))
+    }
+
     /// Whether the next request of a client with sessions has a number.
     pub const fn needs_number(&self) -> bool {
         matches!(self.last, None | Some(Outcome::Ready))

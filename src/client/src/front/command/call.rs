@@ -1,5 +1,8 @@
 //! Drives the [`Exchange`] of a command: its connection, its number in a session, its retries and its timeout.
+//!
+//! A [`Call`] holds a number, a permit and a place among a key's waiters, so only a task may poll it.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::SLOTS;
 use generation_proto::{Opcode, Request, RequestOptions};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::core::command::{Exchange, Step};
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
@@ -18,10 +21,11 @@ use crate::front::answer::{Answer, Failure, lost};
 use crate::front::attempt::{To, deadline_ms, encode, request_len};
 use crate::front::connection::{Connection, LARGE_REQUEST_BYTES};
 use crate::front::handle::Client;
-use crate::front::once::PATIENCE;
+use crate::front::once::{PATIENCE, Write};
 use crate::front::placement::is_misrouted;
 use crate::front::pool::Key;
 use crate::front::sessions::Number;
+use crate::front::tasks::{Caller, GRACE};
 
 /// The retries since a command's last progress, which share one timeout.
 struct Retries {
@@ -49,6 +53,10 @@ pub(super) struct Call<'c> {
     link: Option<(Arc<Connection>, Target)>,
     /// It has listened, so another exchange would hide that messages were missed.
     has_listened: bool,
+    /// Must be polling before a blocking command takes an element.
+    pub(super) caller: Option<&'c Caller>,
+    /// How long other waiters wait for that.
+    grace: Duration,
     buffer: Vec<u8>,
 }
 
@@ -86,6 +94,8 @@ impl<'c> Call<'c> {
             waits_until: None,
             link: None,
             has_listened: false,
+            caller: None,
+            grace: GRACE,
             buffer: Vec::new(),
         })
     }
@@ -94,11 +104,15 @@ impl<'c> Call<'c> {
     pub(super) async fn advance(&mut self) -> Result<Step, Error> {
         let mut retries = self.retries();
         loop {
+            if let Some(caller) = self.caller.filter(|_| self.exchange.is_ready()) {
+                self.confirm(caller).await;
+                retries.start = Instant::now();
+            }
             if self.permit.is_none() && !self.exchange.is_waiting() {
                 self.take_permit(&mut retries).await?;
             }
             let (was_waiting, deadline) = (self.exchange.is_waiting(), retries.start + self.allowed);
-            let failure = match self.send(&retries.attempts, deadline).await {
+            let failure = match self.send(retries.attempts, deadline).await {
                 Err(failure) => failure,
                 Ok(answer) => {
                     let step = self.exchange.replied(&answer.body());
@@ -143,6 +157,17 @@ impl<'c> Call<'c> {
         }
     }
 
+    /// Waits until the caller polls. If that takes long, the element is left to the next waiter, and the command waits anew.
+    async fn confirm(&mut self, caller: &Caller) {
+        let mut polled = pin!(caller.polled());
+        if timeout(self.grace, &mut polled).await.is_err() {
+            self.cancel();
+            self.exchange.lost(false);
+            self.grace = self.grace.saturating_mul(2);
+            polled.await;
+        }
+    }
+
     /// Waits for its turn, so that at least half of the timeout is left. A command that has waited gets all of it.
     async fn take_permit(&mut self, retries: &mut Retries) -> Result<(), Error> {
         let inner = &self.client.inner;
@@ -162,7 +187,10 @@ impl<'c> Call<'c> {
     fn retries(&self) -> Retries {
         let inner = &self.client.inner;
         inner.budget.deposit();
-        let attempts = Attempts::new(self.allowed, true).of_write(self.allowed);
+        let mut attempts = Attempts::new(self.allowed, true).of_write(self.allowed);
+        if self.client.sessions.is_some() {
+            attempts = attempts.numbered();
+        }
         Retries {
             start: Instant::now(),
             attempts: attempts.tolerating_mismatches(inner.mismatches(To::Any)),
@@ -216,6 +244,7 @@ impl<'c> Call<'c> {
         } else {
             (failure, retries.doubt) = (failure.without_effect(), None);
         }
+        retries.attempts.set_in_doubt(retries.doubt.is_some());
         let Failure { error, redirected } = failure;
         let (policy, random) = (&inner.settings.retry, inner.random());
         let Some(delay) = retries
@@ -243,7 +272,7 @@ impl<'c> Call<'c> {
     }
 
     /// Sends the next request. A failure has ended the exchange.
-    async fn send(&mut self, attempts: &Attempts, deadline: Instant) -> Result<Answer, Failure> {
+    async fn send(&mut self, attempts: Attempts, deadline: Instant) -> Result<Answer, Failure> {
         let (inner, allowed) = (&self.client.inner, self.allowed);
         let mut options = RequestOptions::default();
         if self.number.is_none() {
@@ -251,8 +280,18 @@ impl<'c> Call<'c> {
         }
         if let Some(sessions) = self.client.sessions.as_ref().filter(|_| self.exchange.needs_number()) {
             if self.number.is_none() {
-                let number = inner.number(sessions, self.shard, attempts, (deadline, allowed)).await;
-                self.number = number.inspect_err(|_| self.exchange.refused())?;
+                let (shard, count) = (self.shard, 1);
+                let write = Write {
+                    shard,
+                    count,
+                    deadline,
+                    allowed,
+                };
+                self.number = match inner.number(&sessions.of_shard(shard), write, attempts).await {
+                    // A client that may not write may open no session. Its command may still be a read.
+                    Err(failure) if matches!(failure.error, Error::Rejected(Rejected::PermissionDenied(_))) => None,
+                    number => Some(number.inspect_err(|_| self.exchange.refused())?),
+                };
             }
             options.session = self.number.as_ref().map(Number::again);
         }
@@ -267,6 +306,7 @@ impl<'c> Call<'c> {
         let operation = self
             .exchange
             .request(inner.random(), self.began.elapsed(), &mut self.buffer);
+        let allowed = attempts.allowed((deadline - allowed).elapsed());
         let answer = inner
             .attempt(to, target, operation, request_len(&operation), options, times, allowed)
             .await;
@@ -294,9 +334,15 @@ impl<'c> Call<'c> {
         let frame = if is_waiting {
             connection.wait(now + WAITING_HOLD + allowed.max(PATIENCE), write).await
         } else if len >= LARGE_REQUEST_BYTES {
-            connection
-                .request_alone(len, (deadline, deadline), || false, write)
-                .await
+            match connection.room(len, deadline).await {
+                Ok(room) => {
+                    connection
+                        .request_alone((room, len), (deadline, deadline), || false, write)
+                        .await
+                        .reply
+                }
+                Err(loss) => Err(loss),
+            }
         } else {
             connection
                 .request(Some(self.shard), len, (deadline, until), write)

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use generation_proto::command::Program;
-use generation_proto::reply::ReplyError;
 
-use super::call::Call;
-use crate::core::command::{Command, CommandError, FromValue, Step, ToArg, Value};
-use crate::core::error::{Error, Rejected};
-use crate::front::answer::protocol_error;
+use super::execution::{Options, execute, malformed};
+use super::pipeline;
+use crate::core::command::{Command, CommandError, FromValue, ToArg, Value};
+use crate::core::error::Error;
 use crate::front::handle::Client;
 
 impl Client {
@@ -34,8 +33,8 @@ impl Client {
         }
     }
 
-    /// Runs commands in one request, those of each slot in their order. None may block. An exactly-once client sends them one after
-    /// the other instead, so there they may.
+    /// Runs commands in one request, those of each slot in their order. None may block. An exactly-once client sends those of each
+    /// slot as a block instead, and any other by itself, so there they may.
     pub fn pipeline(&self, commands: impl IntoIterator<Item = Command>) -> Batch<'_> {
         Batch {
             client: self,
@@ -148,10 +147,15 @@ impl Batch<'_> {
             self.commands.push(Command::new("EXEC"));
             reply = send(client, &self.commands, 0, self.timeout).await?;
         } else if client.is_exactly_once() {
-            for (done, command) in self.commands.chunks(1).enumerate() {
-                let sent = send(client, command, 0, self.timeout).await;
-                reply.extend(sent.map_err(|error| error.after_commands(done))?);
-            }
+            let (flags, timeout) = (0, self.timeout);
+            reply.extend(
+                Box::pin(pipeline::run(
+                    client,
+                    &encode(&self.commands),
+                    Options { flags, timeout },
+                ))
+                .await?,
+            );
         } else if count > 0 {
             reply.extend(send(client, &self.commands, Program::PIPELINE, self.timeout).await?);
         }
@@ -192,30 +196,35 @@ impl Encoded<'_> {
 
     /// Sends them, and returns the reply in RESP, which may be an error.
     pub async fn send(self) -> Result<Vec<u8>, Error> {
-        let mut call = Call::new(self.client, self.commands, self.flags, self.key, self.timeout).await?;
-        if call.advance().await? == Step::Listening {
-            let message = "a subscription has no single reply: use `Client::subscribe` of the Rust client";
-            return Err(Rejected::InvalidArgument(message.to_owned()).into());
+        let (flags, timeout) = (self.flags, self.timeout);
+        execute(
+            self.client,
+            self.commands.to_vec(),
+            self.key,
+            Options { flags, timeout },
+        )
+        .await
+    }
+
+    /// Sends them as [`Client::pipeline`] does, so exactly once if the client is. Returns their replies in RESP, one after the other.
+    pub async fn send_pipeline(self) -> Result<Vec<u8>, Error> {
+        if !self.client.is_exactly_once() {
+            return self.pipeline().send().await;
         }
-        Ok(std::mem::take(call.exchange.reply()))
+        let (flags, timeout) = (self.flags & !Program::PIPELINE, self.timeout);
+        Box::pin(pipeline::run(self.client, self.commands, Options { flags, timeout })).await
     }
 }
 
 async fn send(client: &Client, commands: &[Command], flags: u8, timeout: Option<Duration>) -> Result<Vec<u8>, Error> {
+    let key = commands.iter().find_map(Command::first_key);
+    execute(client, encode(commands), key, Options { flags, timeout }).await
+}
+
+fn encode(commands: &[Command]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for command in commands {
         command.encode(&mut bytes);
     }
-    let encoded = client.encoded(&bytes, commands.iter().find_map(Command::first_key));
-    Encoded {
-        flags,
-        timeout,
-        ..encoded
-    }
-    .send()
-    .await
-}
-
-pub(super) fn malformed(error: ReplyError) -> Error {
-    protocol_error("the node", true, &error.to_string())
+    bytes
 }

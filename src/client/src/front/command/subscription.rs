@@ -9,7 +9,7 @@ use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::call::{Call, may_pass};
-use super::requests::malformed;
+use super::execution::malformed;
 use crate::core::command::{Command, CommandError, ToArg, Value};
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::jittered;
@@ -207,7 +207,8 @@ fn message(push: &[Value]) -> Option<Event> {
     }))
 }
 
-fn is_transient(error: &CommandError) -> bool {
+/// Whether a command may succeed later, because its error may be that of an outage.
+pub(in crate::front) fn is_transient(error: &CommandError) -> bool {
     match error {
         CommandError::Server(error) => matches!(error.code(), "TRYAGAIN" | "CLUSTERDOWN" | "MASTERDOWN"),
         CommandError::Request(error) => may_pass(error),

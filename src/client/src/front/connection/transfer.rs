@@ -1,16 +1,15 @@
 //! A large request, or one with a large reply, on a stream of its own.
 //!
-//! A task writes the request and reads the reply. So a caller that stops polling holds only that reply, and no stream or flow control of
-//! the connection.
+//! A task writes the request and reads the reply. So a caller that stops polling holds only that reply, and no stream, room or flow
+//! control of the connection.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::{Decoder, Frame, Side};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Connection, LARGE_REQUEST_BYTES, LAST_WORD, PERMIT_BYTES, SHUTTING_DOWN, attempt_end};
+use super::{Connection, Ended, LAST_WORD, Room, SHUTTING_DOWN, attempt_end};
 use crate::core::silence::LOOK;
 use crate::front::lifetime::AbortOnDrop;
 use crate::front::streams::{Loss, NoFrame, code_name, read_frame};
@@ -34,25 +33,28 @@ impl Connection {
     /// Sends a request on a stream of its own and waits for its reply: past `until` while that is arriving, or `is_worth_waiting` holds.
     pub(crate) async fn request_alone(
         self: &Arc<Self>,
-        len: usize,
+        (room, len): (Room, usize),
         (deadline, until): (Instant, Instant),
         is_worth_waiting: impl Fn() -> bool,
         encode: impl FnOnce(u64, &mut BytesMut),
-    ) -> Result<Frame, Loss> {
-        let _permit = self.permit(len, until).await?;
-        let upload = self.upload(len, until).await?;
+    ) -> Ended {
         let mut request = BytesMut::with_capacity(len);
         encode(0, &mut request);
         let progress = Arc::new(Mutex::default());
         let (connection, shared) = (Arc::clone(self), Arc::clone(&progress));
         let mut task = AbortOnDrop(tokio::spawn(async move {
-            let _upload = upload;
-            connection.transfer(request.freeze(), &shared).await
+            let _room = room;
+            let reply = timeout_at(deadline, connection.transfer(request.freeze(), &shared)).await;
+            Ended::now(reply.unwrap_or_else(|_| {
+                Err(Loss::TimedOut {
+                    queued: lock(&shared).is_sent,
+                })
+            }))
         }));
         let mut next = until;
         loop {
             if let Ok(reply) = timeout_at(next, &mut task.0).await {
-                return reply.unwrap_or_else(|_| Err(Loss::Lost("the runtime has ended".into())));
+                return reply.unwrap_or_else(|_| Ended::now(Err(Loss::Lost("the runtime has ended".into()))));
             }
             let (now, rtt, is_worth_waiting) = (Instant::now(), self.quic.rtt(), is_worth_waiting());
             let mut progress = lock(&progress);
@@ -62,9 +64,9 @@ impl Connection {
             }
             if next <= now || !progress.is_sent {
                 progress.is_abandoned = true;
-                return Err(Loss::TimedOut {
+                return Ended::now(Err(Loss::TimedOut {
                     queued: progress.is_sent,
-                });
+                }));
             }
         }
     }
@@ -102,18 +104,6 @@ impl Connection {
                 Some(error) => self.reason(&error),
                 None => reason.into(),
             })),
-        }
-    }
-
-    async fn upload(&self, len: usize, deadline: Instant) -> Result<Option<OwnedSemaphorePermit>, Loss> {
-        if len < LARGE_REQUEST_BYTES {
-            return Ok(None);
-        }
-        let most = (self.peer.max_frame_len / PERMIT_BYTES).max(1);
-        let permits = len.div_ceil(PERMIT_BYTES).min(most) as u32;
-        match timeout_at(deadline, Arc::clone(&self.uploads).acquire_many_owned(permits)).await {
-            Ok(permit) => Ok(permit.ok()),
-            Err(_) => Err(Loss::TimedOut { queued: false }),
         }
     }
 }

@@ -5,21 +5,17 @@ use bytes::BytesMut;
 use generation_proto::{Frame, Operation, Request, RequestOptions};
 use tokio::time::Instant;
 
-use super::{Connection, PROBE};
+use super::{Connection, Held, PROBE};
 use crate::core::silence::Hearing;
 use crate::front::streams::Loss;
 
 impl Connection {
     /// Sends a short request, and waits for its reply while the node is heard.
     pub(crate) async fn wait(&self, deadline: Instant, encode: impl FnOnce(u64, &mut BytesMut)) -> Result<Frame, Loss> {
-        let none = self
-            .permits
-            .try_acquire_many(0)
-            .map_err(|_| Loss::NotExecuted(self.closed_reason()))?;
-        let reply = self.enqueue(None, none, (deadline, deadline), None, encode)?;
+        let reply = self.enqueue(None, Held::default(), (deadline, deadline), None, encode)?;
         tokio::select! {
             biased;
-            reply = reply => reply,
+            ended = reply => ended.reply,
             () = self.gone.notified() => Err(Loss::Lost("the node stopped responding".into())),
         }
     }

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use generation_client::Client;
+use generation_client::command::Value;
 use rustix::process::{Signal, kill_process};
 use tokio::sync::Semaphore;
 
 use super::commands::{ask, payload};
 use super::until;
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, wait_until};
+use crate::processes::{Cluster, PATIENCE, wait_until};
 
 const JOBS: usize = 10_000;
 const WORKERS: usize = 50;
@@ -100,4 +101,38 @@ fn a_pop_goes_on_waiting_through_an_outage_that_is_longer_than_its_requests_time
         };
         assert_eq!(tokio::join!(pop, outage).0, Ok(("q".to_owned(), 7)));
     });
+}
+
+#[test]
+fn a_reader_of_new_entries_gets_one_that_is_added_before_it_reaches_the_new_leader() {
+    let cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    let config = cluster.config();
+    // A runtime that is not run stands for a reader that is slow to fail over.
+    let reader = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let client = reader.block_on(connect(&config)).exactly_once();
+    let mut reads = Box::pin(join_all(
+        ["XREAD BLOCK 0 STREAMS {s}a $", "XREAD BLOCK 0 STREAMS {s}b {s}a $ $"]
+            .map(|line| ask::<Vec<(String, Vec<(String, Value)>)>>(&client, line)),
+    ));
+    reader.block_on(async {
+        ask::<()>(&client, "XADD {s}a 1-0 n 1").await;
+        let waiting = until(async || {
+            ask::<String>(&client, "INFO clients")
+                .await
+                .contains("blocked_clients:2")
+        });
+        tokio::select! {
+            replies = &mut reads => panic!("{replies:?}"),
+            () = waiting => {}
+        }
+    });
+    cluster.kill(&[cluster.leader(0)]);
+    block_on(async { ask::<()>(&connect(&config).await.exactly_once(), "XADD {s}a 2-0 n 2").await });
+    let replies = reader.block_on(async { tokio::time::timeout(PATIENCE, reads).await });
+    for streams in replies.unwrap() {
+        assert_eq!((&streams[0].0[..], &streams[0].1[0].0[..]), ("{s}a", "2-0"));
+    }
 }

@@ -2,12 +2,17 @@
 
 mod adapter;
 mod batches;
+mod busy;
 mod cache;
 mod commands;
 mod jobs;
+mod link;
 mod loaders;
 mod outages;
+mod paused;
+mod pipelines;
 mod processes;
+mod queue;
 mod refreshes;
 mod service;
 mod values;

@@ -23,6 +23,9 @@ fn commands_carry_any_bytes_and_name_their_errors() {
     let block = result(json!([["HSET", "h", "f", 1], ["HGETALL", "h"], ["LPOP", "h"]]));
     assert_eq!((&block[1], block[2]["error"].is_string()), (&json!([["f", "1"]]), true));
     assert_eq!(result(json!(["BLPOP", "none", 0.01])), Value::Null);
+    result(json!(["XADD", "s", "1-0", "n", 1]));
+    assert_eq!(result(json!(["XREAD", "BLOCK", 10, "STREAMS", "s", "$"])), Value::Null);
+    post(r#"["XREAD", "BLOCK", 0, "STREAMS", "l", "$"]"#, &[]).assert_error(409, "wrong_type");
     post(r#"["GET", "l"]"#, &[]).assert_error(409, "wrong_type");
     post(r#"["PUBLISH", "c", "m"]"#, &["Idempotency-Key: p"]).assert_error(400, "command_failed");
     for body in [

@@ -1,0 +1,91 @@
+//! Runs one command, block or plain pipeline in a task, under its span.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use generation_proto::command::Program;
+use generation_proto::reply::ReplyError;
+use tracing::Instrument as _;
+
+use super::call::Call;
+use crate::core::command::{Step, StreamEnds, Value, name_of};
+use crate::core::error::{Error, Rejected};
+use crate::front::answer::protocol_error;
+use crate::front::handle::Client;
+use crate::front::tasks::{Caller, drive};
+
+/// The most bytes of a command's name that its span shows.
+const MAX_NAME_BYTES: usize = 32;
+
+/// How commands are sent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Options {
+    /// Those of [`Program`].
+    pub(super) flags: u8,
+    pub(super) timeout: Option<Duration>,
+}
+
+/// Sends commands in RESP to the leader of `key`, and returns their reply in RESP.
+pub(super) async fn execute(
+    client: &Client,
+    commands: Vec<u8>,
+    key: Option<&[u8]>,
+    options: Options,
+) -> Result<Vec<u8>, Error> {
+    // Arguments may be secret.
+    let span = tracing::debug_span!(
+        "command",
+        name = label(&commands, options.flags),
+        database = client.database
+    );
+    let (client, key, caller) = (client.clone(), key.map(<[u8]>::to_vec), Arc::new(Caller::default()));
+    let shared = Arc::clone(&caller);
+    let work = async move {
+        let mut resolved = None;
+        if let Some(ends) = StreamEnds::of(&commands).filter(|_| options.flags & Program::PIPELINE == 0) {
+            let reply = Box::pin(exchange(&client, &ends.lookup(), Some(ends.key()), options, &shared)).await?;
+            match ends.resolve(&Value::decode(&reply).map_err(malformed)?) {
+                Ok(command) => resolved = Some(command),
+                Err(error) => return Ok(format!("-{error}\r\n").into_bytes()),
+            }
+        }
+        exchange(
+            &client,
+            resolved.as_ref().unwrap_or(&commands),
+            key.as_deref(),
+            options,
+            &shared,
+        )
+        .await
+    };
+    caller.answer(drive(work)).instrument(span).await
+}
+
+async fn exchange(
+    client: &Client,
+    commands: &[u8],
+    key: Option<&[u8]>,
+    options: Options,
+    caller: &Caller,
+) -> Result<Vec<u8>, Error> {
+    let mut call = Call::new(client, commands, options.flags, key, options.timeout).await?;
+    call.caller = Some(caller);
+    if call.advance().await? == Step::Listening {
+        let message = "a subscription has no single reply: use `Client::subscribe` of the Rust client";
+        return Err(Rejected::InvalidArgument(message.to_owned()).into());
+    }
+    Ok(std::mem::take(call.exchange.reply()))
+}
+
+fn label(commands: &[u8], flags: u8) -> String {
+    let name = if flags & Program::PIPELINE == 0 {
+        name_of(commands)
+    } else {
+        b"pipeline"
+    };
+    String::from_utf8_lossy(&name[..name.len().min(MAX_NAME_BYTES)]).to_ascii_uppercase()
+}
+
+pub(super) fn malformed(error: ReplyError) -> Error {
+    protocol_error("the node", true, &error.to_string())
+}
