@@ -67,6 +67,8 @@ pub struct NodeLimits {
     pub pool_signals: PoolSignals,
     /// Reads the CPU time and the age of the process, for status.
     pub process_times: Option<fn() -> [Duration; 2]>,
+    /// Reads how many lines of its log the process has dropped.
+    pub dropped_log_lines: Option<fn() -> u64>,
     /// Whether shards move from busy cores to idle ones.
     pub balance_cores: bool,
     /// Whether a shard is led by the node through which nearly all of its requests arrive.
@@ -151,6 +153,7 @@ impl Default for NodeLimits {
             memory_probe: None,
             pool_signals: PoolSignals::default(),
             process_times: None,
+            dropped_log_lines: None,
             balance_cores: false,
             leaders_follow_clients: false,
             max_format: None,

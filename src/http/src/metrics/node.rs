@@ -38,6 +38,7 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("redis_scripts", 1, Counter, "redis_script_runs", "Runs of Lua scripts, repeated ones included."),
     ("redis_conflicts", 1, Counter, "redis_script_conflicts", "Rounds of scripts repeated because their keys had changed."),
     ("watchers", 1, Gauge, "watchers", "Active watches, counted on each core that serves one."),
+    ("log_lines_dropped", 1, Counter, "log_lines_dropped", "Lines of the log that were dropped because its reader did not keep up."),
     ("snapshots", 1, Counter, "snapshots", "Snapshots written."),
     ("snapshot_failures", 1, Counter, "snapshot_failures", "Failed attempts to write a snapshot."),
     ("journal_failed", 1, Gauge, "journal_failed", "Whether a journal has failed. The node then needs a restart."),

@@ -34,6 +34,7 @@ pub(super) struct Counters {
     memory_bound: MemoryBound,
     resident_bytes: Option<fn() -> u64>,
     process_times: Option<fn() -> [Duration; 2]>,
+    dropped_log_lines: Option<fn() -> u64>,
     /// 48 bits that stand for the identity of the data directory. That may seed the key hashes, so it is not shown whole.
     directory_id: u64,
     uses_io_uring: bool,
@@ -62,6 +63,7 @@ impl Counters {
             pool_empty_time: Duration::ZERO,
             resident_bytes: config.node_limits.memory_probe.map(|probe| probe.resident_bytes),
             process_times: config.node_limits.process_times,
+            dropped_log_lines: config.node_limits.dropped_log_lines,
             directory_id: (config.peers.directory ^ config.peers.directory >> 64) as u64 & ((1 << 48) - 1),
             uses_io_uring: config.uses_io_uring,
             version: version_of(&config.software),
@@ -121,6 +123,9 @@ impl Counters {
         if let Some([cpu, uptime]) = self.process_times.map(|read| read()) {
             stats::encode_of_node("cpu_ms", cpu.as_millis() as u64, out);
             stats::encode_of_node("uptime_ms", uptime.as_millis() as u64, out);
+        }
+        if let Some(read) = self.dropped_log_lines {
+            stats::encode_of_node("log_lines_dropped", read(), out);
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use generation_cli::{Exit, Failure};
 use generation_host::config::Config;
 use generation_host::directory::DataDirectory;
+use generation_host::logging;
 use generation_host::tls::reload;
 use generation_runtime::node::{Node, NodeError};
 use sd_notify::NotifyState;
@@ -66,6 +67,7 @@ impl Handlers {
                 for signal in signals.forever() {
                     if signal != SIGHUP && !is_serving.load(Ordering::Acquire) {
                         tracing::info!(signal, "stopping during startup");
+                        logging::flush();
                         // Without exit handlers: the other threads are still running.
                         signal_hook::low_level::exit(0);
                     }
@@ -107,6 +109,8 @@ pub(super) fn run(
     let mut node = started.map_err(explain)?;
     is_serving.store(true, Ordering::Release);
     tracing::info!(identity = %node.identity, address = %node.address, "serving");
+    // Whoever is told that the node is ready finds its start in the log.
+    logging::flush();
     ready(&node)?;
     notify(&[NotifyState::Ready]);
     let shared = node.shared();

@@ -25,6 +25,17 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     if args.check_config {
         return check(args, globals);
     }
+    let result = serve(args, globals);
+    match result {
+        _ if logging::flush() => result,
+        // Its message would wait for the reader of the log, and the process would never end.
+        Err(failure) => Ok(failure.exit),
+        Ok(exit) => Ok(exit),
+    }
+}
+
+/// Runs the node until it has stopped.
+fn serve(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let handlers = running::Handlers::install()?;
     let Loaded {
         sources,
@@ -39,7 +50,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         directory_of_a_dead_node(&config)
     });
     let directory = directory.transpose()?;
-    let filter = logging::start(&config.log).map_err(Failure::usage)?;
+    let filter = logging::start_queued(&config.log).map_err(Failure::usage)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -75,7 +86,10 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         Ok(())
     })?;
     match started {
-        Some((address, request)) if request.is_requested() => Err(restart::exec(address)),
+        Some((address, request)) if request.is_requested() => {
+            logging::flush();
+            Err(restart::exec(address))
+        }
         _ => Ok(exit),
     }
 }

@@ -4,6 +4,7 @@ mod backends;
 mod certs;
 mod env;
 mod kv;
+mod log;
 mod node;
 mod raft;
 mod setup;
