@@ -6,8 +6,9 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::Client;
 
-use crate::cluster::{Shard, shard_count};
+use crate::cluster::{Shard, now_ms, shard_count};
 use crate::destination::{Destination, Stored};
+use crate::listed::is_postdated;
 pub use crate::listed::{Listed, State};
 pub use crate::retention::Retention;
 use crate::{BackupId, Error, Incarnation, Manifest};
@@ -60,7 +61,7 @@ pub async fn choose_default(
         candidates.retain(|other| is_own(other) || first.is_some_and(|first| first.may_replace(other)));
     }
     let chosen = match candidates[..] {
-        [only] => Some(only.newest().clone()),
+        [only] => Some(latest(only, now_ms())?.clone()),
         _ if incarnations.is_empty() => None,
         _ => return Err(ambiguous(destination, &incarnations)),
     };
@@ -73,6 +74,20 @@ pub async fn choose_default(
         }
     }
     Err(none_complete(destination))
+}
+
+/// The backup of an incarnation that has its latest data. Dates that contradict the logs are resolved only if one has yet to come.
+fn latest<'a>(incarnation: &Incarnation<'a>, now_ms: u64) -> Result<&'a Manifest, Error> {
+    let newest = incarnation.newest();
+    match incarnation.further_than_newest() {
+        None => Ok(newest),
+        Some(further) if is_postdated(&newest.id, now_ms) => Ok(further),
+        Some(further) => Err(Error::Usage(format!(
+            "backup {} has the latest date, but backup {} has later writes: a clock was wrong, or the nodes' disks were \
+             rolled back. Choose one with --id",
+            newest.id, further.id
+        ))),
+    }
 }
 
 fn ambiguous(destination: &dyn Destination, incarnations: &[Incarnation<'_>]) -> Error {
@@ -121,4 +136,25 @@ pub async fn choose(destination: &dyn Destination, id: Option<&BackupId>) -> Res
         Some(id) => format!("{destination} has no backup {id}; `generation backup list` shows what it has"),
         None => return Err(none_complete(destination)),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::incarnation::tests::backup;
+
+    #[test]
+    fn a_wrong_date_does_not_make_old_data_the_default() {
+        let chosen = |backups: &[(u64, u64)], now_hour: u64| {
+            let all: Vec<_> = backups
+                .iter()
+                .map(|(hour, index)| backup(*hour, "a", 1, &[1], *index))
+                .collect();
+            let latest = latest(&Incarnation::all(&all)[0], now_hour * 3_600_000);
+            latest.ok().map(|manifest| manifest.shards[0].index)
+        };
+        assert_eq!(chosen(&[(1, 10), (2, 20), (25, 30)], 3), Some(30));
+        assert_eq!(chosen(&[(1, 10), (2, 30), (3, 40), (25, 20)], 3), Some(40));
+        assert_eq!(chosen(&[(1, 10), (2, 30), (25, 20)], 26), None);
+    }
 }

@@ -40,6 +40,19 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
+    /// A clock that shows this time at present.
+    pub(crate) fn at(now_ms: u64) -> Self {
+        Self {
+            then_ms: now_ms,
+            then: Instant::now(),
+        }
+    }
+
+    /// This machine's.
+    pub(crate) fn local() -> Self {
+        Self::at(now_ms())
+    }
+
     pub(crate) fn now_ms(self) -> u64 {
         self.then_ms + self.then.elapsed().as_millis() as u64
     }
@@ -60,10 +73,7 @@ impl Shard {
             is_written: description.is_written,
             can_restore: description.can_restore,
             settings: Settings::decode(description.settings.first_chunk().ok_or_else(malformed)?),
-            clock: Clock {
-                then_ms: meta.server_time_ms,
-                then: Instant::now(),
-            },
+            clock: Clock::at(meta.server_time_ms),
         })
     }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::num::NonZeroU64;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, stream};
 use generation_client::{Client, Map};
@@ -17,7 +17,7 @@ use generation_engine::slots::{SLOTS, Slots};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::cluster::{RETRY_PAUSE, Shard, named, now_ms};
+use crate::cluster::{Clock, RETRY_PAUSE, Shard, named};
 use crate::destination::{Destination, Upload};
 use crate::download::Download;
 use crate::entry::count_keys;
@@ -26,7 +26,7 @@ use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
 use crate::restore::settings;
 use crate::survey::Survey;
-use crate::{BackupId, Error, Item, access, libraries};
+use crate::{BackupId, Error, Item, access, dating, libraries};
 
 /// Shards whose snapshots are written while an earlier one is copied, unless the rate is limited.
 const LOOK_AHEAD: u16 = 3;
@@ -58,8 +58,10 @@ pub async fn create(
 ) -> Result<Manifest, Error> {
     let shards = Shard::describe_all(client, options.patience).await?;
     let survey = Survey::take(client).await;
+    let clock = dating::confirmed(client).await.unwrap_or(shards[0].clock);
     let subject = Subject {
-        id: BackupId::new(SystemTime::now()),
+        id: BackupId::new(UNIX_EPOCH + Duration::from_millis(clock.now_ms())),
+        clock,
         shards: &shards,
         survey: &survey,
         is_scheduled: false,
@@ -71,6 +73,8 @@ pub async fn create(
 /// The backup that is to be taken, and what is known of its cluster.
 pub(crate) struct Subject<'a> {
     pub(crate) id: BackupId,
+    /// The clock that has dated the id.
+    pub(crate) clock: Clock,
     pub(crate) shards: &'a [Shard],
     pub(crate) survey: &'a Survey,
     pub(crate) is_scheduled: bool,
@@ -179,7 +183,7 @@ impl Copier<'_> {
             id: subject.id.clone(),
             cluster: self.client.known_map().cluster,
             cluster_id: shards[0].cluster_id(),
-            finished_ms: now_ms(),
+            finished_ms: subject.clock.now_ms(),
             settings: named(&shards[0].settings, self.founding),
             shards: images,
             sections: policy

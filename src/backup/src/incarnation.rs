@@ -54,6 +54,28 @@ impl<'a> Incarnation<'a> {
         self.backups[self.backups.len() - 1]
     }
 
+    /// The backup with the latest data, if that is not the one with the latest date: it was finished before that one began, and yet is
+    /// further in the log. Then a date is wrong, or all nodes' disks were rolled back in between.
+    pub(crate) fn further_than_newest(&self) -> Option<&'a Manifest> {
+        let newest = self.newest();
+        let progress = |manifest: &Manifest| {
+            manifest
+                .shards
+                .iter()
+                .map(|image| u128::from(image.index))
+                .sum::<u128>()
+        };
+        let is_further = |other: &&Manifest| {
+            let mut pairs = other.shards.iter().zip(&newest.shards);
+            other.finished_ms < newest.id.started_ms()
+                && other.origin().is_known()
+                && progress(other) > progress(newest)
+                && pairs.all(|(other, newest)| other.index >= newest.index)
+        };
+        let further = self.backups.iter().copied().filter(is_further);
+        further.max_by_key(|manifest| progress(manifest))
+    }
+
     /// Whether it is of the cluster with this name and id.
     pub fn is_of(&self, cluster: &str, cluster_id: &str) -> bool {
         self.newest().cluster == cluster && self.newest().cluster_id == cluster_id

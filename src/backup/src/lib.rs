@@ -17,6 +17,7 @@ mod cluster;
 mod create;
 mod data_directory;
 pub mod databases;
+mod dating;
 pub mod destination;
 mod download;
 mod entry;

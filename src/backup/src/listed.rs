@@ -7,6 +7,9 @@ use crate::{BackupId, Error, Manifest};
 /// How old an incomplete backup must be before it counts as abandoned. A younger one may still be running.
 const ABANDONED_AFTER: Duration = Duration::from_hours(24);
 
+/// How far a backup's date may be ahead of a clock without one of the two being wrong.
+pub(crate) const DATE_SLACK_MS: u64 = 60_000;
+
 /// A backup of a destination.
 #[derive(Debug)]
 pub struct Listed {
@@ -44,4 +47,9 @@ impl Listed {
 
 pub(crate) fn age(id: &BackupId, now_ms: u64) -> Duration {
     Duration::from_millis(now_ms.saturating_sub(id.started_ms()))
+}
+
+/// Whether a backup is dated after `now_ms`, by more than clocks differ.
+pub(crate) fn is_postdated(id: &BackupId, now_ms: u64) -> bool {
+    id.started_ms() > now_ms.saturating_add(DATE_SLACK_MS)
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use generation_engine::DATABASES;
 
-use crate::listed::{Listed, age};
+use crate::listed::{DATE_SLACK_MS, Listed, age, is_postdated};
 use crate::{BackupId, Incarnation, Manifest};
 
 /// The most flushes whose backups are kept.
@@ -42,13 +42,17 @@ impl Retention {
     }
 
     /// The same, where the rules apply to each of `series` by itself.
+    ///
+    /// Nothing confirms `now_ms`, so complete backups age only up to the date of the newest one in `all`.
     pub fn surplus_of<'a, 'b>(
         &self,
         all: &'a [Listed],
         series: impl Iterator<Item = &'b [&'b Manifest]>,
         now_ms: u64,
     ) -> Vec<&'a Listed> {
-        let expired: BTreeSet<&BackupId> = series.flat_map(|series| self.expired(series, now_ms)).collect();
+        let newest = all.iter().rev().find_map(Listed::manifest);
+        let aged_ms = newest.map_or(now_ms, |newest| now_ms.min(newest.id.started_ms() + DATE_SLACK_MS));
+        let expired: BTreeSet<&BackupId> = series.flat_map(|series| self.expired(series, aged_ms)).collect();
         let is_surplus = |listed: &&Listed| expired.contains(&listed.id) || listed.is_abandoned(now_ms);
         all.iter().filter(is_surplus).collect()
     }
@@ -58,6 +62,8 @@ impl Retention {
         if *self == Self::default() {
             return Vec::new();
         }
+        // Those that a wrong clock has dated ahead stay, and take no other backup's place.
+        let series = &series[..series.partition_point(|manifest| !is_postdated(&manifest.id, now_ms))];
         let older = &series[..series.len().saturating_sub(self.keep.map_or(1, NonZeroUsize::get))];
         let is_old = |id: &&BackupId| self.older_than.is_none_or(|limit| age(id, now_ms) > limit);
         let day = |manifest: &Manifest| manifest.id.started_ms() / DAY_MS;
@@ -209,6 +215,20 @@ mod tests {
     }
 
     #[test]
+    fn backups_that_are_dated_ahead_displace_no_others() {
+        let all = [1, 2, 3, 900, 901].map(|hour| listed(hour, "a"));
+        let retention = Retention {
+            keep: NonZeroUsize::new(2),
+            ..Retention::default()
+        };
+        let surplus = retention.surplus(&all, 3 * HOUR_MS);
+        assert_eq!(
+            surplus.iter().map(|listed| &listed.id).collect::<Vec<_>>(),
+            [&all[0].id]
+        );
+    }
+
+    #[test]
     fn days_end_at_midnight_and_weeks_on_sunday() {
         let retention = Retention {
             daily: 3,
@@ -247,7 +267,8 @@ mod tests {
         assert_eq!(removed(1, None), [2, 3, 4, 50]);
         assert_eq!(removed(3, None), [2, 3]);
         assert_eq!(removed(0, Some(0)), [2, 3, 4, 50]);
-        assert_eq!(removed(0, Some(60)), [2, 3, 4]);
+        assert_eq!(removed(0, Some(20)), [2, 3, 4]);
+        assert_eq!(removed(0, Some(60)), [3], "ages count up to the newest backup");
         assert_eq!(removed(3, Some(1)), [2, 3]);
     }
 }

@@ -5,7 +5,7 @@
 //! newest backup of this incarnation is older than the interval, a majority of the nodes answers, and none of them is taking one. The
 //! destination is the only lasting state, so a restart or a takeover neither skips nor repeats a backup.
 //!
-//! A schedule removes only backups that a schedule took in the running [`Incarnation`].
+//! A schedule removes only backups that a schedule took in the running [`Incarnation`]. It takes the time from [`dating`].
 //!
 //! Nothing here runs on a core, and no request waits for it.
 
@@ -20,8 +20,9 @@ pub use generation_health::schedule_report::{Report, responsible};
 use tokio::time::Instant;
 
 use crate::catalog::{self, Listed, Retention};
-use crate::cluster::{Shard, now_ms};
+use crate::cluster::{Clock, Shard, now_ms};
 use crate::create::{self, Subject};
+use crate::dating::{self, Dates, ScheduleClock};
 use crate::destination::Destination;
 use crate::origin::Origin;
 use crate::survey::Survey;
@@ -115,10 +116,10 @@ impl Schedule {
             report.interval_ms = self.interval.as_millis() as u64;
             report.failures = Some(0);
         });
-        let mut unready_since = None;
+        let (mut unready_since, mut clock) = (None, ScheduleClock::default());
         loop {
             let start = Instant::now();
-            let pause = match self.step().await {
+            let pause = match self.step(&mut clock).await {
                 Ok(pause) => {
                     unready_since = None;
                     pause
@@ -137,19 +138,19 @@ impl Schedule {
     /// Does what is due, and returns how long to wait. An error means that the cluster cannot be described.
     ///
     /// It connects anew each time, so that it uses renewed certificates.
-    async fn step(&self) -> Result<Duration, Error> {
+    async fn step(&self, clock: &mut ScheduleClock) -> Result<Duration, Error> {
         let client = match self.client.clone().connect().await {
             Ok(client) => client,
             // A node refuses its own certificate until it is in a cluster, however long that takes.
             Err(error) if error.to_string().contains(NOT_A_MEMBER) => return Ok(CHECK_INTERVAL),
             Err(error) => return Err(Error::Unavailable(format!("cannot connect to this node: {error}"))),
         };
-        let result = self.step_with(&client).await;
+        let result = self.step_with(&client, clock).await;
         client.close().await;
         result
     }
 
-    async fn step_with(&self, client: &Client) -> Result<Duration, Error> {
+    async fn step_with(&self, client: &Client, clock: &mut ScheduleClock) -> Result<Duration, Error> {
         if !self.may_start(client).await {
             return Ok(CHECK_INTERVAL);
         }
@@ -158,7 +159,7 @@ impl Schedule {
             shards: Shard::describe_all(client, self.options.patience).await?,
             survey: Survey::take(client).await,
         };
-        let result = self.back_up_if_due(client, &cluster).await;
+        let result = self.back_up_if_due(client, &cluster, clock).await;
         let pause = result.unwrap_or_else(|error| self.failed(&error));
         self.state.update(|report| report.is_running = false);
         Ok(pause)
@@ -194,8 +195,15 @@ impl Schedule {
             && responsible(&reports).is_some_and(|(node, _)| *node == self.node)
     }
 
-    async fn back_up_if_due(&self, client: &Client, cluster: &Running) -> Result<Duration, Error> {
+    async fn back_up_if_due(
+        &self,
+        client: &Client,
+        cluster: &Running,
+        clock: &mut ScheduleClock,
+    ) -> Result<Duration, Error> {
         let mut all = catalog::list(&*self.destination).await?;
+        let newest_ms = cluster.backups(&all).last().map(|newest| newest.id.started_ms());
+        let Dates { clock, pruning } = clock.read(dating::confirmed(client).await, newest_ms, self.interval);
         // A node that may write backups but not read them must not take one after the other.
         let remembered = self.state.report().last_good;
         let is_unreadable = |listed: &&Listed| matches!(listed.state, catalog::State::Unreadable(_));
@@ -203,10 +211,10 @@ impl Schedule {
         let own = cluster.backups(&all).into_iter().map(|manifest| &manifest.id);
         let good = own.chain(unreadable.filter(|id| Some(*id) == remembered.as_ref()));
         // One that a wrong clock has dated ahead must not postpone the next.
-        let latest_ms = now_ms() + self.interval.as_millis() as u64;
+        let latest_ms = clock.now_ms() + self.interval.as_millis() as u64;
         if let Some(newest) = good.filter(|id| id.started_ms() <= latest_ms).max() {
             self.state.update(|report| report.last_good = Some(newest.clone()));
-            let wait = self.until_due(newest);
+            let wait = self.until_due(newest, clock);
             if !wait.is_zero() {
                 return Ok(wait);
             }
@@ -216,12 +224,13 @@ impl Schedule {
             return Ok(CHECK_INTERVAL);
         }
         self.state.update(|report| report.is_running = true);
-        if let Err(error) = self.make_room(cluster, &mut all).await {
+        if let Err(error) = self.make_room(cluster, &mut all, pruning).await {
             tracing::warn!(destination = %self.destination, %error, "cannot remove old backups");
         }
         let owner = cluster.survey.directory(self.node).unwrap_or(self.node);
         let subject = Subject {
-            id: BackupId::owned_by(owner, now_ms()),
+            id: BackupId::owned_by(owner, clock.now_ms()),
+            clock,
             shards: &cluster.shards,
             survey: &cluster.survey,
             is_scheduled: true,
@@ -236,26 +245,26 @@ impl Schedule {
             id: id.clone(),
             state: catalog::State::Complete(manifest),
         });
-        let pruned = async { self.remove(&self.expired(cluster, &all).await?).await };
+        let pruned = async { self.remove(&self.expired(cluster, &all, pruning).await?).await };
         if let Err(error) = pruned.await {
             tracing::error!(destination = %self.destination, %error, "cannot remove old backups");
             self.state.note(format!("cannot remove old backups: {error}"));
         }
-        Ok(self.until_due(&id))
+        Ok(self.until_due(&id, clock))
     }
 
     /// Removes what is surplus already, since a full destination has no successful backup to prune after.
-    async fn make_room(&self, cluster: &Running, all: &mut Vec<Listed>) -> Result<(), Error> {
+    async fn make_room(&self, cluster: &Running, all: &mut Vec<Listed>, pruning: Option<Clock>) -> Result<(), Error> {
         let (own, directories) = (cluster.survey.directory(self.node), cluster.survey.directories());
         // This node is taking no backup. Another may be, unseen.
         let is_leftover = |listed: &&Listed| {
             let is_of = |directory: &u64| listed.id.is_owned_by(*directory);
             matches!(listed.state, catalog::State::Incomplete) && own.iter().any(is_of)
-                || listed.is_abandoned(now_ms()) && directories.iter().any(is_of)
+                || pruning.is_some_and(|clock| listed.is_abandoned(clock.now_ms())) && directories.iter().any(is_of)
         };
         let leftovers: Vec<_> = all.iter().filter(is_leftover).map(|listed| listed.id.clone()).collect();
         self.remove(&leftovers).await?;
-        let expired = self.expired(cluster, all).await?;
+        let expired = self.expired(cluster, all, pruning).await?;
         // A damaged backup must not take the place of the last good one.
         if let Some(newest) = cluster.backups(all).pop().filter(|_| !expired.is_empty()) {
             let newest = Source::Backup(Arc::clone(&self.destination), newest.clone());
@@ -267,11 +276,12 @@ impl Schedule {
     }
 
     /// The scheduled backups of this incarnation that are neither kept nor protected.
-    async fn expired(&self, cluster: &Running, all: &[Listed]) -> Result<Vec<BackupId>, Error> {
+    async fn expired(&self, cluster: &Running, all: &[Listed], pruning: Option<Clock>) -> Result<Vec<BackupId>, Error> {
+        let Some(clock) = pruning else { return Ok(Vec::new()) };
         let protected = self.destination.protected().await?;
         let mut series = cluster.backups(all);
         series.retain(|manifest| manifest.is_scheduled());
-        let expired = self.retention.expired(&series, now_ms()).into_iter();
+        let expired = self.retention.expired(&series, clock.now_ms()).into_iter();
         Ok(expired.filter(|id| !protected.contains(id)).cloned().collect())
     }
 
@@ -298,9 +308,10 @@ impl Schedule {
         RETRY_INTERVAL
     }
 
-    fn until_due(&self, newest: &BackupId) -> Duration {
+    fn until_due(&self, newest: &BackupId, clock: Clock) -> Duration {
         let due = Duration::from_millis(newest.started_ms()) + self.interval;
-        due.saturating_sub(Duration::from_millis(now_ms())).min(LIST_INTERVAL)
+        due.saturating_sub(Duration::from_millis(clock.now_ms()))
+            .min(LIST_INTERVAL)
     }
 }
 

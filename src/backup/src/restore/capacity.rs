@@ -12,7 +12,7 @@ use generation_engine::{DATABASES, PINNED_SHARE, Policy, cost};
 use generation_placement::budget::MIN_SHARE;
 use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
-use generation_proto::{Map, SlotTable};
+use generation_proto::{Map, SlotTable, Status};
 
 use self::tight::Projection;
 use super::collections::{self, Costs, cost_of_existing};
@@ -525,6 +525,15 @@ impl Loads {
                 );
                 let replies = client.multi_get(keys).database(database).await;
                 for ((Entry { key, .. }, new_bytes), reply) in entries.iter().zip(replies) {
+                    let reply = match reply {
+                        // Only a read of a single key fetches a value that no reply holds.
+                        Err(ClientError::Rejected(Rejected::Other { status, .. }))
+                            if status == Status::ValueTooLarge.name() =>
+                        {
+                            client.in_database(database).get(key).timeout(options.patience).await
+                        }
+                        reply => reply,
+                    };
                     let bytes = match reply {
                         Err(ClientError::Rejected(Rejected::WrongType)) => {
                             cost_of_existing(client, database, key, options.patience).await?

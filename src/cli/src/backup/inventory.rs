@@ -42,7 +42,7 @@ pub(super) struct Prune {
     /// Keep this many of the newest complete backups; the newest stays even with 0.
     #[arg(long, value_name = "N", group = "rule")]
     keep: Option<usize>,
-    /// Remove only backups that started longer ago than this, such as 30d.
+    /// Remove only backups that started more than this before the newest one, such as 30d.
     #[arg(long, value_name = "DURATION", group = "rule", value_parser = humantime::parse_duration)]
     older_than: Option<Duration>,
     /// Keep the last backup of each of this many days (UTC) that have one.

@@ -232,3 +232,21 @@ fn assert_replies(cluster: &Cluster, directory: &str) {
         format!("+OK\n{}+OK\n", fixture("replies.txt"))
     );
 }
+
+/// In a cluster that is more than half full, a merge measures what it overwrites.
+#[test]
+fn a_backup_is_merged_over_a_large_value() {
+    let (_directory, to) = destination();
+    let cluster = Cluster::start(&["--shards", "1", "--memory", "32MiB"]);
+    let large = Entries::from([("large".to_owned(), "m".repeat(10 << 20))]);
+    import(&cluster, &large);
+    import(
+        &cluster,
+        &(0..80).map(|n| (format!("other:{n}"), "o".repeat(100_000))).collect(),
+    );
+    json(&cluster, &format!("backup create {to}"));
+    json(&cluster, "kv delete other:7");
+    json(&cluster, &format!("backup restore {to} --merge --timeout 60s"));
+    let all = entries(&cluster);
+    assert!(all.len() == 81 && all["large"] == large["large"]);
+}
