@@ -210,7 +210,13 @@ impl Connection {
             Box::pin(self.state.started()).await;
         }
         request.extensions_mut().insert(Arc::clone(&self.pipes));
-        router.call(request).await
+        let is_keyed = !request.method().is_safe() && request.headers().contains_key("idempotency-key");
+        let response = router.call(request).await?;
+        Ok(if is_keyed {
+            crate::error::ApiError::response_under_key(response)
+        } else {
+            response
+        })
     }
 
     /// Returns when the connection must close: `true` if it is idle, `false` if the client is too slow.

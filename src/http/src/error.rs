@@ -101,6 +101,32 @@ impl ApiError {
         }
     }
 
+    /// The same error for a request with an idempotency key. A caller without access cannot look for its receipt, so the refusal says
+    /// nothing about earlier attempts.
+    pub(crate) fn under_key(self) -> Self {
+        if !self.is_denial() {
+            return self;
+        }
+        let advice = "an earlier attempt may have been executed, so repeat the request with the same Idempotency-Key";
+        Self {
+            message: format!("{}; {advice}", self.message),
+            state: Outcome::NotSent,
+            ..self
+        }
+    }
+
+    /// The same for a response that may have been made from an error.
+    pub(crate) fn response_under_key(mut response: Response) -> Response {
+        match response.extensions_mut().remove::<Self>() {
+            Some(denial) => denial.under_key().into_response(),
+            None => response,
+        }
+    }
+
+    fn is_denial(&self) -> bool {
+        [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&self.status)
+    }
+
     /// 503: no retry on this node will succeed.
     pub(crate) fn node_removed() -> Self {
         Self::unavailable("node_removed", NODE_REMOVED)
@@ -230,7 +256,11 @@ impl From<generation_client::ConnectError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (status, state, delay) = (self.status, self.state, self.retry_after.unwrap_or_default());
+        let denial = self.is_denial().then(|| self.clone());
         let mut response = (status, Json(ErrorBody { error: self })).into_response();
+        if let Some(denial) = denial {
+            response.extensions_mut().insert(denial);
+        }
         let headers = response.headers_mut();
         if state == Outcome::NotSent {
             let seconds = delay.as_millis().div_ceil(1_000).max(1) as u64;

@@ -194,6 +194,7 @@ pub(super) async fn batch(
         unopened: BTreeMap::new(),
         values: Mutex::default(),
     };
+    let is_keyed = keyed.is_some();
     if let Some(keyed) = keyed {
         run.claim(keyed, &mut steps, &routes).await?;
     }
@@ -214,7 +215,7 @@ pub(super) async fn batch(
             Ok(row) => ItemResult::Done(row),
             Err(error) => ItemResult::Failed(Failed {
                 key: Key::new(&step.key),
-                error,
+                error: if is_keyed { error.under_key() } else { error },
             }),
         }
     });

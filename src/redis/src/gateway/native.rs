@@ -3,6 +3,8 @@
 //! # Invariants
 //! - A write to one slot is one procedure, under the client's number or under none. The gateway never sends it again when it is in doubt.
 //! - A repetition executes no write. It sends an empty procedure under the number, which gets the logged result or uses the number up.
+//! - Under an idempotency key any attempt may be a repetition. So a reply that the gateway makes by itself, such as `NOSCRIPT`, is withheld
+//!   until the shard has said that the number is unused.
 //! - A result that is recovered so publishes nothing. The first gateway has published its messages, or their loss has been reported.
 
 use std::time::{Duration, Instant};
@@ -92,6 +94,8 @@ pub(super) struct Native {
     pub(super) is_cut_short: bool,
     /// It is a repetition that asks for the result of its number.
     pub(super) is_recovering: bool,
+    /// The gateway's own reply, while it asks whether the number is used.
+    pub(super) withheld: Option<Vec<u8>>,
     /// What it ends with instead of its reply.
     pub(super) verdict: Option<Standing>,
     /// Of the last reply of a shard, which the client's later reads have to see.
@@ -109,6 +113,7 @@ impl Native {
             lacks_state: false,
             is_cut_short: false,
             is_recovering: false,
+            withheld: None,
             verdict: None,
             meta: ReplyMeta::default(),
         }
@@ -184,12 +189,15 @@ impl Native {
     }
 
     /// The empty procedure of a repetition. It names all databases, so that it waits for a long unit of its slot.
+    ///
+    /// For a reply that is withheld it is marked like a write instead: it leaves an unused number so, and is refused under a used one.
     pub(super) fn recovery(&self, frames: &mut Frames, now: Instant) -> Frame {
         let empty = ProgramWriter::default().finish(Protocol::Resp2, Asks::default());
+        let mark = if self.withheld.is_some() { as_numbered } else { as_retry };
         let procedure = Procedure {
             slot: Some(self.terms.slot),
             databases: u16::MAX,
-            program: &as_retry(&empty).expect("invariant: it was encoded here"),
+            program: &mark(&empty).expect("invariant: it was encoded here"),
             caller: &[],
         };
         frames.request(Operation::Job(procedure), self.options(now))

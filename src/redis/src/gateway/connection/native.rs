@@ -102,6 +102,9 @@ impl Connection {
         if !native.is_recovering || native.verdict.is_some() {
             return;
         }
+        if let Some(withheld) = native.withheld.take().filter(|_| *ending == Ending::Executed) {
+            return self.pipeline.push_reply(&Value::Encoded(withheld.into()));
+        }
         let blocks = native.command.is_some_and(|command| command.spec().blocking.is_some());
         let (bytes, messages) = match chain::outcomes(reply).next().filter(|_| *ending == Ending::Executed) {
             None => return native.verdict = Some(Standing::Lost),

@@ -40,6 +40,7 @@ impl Dispatcher<'_> {
                 Some(block) if !block.is_spoiled() => self.pipeline.output.truncate(before),
                 _ => self.native().is_started = true,
             }
+            self.withhold_reply(before);
         }
         progress
     }
@@ -109,6 +110,17 @@ impl Dispatcher<'_> {
         }
         self.client.transaction.clear();
         Ok(Some(Progress::Taken))
+    }
+
+    /// Takes back the output from `start` on, if it answers a write under an idempotency key without having asked its shard.
+    fn withhold_reply(&mut self, start: usize) {
+        let Some(native) = &mut self.client.native else { return };
+        let is_keyed = native.terms.idempotency.is_some() && native.written_slot() == Some(native.terms.slot);
+        if is_keyed && !native.is_recovering && self.pipeline.output.len() > start {
+            native.withheld = Some(self.pipeline.output[start..].to_vec());
+            self.pipeline.output.truncate(start);
+            self.recover();
+        }
     }
 
     /// Asks for the result of the exchange's number.

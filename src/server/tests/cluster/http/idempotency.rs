@@ -116,6 +116,66 @@ fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_r
 }
 
 #[test]
+fn a_repetition_gets_its_reply_although_its_script_or_function_is_gone() {
+    let cluster = Cluster::start(&["--shards", "2"]);
+    let api = Api::of(&cluster, 1);
+    wait_for_claims(&api);
+    let plain = |words: Value| {
+        let response = api.send("POST /v1/command", &[], words.to_string().as_bytes());
+        response.ok_json()["result"].take()
+    };
+    let script = "return redis.call('incr', KEYS[1])";
+    let library = "#!lua name=l\nredis.register_function('f', function(keys) return redis.call('incr', keys[1]) end)";
+    let load = || {
+        plain(json!(["FUNCTION", "LOAD", library]));
+        plain(json!(["SCRIPT", "LOAD", script]))
+    };
+    let unload = || ["SCRIPT", "FUNCTION"].map(|what| plain(json!([what, "FLUSH"])));
+    let by_hash = json!(["EVALSHA", load(), 1, "n"]);
+    let calls = [json!([by_hash]), by_hash, json!(["FCALL", "f", 1, "n"])];
+    let send_all = || {
+        let send = |n: usize| {
+            settle(
+                &api,
+                "POST /v1/command",
+                &n.to_string(),
+                calls[n].to_string().as_bytes(),
+            )
+            .json()
+        };
+        [0, 1, 2].map(send)
+    };
+
+    // A refusal does not use the key up.
+    unload();
+    let refusals = send_all().map(|reply| reply.to_string());
+    assert!(
+        refusals[1].contains("NOSCRIPT") && refusals[2].contains("not found"),
+        "{refusals:?}"
+    );
+    load();
+    let first = send_all();
+    assert_eq!(first[1..], [json!({"result": 2}), json!({"result": 3})]);
+    unload();
+    assert_eq!(send_all(), first);
+    assert_eq!(api.ask("GET /v1/kv/n").ok(), b"3");
+}
+
+#[test]
+fn a_caller_without_access_is_not_told_that_its_key_has_changed_nothing() {
+    let cluster = Cluster::start(&["--shards", "1"]);
+    let stranger = Api::at(&Api::of(&cluster, 1).address, "unknown");
+    for (headers, state) in [(&["Idempotency-Key: k"][..], "not_sent"), (&[], "rejected")] {
+        let mut response = Response::default();
+        wait_until("the policy", || {
+            response = stranger.once("POST /v1/incr/n", headers, b"").unwrap_or_default();
+            response.status == 401
+        });
+        assert_eq!(response.json()["error"]["state"], state);
+    }
+}
+
+#[test]
 fn an_identity_that_takes_all_its_room_leaves_room_for_others() {
     let mut cluster = Cluster::start(&["--shards", "1"]);
     let path = cluster.data().join("node-1.toml");
