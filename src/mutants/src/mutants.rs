@@ -354,6 +354,14 @@ mutants! {
     JoinUnpersisted = "join-unpersisted",
     /// An administrator's request that arrives late changes newer records.
     LateOrderObeyed = "late-order-obeyed",
+    /// A lost shard restarts from its survivor with the longest log, although another has entries of a later term.
+    SurvivorChosenByLength = "survivor-chosen-by-length",
+    /// A surviving replica is discarded before the shard has restarted from the chosen one.
+    SurvivorDiscardedEarly = "survivor-discarded-early",
+    /// A node enforces an access policy only once its disk has stored it.
+    PolicyAwaitsDisk = "policy-awaits-disk",
+    /// A node that could not store its records trusts its stored access policy after a restart.
+    OutdatedPolicyTrusted = "outdated-policy-trusted",
     /// A node never looks for a relay to a peer that it cannot reach.
     NeverRelayed = "never-relayed",
     /// A node answers `Moved` to a client that has asked it to forward the request.

@@ -63,14 +63,21 @@ pub fn open(env: Env, config: CoreConfig, peers: Peers) -> LocalBoxFuture<'stati
 async fn recover(env: Env, config: CoreConfig, peers: Peers) -> Result<Core, StartError> {
     let tasks = Tasks::new(&env);
     let mut early = Vec::new();
+    let mut may_lack_policy = false;
     let groups = match &config.replication {
         None => None,
         Some(replication) => {
+            if replication.membership != generation_env::types::config::Membership::Fixed {
+                may_lack_policy = startup::may_lack_policy(&env).await;
+            }
             let opening = open_groups(&env, &config, replication, &peers, &tasks, &mut early);
             Some(tasks.drive(Box::pin(opening)).await?)
         }
     };
     let mut core = Core::new(env, &config, peers, tasks, groups);
+    if let Some(control) = core.control.as_ref().filter(|_| may_lack_policy) {
+        control.doubt_policy(&mut core.service);
+    }
     core.messages = early;
     Ok(core)
 }

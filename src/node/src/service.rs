@@ -922,6 +922,21 @@ impl Service {
             self.follow_databases(None);
         }
         self.access.set_view(view);
+        self.review_clients();
+    }
+
+    /// Enforces the access policy of records that may not be persisted.
+    pub(crate) fn set_policy(&mut self, cluster: &generation_placement::cluster::Cluster) {
+        self.access.confirm(cluster);
+        self.review_clients();
+    }
+
+    /// Serves only administrators until the next [`Service::set_policy`].
+    pub(crate) fn doubt_policy(&mut self) {
+        self.access.doubt_stored();
+    }
+
+    fn review_clients(&mut self) {
         self.clients.accounts.follow(self.access.policy());
         self.access.review(&mut self.clients, &mut self.counters.stats);
     }

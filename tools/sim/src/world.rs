@@ -307,6 +307,7 @@ impl World {
             MeshMessage::AssignedElsewhere(_, shard, _) => (16, usize::from(*shard)),
             MeshMessage::Relocation(_) => (17, 0),
             MeshMessage::Failed => (18, 0),
+            MeshMessage::Policy(_) => (61, 0),
             MeshMessage::Blocking(_, message) => (40, message.len()),
             MeshMessage::Disk(_) => (31, 0),
             MeshMessage::Fitness(_) => (32, 0),

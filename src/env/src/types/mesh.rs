@@ -47,6 +47,8 @@ pub enum MeshMessage {
     Failed,
     /// Newer records of the cluster.
     Cluster(Arc<Cluster>),
+    /// From core 0: records whose access policy is to be enforced, whether or not they are persisted.
+    Policy(Arc<Cluster>),
     /// Leader hints from other nodes.
     Hints(Vec<(LeaderHint, PeerId)>),
     /// A client of the sender watches shards of the receiver.

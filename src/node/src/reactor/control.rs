@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::CoreConfig;
 use generation_env::types::gossip::LeaderHint;
 use generation_env::types::mesh::{Agreed, MeshMessage};
@@ -91,6 +92,20 @@ impl Control {
         }
     }
 
+    /// Serves only administrators until core 0 has a policy that the controller has confirmed. A node outside a cluster has none to lack.
+    pub(super) fn doubt_policy(&self, service: &mut Service) {
+        if self.context.views.with(|view| view.version == 0) || active(Mutant::OutdatedPolicyTrusted) {
+            return;
+        }
+        service.doubt_policy();
+        if let Some(controller) = &self.context.controller {
+            tracing::warn!(
+                "the stored access policy may be outdated; serving administrators only until it is confirmed"
+            );
+            controller.doubt_policy();
+        }
+    }
+
     /// Applies the controller's newer records, and sends them to the other cores.
     pub(super) fn poll_controller(&mut self, service: &mut Service) {
         let controller = self.context.controller.as_ref();
@@ -118,6 +133,7 @@ impl Control {
                 self.set_cluster(service, &cluster);
                 self.persist(cluster);
             }
+            MeshMessage::Policy(cluster) => service.set_policy(&cluster),
             MeshMessage::Disk(state) => self.yielding.set_disk(from, state),
             MeshMessage::Fitness(fitness) => context.leadership.set_fitness(*fitness),
             MeshMessage::Removed(is_removed) => service.set_removed(is_removed),
@@ -155,6 +171,10 @@ impl Control {
         self.exchange_leaders(service);
         if let Some(controller) = &self.context.controller {
             service.set_policy_age(controller.survey.policy_age(now));
+            if let Some(cluster) = controller.poll_policy(now) {
+                service.broadcast(|| MeshMessage::Policy(Arc::clone(&cluster)));
+                service.set_policy(&cluster);
+            }
         }
         if self.env.core() == 0 {
             self.announce_removal(service);

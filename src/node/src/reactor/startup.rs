@@ -309,6 +309,15 @@ async fn known(
     Ok((cluster, view))
 }
 
+/// Whether the node may have enforced a newer access policy than it has stored. Every core goes by core 0's disk.
+pub(super) async fn may_lack_policy(env: &Env) -> bool {
+    let (disk, root) = match env.node_disk() {
+        Some(disk) => (disk, format!("{}/", redistribution::directory(0))),
+        None => (env.disk(), String::new()),
+    };
+    persisted::may_be_outdated(&disk, &root).await
+}
+
 /// Starts the replicas that the disk knows.
 async fn read_back(
     shards: &Shards,

@@ -4,7 +4,7 @@
 //! # Invariants
 //! - A client's grants are those of the policy in force. They are replaced between turns, in the step that replaces the policy.
 //! - A client whose credentials have ended has no grants from then on, and is ordered closed.
-//! - Where the policy is unreadable or lost, only administrators are served.
+//! - Where the policy is unreadable, lost or possibly outdated, only administrators are served.
 //! - A token that the cluster's policy may have is refused with [`NO_POLICY_YET`] until that policy is known. Only the
 //!   reason differs from that for an unknown token, so that front ends can tell the client to try again.
 
@@ -37,6 +37,7 @@ use generation_env::types::identity::{Authorize, Credentials, Role};
 use generation_env::types::ids::CoreId;
 use generation_env::types::stats::{self, NodeStats};
 use generation_env::types::view::View;
+use generation_placement::cluster::Cluster;
 use generation_redis::NO_POLICY_YET;
 
 use super::principal::{Principal, Proof};
@@ -48,6 +49,8 @@ enum Doubt {
     LostRecords,
     /// The policy's record cannot be decoded.
     Unreadable,
+    /// The node may have enforced a newer policy before its restart than it could store.
+    Outdated,
 }
 
 /// See the module.
@@ -178,6 +181,23 @@ impl Access {
             self.members = view.members.keys().copied().collect();
             self.is_review_due = true;
         }
+        if self.doubt != Some(Doubt::Outdated) {
+            self.read_record(cluster);
+        }
+    }
+
+    /// Stops trusting the stored policy, until [`Access::confirm`].
+    pub(super) fn doubt_stored(&mut self) {
+        self.doubt = self.doubt.or(Some(Doubt::Outdated));
+    }
+
+    /// Takes the policy from records that are known to be recent. The clients must be [reviewed](Self::review) next.
+    pub(super) fn confirm(&mut self, cluster: &Cluster) {
+        self.is_review_due |= self.doubt.take_if(|doubt| *doubt == Doubt::Outdated).is_some();
+        self.read_record(cluster);
+    }
+
+    fn read_record(&mut self, cluster: &Cluster) {
         let Some((value, record)) = cluster.access_policy().filter(|(_, record)| *record != self.record) else {
             return;
         };
@@ -228,7 +248,7 @@ impl Access {
 
     fn is_policy_unknown(&self) -> bool {
         self.doubt
-            .is_some_and(|doubt| doubt == Doubt::Unreadable || self.source == Source::Default)
+            .is_some_and(|doubt| doubt != Doubt::LostRecords || self.source == Source::Default)
     }
 
     /// Whether a controller may have tokens that this core does not know: the node has not joined, or cannot read its
@@ -262,6 +282,8 @@ impl Access {
         let principal = |name, proof| Principal::new(name, proof, Rc::clone(&self.no_grants));
         match credentials {
             Credentials::Local => Ok(principal(format!("node/{}", self.node), Proof::Local)),
+            // Any token may have been revoked, also an administrator's.
+            Credentials::Token(_) if self.doubt == Some(Doubt::Outdated) => Err(NO_POLICY_YET.to_owned()),
             Credentials::Token(token) => {
                 let hash = TokenHash::of(token);
                 let name = match self.policy.token(&hash) {

@@ -31,6 +31,7 @@ mod access;
 mod addresses;
 mod admin;
 mod databases;
+mod enforcement;
 mod founding;
 mod gossiping;
 mod group;
@@ -66,6 +67,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 use self::addresses::Names;
 use self::admin::Admin;
 pub(crate) use self::admin::Question;
+use self::enforcement::Enforcement;
 use self::founding::Founder;
 use self::group::{LocalNode, RecordGroup, shards_config};
 use self::planning::Planner;
@@ -119,6 +121,7 @@ pub(crate) struct Controller {
     /// Attempts to correct this node's record.
     own_record: Retry,
     names: Names,
+    enforcement: Enforcement,
 }
 
 impl std::fmt::Debug for Controller {
@@ -257,6 +260,7 @@ impl Controller {
             splitting,
             own_record: Retry::after(now),
             names: Names::new(config.peers.addresses.clone()),
+            enforcement: Enforcement::default(),
         }
     }
 
@@ -280,10 +284,7 @@ impl Controller {
             && self.group.unproven().is_none()
             && !is_planted
         {
-            let ahead = self.survey.reports.nodes_ahead_of(self.group.records.version());
-            self.puller
-                .pull_if_due(&self.group.records, self.survey.newest_announced(), &ahead, now)
-                .await;
+            self.pull(now).await;
         }
         self.group.persist_records().await;
         self.group.restart_group().await;
@@ -300,6 +301,14 @@ impl Controller {
             self.splitting.reset();
         }
         self.update_own_record(now);
+    }
+
+    /// Fetches newer records from other nodes, if that is due.
+    async fn pull(&self, now: Instant) {
+        let ahead = self.survey.reports.nodes_ahead_of(self.group.records.version());
+        self.puller
+            .pull_if_due(&self.group.records, self.survey.newest_announced(), &ahead, now)
+            .await;
     }
 
     /// Gives the address book the recorded names, and has this node's record corrected in the background.

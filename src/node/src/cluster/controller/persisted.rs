@@ -7,8 +7,13 @@ use std::io::{self, ErrorKind};
 use generation_env::disk::{BLOCK_BYTES, Disk, Open};
 use generation_env::types::paths::RECORDS_FILE;
 use generation_placement::cluster::Cluster;
+
 const NEW_FILE: &str = "cluster/records.new";
+const NEW_NAME: &str = "records.new";
 const DIRECTORY: &str = "cluster";
+
+/// The free space below which a file system counts as full.
+const FULL_BELOW_BYTES: u64 = 64 << 10;
 
 /// Reads what was kept last. Without a file, or with one that cannot be read, nothing is known: the others are asked.
 pub(crate) async fn load(disk: &Disk) -> io::Result<Cluster> {
@@ -36,6 +41,14 @@ pub(crate) async fn load(disk: &Disk) -> io::Result<Cluster> {
             Ok(Cluster::new())
         }
     }
+}
+
+/// Whether the node may have known newer records than the file below `root` has. A write that fails or is interrupted leaves its new
+/// file behind, unless the file system had no room even for an empty one.
+pub(crate) async fn may_be_outdated(disk: &Disk, root: &str) -> bool {
+    let names = disk.list(&format!("{root}{DIRECTORY}")).await;
+    let is_unfinished = names.map_or(true, |names| names.iter().any(|name| name == NEW_NAME));
+    is_unfinished || disk.available_bytes().is_ok_and(|bytes| bytes < FULL_BELOW_BYTES)
 }
 
 /// Keeps them, durably when it returns.

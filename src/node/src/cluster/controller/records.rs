@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //! - One write of the file is in progress at a time.
-//! - The cores get only records that are persisted, so a restart never takes a node back behind what it has acted on.
+//! - The cores get only records that are persisted, so a restart never takes a node back behind what it has acted on. The access
+//!   policy is the [exception](super::enforcement).
 
 use std::cell::{Cell, Ref, RefCell};
 use std::time::Duration;

@@ -191,7 +191,7 @@ impl Survey {
         });
         let is_behind = || {
             self.puller
-                .is_behind(self.group.records.persisted_version(), self.newest_announced())
+                .is_behind(self.group.records.version(), self.newest_announced())
         };
         self.policy.age(now, in_contact && !is_behind())
     }

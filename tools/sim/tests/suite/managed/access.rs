@@ -97,6 +97,67 @@ fn a_node_that_is_cut_off_enforces_its_last_policy_and_reports_its_age() {
 }
 
 #[test]
+fn a_node_whose_disk_is_full_or_hangs_enforces_each_new_policy() {
+    guards_against(Mutant::PolicyAwaitsDisk, || {
+        for is_hung in [false, true] {
+            let (mut sim, admins) = cluster_of(&setup(2), 7, 3, 3);
+            sim.set_disk_weather(2, |disk| {
+                disk.is_hung = is_hung;
+                disk.capacity_bytes *= u64::from(is_hung);
+            });
+            sim.run_for(Duration::from_secs(5));
+            // The second arrives while the node is still trying to store the first.
+            for (version, name) in [(0, "client/web"), (1, "client/db")] {
+                revoke(&mut sim, admins[0], version, name);
+                sim.run_for(Duration::from_secs(3));
+                for core in 0..2 {
+                    assert_eq!(
+                        is_refused(&mut sim, WEB, 2, core),
+                        version == 0,
+                        "{is_hung} {name} {core}"
+                    );
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn a_restart_does_not_bring_back_a_policy_that_a_full_disk_has_kept() {
+    guards_against(Mutant::OutdatedPolicyTrusted, || {
+        let (mut sim, admins) = cluster_of(&setup(2), 8, 4, 3);
+        // A member of the controller would find the policy in its own replica.
+        let members = disks::records(&mut sim, admins[0])
+            .controller()
+            .unwrap()
+            .targets
+            .clone();
+        let node = (1..4).find(|node| !members.contains(&(*node as u64 + 1))).unwrap();
+        revoke(&mut sim, admins[0], 0, "client/db");
+        sim.run_for(Duration::from_secs(2));
+        sim.set_disk_weather(node, |disk| disk.capacity_bytes = 0);
+        revoke(&mut sim, admins[0], 1, "client/web");
+        sim.run_for(Duration::from_secs(2));
+        sim.kill(node, Kill::Process);
+        sim.set_disk_weather(node, |disk| *disk = generation_sim::DiskWeather::default());
+        let others: Vec<Host> = (0..4).filter(|other| *other != node).map(Host::Node).collect();
+        sim.partition(&[Host::Node(node)], &others);
+        sim.start(node);
+        sim.run_for(Duration::from_secs(1));
+        let revoked = client(&mut sim, WEB);
+        let lane = lane_of(&mut sim, revoked, node);
+        let refused = call(&mut sim, lane, Operation::Put { key: b"k", value: b"" });
+        assert!(refused.message.unwrap_or_default().contains("access policy"));
+
+        sim.heal();
+        eventually(&mut sim, |sim| is_closed(sim, lane).then_some(()));
+        let reinstated = client(&mut sim, "generation://sim/client/db");
+        let lane = lane_of(&mut sim, reinstated, node);
+        assert_eq!(stat(&mut sim, lane, "node.access_policy_error"), 0);
+    });
+}
+
+#[test]
 fn a_node_that_has_its_data_but_has_lost_its_policy_serves_no_client() {
     let (mut sim, admins) = cluster(6, 6, 3);
     revoke(&mut sim, admins[0], 0, "client/web");
