@@ -123,6 +123,8 @@ run_task() {
         if grep -q 'backup restore' "$block"; then generation kv delete greeting --timeout 1m; fi
         # A loop that gives up, or a guard that fails, is a failure here.
         sed -i -e 's/ || break$//' -e 's/ &&$//' "$block"
+        # shellcheck disable=SC2016 # The block expands them.
+        sed -i -E 's/(.*) # exits with ([0-9]+)$/code=0; \1 || code=$?; [ "$code" -eq \2 ]/' "$block"
         run_block "docs/operations/$1.md:$((10#${block#blocks/}))" "$block"
     done
     [ "$(printf '%s\n' "${!pids[@]}" | sort -n | xargs)" = "${!members[*]}" ]

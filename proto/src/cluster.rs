@@ -126,6 +126,42 @@ pub struct Survivor {
     pub node: u64,
 }
 
+/// The other body of [`Verb::Recover`]: the lost shards, each with the node whose replica it restarts from.
+///
+/// Its length is odd, so a node that knows only a list of shards refuses it instead of recreating them empty.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardSources {
+    /// Whether a shard that is not lost is skipped. Otherwise it makes the whole request fail.
+    pub skips: bool,
+    /// Pairs of shard and node. A shard without a node restarts empty.
+    pub sources: Vec<(u16, Option<u64>)>,
+}
+
+impl ShardSources {
+    /// Appends it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(&[self.skips.into()]);
+        for (shard, node) in &self.sources {
+            out.extend_from_slice(&shard.to_le_bytes());
+            out.extend_from_slice(&node.unwrap_or(0).to_le_bytes());
+        }
+    }
+
+    /// Reads it. `None`: the body is of another kind, or malformed.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (skips, pairs) = bytes.split_first()?;
+        let (pairs, rest) = pairs.as_chunks::<10>();
+        let source = |&[low, high, node @ ..]: &[u8; 10]| {
+            let node = Some(u64::from_le_bytes(node)).filter(|node| *node != 0);
+            (u16::from_le_bytes([low, high]), node)
+        };
+        (*skips <= 1 && rest.is_empty()).then(|| Self {
+            skips: *skips == 1,
+            sources: pairs.iter().map(source).collect(),
+        })
+    }
+}
+
 /// The third body of [`Verb::Found`]: the shard count and epoch that a node is to run with, before it bootstraps or joins a cluster. The
 /// reply is a [`SizingReply`].
 ///
@@ -466,6 +502,20 @@ mod tests {
         encode_shards([3, 16_383], &mut out);
         assert_eq!(decode_shards(&out), Some(vec![3, 16_383]));
         assert_eq!((decode_shards(&[]), decode_shards(&out[..3])), (Some(Vec::new()), None));
+    }
+
+    #[test]
+    fn sources_and_a_list_of_shards_are_never_taken_for_each_other() {
+        let (mut out, sources) = (BytesMut::new(), vec![(3, Some(2)), (16_383, None)]);
+        let request = ShardSources { skips: true, sources };
+        request.encode(&mut out);
+        assert_eq!(out[..11], [1, 3, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!((ShardSources::decode(&out), decode_shards(&out)), (Some(request), None));
+        assert!(
+            (0..out.len())
+                .step_by(2)
+                .all(|len| ShardSources::decode(&out[..len]).is_none())
+        );
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub mod placement;
 pub mod planner;
 pub mod preflight;
 pub mod records;
+pub mod remains;
 mod rendezvous;
 mod shares;
 pub mod splits;

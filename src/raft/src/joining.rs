@@ -28,8 +28,8 @@
 //! - A replica that was lost keeps its vote in the group, unused, until the one that comes in its place has caught up.
 //! - `Unknown` is said by a leader that has just been confirmed: a replica is let go for nothing less.
 //! - A shard that has lost its majority for good restarts ([`seeding`]) when the records say so and on the disk they name, unless another
-//!   node says that it already has. Older replicas are discarded, except the one that a recovered cluster restarts from. Replica ids say
-//!   [how often that was](recoveries_of), and no id of another recovery is accepted.
+//!   node says that it already has. Older replicas are discarded, except the one that the shard restarts from, and not before that has
+//!   succeeded. Replica ids say [how often that was](recoveries_of), and no id of another recovery is accepted.
 //!
 //! Not here: where replicas should be (`types::view`).
 
@@ -109,6 +109,7 @@ impl Shards {
         if let Some((_, id)) = known
             && recoveries_of(id) < placement.recoveries(shard)
             && !placement.restores(shard)
+            && !placement.is_restoring(shard)
         {
             self.give_up(&placement, shard, id).await?;
             // It may have been on its way from another core.
@@ -306,8 +307,12 @@ impl Shards {
             let done = match &replica {
                 _ if placed.is_as_wanted(shard, replica.as_ref()) => return,
                 Some(replica) if placed.is_given_up(shard, replica) && placement.restores(shard) => {
-                    self.restore(placement, machine, replica).await
+                    placed.is_seeding.set(true);
+                    let restored = self.restore(placement, machine, replica).await;
+                    placed.is_seeding.set(false);
+                    restored
                 }
+                Some(replica) if placed.is_given_up(shard, replica) && self.is_spare(placement, shard).await => Ok(()),
                 Some(replica) if placed.is_given_up(shard, replica) => {
                     placed.discarded_index.set(replica.last_index());
                     let given_up = self.give_up(placement, shard, replica.config().id).await;
@@ -387,9 +392,11 @@ impl Shards {
             None => recoveries > 0,
         };
         let blank = answers.iter().all(|(_, answer)| is_blank(answer)) || active(Mutant::FormedUnasked);
+        // A survivor that has lost its replica meanwhile must not replace those of the other survivors by an empty one.
+        let may_form = placement.forms(shard) && !placement.is_restoring(shard);
         let (id, beginning) = match admitted {
             Some(id) => (id, Beginning::Join),
-            None if blank && !self.is_marked(shard, recoveries) && placement.forms(shard) => (first, Beginning::Form),
+            None if blank && !self.is_marked(shard, recoveries) && may_form => (first, Beginning::Form),
             None => {
                 if !std::mem::replace(told, true) {
                     let silent = answers.iter().filter(|(_, answer)| answer.is_none());

@@ -58,9 +58,14 @@ impl Placement {
         self.views.with(|view| view.recoveries(shard))
     }
 
-    /// Whether this node restarts the shard's group from its own replica, after a recovery of the cluster.
+    /// Whether this node restarts the shard's group from its own replica, after a recovery.
     pub(crate) fn restores(&self, shard: u16) -> bool {
         self.views.with(|view| view.restores(self.node, shard))
+    }
+
+    /// Whether the shard is restarting from a survivor's replica, and other nodes have yet to join it.
+    pub(crate) fn is_restoring(&self, shard: u16) -> bool {
+        self.views.with(|view| view.is_restoring(shard))
     }
 
     /// Whether the node list is fixed, and a group of one voter serves nothing.
@@ -88,6 +93,8 @@ pub(crate) struct Placed {
     pub(crate) between: Cell<Option<CoreInstant>>,
     /// The last log index of the replica that was discarded because the shard was recreated; 0 if unknown.
     pub(crate) discarded_index: Cell<u64>,
+    /// The group is being restarted from the local replica, which has been stopped for that.
+    pub(crate) is_seeding: Cell<bool>,
     /// The shard had a record when this core took it on, so the disk may be a copy from before its group was formed.
     pub(crate) was_recorded: bool,
     /// Whether a [superseded](super::joining::sole_voter) replica was discarded.
@@ -108,6 +115,7 @@ impl Placed {
             confirmed: Cell::new(None),
             between: Cell::new(None),
             discarded_index: Cell::new(0),
+            is_seeding: Cell::new(false),
         }
     }
 

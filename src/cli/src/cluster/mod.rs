@@ -5,9 +5,11 @@
 
 mod can_stop;
 mod change;
+mod detection;
 mod narrator;
 mod preset;
 mod recover;
+mod recover_shard;
 mod removal;
 mod seeds;
 mod show;
@@ -16,7 +18,7 @@ mod split;
 
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
 use generation_engine::format::{self, Feature};
 use generation_engine::settings::Key;
@@ -30,10 +32,12 @@ use super::connection::{Connection, block_on, positive_duration, with_port};
 use super::{Exit, Failure, Globals, serve};
 use can_stop::CanStop;
 use change::{unfinished, unfinished_if};
+use detection::Detection;
 use narrator::Narrator;
 pub(crate) use preset::Preset;
-use recover::{Recover, RecoverShard};
-use removal::Decommission;
+use recover::Recover;
+use recover_shard::RecoverShard;
+use removal::{Decommission, Replace};
 pub use show::View;
 pub use split::advice;
 
@@ -92,7 +96,7 @@ enum Command {
     Split(split::Split),
     /// Move a shard to another core of a node. Its replicas on other nodes are not affected.
     MoveShard(MoveShard),
-    /// Recreate shards that have permanently lost quorum. Their data is lost.
+    /// Restart shards that have permanently lost quorum from their surviving replicas. The latest writes may be lost.
     RecoverShard(RecoverShard),
     /// Recover a cluster that has permanently lost its majority from one node's data. The latest writes may be lost.
     Recover(Recover),
@@ -135,7 +139,8 @@ struct Join {
     /// Addresses of the nodes to add. The default port is 7400.
     #[arg(required = true, value_name = "HOST[:PORT]")]
     nodes: Vec<String>,
-    /// Maximum time to wait until every planned replica on a running node votes and has caught up; 0s does not wait.
+    /// Maximum time to wait until every planned replica on a running node votes and has caught up; 0s does not wait. Up to 30 s of it
+    /// are for the nodes to start, and for the cluster to notice that a node has lost its disk.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -144,6 +149,9 @@ struct Join {
 struct Status {
     #[command(flatten)]
     connection: Connection,
+    /// Maximum time to wait until the cluster answers and every planned replica votes and has caught up; 0s does not wait.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    wait: Duration,
 }
 
 #[derive(Debug, clap::Args)]
@@ -155,17 +163,6 @@ struct OfNode {
     /// Maximum time to wait for completion; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
-}
-
-#[derive(Debug, clap::Args)]
-struct Replace {
-    #[command(flatten)]
-    connection: Connection,
-    /// The dead node's id.
-    dead: u64,
-    /// The replacement node [default: chosen automatically].
-    #[arg(long, value_name = "NODE", default_value_t = 0, hide_default_value = true)]
-    with: u64,
 }
 
 #[derive(Debug, clap::Args)]
@@ -232,7 +229,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     match &args.command {
         Command::Init(init) => init.run(globals),
         Command::Join(join) => join.run(globals),
-        Command::Status(status) => show::status(&status.connection, globals),
+        Command::Status(status) => status.run(globals),
         Command::CanStop(can_stop) => can_stop.run(globals),
         Command::Drain(of) => of.run(Verb::Drain, globals),
         Command::Resume(of) => of.run(Verb::Resume, globals),
@@ -449,21 +446,57 @@ pub async fn found(client: &Client, founding: &Founding) -> Result<(), Failure> 
     Ok(())
 }
 
+impl Status {
+    fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        if !self.wait.is_zero() {
+            block_on(async {
+                let began = tokio::time::Instant::now();
+                let client = loop {
+                    match self.connection.connect().await {
+                        Err(failure) if failure.exit == Exit::Unavailable && began.elapsed() < self.wait => {
+                            tokio::time::sleep(PAUSE).await;
+                        }
+                        connected => break connected?,
+                    }
+                };
+                let left = self.wait.saturating_sub(began.elapsed()).max(PAUSE);
+                let settled = wait_until(&client, left, View::is_settled).await;
+                client.close().await;
+                settled
+            })?;
+        }
+        show::status(&self.connection, globals)
+    }
+}
+
 impl Join {
+    /// Adds the nodes that `joined` lacks, and returns the client that it has used.
+    async fn add(&self, config: &ClientConfig, joined: &mut Vec<NodeInfo>) -> Result<Client, Failure> {
+        let client = self.connection.connect().await?;
+        for addr in &self.nodes[joined.len()..] {
+            joined.push(join(&client, config, addr).await?);
+        }
+        Ok(client)
+    }
+
     fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let config = self.connection.config()?;
         let joined = block_on(async {
-            let client = self.connection.connect().await?;
-            let mut joined = Vec::new();
-            for addr in &self.nodes {
-                let has_changed = joined.iter().any(|info: &NodeInfo| info.records == 0);
-                let info = join(&client, &config, addr).await;
-                joined.push(info.map_err(|failure| unfinished_if(has_changed, failure))?);
-            }
+            let (detection, mut joined) = (Detection::begin(self.wait), Vec::new());
+            // Each attempt connects anew, because the seed that has answered may be the node that knows nothing.
+            let client = loop {
+                let failure = match self.add(&config, &mut joined).await {
+                    Ok(client) => break client,
+                    Err(failure) => failure,
+                };
+                let has_changed = joined.iter().any(|info| info.records == 0);
+                let waited = detection.wait_out(failure, &[detection::OTHER_DIRECTORY]).await;
+                waited.map_err(|failure| unfinished_if(has_changed, failure))?;
+            };
             let silent = |view: &View| joined.iter().map(|info| info.node).find(|node| !view.responds(*node));
             let rest = |view: &View| silent(view).map(|node| format!("node {node} does not respond yet"));
             let is_done = |view: &View| silent(view).is_none() && view.is_settled_where_up();
-            wait_aloud(globals, &client, self.wait, is_done, rest).await?;
+            wait_aloud(globals, &client, detection.left(), is_done, rest).await?;
             show::warn_after_join(&client).await;
             if let Some(advice) = advice(&client).await {
                 eprintln!("note: {advice}");
@@ -652,26 +685,6 @@ impl OfNode {
             _ => ("resume", format!("node {node} can lead shards again")),
         };
         done(globals, &json!({ name: node }), &text)
-    }
-}
-
-impl Replace {
-    fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        block_on(async {
-            let client = self.connection.connect().await?;
-            let mut body = BytesMut::new();
-            body.put_u64_le(self.dead);
-            body.put_u64_le(self.with);
-            removal::warn(&client, self.dead).await;
-            change::send(&client, None, Verb::Replace, &body).await?;
-            client.close().await;
-            Ok(())
-        })?;
-        let text = format!(
-            "node {} is permanently removed; rebuilding its replicas on other nodes",
-            self.dead
-        );
-        done(globals, &json!({ "replace": self.dead, "with": self.with }), &text)
     }
 }
 

@@ -1,4 +1,4 @@
-//! `generation cluster recover` and `recover-shard`: the ways back after a majority is lost for good.
+//! `generation cluster recover`: the way back after the controller has lost its majority for good.
 
 use std::time::Duration;
 
@@ -6,16 +6,14 @@ use bytes::BytesMut;
 use generation_client::Client;
 use generation_health::survey as health;
 use generation_placement::cluster::{Cluster, survivor};
-use generation_proto::cluster::{NodeInfo, Survivor, Verb, decode_shards, encode_shards};
+use generation_proto::cluster::{NodeInfo, Survivor, Verb};
 use serde_json::json;
 
 use super::change::{self, unfinished};
+use super::detection::{self, Detection};
 use super::narrator::Narrator;
 use super::show::unreadable;
-use super::{Connection, Exit, Failure, Globals, View, block_on, connect_to, done, look_until, wait_until};
-
-/// How long `recover-shard --all` waits for the shards that it skipped to elect a leader.
-const ELECTION: Duration = Duration::from_secs(3);
+use super::{Connection, Exit, Failure, Globals, View, block_on, connect_to, done, look_until};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -42,7 +40,8 @@ pub(super) struct Recover {
     /// Also confirm that shards of which the survivor has no complete replica start empty or incomplete.
     #[arg(long)]
     allow_empty_shards: bool,
-    /// Maximum time to wait until the shards are available; 0s does not wait.
+    /// Maximum time to wait until the shards are available; 0s does not wait. Up to 30 s of it are for nodes that have just been
+    /// stopped to count as lost. While another node answers, the command is refused at once.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -52,21 +51,27 @@ impl Recover {
         let config = self.connection.config()?;
         let (node, plan) = block_on(async {
             let (client, node) = connect_to(&config, &self.survivor).await?;
-            let plan = Plan::of(&client, node).await?;
-            self.confirm(node, &plan)?;
-            let mut body = BytesMut::new();
+            let (detection, mut body) = (Detection::begin(self.wait), BytesMut::new());
             Survivor { node }.encode(&mut body);
-            let asked = change::send(&client, Some(node), Verb::Found, &body).await;
-            asked.map_err(|failure| match failure {
-                // An older node reads the request as a bootstrap.
-                failure if failure.message.contains("replication factor") => {
-                    let message = format!("node {node} runs a release without this command; upgrade it first");
-                    Failure { message, ..failure }
+            let plan = loop {
+                let plan = Plan::of(&client, node).await?;
+                self.confirm(node, &plan)?;
+                match change::send(&client, Some(node), Verb::Found, &body).await {
+                    Ok(_) => break plan,
+                    // An older node reads the request as a bootstrap.
+                    Err(failure) if failure.message.contains("replication factor") => {
+                        let message = format!("node {node} runs a release without this command; upgrade it first");
+                        return Err(Failure { message, ..failure });
+                    }
+                    Err(failure) if plan.others_respond => return Err(failure),
+                    Err(failure) => {
+                        let passing = [detection::OTHERS_RUNNING, detection::MAY_BE_RESTARTING];
+                        detection.wait_out(failure, &passing).await?;
+                    }
                 }
-                failure => failure,
-            })?;
+            };
             let all: Vec<u16> = (0..plan.shards).collect();
-            wait_for_shards(globals, &client, self.wait, &all).await?;
+            wait_for_shards(globals, &client, detection.left(), &all).await?;
             client.close().await;
             Ok((node, plan))
         })?;
@@ -112,6 +117,8 @@ struct Plan {
     shards: u16,
     /// The node is the only member already.
     is_done: bool,
+    /// Another member answers.
+    others_respond: bool,
     /// The members that are removed. Those of a static cluster are not known.
     removed: Vec<u64>,
     /// The shards of which the node has no voting replica.
@@ -156,6 +163,7 @@ impl Plan {
         Ok(Self {
             shards: info.shards,
             is_done,
+            others_respond: removed.iter().any(|other| survey.responds(*other)),
             removed,
             missing,
         })
@@ -174,72 +182,13 @@ impl Plan {
     }
 }
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  \
-    generation cluster recover-shard 5 9\n  \
-    generation cluster recover-shard --all --wait 10s\n\n\
-    All data in a recovered shard is lost, including what its surviving replicas still hold. A shard recovers \
-    automatically once a quorum of its nodes is back with their data, so start those nodes first. With \
-    `durability = \"memory\"` nothing is persisted, so a shard is lost when a majority of its nodes restart at \
-    once. The command is rejected for shards that have a leader, had one very recently, or had replicas on nodes that \
-    are unreachable. With --all those shards are skipped, and the exit code is 6 if they remain without a leader. New \
-    versions are higher than any that the lost shard issued.\n\n\
-    If the controller has lost its majority too, use `generation cluster recover`.")]
-pub(super) struct RecoverShard {
-    #[command(flatten)]
-    connection: Connection,
-    /// The shards to recover.
-    #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "SHARD")]
-    shards: Vec<u16>,
-    /// Recover all shards that have lost quorum.
-    #[arg(long)]
-    all: bool,
-    /// Maximum time to wait until the shards are available; 0s does not wait.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
-    wait: Duration,
-}
-
-impl RecoverShard {
-    pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let (recovered, skipped) = block_on(async {
-            let client = self.connection.connect().await?;
-            let mut body = BytesMut::new();
-            encode_shards(self.shards.iter().copied(), &mut body);
-            let answer = change::send(&client, None, Verb::Recover, &body).await?;
-            let recovered = decode_shards(&answer).ok_or_else(|| unreadable("invalid list of recovered shards"))?;
-            wait_for_shards(globals, &client, self.wait, &recovered).await?;
-            let mut skipped = Vec::new();
-            if self.all && !recovered.is_empty() {
-                let others = |view: &View| -> Vec<u64> {
-                    let others = view.leaderless().filter(|shard| !recovered.contains(shard));
-                    others.map(u64::from).collect()
-                };
-                if wait_until(&client, ELECTION, |view| others(view).is_empty())
-                    .await
-                    .is_err()
-                {
-                    skipped = others(&View::of(&client).await.map_err(unfinished)?);
-                }
-            }
-            client.close().await;
-            Ok((recovered, skipped))
-        })?;
-        let text = if recovered.is_empty() {
-            "every shard has a leader; nothing to recover".to_owned()
-        } else {
-            format!("recreated shards {recovered:?} as empty shards; their previous data is lost")
-        };
-        let exit = done(globals, &json!({ "recovered": recovered }), &text)?;
-        if skipped.is_empty() {
-            return Ok(exit);
-        }
-        let message = format!("skipped {}, which may still get a leader", health::shards(skipped));
-        Err(Failure::new(Exit::InDoubt, message).in_doubt("try again to recreate what is lost, or to see the reason"))
-    }
-}
-
 /// Waits until these shards accept writes again.
-async fn wait_for_shards(globals: &Globals, client: &Client, wait: Duration, shards: &[u16]) -> Result<(), Failure> {
+pub(super) async fn wait_for_shards(
+    globals: &Globals,
+    client: &Client,
+    wait: Duration,
+    shards: &[u16],
+) -> Result<(), Failure> {
     let left = |view: &View| shards.iter().filter(|shard| !view.is_available(**shard)).count();
     // The cluster's own advice, to recover these shards, would only mislead.
     let mut narrator = Narrator::new(globals);

@@ -1,11 +1,17 @@
-//! `generation cluster decommission`, and what it says beforehand about the entries that the other nodes have no room for.
+//! `generation cluster decommission` and `replace`, and what they say beforehand about the entries that the other nodes have no room for.
+
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use generation_client::Client;
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use serde_json::json;
 
-use super::{Exit, Failure, Globals, OfNode, ask, block_on, done, show};
+use super::detection::{self, Detection};
+use super::{Connection, Exit, Failure, Globals, OfNode, View, ask, block_on, change, done, show, wait_aloud};
+
+/// How long a node that is to be replaced may take to show that it runs.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Decommission {
@@ -30,6 +36,46 @@ impl Decommission {
         })?;
         let json = json!({ "node": node, "stored_bytes": stored, "evicted_bytes": evicted });
         done(globals, &json, &describe(node, [stored, evicted]))
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Replace {
+    #[command(flatten)]
+    connection: Connection,
+    /// The dead node's id.
+    dead: u64,
+    /// The replacement node [default: chosen automatically].
+    #[arg(long, value_name = "NODE", default_value_t = 0, hide_default_value = true)]
+    with: u64,
+    /// Maximum time to wait until the replicas are rebuilt; 0s does not wait. Up to 30 s of it are for the cluster to notice the
+    /// failure. A node that answers is refused at once.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    wait: Duration,
+}
+
+impl Replace {
+    pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        let dead = self.dead;
+        block_on(async {
+            let (client, detection) = (self.connection.connect().await?, Detection::begin(self.wait));
+            let body = [dead, self.with].map(u64::to_le_bytes).concat();
+            warn(&client, dead).await;
+            while let Err(failure) = change::send(&client, None, Verb::Replace, &body).await {
+                let ping = tokio::time::timeout(PING_TIMEOUT, client.ping_node(dead));
+                if self.wait.is_zero() || matches!(ping.await, Ok(Ok(_))) {
+                    return Err(failure);
+                }
+                detection.wait_out(failure, &[detection::ALIVE]).await?;
+            }
+            let rest = |view: &View| Some(format!("node {dead} has {} replicas left", view.held_by(dead)));
+            wait_aloud(globals, &client, detection.left(), |view| view.is_gone(dead), rest).await?;
+            client.close().await;
+            Ok(())
+        })?;
+        let rebuilding = if self.wait.is_zero() { "rebuilding" } else { "rebuilt" };
+        let text = format!("node {dead} is permanently removed; {rebuilding} its replicas on other nodes");
+        done(globals, &json!({ "replace": dead, "with": self.with }), &text)
     }
 }
 

@@ -240,6 +240,11 @@ impl View {
         &self.records
     }
 
+    /// The nodes' counters.
+    pub(super) const fn survey(&self) -> &Survey {
+        &self.survey
+    }
+
     /// The controller's line on the split that is under way.
     pub(super) fn splitting(&self) -> Option<String> {
         self.progress

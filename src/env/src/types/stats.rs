@@ -23,6 +23,7 @@
 //!   entry in its newest snapshot), `journal_bytes` (of the files with live entries of its log), `quiesced` (0 or 1),
 //!   `snapshotting` (0 or 1), `recency_pending` (1 until it has fetched its eviction order),
 //!   `leads_for_clients` (1 if it leads only because nearly all requests arrive through its node),
+//!   `log_term` and `log_leader` (the term and the replica that wrote the last entry of its log),
 //!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
 //!   `generation_raft::replica::Ended`).
 //! - Only during a split, and then 1: `shard.N.split_copy` (a child that does not serve yet, whose entries are its
@@ -43,6 +44,7 @@
 //!   in force. `node.memory.PART.limit_bytes`: the caps of its parts. `core.N.memory.PART.used_bytes`, summed for the node: what the
 //!   measured ones hold. `core.N.memory.pool_empty_ms`, summed too: for how long the core's pool has been empty.
 //! - `core.N.clients.native`, `.http` and `.redis`, summed for the node: authenticated connections, apart from those of nodes.
+//! - `node.log_lines_dropped`: lines that were not written because the reader of the log did not keep up.
 //! - `node.cpu_ms` and `node.uptime_ms`, of the process, and `node.version.major`, `.minor` and `.patch`.
 //! - `node.disk_available_bytes`, and on a leader `shard.N.follower.NODE.lag`, in log entries. While that follower is behind, also
 //!   `lag_bytes`, `snapshots` (sent since it fell behind), `snapshot_bytes` and `snapshot_sent_bytes` (0 without a transfer), and

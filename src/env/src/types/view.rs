@@ -71,7 +71,7 @@ pub struct View {
     pub moved: BTreeSet<u16>,
     /// The nodes that came back with another data directory. They have lost their replicas, and must not bootstrap those groups again.
     pub renewed: BTreeSet<u64>,
-    /// The shards that were recreated empty and accept no write yet, so that the controller can replace a founder that fails.
+    /// The shards that were recovered and accept no write yet, so that a founder that fails can be replaced without a loss.
     pub forming: BTreeSet<u16>,
     /// The splits. [`View::targets`] includes a child that is not published.
     pub splits: SplitView,
@@ -168,7 +168,7 @@ impl View {
             if !matches!(shard.cause, Cause::Founded | Cause::Recovered | Cause::Restored) {
                 view.moved.insert(shard.number);
             }
-            if shard.is_forming() {
+            if shard.is_forming() || shard.is_restoring() {
                 view.forming.insert(shard.number);
             }
         }
@@ -251,10 +251,16 @@ impl View {
         self.splits.attempts > 0 && shard != CONTROLLER && record.is_none_or(|record| record.cause == Cause::Split)
     }
 
-    /// Whether `node` restarts a shard's group from the replica that it had before the cluster was recovered.
+    /// Whether `node` restarts a shard's group from the replica that it had before the recovery.
     pub fn restores(&self, node: u64, shard: u16) -> bool {
         let record = self.cluster.as_ref().and_then(|cluster| cluster.shard(shard));
         record.is_some_and(|record| record.cause == Cause::Restored) && self.founder(shard) == Some(node)
+    }
+
+    /// Whether a shard is restarting from a survivor's replica, and other nodes have yet to join it.
+    pub fn is_restoring(&self, shard: u16) -> bool {
+        let record = self.cluster.as_ref().and_then(|cluster| cluster.shard(shard));
+        record.is_some_and(generation_placement::cluster::records::Shard::is_restoring)
     }
 
     /// The number of voters below which a shard's group is still forming and acknowledges nothing. With a fixed node list it is a majority

@@ -14,7 +14,7 @@ mod settings;
 mod tests;
 
 pub(super) use recovery::form_again;
-pub use recovery::{LOST_AFTER_MS, recover};
+pub use recovery::{LOST_AFTER_MS, recover, recover_from};
 pub use removal::{Removal, removal};
 pub use settings::{SETTINGS, Setting, node_budget_setting, set_config};
 
@@ -274,6 +274,17 @@ pub enum Refusal {
     NobodyFit {
         /// The shard.
         shard: u16,
+    },
+    /// The node with the chosen replica cannot restart the shard.
+    #[error(
+        "shard {shard} cannot restart from the replica on node {node}: that node must be a member that is up, with a \
+         working disk and a synchronised clock"
+    )]
+    SurvivorUnfit {
+        /// The shard.
+        shard: u16,
+        /// The node.
+        node: u64,
     },
     /// The count of recoveries has come to its end.
     #[error("shard {shard} has been recreated 65,535 times: bootstrap a new cluster and import the data into it")]

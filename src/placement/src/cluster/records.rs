@@ -418,7 +418,7 @@ pub enum Cause {
     Balance,
     /// A majority of its replicas was lost, and an operator had it created anew.
     Recovered,
-    /// The cluster was recovered from one survivor, whose replica the group restarts from.
+    /// The shard or the whole cluster was recovered from one survivor, whose replica the group restarts from.
     Restored,
     /// It was split off another shard.
     Split,
@@ -534,6 +534,12 @@ impl Shard {
     /// otherwise, so forming it again loses nothing.
     pub fn is_forming(&self) -> bool {
         self.cause == Cause::Recovered && self.recovery.is_some_and(|recovery| recovery.founder != 0)
+    }
+
+    /// Whether it is restarting from a survivor's replica, and other nodes have yet to join. The group accepts no write meanwhile.
+    pub fn is_restoring(&self) -> bool {
+        let is_unfinished = self.recovery.is_some_and(|recovery| recovery.founder != 0);
+        self.cause == Cause::Restored && is_unfinished && self.targets.len() > 1
     }
 
     /// The record as an entry's value.

@@ -25,6 +25,7 @@ use futures_util::stream;
 use generation_engine::Version;
 use generation_engine::batch::Batch;
 use generation_engine::machine::Machine;
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftSnapshotBuilder as _, RaftStateMachine as _};
 use openraft_rt::AsyncRuntime as _;
@@ -104,6 +105,27 @@ impl Shards {
             "recovered the shard from this node's replica; the latest writes may be missing"
         );
         Ok(())
+    }
+
+    /// Whether this node is restarting a shard's group from its replica. It has the data then, although no replica runs.
+    pub fn is_seeding(&self, shard: u16) -> bool {
+        let placed = self.0.placed.borrow();
+        placed.get(&shard).is_some_and(|placed| placed.is_seeding.get())
+    }
+
+    /// Whether this node's replica in a lost group may still be needed: the survivor that was chosen has not restarted the group yet, and
+    /// may fail before it does.
+    pub(super) async fn is_spare(&self, placement: &Placement, shard: u16) -> bool {
+        if !placement.is_restoring(shard) || active(Mutant::SurvivorDiscardedEarly) {
+            return false;
+        }
+        let version = placement.version(shard);
+        let founder = placement.views.with(|view| view.founder(shard));
+        let answers = self.standings(shard, placement.node, founder.into_iter()).await;
+        let mut standings = answers.into_iter().filter_map(|(_, standing)| standing);
+        let has_restarted = standings.any(|standing| standing.recoveries() >= placement.recoveries(shard));
+        // Newer records may have chosen this node.
+        !has_restarted || placement.version(shard) != version
     }
 
     /// Discards the replica of a group, if there is one, and restarts the group from `state`, with this node as its only member.

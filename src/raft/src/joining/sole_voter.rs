@@ -61,6 +61,13 @@ pub struct Standing {
     needed_voter: ReplicaId,
 }
 
+impl Standing {
+    /// How often the shard had been recovered when the node's replica joined it; 0 without a replica.
+    pub(super) const fn recoveries(&self) -> u16 {
+        recoveries_of(self.replica)
+    }
+}
+
 impl Replica {
     /// Records that `witness` has proved this replica superseded.
     pub fn note_witness(&self, witness: u64) {

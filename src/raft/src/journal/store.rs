@@ -124,6 +124,13 @@ impl LogStore {
         last.map_or(0, |last| last.index)
     }
 
+    /// The last entry, which may have been purged.
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
+        let state = self.journal.0.state.borrow();
+        let last = state.logs.get(self.shard).and_then(|log| log.last.or(log.purged));
+        last.map(from_journal)
+    }
+
     /// A running count of the bytes up to the entry at `index`, roughly.
     pub(crate) fn bytes_up_to(&self, index: u64) -> u64 {
         let state = self.journal.0.state.borrow();

@@ -150,6 +150,11 @@ impl Replica {
         self.0.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
     }
 
+    /// The last entry of its log, or of its snapshot if that is further.
+    pub fn last_log_id(&self) -> Option<LogId> {
+        self.0.log.last_log_id().max(self.0.machine.applied())
+    }
+
     /// The highest index that it knows to be committed, by its log's commit mark or its snapshot.
     pub fn committed_index(&self) -> u64 {
         self.0

@@ -225,7 +225,7 @@ fn in_memory_a_shard_that_lost_its_majority_is_created_anew_when_an_operator_say
         // Shards do not all count as lost at the same moment.
         let mut recovered: Vec<u64> = Vec::new();
         wait_until("recovery to be allowed", || {
-            let answer = recover(&cluster, &["--all"]);
+            let answer = recover(&cluster, &["--all", "--empty"]);
             let message = String::from_utf8_lossy(&answer.stderr).into_owned();
             let is_early = message.contains("try again")
                 || message.contains("will recover by itself")

@@ -169,11 +169,7 @@ fn another_node_can_be_stopped_once_a_wiped_one_has_rejoined() {
     std::fs::remove_dir_all(cluster.node(1)).unwrap();
     let _wiped = Serving::start_node(&cluster, 1);
     assert_eq!(can_stop(&cluster, &["3"]), Some(4));
-    wait_until("the cluster to miss the old disk", || {
-        let joined = output(&cluster, &["cluster", "join", &first, "--wait", "2m"]);
-        assert_ne!(joined.status.code(), Some(2), "{joined:?}");
-        joined.status.success()
-    });
+    run(&cluster, &["cluster", "join", &first, "--wait", "2m"]);
     cluster.kill(&[3]);
     wait_until("leaders without node 3", || {
         let status = cluster.status();
@@ -226,24 +222,54 @@ fn the_last_node_says_what_is_missing_and_the_cluster_is_recovered_from_it() {
     let unconfirmed = output(&cluster, &["cluster", "recover", &survivor]);
     assert_eq!(unconfirmed.status.code(), Some(2), "{unconfirmed:?}");
     let recover = ["cluster", "recover", &survivor, "--accept-data-loss"];
-    wait_until("the other nodes to count as lost", || {
-        let recovered = output(&cluster, &recover);
-        let text = String::from_utf8([&recovered.stdout[..], &recovered.stderr].concat()).unwrap();
-        let is_done = recovered.status.success();
-        let part = if is_done {
-            "writes before the recovery may be missing"
-        } else {
-            "try again"
-        };
-        assert!(text.contains(part), "{text}");
-        is_done
-    });
+    let (recovered, _) = said(&cluster, &recover);
+    assert!(
+        recovered.contains("writes before the recovery may be missing"),
+        "{recovered}"
+    );
     assert_all_there(&cluster.config(), &keys);
     assert_eq!(run(&cluster, &recover)["removed"], json!([]));
     assert_eq!(run(&cluster, &["dev", "add-node"])["id"], 4);
     run(&cluster, &["cluster", "rebalance", "--wait", "2m"]);
     cluster.wait_until_alike(2);
     assert_eq!(cluster.status()["problems"], json!([]));
+}
+
+#[test]
+fn replace_waits_for_a_failure_to_be_noticed_and_never_for_a_running_node_to_fail() {
+    let cluster = Cluster::start(&["--nodes", "4", "--shards", "2"]);
+    let replace = ["cluster", "replace", "2", "--wait", "1h"];
+    assert!(refused(&cluster, &replace).contains("node 2 is alive"));
+    cluster.kill(&[2]);
+    run(&cluster, &replace);
+    assert_eq!(share(&run(&cluster, &["cluster", "status", "--wait", "2m"]), 2), (0, 0));
+}
+
+#[test]
+fn lost_shards_restart_from_their_survivors_after_saying_what_they_keep() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "2", "--durability", "memory"]);
+    let stored = crate::backups::fill(&cluster, "key:", 100);
+    cluster.wait_until_alike(3);
+    cluster.kill(&[2, 3]);
+    cluster.restart_well(2);
+    cluster.restart_well(3);
+    let preview = ["cluster", "recover-shard", "--all", "--dry-run", "--json"];
+    wait_until("both shards to be without a leader", || {
+        let plan: Value = serde_json::from_slice(&output(&cluster, &preview).stdout).unwrap_or_default();
+        plan["sources"][0]["node"] == 1 && plan["sources"][1]["node"] == 1
+    });
+    let (result, before) = said(&cluster, &["cluster", "recover-shard", "--all", "--wait", "2m"]);
+    for shard in 0..2 {
+        assert!(
+            before.contains(&format!("shard {shard} will restart from node 1")),
+            "{before}"
+        );
+        assert!(
+            result.contains(&format!("shard {shard} restarted from node 1")),
+            "{result}"
+        );
+    }
+    assert_eq!(crate::backups::entries(&cluster), stored);
 }
 
 fn says_it_was_removed(cluster: &Cluster, id: usize) {

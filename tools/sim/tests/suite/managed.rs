@@ -8,6 +8,7 @@ mod load;
 mod recovery;
 mod regressions;
 mod rollback;
+mod survivors;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -12,7 +12,7 @@ use generation_placement::cluster::records::{Node, RecordKey, parse_key};
 use generation_placement::cluster::{Cluster, Observed, Step, preflight};
 use generation_proto::Status;
 use generation_proto::cluster::{
-    DRY_RUN, NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
+    DRY_RUN, NodeInfo, Progress, ShardSources, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
 };
 use generation_raft::runtime::CoreInstant;
 use generation_redis::KeyspaceEvents;
@@ -188,9 +188,11 @@ impl Planner {
                     .collect())
             }
             Verb::Recover => {
-                let shards = decode_shards(body).ok_or_else(|| malformed(verb))?;
-                let steps =
-                    preflight::recover(&cluster, &seen, &shards).map_err(|refusal| refused(refusal.to_string()))?;
+                let steps = match ShardSources::decode(body) {
+                    Some(request) => preflight::recover_from(&cluster, &seen, &request.sources, request.skips),
+                    None => preflight::recover(&cluster, &seen, &decode_shards(body).ok_or_else(|| malformed(verb))?),
+                };
+                let steps = steps.map_err(|refusal| refused(refusal.to_string()))?;
                 let recovered = steps.iter().filter_map(|step| match parse_key(&step.key) {
                     Ok(RecordKey::Shard(number)) => Some(number),
                     _ => None,

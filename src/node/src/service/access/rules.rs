@@ -211,7 +211,7 @@ pub(super) fn watched<'a>(operation: &Operation<'a>) -> Option<(&'a [u8], bool)>
 /// The details of an administrative operation that the audit log records. `None` for one that only reads state.
 pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
     use generation_proto::backup::Backup;
-    use generation_proto::cluster::{NodeInfo, decode_nodes, decode_shards};
+    use generation_proto::cluster::{NodeInfo, ShardSources, decode_nodes, decode_shards};
     match *operation {
         Operation::TakeSnapshot { shard } => Some(format!("shard {shard}")),
         Operation::MoveShard { shard, core } => Some(format!("shard {shard} to core {core}")),
@@ -224,7 +224,10 @@ pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
             Verb::Drain | Verb::Resume | Verb::Decommission => decode_nodes(body).map(|[node]| format!("node {node}")),
             Verb::Replace => decode_nodes(body).map(|[dead, with]| format!("node {dead} with node {with}")),
             Verb::Configure => decode_setting(body).map(|(name, value)| format!("{name} = {value}")),
-            Verb::Recover => decode_shards(body).map(|shards| format!("shards {shards:?}")),
+            Verb::Recover => match ShardSources::decode(body) {
+                Some(request) => Some(format!("shards and their sources {:?}", request.sources)),
+                None => decode_shards(body).map(|shards| format!("shards {shards:?}")),
+            },
         }
         .or_else(|| Some(String::new())),
         Operation::Hello(_)

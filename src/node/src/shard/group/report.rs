@@ -116,8 +116,12 @@ impl Group {
 
     /// Appends the replica's Raft counters.
     pub(crate) fn encode_stats(&self, out: &mut BytesMut) {
+        if self.context.shards.is_seeding(self.shard) {
+            stats::encode_of_shard(self.shard, &[("seeding", 1)], out);
+        }
         let Some(replica) = self.replica() else { return };
         let status = replica.status();
+        let last_writer = replica.last_log_id().map(|last| last.leader_id);
         let counters = [
             ("replica", status.id),
             ("term", status.term),
@@ -129,6 +133,8 @@ impl Group {
             ("votes", u64::from(replica.votes_for_good())),
             ("voters", replica.voters() as u64),
             ("log_index", replica.last_index()),
+            ("log_term", last_writer.map_or(0, |leader| leader.term)),
+            ("log_leader", last_writer.map_or(0, |leader| leader.node_id)),
             ("snapshot_index", status.snapshot.unwrap_or(0)),
             (
                 "journal_bytes",

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Refusal, config};
 use crate::cluster::leaders;
 use crate::cluster::observed::Observed;
-use crate::cluster::records::{Cause, Record, Recovery, Shard};
+use crate::cluster::records::{Cause, Node, NodeState, Record, Recovery, Shard};
 use crate::cluster::step::Step;
 use crate::cluster::view::Cluster;
 
@@ -21,32 +21,57 @@ const MAX_AUTOMATIC_RECOVERIES: u16 = u16::MAX / 2;
 /// may bring its majority back. If none is named, all lost shards are recreated and the others are skipped; the request is refused
 /// only if there are shards without a leader and none of them is lost.
 pub fn recover(cluster: &Cluster, seen: &Observed, shards: &[u16]) -> Result<Vec<Step>, Refusal> {
+    let empty = |shard| (shard, None);
+    let sources: Vec<_> = match shards {
+        [] => cluster.shards().map(|shard| empty(shard.number)).collect(),
+        named => named.iter().copied().map(empty).collect(),
+    };
+    recover_from(cluster, seen, &sources, shards.is_empty())
+}
+
+/// Restarts shards that have lost a majority of their replicas, in a higher epoch. `sources` has each shard with the node whose replica
+/// it restarts from. A shard without a node restarts empty.
+///
+/// If it `skips`, the shards that are not lost are left out, and the request is refused only if it would change nothing although a
+/// shard has no leader.
+pub fn recover_from(
+    cluster: &Cluster,
+    seen: &Observed,
+    sources: &[(u16, Option<u64>)],
+    skips: bool,
+) -> Result<Vec<Step>, Refusal> {
     config(cluster)?;
-    let count = cluster.shard_count();
-    if let Some(&shard) = shards.iter().find(|shard| **shard >= count) {
+    let (count, sources) = (
+        cluster.shard_count(),
+        sources.iter().copied().collect::<BTreeMap<_, _>>(),
+    );
+    if let Some((&shard, _)) = sources.range(count..).next() {
         return Err(Refusal::UnknownShard { shard, count });
     }
     let mut founders = Founders::new(cluster, seen);
-    let (mut steps, mut skipped) = (Vec::new(), None);
+    let (mut steps, mut skipped) = (Vec::new(), Vec::new());
     for shard in cluster.shards() {
         let number = shard.number;
-        let is_named = shards.contains(&number);
-        if !(is_named || shards.is_empty()) {
-            continue;
-        }
+        let Some(source) = sources.get(&number) else { continue };
         if let Some((leader, _)) = seen.report(seen.shards.get(&number)) {
-            if is_named {
+            if !skips {
                 return Err(Refusal::Led { shard: number, leader });
             }
             continue;
         }
-        match check_lost(cluster, seen, shard) {
-            Ok(()) => steps.push(founders.recreate(shard, "a majority of its replicas was lost")?),
-            Err(refusal) if is_named => return Err(refusal),
-            Err(refusal) => skipped = skipped.or(Some(refusal)),
+        let step = check_lost(cluster, seen, shard).and_then(|()| match source {
+            Some(node) => founders.restore(shard, *node),
+            None => founders.recreate(shard, "a majority of its replicas was lost"),
+        });
+        match step {
+            Ok(step) => steps.push(step),
+            Err(refusal) if skips => skipped.push(refusal),
+            Err(refusal) => return Err(refusal),
         }
     }
-    match skipped {
+    // A refusal that ends by itself comes first, so that a caller knows that waiting helps.
+    let is_lasting = |refusal: &Refusal| !matches!(refusal, Refusal::LeaderlessLately { .. });
+    match skipped.into_iter().min_by_key(is_lasting) {
         Some(refusal) if steps.is_empty() => Err(refusal),
         _ => Ok(steps),
     }
@@ -94,6 +119,26 @@ impl<'a> Founders<'a> {
             return Err(Refusal::NobodyFit { shard: number });
         };
         *self.taken.entry(founder.id).or_default() += 1;
+        let text = format!("recreating shard {number} empty on node {}: {reason}", founder.id);
+        self.restart(shard, founder, Cause::Recovered, text)
+    }
+
+    /// Restarts a shard from the replica on `node`.
+    fn restore(&self, shard: &Shard, node: u64) -> Result<Step, Refusal> {
+        let number = shard.number;
+        // Its clock dates the new group's versions.
+        let is_fit = self.seen.is_whole(node) && self.seen.nodes.get(&node).is_some_and(|seen| seen.clock_ok);
+        let survivor = self
+            .cluster
+            .node(node)
+            .filter(|node| is_fit && node.state != NodeState::Gone);
+        let survivor = survivor.ok_or(Refusal::SurvivorUnfit { shard: number, node })?;
+        let text = format!("restarting shard {number} from its replica on node {node}: a majority was lost");
+        self.restart(shard, survivor, Cause::Restored, text)
+    }
+
+    fn restart(&self, shard: &Shard, founder: &Node, cause: Cause, text: String) -> Result<Step, Refusal> {
+        let (cluster, number) = (self.cluster, shard.number);
         // A target that cannot join would keep the group from ever being complete.
         let stays = |node: &u64| self.seen.is_whole(*node) && keeps_replicas(cluster, *node);
         let mut targets: Vec<u64> = shard.targets.iter().copied().filter(stays).collect();
@@ -106,12 +151,11 @@ impl<'a> Founders<'a> {
                 times: times.checked_add(1).ok_or(Refusal::TooOften { shard: number })?,
                 founder: founder.directory,
             }),
-            cause: Cause::Recovered,
+            cause,
             home: Some(founder.id),
             later: shard.later.clone(),
             ..Shard::new(number, shard.epoch.saturating_add(1), targets)
         };
-        let text = format!("recreating shard {number} empty on node {}: {reason}", founder.id);
         Ok(Step::new(cluster, &Record::Shard(next), text)?)
     }
 }

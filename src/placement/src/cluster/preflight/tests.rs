@@ -451,6 +451,29 @@ fn a_shard_that_has_lost_its_majority_is_created_anew() {
 }
 
 #[test]
+fn a_lost_shard_restarts_on_the_survivor_that_is_named_if_that_is_fit() {
+    let mut world = settled(3, &[""], 3);
+    world.voters.insert(RecordKey::Shard(5), [2, 101, 102].into());
+    world.leaderless_ms = LOST_AFTER_MS;
+    let ask = |world: &World, seen: &Observed, node| recover_from(&world.cluster, seen, &[(5, Some(node))], false);
+    let mut seen = world.observe();
+    seen.nodes.get_mut(&2).unwrap().clock_ok = false;
+    for node in [2, 9] {
+        assert_eq!(ask(&world, &seen, node), Err(Refusal::SurvivorUnfit { shard: 5, node }));
+    }
+    let steps = ask(&world, &world.observe(), 2);
+    carry_out(&mut world, steps);
+    let (shard, founder) = (
+        world.cluster.shard(5).unwrap(),
+        world.cluster.node(2).unwrap().directory,
+    );
+    assert_eq!(shard.recovery, Some(Recovery { times: 1, founder }));
+    assert!(shard.is_restoring() && shard.targets == [1, 2, 3]);
+    let again = form_again(&world.cluster, &world.observe(), shard);
+    assert_eq!(again, None, "only an operator gives up a survivor's data");
+}
+
+#[test]
 fn a_shard_whose_nodes_are_all_lost_is_created_on_another() {
     let mut world = settled(4, &[""], 1);
     let lost = 2;
