@@ -709,7 +709,7 @@ impl<'a> Course<'a> {
                 weather.duplicate_per_mille -= duplicate_per_mille;
             }),
             IncidentKind::Clock { node, by_ms } | IncidentKind::WrongBoot { node, by_ms } => {
-                sim.step_clock(*node, -by_ms)
+                sim.step_clock(*node, -by_ms);
             }
             IncidentKind::StuckCore { node, core } => sim.set_stuck(*node, *core, false),
             IncidentKind::Drift { node, .. } => sim.set_drift(*node, 0),

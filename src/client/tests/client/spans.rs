@@ -21,7 +21,7 @@ impl Subscriber for Spans {
     fn new_span(&self, span: &Attributes<'_>) -> Id {
         let mut fields = Vec::new();
         span.record(&mut |field: &tracing::field::Field, value: &dyn std::fmt::Debug| {
-            fields.push(format!("{field}={value:?}"))
+            fields.push(format!("{field}={value:?}"));
         });
         self.0.lock().unwrap().push(fields.join(" "));
         Id::from_u64(1)

@@ -58,7 +58,7 @@ impl Controller {
         match state.trust.get() {
             Trust::Trusted => {}
             Trust::AtLeast(version) if has_policy(&self.group.records.get(), version) => {
-                state.trust.set(Trust::Trusted)
+                state.trust.set(Trust::Trusted);
             }
             Trust::AtLeast(_) => return None,
             Trust::Unconfirmed => {

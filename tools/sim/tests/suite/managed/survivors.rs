@@ -61,7 +61,9 @@ fn recover_all(sim: &mut Sim, lanes: &[Lane]) -> usize {
 
 fn wait_for_recovery(sim: &mut Sim, lane: Lane) {
     eventually(sim, |sim| {
-        let is_done = !records(sim, lane).shards().any(|shard| shard.is_restoring());
+        let is_done = !records(sim, lane)
+            .shards()
+            .any(generation_node::records::records::Shard::is_restoring);
         is_done.then_some(())
     });
 }
@@ -162,7 +164,7 @@ fn a_second_survivor_is_kept_until_the_first_has_restarted_the_shard() {
             ask(sim, lanes[asker], Verb::Recover, &body);
             records(sim, lanes[asker])
                 .shards()
-                .all(|shard| shard.is_restoring())
+                .all(generation_node::records::records::Shard::is_restoring)
                 .then_some(())
         });
         sim.run_for(Duration::from_secs(3));
