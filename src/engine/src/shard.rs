@@ -3,6 +3,7 @@
 mod ahead;
 mod catalog;
 mod changes;
+mod closed_undo;
 mod collections;
 mod committed;
 mod effects;
@@ -29,8 +30,8 @@ mod unit;
 mod weights;
 
 use self::ahead::Ahead;
+use self::closed_undo::Name;
 use self::collections::{FREED_PER_ENTRY, Readers};
-use self::committed::Name;
 use self::long_units::{Hold, Long};
 use self::rules::{Delta, Rules};
 use self::undo::{Old, Stamp};

@@ -5,6 +5,7 @@
 pub mod config;
 pub mod directory;
 pub mod gossip_keys;
+mod log_queue;
 pub mod logging;
 pub mod policy_file;
 pub mod preflight;

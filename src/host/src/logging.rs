@@ -2,8 +2,6 @@
 //!
 //! A node's events pass through a bounded queue, because a write to standard error can block for as long as its reader wants.
 
-mod queue;
-
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal as _};
 use std::panic::PanicHookInfo;
@@ -15,16 +13,14 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
-use self::queue::{Queue, Urgency};
 use crate::config::{Log, LogFormat};
+use crate::log_queue::{QUEUE, Urgency};
 
 /// How long an exit or a panic waits for a reader that takes nothing.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The name of the thread that writes the queue.
 const WRITER_THREAD: &str = "log";
-
-static QUEUE: Queue = Queue::new();
 
 /// What openraft may say unless the rules name it: it tells of every vote and every call to a node that is away at the levels that are
 /// for people, once for each shard. What matters of that, the node says itself.
@@ -115,11 +111,6 @@ pub fn start_queued(log: &Log) -> Result<FilterHandle, String> {
 /// Waits until the queued lines are written. Returns `false` if the reader has taken nothing for five seconds.
 pub fn flush() -> bool {
     QUEUE.flush(FLUSH_TIMEOUT)
-}
-
-/// The number of lines that were dropped because the queue was full, or standard error refused them.
-pub fn dropped_lines() -> u64 {
-    QUEUE.dropped_lines()
 }
 
 fn install(log: &Log, filter: EnvFilter, writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) -> FilterHandle {

@@ -17,6 +17,7 @@ pub mod engine;
 pub mod floor;
 mod measurement;
 pub mod merge;
+mod part;
 pub mod peers;
 pub mod relay;
 pub mod report;

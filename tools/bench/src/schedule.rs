@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand_distr::{Distribution, Exp1};
 use serde::{Deserialize, Serialize};
 
-use crate::settings::Part;
+use crate::part::Part;
 
 /// How the gaps between arrivals are distributed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use generation_bench::workload::{SizeDistribution, WorkloadSpec};
+use generation_bench::workload::WorkloadSpec;
 use generation_client::Client;
 use generation_cluster_load::LoadError;
 use generation_cluster_load::client::connect_patiently;
@@ -41,17 +41,12 @@ impl Keyspace {
 
     /// The operations of a script's load.
     pub(crate) fn workload(&self, load: &Load) -> WorkloadSpec {
-        let default = WorkloadSpec::default();
-        let mix = format!("get={},put={}", load.reads, 100 - load.reads);
+        let plain = load.workload();
         WorkloadSpec {
-            mix: mix.parse().expect("invariant: the weights add up to 100"),
-            keys: load.keys,
-            distribution: load.distribution.clone(),
-            key_len: self.prefix.len() + default.key_len,
+            key_len: self.prefix.len() + plain.key_len,
             key_prefix: self.prefix.clone(),
             ttl_ms: self.ttl.map_or(0, |ttl| ttl.as_millis() as u64),
-            value_size: SizeDistribution::Fixed { bytes: load.value },
-            ..default
+            ..plain
         }
     }
 }

@@ -22,6 +22,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::ledger::{Ledger, Write};
 use crate::keyspace::Keyspace;
+use crate::requirement::ProbeTotals;
 use crate::script::Probe;
 
 /// Keys looked for at a time.
@@ -73,6 +74,15 @@ pub(crate) struct ShardProbes {
 }
 
 impl ShardProbes {
+    /// The figures of several shards together.
+    pub(crate) fn totals(shards: &[Self]) -> ProbeTotals {
+        ProbeTotals {
+            sent: shards.iter().map(|shard| shard.sent).sum(),
+            failed: shards.iter().flat_map(|shard| shard.failures.values()).sum(),
+            longest_ms: shards.iter().map(Self::longest_ms).fold(0.0, f64::max),
+        }
+    }
+
     /// The longest time without service, in milliseconds.
     pub(crate) fn longest_ms(&self) -> f64 {
         self.outages.iter().map(|outage| outage.lasted_ms).fold(0.0, f64::max)

@@ -115,7 +115,7 @@ impl From<Measured> for Report {
         let requirements = measured.script.requirements();
         let thresholds = requirements
             .iter()
-            .map(|requirement| requirement.check(measured.load.as_ref(), &measured.probes));
+            .map(|requirement| requirement.check(measured.load.as_ref(), ShardProbes::totals(&measured.probes)));
         Self {
             thresholds: thresholds.collect(),
             writes_with_failures: Writes::by(&measured.events, &measured.probes, true),

@@ -6,8 +6,6 @@ use generation_bench::result::{RunResult, ThresholdResult};
 use generation_bench::threshold::Threshold;
 use serde::{Deserialize, Serialize};
 
-use crate::probe::ShardProbes;
-
 /// The start of the thresholds on the probes.
 const PROBES: &str = "probes.";
 
@@ -35,6 +33,15 @@ enum Limit {
     FailedPercent(f64),
 }
 
+/// The figures of the probes of all shards.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ProbeTotals {
+    pub(crate) sent: u64,
+    pub(crate) failed: u64,
+    /// The longest time without service of any shard.
+    pub(crate) longest_ms: f64,
+}
+
 impl ProbeThreshold {
     fn parse(text: &str) -> Option<Self> {
         let text: String = text.split_whitespace().collect();
@@ -55,14 +62,14 @@ impl ProbeThreshold {
         })
     }
 
-    fn check(&self, probes: &[ShardProbes]) -> ThresholdResult {
-        let sent: u64 = probes.iter().map(|shard| shard.sent).sum();
-        let failed: u64 = probes.iter().flat_map(|shard| shard.failures.values()).sum();
+    fn check(&self, probes: ProbeTotals) -> ThresholdResult {
+        let ProbeTotals {
+            sent,
+            failed,
+            longest_ms,
+        } = probes;
         let (figure, limit, measured) = match self.limit {
-            Limit::Outage(limit) => {
-                let longest_ms = probes.iter().map(ShardProbes::longest_ms).fold(0.0, f64::max);
-                (longest_ms, limit.as_secs_f64() * 1e3, format!("{longest_ms:.0} ms"))
-            }
+            Limit::Outage(limit) => (longest_ms, limit.as_secs_f64() * 1e3, format!("{longest_ms:.0} ms")),
             Limit::FailedCount(limit) => (failed as f64, limit as f64, failed.to_string()),
             Limit::FailedPercent(limit) => {
                 let percent = failed as f64 * 100.0 / sent.max(1) as f64;
@@ -96,7 +103,7 @@ impl Requirement {
             .collect()
     }
 
-    pub(crate) fn check(&self, load: Option<&RunResult>, probes: &[ShardProbes]) -> ThresholdResult {
+    pub(crate) fn check(&self, load: Option<&RunResult>, probes: ProbeTotals) -> ThresholdResult {
         match (self, load) {
             (Self::Probes(threshold), _) => threshold.check(probes),
             (Self::Load(threshold), Some(load)) => threshold.check(load),
@@ -136,8 +143,8 @@ impl From<Requirement> for String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::probe::Outage;
     use crate::probe::ledger::Ledger;
+    use crate::probe::{Outage, ShardProbes};
 
     #[test]
     fn probes_are_judged_over_all_shards_and_a_missing_load_meets_nothing() {
@@ -161,7 +168,7 @@ mod tests {
             ("failed<=100%", false),
         ] {
             let requirement = Requirement::try_from(text.to_owned()).unwrap();
-            assert_eq!(requirement.check(None, &probes).met, met, "{text}");
+            assert_eq!(requirement.check(None, ShardProbes::totals(&probes)).met, met, "{text}");
         }
     }
 }

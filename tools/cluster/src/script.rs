@@ -2,13 +2,12 @@
 //!
 //! Whatever cannot work is refused before anything is started, with the key or the event that says it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use generation_bench::workload::KeyDistribution;
+use generation_bench::workload::{KeyDistribution, SizeDistribution, WorkloadSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::keyspace::Keyspace;
 use crate::requirement::Requirement;
 
 /// The documented defaults.
@@ -218,6 +217,20 @@ pub(crate) struct Load {
     pub(crate) value: u32,
     /// Whether every key is written before the load begins.
     pub(crate) fill: bool,
+}
+
+impl Load {
+    /// Its operations, on keys without a prefix or an expiry.
+    pub(crate) fn workload(&self) -> WorkloadSpec {
+        let mix = format!("get={},put={}", self.reads, 100 - self.reads);
+        WorkloadSpec {
+            mix: mix.parse().expect("invariant: the weights add up to 100"),
+            keys: self.keys,
+            distribution: self.distribution.clone(),
+            value_size: SizeDistribution::Fixed { bytes: self.value },
+            ..WorkloadSpec::default()
+        }
+    }
 }
 
 /// The probes.
@@ -535,7 +548,7 @@ impl Script {
                 "a scaling test is judged by scale.p99; remove the thresholds".into(),
             );
         }
-        let workload = Keyspace::whole(PathBuf::new()).workload(&self.load);
+        let workload = self.load.workload();
         for requirement in self.require.iter().flatten() {
             let Requirement::Load(threshold) = requirement else {
                 continue;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use super::Shard;
-use super::committed::ClosedUndo;
+use super::closed_undo::ClosedUndo;
 use super::long_units::Long;
 use super::undo::Undo;
 use crate::arena::Ref;

@@ -173,7 +173,7 @@ impl Config {
             key_bytes: self.idempotency_bytes() / u64::from(self.shards.max(1)),
             memory_bound: self.memory_bound(cores),
             process_times: Some(process::clock()),
-            dropped_log_lines: Some(crate::logging::dropped_lines),
+            dropped_log_lines: Some(|| crate::log_queue::QUEUE.dropped_lines()),
             ..NodeLimits::default()
         }
     }

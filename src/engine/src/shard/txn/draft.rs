@@ -15,7 +15,8 @@ use crate::collection::pages::{FLAT_BYTES, Pages, Text, put_patch};
 use crate::command::Victim;
 use crate::config::{MAX_STRING_BYTES, MAX_VALUE_BYTES};
 use crate::mutants::{Mutant, active};
-use crate::shard::committed::{Committed, Name};
+use crate::shard::closed_undo::Name;
+use crate::shard::committed::Committed;
 use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
 use crate::version::Version;
 

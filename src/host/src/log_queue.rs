@@ -8,12 +8,15 @@ use std::io::Write;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+/// The queue of this process.
+pub(crate) static QUEUE: Queue = Queue::new();
+
 /// The capacity that the buffers keep between two writes.
 const KEPT_BYTES: usize = 16 << 10;
 
 /// How much of the queue a line may use. More urgent lines have room that the others cannot take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Urgency {
+pub(crate) enum Urgency {
     Ordinary,
     Error,
     /// The reason for the end of a thread or of the process.
@@ -42,14 +45,14 @@ struct State {
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(crate) struct Queue {
     state: Mutex<State>,
     added: Condvar,
     written: Condvar,
 }
 
 impl Queue {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             state: Mutex::new(State {
                 waiting: Vec::new(),
@@ -67,7 +70,7 @@ impl Queue {
     }
 
     /// Adds a line, or drops it if there is no room.
-    pub(super) fn push(&self, line: &[u8], urgency: Urgency) {
+    pub(crate) fn push(&self, line: &[u8], urgency: Urgency) {
         let mut state = self.lock();
         if (state.added_bytes - state.written_bytes) as usize + line.len() > urgency.limit_bytes() {
             state.dropped_lines += 1;
@@ -82,12 +85,12 @@ impl Queue {
         }
     }
 
-    pub(super) fn dropped_lines(&self) -> u64 {
+    pub(crate) fn dropped_lines(&self) -> u64 {
         self.lock().dropped_lines
     }
 
     /// Waits until the lines that were added so far are written. Gives up, and returns `false`, when nothing is written for `timeout`.
-    pub(super) fn flush(&self, timeout: Duration) -> bool {
+    pub(crate) fn flush(&self, timeout: Duration) -> bool {
         let mut state = self.lock();
         let goal = state.added_bytes;
         while state.written_bytes < goal {
@@ -104,7 +107,7 @@ impl Queue {
     }
 
     /// Waits for lines, and writes all that there are. `batch` is its buffer. Returns whether the output has accepted the last.
-    pub(super) fn write_batch(&self, batch: &mut Vec<u8>, output: &mut impl Write) -> bool {
+    pub(crate) fn write_batch(&self, batch: &mut Vec<u8>, output: &mut impl Write) -> bool {
         let waited = self.added.wait_while(self.lock(), |state| state.waiting.is_empty());
         std::mem::swap(batch, &mut waited.unwrap_or_else(PoisonError::into_inner).waiting);
         let mut has_failed = false;
