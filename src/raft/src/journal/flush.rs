@@ -165,7 +165,7 @@ fn next(journal: &Journal, has_elapsed: bool) -> Next {
         if let Some(segment) = journal.take_surplus(state) {
             return Next::Shrink(segment);
         }
-        if state.in_flight >= state.sync_queue.frames_allowed() {
+        if !has_room_in_flight(state) {
             return Next::Wait(None);
         }
         if state.queue.is_empty() {
@@ -187,6 +187,13 @@ fn next(journal: &Journal, has_elapsed: bool) -> Next {
             Next::Stop
         }
     }
+}
+
+/// Whether another frame may be written. Only commands are worth batching, so a vote does not wait because syncs queue.
+fn has_room_in_flight(state: &State) -> bool {
+    let is_urgent = |queued: &Queued| !is_commands(&queued.record.as_record());
+    state.in_flight < state.sync_queue.frames_allowed()
+        || (state.in_flight < IN_FLIGHT && state.queue.iter().any(is_urgent))
 }
 
 /// Builds the next frame, or the head of the next segment where the open one has no room. `Ok(None)`: there is no file.

@@ -165,6 +165,8 @@ fn a_read_on_the_lease_sees_no_older_state_than_the_block_before_it() {
         connection.send(&mut cluster.sim, command);
     }
     cluster.sim.run_for(2 * MS);
+    // The write is committed while the reply to the block's round is still on its way.
+    cluster.sim.heal();
     overwrite(&mut cluster, [leader; 2]);
     let [.., block, read] = [(); 4].map(|()| cluster.sim.until(|sim| connection.reply(sim)));
     let new = || Resp::BulkString("new".into());
