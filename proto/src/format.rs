@@ -30,8 +30,11 @@ pub const PAGES: u8 = 8;
 /// Format 9, which adds leases.
 pub const LEASES: u8 = 9;
 
+/// Format 10, which adds what caches need.
+pub const CACHES: u8 = 10;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = LEASES;
+pub const NEWEST: u8 = CACHES;
 
 /// Something that a node may write or send only once all nodes understand it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,6 +153,12 @@ pub enum Feature {
     NativeCommands,
     /// `MOVE` between two shards, recorded in both until it is complete.
     RecordedMoves,
+    /// Clusters that are declared to be caches.
+    CacheClusters,
+    /// The peer messages that fetch the whole eviction order in pages.
+    PagedEvictionOrders,
+    /// The peer messages and log entries by which followers report all their uses of keys.
+    UseReports,
 }
 
 impl Feature {
@@ -209,6 +218,7 @@ impl Feature {
             | Self::NativeCommands
             | Self::RecordedMoves
             | Self::LinkReports => LEASES,
+            Self::CacheClusters | Self::PagedEvictionOrders | Self::UseReports => CACHES,
         }
     }
 }
