@@ -57,11 +57,12 @@ struct Bucket {
 impl Throttle {
     /// Limits the journal, which has written `written_bytes` so far, to `rate` bytes a second. `None` lifts the limit.
     pub(super) fn set_rate(&mut self, now: Instant, written_bytes: u64, rate: Option<f64>) {
-        self.debt(now, written_bytes);
+        let debt = self.debt(now, written_bytes);
         let debt_bytes = self.bucket.as_ref().map_or(0.0, |bucket| bucket.debt_bytes);
-        self.bucket = rate.map(|rate| Bucket {
-            rate: rate.max(MIN_RATE),
-            debt_bytes,
+        self.bucket = rate.map(|rate| rate.max(MIN_RATE)).map(|rate| Bucket {
+            rate,
+            // A rate falls because of the bytes that were written, so they must not also take longer to repay.
+            debt_bytes: debt_bytes.min(rate * debt.as_secs_f64()),
             at: now,
             written_bytes,
         });
@@ -160,6 +161,15 @@ mod tests {
         throttle.set_rate(now + 9_000 * MS, 1 << 30, None);
         assert_eq!(throttle.debt(now + 9_999 * MS, 1 << 31), Duration::ZERO);
         assert_eq!(throttle.total(), 375 * MS);
+    }
+
+    #[test]
+    fn a_falling_rate_does_not_turn_a_small_debt_into_a_refusal() {
+        let (mut throttle, now) = (Throttle::default(), Bench::new().ambient().now());
+        throttle.set_rate(now, 0, Some(1e6));
+        throttle.set_rate(now, 250_000, Some(1e5));
+        assert_eq!(throttle.debt(now, 250_000), 250 * MS);
+        assert_eq!(throttle.debt(now, 275_000), 500 * MS);
     }
 
     #[test]
