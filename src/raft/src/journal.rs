@@ -553,9 +553,9 @@ impl Journal {
         self.0.state.borrow().sync_times
     }
 
-    /// The median time that recent writes took to become durable; zero if there were too few.
-    pub(crate) fn write_time(&self, now: Instant) -> Duration {
-        self.0.state.borrow().write_times.median(now)
+    /// The median time that recent writes took to become durable, less the core's own delay; zero if there were too few.
+    pub(crate) fn write_time(&self, now: Instant, core_delay: Duration) -> Duration {
+        self.0.state.borrow_mut().write_times.median(now, core_delay)
     }
 
     /// The sequence of the next frame to become durable, if that waits for the disk.

@@ -411,14 +411,14 @@ impl Shards {
             .any(|(_, replica)| replica.machine().failed_at() > grown_at)
     }
 
-    /// The present state of the disk.
-    pub fn sample_disk(&self, now: Instant) -> DiskSample {
+    /// The present state of the disk. The core's own work may have added `core_delay` to the time of each recent write.
+    pub fn sample_disk(&self, now: Instant, core_delay: Duration) -> DiskSample {
         let journal = &self.0.journal;
         DiskSample {
             has_failed: journal.failure().is_some(),
             is_full: self.is_full() || journal.cannot_grow(),
             awaited: journal.awaited(),
-            write_time: journal.write_time(now),
+            write_time: journal.write_time(now, core_delay),
         }
     }
 

@@ -49,14 +49,11 @@ impl Yielding {
     /// Samples this core's disks and the other cores, and on core 0 assesses the nodes. Call it periodically.
     pub(super) fn tick(&mut self, service: &mut Service, now: Instant, is_stopping: bool) {
         let [of_shards, of_controller] = &mut self.watches;
-        let mut sample = self.context.shards.sample_disk(now);
         // A write is submitted and its end is seen between turns, so an overloaded core would take its own work for the disk's.
-        sample.write_time = sample
-            .write_time
-            .saturating_sub(3 * self.context.beat.longest_turn(now));
-        let mut state = of_shards.observe(now, sample);
+        let core_delay = 3 * self.context.beat.longest_turn(now);
+        let mut state = of_shards.observe(now, self.context.shards.sample_disk(now, core_delay));
         if let Some(controller) = &self.context.controller {
-            let sample = controller.group.shards.sample_disk(now);
+            let sample = controller.group.shards.sample_disk(now, core_delay);
             state.fault = state.fault.max(of_controller.observe(now, sample).fault);
         }
         if std::mem::replace(&mut self.reported, state) != state {
