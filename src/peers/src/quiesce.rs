@@ -16,8 +16,8 @@
 //! follower tells the leader ([`QuiesceVerb::Wake`]), for a follower alone would only wait for a heartbeat and then disturb
 //! everybody with an election; the leader's heartbeats wake the rest. A change of any replica's node starts the clock of every
 //! replica too: a follower whose leader's node is gone must elect another, and the leader must reach a follower that came back
-//! with a running clock. Of the followers left behind by a leader one is told to campaign at once, so that they do not
-//! compete: the first that lives in an order that differs from shard to shard.
+//! with a running clock. A follower also tells the leader then, which may not have seen the change. Of the followers left behind by
+//! a leader one is told to campaign at once, so that they do not compete: the first that lives in an order that differs from shard to shard.
 //!
 //! Raft's safety does not rest on any of this: clocks only decide when elections and heartbeats happen. What rests on it is that
 //! a shard without a leader gets one, hence the rule: whatever is not certain starts the clock.
@@ -244,9 +244,13 @@ impl Quiescence {
         match self.state {
             State::Active => {}
             State::Proposed { .. } => self.state = State::Active,
-            State::Still { leader, .. } => {
+            State::Still { leader, term } => {
                 self.state = State::Active;
                 act(Action::StartClock);
+                // The leader may not see the change, as when only the link between two followers has failed.
+                if leader != node && leader != self.node {
+                    wake(leader, term, act);
+                }
                 let orphaned = leader == node && change != Liveness::Up;
                 if orphaned && first_in_line(self.shard, leader, order) == Some(self.node) {
                     act(Action::Campaign);

@@ -12,6 +12,8 @@
 //!   entries, so that no other can be elected.
 //! - A core that was stalled grants no pre-vote until it has had time to hear from its leaders. Otherwise a stall of a machine that several
 //!   nodes share would depose healthy leaders, and leave their writes in doubt.
+//! - A quiesced replica that is asked for a pre-vote first gives a leader on a live node the time to resume. Otherwise one follower that
+//!   is mistaken about that node would depose the leader.
 //! - When a replica ends on a live node, or its core is stuck, the others are woken, because nothing else would make them hold an election.
 //!
 //! Not here: liveness, the protocol itself, and the course of a campaign ([`Replica::campaign`]).
@@ -27,10 +29,10 @@ use generation_peers::quiesce::{Action, Follower, Local, Quiescence, first_in_li
 use generation_peers::{Kind, Liveness, PeerId, Peers};
 use generation_proto::peer::{Quiesce, QuiesceVerb};
 use generation_raft::replica::Replica;
-use generation_raft::runtime::Runtime;
+use generation_raft::runtime::{CoreInstant, Runtime};
 use generation_raft::shards::Shards;
 use generation_raft::transport::Transport;
-use openraft_rt::AsyncRuntime as _;
+use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 /// Idle time after which a leader proposes to quiesce.
 const IDLE: Duration = Duration::from_secs(1);
@@ -51,6 +53,8 @@ struct Still {
     last_asked: Instant,
     /// When it was last seen quiesced.
     stood: Instant,
+    /// Until when it refuses pre-votes, if one has woken it or it has woken as the leader.
+    awaits_leader_until: Option<Instant>,
     /// Counts wake-ups, so that a task of an earlier one can tell that it is obsolete.
     starts: Rc<Cell<u64>>,
 }
@@ -144,6 +148,9 @@ impl Quiescer {
             let mut actions = Vec::new();
             self.with(shard, now, |still| {
                 let was_still = still.quiescence.is_still();
+                if leader == Some(node) {
+                    still.awaits_leader_until = None;
+                }
                 let act = &mut |action| actions.push(action);
                 still.quiescence.on_liveness(node, change, &order, act);
                 if !was_still
@@ -154,6 +161,10 @@ impl Quiescer {
                     act(Action::Campaign);
                 }
             });
+            if leader == Some(node) && change == Liveness::Up {
+                // If the node was suspected wrongly, its leader is still quiesced, and this replica is not.
+                self.wake_elsewhere(shard, std::iter::once(node), replica.term());
+            }
             if leader == Some(node) && change == Liveness::Down && self.peers.has_exited(node) {
                 if !self.shards.legacy_leases().may_exist() {
                     let ending = replica.clone();
@@ -205,8 +216,33 @@ impl Quiescer {
         }
     }
 
+    /// Whether the pre-vote of a candidate on `node` is refused, because this core cannot yet tell that the shard's leader is silent.
+    pub(crate) fn refuses_pre_vote(&self, node: u64, shard: u16, now: Instant) -> bool {
+        self.is_recovering(now) || self.awaits_leader(node, shard, now)
+    }
+
+    /// Whether a replica was quiesced until a moment ago, under a leader on a live node. It wakes that leader.
+    fn awaits_leader(&self, candidate: u64, shard: u16, now: Instant) -> bool {
+        let leader = self.shards.replica(shard).and_then(|replica| replica.leader());
+        let is_live = |node| node != candidate && (node == self.node || self.transport.is_alive(node));
+        if !leader.is_some_and(|leader| is_live(leader.place.node)) {
+            return false;
+        }
+        let mut until = None;
+        self.with(shard, now, |still| {
+            if still.quiescence.is_still() {
+                still.awaits_leader_until = Some(now + self.election_max);
+            }
+            until = still.awaits_leader_until.filter(|until| now < *until);
+        });
+        if until.is_some() {
+            self.active(shard, now);
+        }
+        until.is_some()
+    }
+
     /// Whether this core has just come out of a stall, so that the silence of its leaders says nothing about them.
-    pub(crate) fn is_recovering(&self, now: Instant) -> bool {
+    fn is_recovering(&self, now: Instant) -> bool {
         self.note_running(now);
         self.recovers_until.get().is_some_and(|until| now < until)
     }
@@ -278,6 +314,7 @@ impl Quiescer {
             last_words: 0,
             last_asked: now,
             stood: now,
+            awaits_leader_until: None,
             starts: Rc::default(),
         };
         work(stills.insert(shard, still));
@@ -343,6 +380,8 @@ impl Quiescer {
         if replica.leads() {
             // It may have been elected while its elections were disabled, after the task that would enable them became obsolete.
             replica.allow_elections(self.may_lead.get());
+            // Its own lease has lapsed too, until its next heartbeat is answered.
+            still.awaits_leader_until = Some(CoreInstant::now().get() + self.election_max);
         } else {
             replica.allow_elections(false);
             let (replica, wait) = (replica.clone(), self.election_max);

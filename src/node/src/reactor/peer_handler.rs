@@ -308,7 +308,7 @@ impl Handler for PeerHandler {
                 }
             }
             // Dropping the request grants nothing, and the candidate asks again.
-            (Some(Kind::PreVote), _) if self.quiescer.is_recovering(self.env.now()) => {}
+            (Some(Kind::PreVote), _) if self.quiescer.refuses_pre_vote(from.node, shard, self.env.now()) => {}
             (_, CONTROLLER) => {
                 let (payload, answer) = request.into_answer();
                 self.request_to_controller(from.node, code, payload, answer);

@@ -254,7 +254,12 @@ fn one_follower_campaigns_when_the_leaders_node_goes() {
     ] {
         let mut replica = still_follower(2, now);
         let acts = acts(|mut act| replica.on_liveness(node, change, &[1, 2], &mut act));
-        assert_eq!(acts, [Action::StartClock]);
+        let mut expected = vec![Action::StartClock];
+        if node == 3 {
+            // The leader may not see that change.
+            expected.push(Action::Send(1, wake()));
+        }
+        assert_eq!(acts, expected);
     }
     let mut leader = still_leader(now);
     assert_eq!(

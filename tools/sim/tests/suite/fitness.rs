@@ -353,6 +353,22 @@ fn one_node_alone_does_not_find_a_leader_down_early() {
 }
 
 #[test]
+fn a_node_that_wrongly_suspects_another_deposes_no_leader_of_an_idle_shard() {
+    for (one, other) in [(0, 1), (1, 2), (2, 0), (1, 0)] {
+        let mut cluster = cluster(8);
+        cluster.pass(3);
+        let before = cluster.terms();
+        lose(&mut cluster, &[(other, one)], 1_000);
+        cluster
+            .sim
+            .until(|sim| (!sim.peers(one, 0).is_alive(other as u64 + 1)).then_some(()));
+        lose(&mut cluster, &[], 0);
+        cluster.pass(2);
+        assert_eq!(cluster.terms(), before, "{one} and {other}");
+    }
+}
+
+#[test]
 fn a_flapping_node_gets_its_leaderships_back_only_after_it_has_stayed_up() {
     guards_against(Mutant::FlapsForgotten, || {
         let mut cluster = cluster(9);
