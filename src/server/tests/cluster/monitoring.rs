@@ -151,6 +151,8 @@ fn a_cluster_is_observed() {
     let collector = Collector::start();
     let settings = format!("slow_request = \"40ms\"\notlp_endpoint = \"{}\"", collector.url());
     let mut nodes = Monitored::start(3, &["--cores", "2"], &settings);
+    // A read on a lease has no quorum to trace or to wait for.
+    assert!(nodes.run(&["database", "set", "0", "--lease", "off"]).status.success());
     requests_are_counted_once(&nodes);
     keys_are_ranked(&nodes);
     only_administrators_see_keys(&nodes);
