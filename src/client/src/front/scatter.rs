@@ -604,12 +604,18 @@ impl ReplyReader {
         if result.status == Status::NoQuorum.code() {
             self.inner.refresh_soon(Reason::Leader, None);
         }
+        // The results of a batch carry no messages.
+        let message = if result.status == Status::ValueTooLarge.code() && !self.opcode.is_write() {
+            "the value is longer than the reply to a batch may be: read this key with `get`"
+        } else {
+            ""
+        };
         Refusal {
             status: result.status,
             shard: result.shard,
             version: result.version,
             peer: answer.peer(),
-            message: "",
+            message,
             retry_after: None,
             age: None,
             is_write: self.opcode.is_write(),

@@ -44,6 +44,8 @@ async fn get_and_put_carry_long_values_with_every_option() {
     let swapped = client.put("k", &second).keep_ttl().swap().await.unwrap();
     assert!(swapped.previous.unwrap() == first && swapped.previous_version == written);
     check(&second, swapped.write.version(), Some(true)).await;
+    let refused = client.multi_get(["k"]).await.remove(0).unwrap_err().to_string();
+    assert!(refused.contains("read this key with `get`"), "{refused}");
 
     let cache = cache_of(&client);
     for value in [&first, "a second load"] {
