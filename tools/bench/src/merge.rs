@@ -65,7 +65,11 @@ fn add_intervals(all: &mut Vec<IntervalResult>, part: Vec<IntervalResult>) {
         match all.binary_search_by(|other| position(other).total_cmp(&position(&interval))) {
             Ok(index) => {
                 let same = &mut all[index];
-                same.rate_per_s += interval.rate_per_s;
+                // The generators may have ended at different times within their last interval.
+                let length_s = same.length_s.max(interval.length_s);
+                same.rate_per_s =
+                    (same.rate_per_s * same.length_s + interval.rate_per_s * interval.length_s) / length_s;
+                same.length_s = length_s;
                 same.failed += interval.failed;
                 same.hits += interval.hits;
                 same.misses += interval.misses;
@@ -76,8 +80,9 @@ fn add_intervals(all: &mut Vec<IntervalResult>, part: Vec<IntervalResult>) {
     }
 }
 
+/// Its start in whole microseconds.
 fn position(interval: &IntervalResult) -> f64 {
-    (interval.start_s / interval.length_s).round()
+    (interval.start_s * 1e6).round()
 }
 
 #[cfg(test)]

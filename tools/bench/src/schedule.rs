@@ -158,10 +158,9 @@ impl Lateness {
     pub fn verdict(&self, limit: &LatenessLimit) -> Option<String> {
         (self.late_share() > limit.max_share).then(|| {
             format!(
-                "the generator fell behind: {:.2} % of {} sends were more than {:.1} ms late (at most {:.2} % allowed, \
+                "the generator fell behind: {:.2} % of its sends were more than {:.1} ms late (at most {:.2} % allowed, \
                  worst {:.1} ms); lower the rate, add --threads, or give the client a dedicated core",
                 self.late_share() * 100.0,
-                self.sends,
                 limit.late_after_ns as f64 / 1e6,
                 limit.max_share * 100.0,
                 self.max_ns as f64 / 1e6,

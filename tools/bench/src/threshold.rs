@@ -32,7 +32,7 @@ pub struct Threshold {
 }
 
 impl std::str::FromStr for Threshold {
-    type Err = &'static str;
+    type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const FORM: &str = "expected a threshold in quotes, such as 'p99<=5ms', 'get.max<1s', 'failed<=0.1%', 'rate>=9000' or 'hits>=90%'";
@@ -43,7 +43,7 @@ impl std::str::FromStr for Threshold {
             text.parse()
                 .ok()
                 .filter(|number| (0.0..=max).contains(number))
-                .ok_or(FORM)
+                .ok_or_else(|| format!("`{text}` is not a valid number here: {FORM}"))
         };
         let name = name.to_lowercase();
         let kind = Failure::ALL.into_iter().find(|kind| kind.name() == name);
@@ -58,12 +58,13 @@ impl std::str::FromStr for Threshold {
                     .strip_suffix("max")
                     .map(|before| (before, "100"))
                     .or_else(|| name.rsplit_once('p'));
-                let (before, percentile) = split.ok_or(FORM)?;
+                let unknown = || format!("there is no figure `{name}` with a limit like `{limit}`: {FORM}");
+                let (before, percentile) = split.ok_or_else(unknown)?;
                 let operation = match before {
                     "" => None,
-                    _ => Some(before.strip_suffix('.').ok_or(FORM)?.to_owned()),
+                    _ => Some(before.strip_suffix('.').ok_or_else(unknown)?.to_owned()),
                 };
-                let quantile = number(percentile, 100.0)? / 100.0;
+                let quantile = number(percentile, 100.0).map_err(|_| unknown())? / 100.0;
                 let limit = humantime::parse_duration(limit).map_err(|_| "expected a time with a unit, such as 5ms")?;
                 (Figure::Latency { operation, quantile }, limit.as_nanos() as f64 / 1e3)
             }
@@ -73,9 +74,9 @@ impl std::str::FromStr for Threshold {
             _ => (Ordering::Less, '<'),
         };
         if !text.contains(sign) {
-            return Err(
-                "a threshold says what must hold: use < or <= for latency and failed, and > or >= for rate and hits",
-            );
+            let message =
+                "a threshold says what must hold: use < or <= for latency and failed, and > or >= for rate and hits";
+            return Err(message.to_owned());
         }
         Ok(Self {
             inclusive: rest.starts_with('='),
@@ -214,6 +215,13 @@ mod tests {
             "<",
         ] {
             assert!(text.parse::<Threshold>().is_err(), "{text}");
+        }
+        for (text, word) in [
+            ("faild<1%", "`faild`"),
+            ("put.p9x<1s", "`put.p9x`"),
+            ("rate>many", "`many`"),
+        ] {
+            assert!(text.parse::<Threshold>().unwrap_err().contains(word), "{text}");
         }
     }
 }

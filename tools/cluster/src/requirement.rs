@@ -123,7 +123,7 @@ impl TryFrom<String> for Requirement {
         let parsed = if text.trim_start().starts_with(PROBES) {
             ProbeThreshold::parse(&text)
                 .map(Self::Probes)
-                .ok_or("expected a threshold such as 'probes.outage<=2s' or 'probes.failed<=1%'")
+                .ok_or_else(|| "expected a threshold such as 'probes.outage<=2s' or 'probes.failed<=1%'".to_owned())
         } else {
             text.parse().map(Self::Load)
         };

@@ -238,7 +238,7 @@ impl<'a> Generator<'a> {
             self.unfinished += 1;
             self.record(&operation, now_ns, Outcome::Failed(failure));
         }
-        self.recorder.end_interval(self.next_interval);
+        self.recorder.end_interval(self.next_interval, true);
         // Ends the recorder, and with it the channel: the monitor waits for that.
         let (classes, counters) = self.recorder.finish();
         ThreadResult {
@@ -657,7 +657,7 @@ impl<'a> Generator<'a> {
                 let interval_ns = duration_ns(self.settings.interval).max(1);
                 let index = (now_ns - self.measured_ns.0) / interval_ns;
                 while self.next_interval < index {
-                    self.recorder.end_interval(self.next_interval);
+                    self.recorder.end_interval(self.next_interval, false);
                     self.next_interval += 1;
                 }
             }

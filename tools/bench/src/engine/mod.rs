@@ -206,13 +206,15 @@ impl Timeline {
             let Interval {
                 thread,
                 index,
+                is_last,
                 mut latency,
                 counters,
             } = interval;
             let (seen, merged, total) = self.open.entry(index).or_default();
             merged.merge(&latency);
             total.merge(&counters);
-            *seen += 1;
+            // An interval that a thread has not seen to its end stays open, and is not reported as progress.
+            *seen += usize::from(!is_last);
             latency.reset();
             // A thread that has ended needs no histogram any more.
             let _ = returns[thread].send(latency);
@@ -245,6 +247,19 @@ impl Timeline {
         };
         self.done.push(result);
         progress
+    }
+
+    /// The intervals of a run that was measured for `measured_s`. The one in which it ended gets its true length and rate, unless that
+    /// part is so short that the replies which were awaited after the end would decide the rate.
+    fn finish(mut self, measured_s: f64) -> Vec<IntervalResult> {
+        for interval in &mut self.done {
+            let length_s = measured_s - interval.start_s;
+            if (self.interval_s / 10.0..self.interval_s).contains(&length_s) {
+                interval.rate_per_s *= interval.length_s / length_s;
+                interval.length_s = length_s;
+            }
+        }
+        self.done
     }
 }
 
@@ -352,8 +367,32 @@ fn merge(
         } else {
             0.0
         },
-        intervals: timeline.done,
+        intervals: timeline.finish(measured_s),
         ended,
         ..RunResult::empty(target, spec, settings)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_interval_in_which_a_run_ends_has_its_true_length_and_rate() {
+        let intervals = |measured_s, completed: [u64; 2]| {
+            let mut timeline = Timeline::new(&RunSettings {
+                interval: std::time::Duration::from_secs(1),
+                ..RunSettings::default()
+            });
+            for (index, completed) in (0..).zip(completed) {
+                let mut counters = Counters::default();
+                counters.completed += completed;
+                timeline.close(index, &Distribution::default(), &counters);
+            }
+            let intervals = timeline.finish(measured_s).into_iter();
+            Vec::from_iter(intervals.map(|interval| (interval.length_s, interval.rate_per_s)))
+        };
+        assert_eq!(intervals(1.25, [1_000, 250]), [(1.0, 1_000.0), (0.25, 1_000.0)]);
+        assert_eq!(intervals(1.001, [1_000, 64]), [(1.0, 1_000.0), (1.0, 64.0)]);
     }
 }

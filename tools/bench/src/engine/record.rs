@@ -40,6 +40,8 @@ pub(super) struct Interval {
     pub thread: usize,
     /// Position in the run, from 0.
     pub index: u64,
+    /// The thread ended within it, so it is shorter than the others.
+    pub is_last: bool,
     /// Latency of the operations that ended in it, in nanoseconds.
     pub latency: Distribution,
     /// What ended in it.
@@ -139,7 +141,7 @@ impl Recorder {
     }
 
     /// Ends the interval `index` and hands it over.
-    pub(super) fn end_interval(&mut self, index: u64) {
+    pub(super) fn end_interval(&mut self, index: u64, is_last: bool) {
         self.settle();
         let fresh = self.returned.try_recv().unwrap_or_default();
         let latency = std::mem::replace(&mut self.interval, fresh);
@@ -148,6 +150,7 @@ impl Recorder {
         let _ = self.outlet.send(Interval {
             thread: self.thread,
             index,
+            is_last,
             latency,
             counters,
         });
@@ -178,7 +181,7 @@ mod tests {
         recorder.record(Class::Get.into(), 2_000, 900, Outcome::Miss);
         recorder.record(Class::Put.into(), 2_000, 900, Outcome::Failed(Failure::Unanswered));
         recorder.record(Class::Put.into(), 1, 1, Outcome::Failed(Failure::Busy));
-        recorder.end_interval(0);
+        recorder.end_interval(0, false);
         recorder.record(Class::Put.into(), 5_000, 4_000, Outcome::Stored);
         let (classes, counters) = recorder.finish();
         let get = &classes[&Class::Get.into()];

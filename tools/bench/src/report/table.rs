@@ -185,11 +185,12 @@ pub fn run(result: &RunResult) -> String {
     if result.conflicts > 0 {
         let _ = writeln!(text, "{} conditions did not hold", result.conflicts);
     }
-    if open && result.lateness.held > 0 {
+    // Operations that were never sent are among the failures.
+    let delayed = result.lateness.held.saturating_sub(result.unsent);
+    if open && delayed > 0 {
         let _ = writeln!(
             text,
-            "{} sends were delayed by the limit on operations in flight; the latency includes that delay",
-            result.lateness.held
+            "{delayed} sends were delayed by the limit on operations in flight; the latency includes that delay"
         );
     }
     for event in &result.events {
