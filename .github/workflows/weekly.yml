@@ -1,0 +1,68 @@
+# Runs what takes too long for every change, and checks the dependencies. docs/testing.md#continuous-integration describes it.
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  long:
+    name: ${{ matrix.stages }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        stages: [links, hosts, memory, miri, mutants, packages, upgrade, deb, counts, soak, sim, fuzz faults, test http redis apps]
+    # The stages install Debian's packages as root, and use io_uring, namespaces and mounts.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size 4g --ulimit memlock=-1
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          # The stage upgrade builds the earlier releases.
+          fetch-depth: 0
+      - name: Let root use the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/libraries/go/go.mod
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup toolchain install nightly --profile minimal --component miri,rust-src
+        if: matrix.stages == 'miri'
+      - run: tests/run --long ${{ matrix.stages }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ strategy.job-index }}
+          path: target/tests-run/*.log
+        if: failure()
+
+  dependencies:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: checks
+          create-args: cargo-deny=0.19
+          init-shell: none
+      - run: micromamba run --name checks cargo deny --all-features check --config .config/deny.toml advisories licenses sources
