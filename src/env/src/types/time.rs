@@ -230,7 +230,7 @@ impl NodeClock {
             tracing::warn!(
                 step_ms,
                 hold_ms = HOLD_MS,
-                "the wall clock jumped, or differs from the cluster's time; expiry follows elapsed time until a majority of \
+                "the wall clock jumped, or is off the cluster's time; expiry follows elapsed time until a majority of \
                  the nodes has agreed with the new time for the hold period. Check the time service if this was not intended"
             );
         }
