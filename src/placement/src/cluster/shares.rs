@@ -8,7 +8,7 @@
 //! in integers.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 /// What a node holds, and what it should in proportion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,43 +61,62 @@ pub(super) struct Move {
     pub(super) to: u64,
 }
 
+/// The nodes that a search has reached, each with the move that leads to it, unless it is a giver.
+#[derive(Debug, Default)]
+pub(super) struct Reached(BTreeMap<u64, Option<Move>>);
+
+impl Reached {
+    pub(super) fn contains(&self, node: u64) -> bool {
+        self.0.contains_key(&node)
+    }
+}
+
 /// The shortest path that makes `shares` fairer, from the node that has most too much; its last move first, so that no node holds
 /// more than before at any time but the one at the end.
 ///
-/// Only `takers` are given anything; `moves` lists where things of a node can go, at most one move for each of them.
-pub(super) fn fairer(shares: &Shares, takers: &[u64], mut moves: impl FnMut(u64) -> Vec<Move>) -> Option<Vec<Move>> {
+/// Only `takers` are given anything. `moves` lists where things of a node can go, with at most one move to each node. It may leave out
+/// the nodes that the search has reached.
+pub(super) fn fairer(
+    shares: &Shares,
+    takers: &[u64],
+    mut moves: impl FnMut(u64, &Reached) -> Vec<Move>,
+) -> Option<Vec<Move>> {
     let takers = takers.iter().filter_map(|taker| shares.get(taker).copied());
     let neediest = takers.min_by(|a, b| a.cmp_taking(*b))?;
     let mut givers: Vec<(u64, Share)> = shares.iter().map(|(node, share)| (*node, *share)).collect();
     givers.retain(|(_, share)| share.should_give_to(neediest));
     givers.sort_by(|a, b| b.1.cmp_giving(a.1).then(a.0.cmp(&b.0)));
+    // A later giver has less to spare, so no node that an earlier one has reached in vain is of use to it. Each node is searched once.
+    let mut reached = Reached::default();
     givers
         .into_iter()
-        .find_map(|(giver, _)| path(shares, giver, &mut moves))
+        .find_map(|(giver, _)| path(shares, giver, &mut reached, &mut moves))
 }
 
 /// Breadth first from `giver` to the nearest node that it should give to, and of the nearest to the neediest.
-fn path(shares: &Shares, giver: u64, moves: &mut impl FnMut(u64) -> Vec<Move>) -> Option<Vec<Move>> {
-    let mut reached: BTreeMap<u64, Move> = BTreeMap::new();
-    let mut level = VecDeque::from([giver]);
+fn path(
+    shares: &Shares,
+    giver: u64,
+    reached: &mut Reached,
+    moves: &mut impl FnMut(u64, &Reached) -> Vec<Move>,
+) -> Option<Vec<Move>> {
+    if reached.0.insert(giver, None).is_some() {
+        return None;
+    }
+    let mut level = vec![giver];
     while !level.is_empty() {
-        let mut next = VecDeque::new();
+        let mut next = Vec::new();
         for node in level {
-            for found in moves(node) {
-                let is_new = found.to != giver && shares.contains_key(&found.to) && !reached.contains_key(&found.to);
-                if is_new {
-                    reached.insert(found.to, found);
-                    next.push_back(found.to);
+            for found in moves(node, reached) {
+                if shares.contains_key(&found.to) && !reached.contains(found.to) {
+                    reached.0.insert(found.to, Some(found));
+                    next.push(found.to);
                 }
             }
         }
         let takers = next.iter().filter(|node| shares[&giver].should_give_to(shares[node]));
         if let Some(taker) = takers.min_by(|a, b| shares[a].cmp_taking(shares[b]).then(a.cmp(b))) {
-            let mut path = vec![reached[taker]];
-            while let Some(last) = path.last().filter(|last| last.from != giver) {
-                path.push(reached[&last.from]);
-            }
-            return Some(path);
+            return Some(std::iter::successors(reached.0[taker], |last| reached.0[&last.from]).collect());
         }
         level = next;
     }

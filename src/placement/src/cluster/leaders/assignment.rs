@@ -129,13 +129,13 @@ impl Assignment {
     pub(super) fn make_fair(&mut self, may_move: impl Fn(u16) -> bool) {
         let nodes: Vec<u64> = self.shares.keys().copied().collect();
         loop {
-            let path = fairer(&self.shares, &nodes, |node| {
+            let path = fairer(&self.shares, &nodes, |node, reached| {
                 let mut moves: BTreeMap<u64, Move> = BTreeMap::new();
                 for shard in self.led[&node].iter().copied().filter(|shard| may_move(*shard)) {
                     for to in self.options[usize::from(shard)]
                         .iter()
                         .copied()
-                        .filter(|to| *to != node)
+                        .filter(|to| !reached.contains(*to))
                     {
                         moves.entry(to).or_insert(Move { shard, from: node, to });
                     }

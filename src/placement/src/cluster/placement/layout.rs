@@ -1,12 +1,13 @@
 //! Who holds what, and how good that is.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::cluster::memory;
 use crate::cluster::records::Node;
 use crate::cluster::rendezvous::score;
-use crate::cluster::shares::{Move, Share, Shares, fairer};
+use crate::cluster::shares::{Move, Reached, Share, Shares, fairer};
 use crate::cluster::view::Cluster;
 
 /// A weight times twice the number of shards must fit 64 bits.
@@ -210,48 +211,10 @@ impl<'a> Layout<'a> {
         may_take: impl Fn(u64) -> bool,
     ) -> Option<Vec<Move>> {
         let takers: Vec<u64> = self.shares.keys().copied().filter(|id| may_take(*id)).collect();
-        // This is asked of every shard and taker: zones by number, and counted once a shard.
-        let mut names: Vec<&str> = self.zones.values().copied().collect();
-        names.sort_unstable();
-        names.dedup();
-        let zone_of = |zone: &str| {
-            names
-                .binary_search(&zone)
-                .expect("invariant: all zones are among their names")
-        };
-        let zones: BTreeMap<u64, usize> = self.zones.iter().map(|(id, zone)| (*id, zone_of(zone))).collect();
-        let path = fairer(&self.shares, &takers, |from| {
-            let mut moves: BTreeMap<u64, (Move, (i64, u64))> = BTreeMap::new();
-            let mut counts = vec![0; names.len()];
-            for (shard, targets) in &self.targets {
-                if !targets.contains(&from) || !may_move(*shard, from) {
-                    continue;
-                }
-                counts.fill(0);
-                for target in targets.iter().filter(|target| **target != from) {
-                    if let Some(zone) = zones.get(target) {
-                        counts[*zone] += 1;
-                    }
-                }
-                let is_full = |id: u64| counts[zones[&id]] >= self.zone_limit;
-                let (was_full, crowding) = (is_full(from), self.crowding(from, *shard));
-                for to in takers.iter().copied() {
-                    if targets.contains(&to) || (is_full(to) && !was_full) {
-                        continue;
-                    }
-                    let found = Move {
-                        shard: *shard,
-                        from,
-                        to,
-                    };
-                    let merit = (crowding - self.crowding(to, *shard), score(*shard, to));
-                    let best = moves.entry(to).or_insert((found, merit));
-                    if merit > best.1 {
-                        *best = (found, merit);
-                    }
-                }
-            }
-            moves.into_values().map(|(found, _)| found).collect()
+        // Most calls find no node that has too much, and need no index.
+        let search = LazyCell::new(|| MoveSearch::new(self, &takers));
+        let path = fairer(&self.shares, &takers, |from, reached| {
+            search.moves_from(from, reached, |shard| may_move(shard, from))
         })?;
         // A shard that is on the path twice may allow only one of the moves: then they are tried out.
         let mut tried = self.clone();
@@ -273,6 +236,75 @@ impl<'a> Layout<'a> {
     pub(in crate::cluster) fn relocate(&mut self, step: Move) {
         let targets = with(&without(self.targets(step.shard), step.from), step.to);
         self.set(step.shard, &targets);
+    }
+}
+
+/// Indexes of a layout for finding the replicas that can move from a node, without looking at every shard and every other node.
+struct MoveSearch<'l, 'a> {
+    layout: &'l Layout<'a>,
+    /// By member: the number of its zone, and its shards in ascending order.
+    members: BTreeMap<u64, (usize, Vec<u16>)>,
+    /// By the number of a zone: its members that may take a replica.
+    takers: Vec<Vec<u64>>,
+}
+
+impl<'l, 'a> MoveSearch<'l, 'a> {
+    fn new(layout: &'l Layout<'a>, takers: &[u64]) -> Self {
+        let mut numbers: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut members = BTreeMap::new();
+        for (id, zone) in &layout.zones {
+            let next = numbers.len();
+            members.insert(*id, (*numbers.entry(zone).or_insert(next), Vec::new()));
+        }
+        for (shard, targets) in &layout.targets {
+            for target in targets {
+                members.entry(*target).and_modify(|(_, shards)| shards.push(*shard));
+            }
+        }
+        let mut by_zone = vec![Vec::new(); numbers.len()];
+        for taker in takers {
+            by_zone[members[taker].0].push(*taker);
+        }
+        Self {
+            layout,
+            members,
+            takers: by_zone,
+        }
+    }
+
+    /// For each taker that has not been reached, the best replica that it can take from `from`.
+    fn moves_from(&self, from: u64, reached: &Reached, may_move: impl Fn(u16) -> bool) -> Vec<Move> {
+        let (layout, (own_zone, shards)) = (self.layout, &self.members[&from]);
+        let unreached = |takers: &Vec<u64>| takers.iter().copied().filter(|to| !reached.contains(*to)).collect();
+        let unreached: Vec<Vec<u64>> = self.takers.iter().map(unreached).collect();
+        let mut moves: BTreeMap<u64, (Move, (i64, u64))> = BTreeMap::new();
+        let mut counts = vec![0; unreached.len()];
+        for shard in shards.iter().copied().filter(|shard| may_move(*shard)) {
+            let targets = layout.targets(shard);
+            counts.fill(0);
+            for (zone, _) in targets
+                .iter()
+                .filter(|id| **id != from)
+                .filter_map(|id| self.members.get(id))
+            {
+                counts[*zone] += 1;
+            }
+            // A replica that breaks the rule of zones may go where it breaks it as much.
+            let is_open = |zone: usize| counts[zone] < layout.zone_limit || counts[*own_zone] >= layout.zone_limit;
+            let open = unreached.iter().enumerate().filter(|(zone, _)| is_open(*zone));
+            for &to in open.flat_map(|(_, takers)| takers).filter(|to| !targets.contains(to)) {
+                let found = Move { shard, from, to };
+                let merit = (
+                    layout.crowding(from, shard) - layout.crowding(to, shard),
+                    score(shard, to),
+                );
+                let best = moves.entry(to).or_insert((found, merit));
+                if merit > best.1 {
+                    *best = (found, merit);
+                }
+            }
+        }
+        moves.into_values().map(|(found, _)| found).collect()
     }
 }
 
