@@ -61,10 +61,11 @@ impl Capacity {
         // A core without a shard to lead is worth a split only if there are many of them.
         let cores: u32 = nodes().map(|node| u32::from(node.cores)).sum();
         let least = if 2 * cores >= 3 * count && cores > 3 { cores } else { 0 };
+        let level = level.take_while(|shards| *shards <= MAX_SHARDS.into());
+        let least = least.min(level.clone().last().unwrap_or(0));
         // A split divides no unsharded database.
         let has_sharded = cluster.databases().iter().any(|database| !database.is_unsharded);
         let advised = level
-            .take_while(|shards| *shards <= MAX_SHARDS.into())
             .map(|shards| (shards, with_equal(shards.into())))
             .find(|(shards, bytes)| *shards >= least && is_enough(*bytes))
             .filter(|(shards, _)| has_sharded && *shards > count && (least > 0 || !is_enough(usable_bytes)));

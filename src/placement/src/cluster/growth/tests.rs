@@ -7,7 +7,7 @@ use super::*;
 use crate::cluster::Step;
 use crate::cluster::planner::tests::world::World;
 use crate::cluster::preflight::set_config;
-use crate::cluster::records::RecordKey;
+use crate::cluster::records::{Node, Record, RecordKey};
 use crate::cluster::splits::*;
 
 const GIB: u64 = 1 << 30;
@@ -340,6 +340,20 @@ fn the_capacity_is_what_fits_on_the_fullest_node_under_the_rule_of_zones() {
             "{zones:?}"
         );
     }
+}
+
+#[test]
+fn the_largest_count_is_advised_for_more_cores_than_there_can_be_shards() {
+    let mut world = world(3, 3, "lru");
+    for node in Vec::from_iter(world.cluster.nodes().cloned()) {
+        let larger = Record::Node(Node { cores: 2_000, ..node });
+        let step = Step::new(&world.cluster, &larger, String::new()).unwrap();
+        apply(&mut world, &step);
+    }
+    assert_eq!(
+        Capacity::of(&world.cluster).unwrap().advised,
+        Some((3_072, GIB / 3_072 * 3_072))
+    );
 }
 
 #[test]
