@@ -494,8 +494,19 @@ impl Join {
                 waited.map_err(|failure| unfinished_if(has_changed, failure))?;
             };
             let silent = |view: &View| joined.iter().map(|info| info.node).find(|node| !view.responds(*node));
-            let rest = |view: &View| silent(view).map(|node| format!("node {node} does not respond yet"));
-            let is_done = |view: &View| silent(view).is_none() && view.is_settled_where_up();
+            let unplanned = |view: &View| {
+                joined
+                    .iter()
+                    .map(|info| info.node)
+                    .find(|node| !view.is_planned_for(*node))
+            };
+            let rest = |view: &View| {
+                let silent = silent(view).map(|node| format!("node {node} does not respond yet"));
+                silent.or_else(|| {
+                    unplanned(view).map(|node| format!("the controller has not heard from node {node} yet"))
+                })
+            };
+            let is_done = |view: &View| rest(view).is_none() && view.is_settled_where_up();
             wait_aloud(globals, &client, detection.left(), is_done, rest).await?;
             show::warn_after_join(&client).await;
             if let Some(advice) = advice(&client).await {

@@ -122,6 +122,13 @@ impl View {
         up.all(|node| self.is_settled_on(node))
     }
 
+    /// Whether the controller's plans take a node into account. It gives no replica to one that it has not heard from.
+    pub(super) fn is_planned_for(&self, node: u64) -> bool {
+        let (leader, records) = (self.progress.leader, &self.records);
+        let is_heard = node == leader || !self.survey.responds(leader) || self.survey.is_connected(leader, node);
+        is_heard && (!memory::is_recorded(records) || memory::budget_of(records, node).is_some())
+    }
+
     /// Whether every shard has a leader and lists the planned replicas, and the controller plans no more.
     fn is_placed(&self) -> bool {
         self.placed_shards() == self.map.shards.len().max(self.records.shard_count().into())
