@@ -53,7 +53,9 @@ impl Yielding {
         let core_delay = 3 * self.context.beat.longest_turn(now);
         let mut state = of_shards.observe(now, self.context.shards.sample_disk(now, core_delay));
         if let Some(controller) = &self.context.controller {
-            let sample = controller.group.shards.sample_disk(now, core_delay);
+            let mut sample = controller.group.shards.sample_disk(now, core_delay);
+            // The journals have their files already, so they may not notice for a long time.
+            sample.is_full |= controller.group.records_lack_space();
             state.fault = state.fault.max(of_controller.observe(now, sample).fault);
         }
         if std::mem::replace(&mut self.reported, state) != state {

@@ -267,6 +267,11 @@ impl RecordGroup {
         }
     }
 
+    /// Whether the disk is too full for the file of the records.
+    pub(crate) fn records_lack_space(&self) -> bool {
+        self.records.lacks_space()
+    }
+
     pub(super) fn describe(&self) -> NodeInfo {
         NodeInfo {
             records: self.records.version(),

@@ -6,6 +6,7 @@
 //!   policy is the [exception](super::enforcement).
 
 use std::cell::{Cell, Ref, RefCell};
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use generation_engine::Cursor;
@@ -26,6 +27,8 @@ pub(super) struct RecordStore {
     cluster: RefCell<Cluster>,
     persisted_version: Cell<u64>,
     is_saving: Cell<bool>,
+    /// Why the last write of the file failed, if it did.
+    failure: Cell<Option<ErrorKind>>,
     /// The local replica's applied index when its records were last copied.
     loaded_index: Cell<u64>,
 }
@@ -38,6 +41,7 @@ impl RecordStore {
             persisted_version: Cell::new(cluster.version()),
             cluster: RefCell::new(cluster),
             is_saving: Cell::new(false),
+            failure: Cell::new(None),
             loaded_index: Cell::new(0),
         }
     }
@@ -53,6 +57,14 @@ impl RecordStore {
 
     pub(super) fn persisted_version(&self) -> u64 {
         self.persisted_version.get()
+    }
+
+    /// Whether the disk had no room for the file when it was last written.
+    pub(super) fn lacks_space(&self) -> bool {
+        matches!(
+            self.failure.get(),
+            Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        )
     }
 
     /// The records, if all are persisted and they are newer than version `known`.
@@ -135,8 +147,11 @@ impl RecordStore {
         self.is_saving.set(true);
         let saved = persisted::save(&self.disk, cluster).await;
         self.is_saving.set(false);
+        let earlier = self.failure.replace(saved.as_ref().err().map(std::io::Error::kind));
         match &saved {
             Ok(()) => self.persisted_version.set(cluster.version()),
+            // It is tried again several times a second.
+            Err(error) if earlier == Some(error.kind()) => {}
             Err(error) => tracing::error!(%error, "cannot persist the cluster metadata; retrying"),
         }
         saved.is_ok()

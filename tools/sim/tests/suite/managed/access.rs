@@ -117,6 +117,7 @@ fn a_node_whose_disk_is_full_or_hangs_enforces_each_new_policy() {
                         "{is_hung} {name} {core}"
                     );
                 }
+                assert_eq!(stat(&mut sim, admins[2], "node.disk_full"), u64::from(!is_hung));
             }
         }
     });
