@@ -310,18 +310,35 @@ impl DataDirectory {
         if self.lock.is_none() {
             return Ok(());
         }
-        let failure = |error| DirectoryError::NotWritable {
+        let text = format!("{line}\n");
+        let written = self.replace(path, &text).or_else(|error| match error.kind() {
+            // A member must be able to restart on a full disk, because it may be needed for a majority.
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => overwrite(path, &text).map_err(|_| error),
+            _ => Err(error),
+        });
+        written.map_err(|error| DirectoryError::NotWritable {
             path: path.to_owned(),
             error,
-        };
-        let mut file = tempfile::NamedTempFile::new_in(&self.path).map_err(failure)?;
-        writeln!(file, "{line}").map_err(failure)?;
-        file.as_file().sync_all().map_err(failure)?;
-        file.persist(path).map_err(|error| failure(error.error))?;
-        File::open(&self.path)
-            .and_then(|directory| directory.sync_all())
-            .map_err(failure)
+        })
     }
+
+    fn replace(&self, path: &Path, text: &str) -> io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(&self.path)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(&self.path)?.sync_all()
+    }
+}
+
+/// Overwrites a file of the same length, which takes no new block. It is atomic because the text is shorter than a sector.
+fn overwrite(path: &Path, text: &str) -> io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    if file.metadata()?.len() != text.len() as u64 {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
 }
 
 fn held(directory: &Path) -> DirectoryError {

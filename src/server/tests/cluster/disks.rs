@@ -235,6 +235,25 @@ fn a_node_whose_syncs_alone_fail_does_the_same() {
     });
 }
 
+#[test]
+fn a_member_restarts_on_a_disk_without_a_free_block() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
+    cluster.wait_until_alike(3);
+    cluster.stop();
+    let node = cluster.node(3);
+    fs::remove_dir_all(&node).unwrap();
+    let Some(_memory) = Mounted::new(&node, &["-t", "tmpfs", "-o", "size=256m", "tmpfs"]) else {
+        return;
+    };
+    cluster.start_again();
+    cluster.wait_until_leaders_are_spread(3);
+    cluster.kill(&[3]);
+    fill(&node);
+    let restarted = cluster.restart(3);
+    assert!(restarted.status.success(), "{restarted:?}");
+    cluster.stop();
+}
+
 /// Has a node of three fail. `mount` puts a file system under its directory whose blocks are in a small one in memory.
 fn fails(mount: impl FnOnce(&Path, &Path) -> Option<Vec<Mounted>>) {
     let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
