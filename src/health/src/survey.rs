@@ -30,8 +30,8 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(50);
 
 /// What to do about groups without a majority.
 const RESTORE_MAJORITY: &str = "to restore the majority, start the missing nodes with their data directories; if \
-    their data is permanently lost, see `generation cluster recover --help` to continue from one node's data, or \
-    `generation cluster recover-shard --help` to restart shards from their surviving replicas";
+    their data is permanently lost, see `generation cluster recover-shard --help` to restart shards from their surviving replicas, or \
+    `generation cluster recover --help` if the controller has lost its majority too";
 
 /// What to do about groups whose majority runs, but is not connected.
 const RECONNECT: &str = "enough replicas run for a majority; repair the network between their nodes, or renew their certificates if those are revoked";

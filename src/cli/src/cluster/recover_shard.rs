@@ -32,8 +32,8 @@ const ELECTION: Duration = Duration::from_secs(3);
     with their data, so start those nodes first. With `durability = \"memory\"` nothing is persisted, so a shard is lost \
     when a majority of its nodes restart at once.\n\n\
     The command is rejected for shards that have a leader, had one very recently, or had replicas on nodes that are \
-    unreachable. With --all those shards are skipped, and the exit code is 6 if they remain without a leader. New versions \
-    are higher than any that the lost shard issued.\n\n\
+    unreachable. With --all those shards are skipped, and the exit code is 6 if they remain without a leader, or 1 if no shard \
+    could be recovered. New versions are higher than any that the lost shard issued.\n\n\
     If the controller has lost its majority too, use `generation cluster recover`.")]
 pub(super) struct RecoverShard {
     #[command(flatten)]
@@ -115,12 +115,10 @@ impl RecoverShard {
             let client = self.connection.connect().await?;
             let view = View::of(&client).await;
             client.close().await;
-            Ok(self.plan(&view?, &Sources::new()))
+            let view = view?;
+            self.check_named(&view)?;
+            Ok(self.plan(&view, &Sources::new()))
         })?;
-        if !plan.is_leaderless {
-            let message = "a shard that was named has a leader and needs no recovery, or does not exist";
-            return Err(Failure::new(Exit::Rejected, message));
-        }
         if plan.sources.is_empty()
             && let Some(failure) = plan.left_out
         {
@@ -129,6 +127,19 @@ impl RecoverShard {
         let json = json!({ "dry_run": true, "sources": to_json(&plan.sources) });
         let exit = done(globals, &json, &describe(&plan.sources, "would restart"))?;
         plan.left_out.map_or(Ok(exit), Err)
+    }
+
+    /// Refuses a named shard that does not exist or has a leader, as the controller would.
+    fn check_named(&self, view: &View) -> Result<(), Failure> {
+        let (count, leaderless) = (view.records().shard_count(), Vec::from_iter(view.leaderless()));
+        let message = match self.shards.iter().find(|shard| !leaderless.contains(shard)) {
+            None => return Ok(()),
+            Some(shard) if *shard >= count => {
+                format!("there is no shard {shard}: the cluster has {count}, numbered from 0")
+            }
+            Some(shard) => format!("shard {shard} has a leader, and needs no recovery"),
+        };
+        Err(Failure::new(Exit::Rejected, message))
     }
 
     /// Asks the controller until no shard is left that will count as lost in a moment. Adds those that it restarts to `recovered`.

@@ -43,7 +43,9 @@ pub enum Refusal {
         known: Vec<u64>,
     },
     /// The node has left for good.
-    #[error("node {node} was removed, and its id cannot be reused: start a node with a new id and an empty directory")]
+    #[error(
+        "node {node} was removed, which is complete, and its id cannot be reused: a node that is added needs a new id and an empty directory"
+    )]
     Gone {
         /// The node.
         node: u64,
