@@ -1,20 +1,28 @@
-//! The request service of one core. It knows clients, channels and requests, and no transport.
+//! The request service of one core, which executes the requests of all protocols.
 //!
-//! A front end [connects](Service::connect) a client, [opens](Service::open) channels for it, submits requests through their
-//! [intake](Service::intake), takes the [output](Service::channels) after the [turn](Service::turn), follows
-//! [orders to close](Service::take_closing), and [closes](Service::close) what has ended.
+//! Clients reach a node over QUIC, the Redis protocol or HTTP. All of them need the same authorization, routing, batching and limits, so
+//! those are implemented once, here, without any knowledge of a transport. The service knows only *clients*, which have an identity, and
+//! their *channels*, each of which carries requests in and replies out, as a QUIC stream does.
+//!
+//! A front end [connects](Service::connect) a client and [opens](Service::open) channels for it. It submits requests through a channel's
+//! [intake](Service::intake), and they collect in the inbox. Once per wake-up of the core, a [turn](Service::turn) processes the inbox. The
+//! front end then takes the [output](Service::channels), carries out the service's [orders to close](Service::take_closing) connections,
+//! and [closes](Service::close) the channels that have ended.
+//!
+//! A request passes through these modules:
 //!
 //! ```text
 //! inbox ─▶ dispatch ─▶ admission ─▶ router ─┬─▶ batcher ─▶ execute ─▶ shard ─┬─▶ replies ─▶ channels
-//!                                           ├─▶ procedures ─▶ shard ───────────────┤
+//!                                           ├─▶ procedures ─▶ shard ─────────┤
 //!                                           ├─▶ mesh, to another core ───────┤
 //!                                           └─▶ forward, to another node ────┘
 //! ```
 //!
 //! # Invariants
 //! - Every submitted request is answered exactly once, unless its channel closes first.
-//! - Every queue is bounded. What does not fit is answered `Busy`, with a delay.
-//! - No identity gets all of anything: its [account](accounts) is held to its share, and the [throttle] to its roles' limits.
+//! - Every queue is bounded. A request that does not fit is answered `Busy`, with a delay after which to retry.
+//! - No identity can take all of a resource. Its [account](accounts) limits it to a share, and the [throttle] enforces its roles' rate
+//!   limits.
 //! - Only this layer translates between the protocol and the engine.
 
 mod access;

@@ -1,4 +1,12 @@
-//! The core's end of the [bridge](crate::bridge): each pipe is one client with one channel.
+//! The front end for requests from threads outside the cores, such as those of the HTTP API.
+//!
+//! Such a thread cannot call the request service, which belongs to one core. It sends native request frames over the
+//! [bridge](crate::bridge) instead, through a *pipe*, which is a logical connection with its own credentials. This module is the core's
+//! end. It registers each pipe with the service as one client with one channel, submits the pipe's requests, and sends the encoded replies
+//! back.
+//!
+//! Both directions are bounded. A pipe with too many waiting requests is closed. Replies are held back while the thread has not reported
+//! enough of the earlier ones as consumed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,7 +23,7 @@ use crate::service::{Channel, ClientId, Closing, Frontend, Intake, Service};
 /// Messages taken from the bridge in one turn.
 const MESSAGES_PER_TURN: usize = 512;
 
-/// Requests that one pipe submits before the next has its turn.
+/// The most requests that one pipe submits before the next pipe is served.
 const REQUESTS_PER_PIPE: usize = 16;
 
 #[derive(Debug)]
@@ -39,7 +47,7 @@ pub(crate) struct Pipes {
     readable: VecDeque<u64>,
     /// The last turn left messages in the bridge.
     has_more: bool,
-    /// What the threads were told last.
+    /// The routing that was last published to the threads.
     routing: Routing,
     inbound: Vec<Inbound>,
     outbound: Vec<Outbound>,

@@ -1,7 +1,17 @@
-//! The native front end: each QUIC connection is a client, and each of its streams a channel.
+//! The front end for the native protocol, which connects QUIC streams to the request service.
 //!
-//! It frames the streams' bytes, writes their replies, enforces the time-outs and the limits on connections and buffers, and closes
-//! connections in order.
+//! The service knows clients, channels and requests, but no transport. This module registers each QUIC connection as a client, and each of
+//! its streams as a channel. It splits the bytes of a stream into request frames, submits them, and writes the channel's replies back.
+//!
+//! It also keeps slow or faulty clients from exhausting the core:
+//!
+//! - A client must send `Hello`, use a stream that it has opened, and make progress on an incomplete frame, each within a timeout.
+//! - Connections are limited per core, per identity and per address.
+//! - The bytes of incomplete requests and of unread replies are limited. The identity that holds the most is the first to have a request
+//!   answered `Busy` or a connection closed.
+//!
+//! A connection is closed gracefully: its streams end after the replies that are ready, and it stays open until the client has acknowledged
+//! them or a deadline has passed.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -28,14 +38,14 @@ const LONG_BYTES: usize = 64 << 10;
 /// How long unread replies may exceed their limit.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One in this many of a core's connections is reserved for other nodes and for handshakes, which take at most half of that.
+/// One in this many of a core's connections is reserved for other nodes and for handshakes. Handshakes take at most half of that reserve.
 const FOR_NODES: usize = 8;
 
-/// About what a connection takes with the least send window, and how many a core accepts however little memory is left.
+/// The approximate memory of a connection with the smallest send window. A core accepts `LEAST_CONNECTIONS` however short memory is.
 const CONNECTION_BYTES: usize = 64 << 10;
 const LEAST_CONNECTIONS: usize = 256;
 
-/// What a turn works with.
+/// The current time and the parts of the core that the front end borrows for a turn.
 pub(crate) struct Context<'a> {
     pub(crate) now: Instant,
     pub(crate) driver: &'a mut Driver,
@@ -47,9 +57,9 @@ pub(crate) struct Context<'a> {
 struct Connection {
     key: ConnectionKey,
     client: ClientId,
-    /// The address that it counts for.
+    /// The address against whose connection limit it counts.
     host: IpAddr,
-    /// Its identity, and its place among that one's connections.
+    /// The account of its identity. `_seat` counts the connection in that account until it is dropped.
     account: Rc<Account>,
     _seat: Charge,
     streams: Vec<ChannelRef>,
@@ -57,7 +67,7 @@ struct Connection {
     is_closing: bool,
 }
 
-/// The bytes that one identity holds, in all and by connection.
+/// The buffered bytes of one identity, in total and by connection.
 #[derive(Default)]
 struct Holder<'a> {
     total: usize,
@@ -84,27 +94,27 @@ struct Stream {
     is_input_done: bool,
 }
 
-/// What a peer must do before a time-out.
+/// An action that a client must take before a timeout.
 #[derive(Debug, Clone, Copy)]
 enum Timer {
     Hello(ConnectionKey),
     /// Begin a request on a stream that it opened.
     FirstByte(ChannelRef),
-    /// Continue a frame, of a stream that had received this many bytes.
+    /// Continue an incomplete frame. The number is the count of bytes that the stream had received when the timer started.
     Progress(ChannelRef, u64),
 }
 
 /// The client connections of one core.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// By the driver's index.
+    /// The connections, indexed as in the QUIC driver.
     table: Vec<Option<Connection>>,
     by_client: BTreeMap<ClientId, ConnectionKey>,
     per_host: BTreeMap<IpAddr, u32>,
     /// By channel index.
     streams: Vec<Option<Stream>>,
     readable: VecDeque<ChannelRef>,
-    /// In order of expiry, since all run equally long.
+    /// The timers in order of expiry. All have the same duration, so appending keeps that order.
     timers: VecDeque<(Instant, Timer)>,
     /// Connections to close at the end of this turn.
     closing: Vec<Closing>,
@@ -118,7 +128,7 @@ pub(crate) struct Connections {
     unacknowledged: Unacknowledged,
     limits: NodeLimits,
     frame_limits: generation_proto::Limits,
-    /// The connections that it takes by its configuration, and by its memory.
+    /// The most client connections that the configuration allows. `capacity` is lower while memory is short.
     configured_capacity: usize,
     capacity: usize,
 }
@@ -278,7 +288,7 @@ impl Connections {
         let (limits, frame_bytes) = (&mut self.limits, self.frame_limits.max_frame_len());
         limits.upload_bytes = limits.upload_bytes.max(frame_bytes);
         limits.unfinished_bytes = limits.unfinished_bytes.max(frame_bytes);
-        // Watchers that take turns hold up to half of the configured limit, and then one more notice.
+        // Watchers that are served in rotation may hold up to half of the configured limit, plus one more notice.
         limits.unread_bytes = limits.unread_bytes.max(2 * frame_bytes);
     }
 
@@ -287,7 +297,7 @@ impl Connections {
         self.unfinished + self.unacknowledged.bytes()
     }
 
-    /// Follows a reading of the pool, within `caps`.
+    /// Adjusts the limits on buffers and connections to a new measurement of free memory. `caps` has their configured maxima.
     pub(crate) fn follow_pool(&mut self, cx: &mut Context<'_>, room: &Room, caps: &NodeLimits) {
         let (limits, frame_bytes) = (&mut self.limits, self.frame_limits.max_frame_len());
         limits.upload_bytes = room.admits(self.unfinished, 0, caps.upload_bytes);
@@ -356,7 +366,7 @@ impl Connections {
         self.start_timer(cx.now, Timer::Hello(key));
     }
 
-    /// Why there is no room for a new connection, if there is none. `connections` includes it.
+    /// Returns the reason to refuse a new connection if it would exceed a limit. `connections` includes the new one.
     fn crowding(&self, connections: usize, host: IpAddr, account: &Account, has_reserve: bool) -> Option<String> {
         let limit = self.capacity - if has_reserve { 0 } else { shares::reserve(self.capacity) };
         let key = if self.capacity < self.configured_capacity {
@@ -466,8 +476,10 @@ impl Connections {
         }
     }
 
-    /// Makes room for a stream's unfinished request, if it is long. The identity that holds the most loses a long one, which is answered
-    /// `Busy`: this one, if it is its own.
+    /// Frees memory when incomplete requests exceed their limit and this stream has a long one.
+    ///
+    /// The identity that holds the most bytes loses one long request, which is answered `Busy`. If this stream belongs to that identity,
+    /// its own request is dropped. Otherwise the identity's longest request is.
     #[cold]
     fn shed(&mut self, cx: &mut Context<'_>, channel: ChannelRef) {
         let Some(own) = stream(&mut self.streams, channel).filter(|stream| stream.unfinished >= LONG_BYTES) else {

@@ -1,4 +1,10 @@
-//! Moves datagrams between the core's socket and its QUIC driver.
+//! Moves datagrams between a core's UDP socket and its QUIC driver, which does no I/O of its own.
+//!
+//! This is the first and the last step of every native request. A turn fetches a bounded number of datagrams and gives them to the driver.
+//! At its end, it sends what the driver has produced, in batches for generic segmentation offload (GSO).
+//!
+//! There are two exceptions. A datagram that belongs to a connection of another core is passed to that core over the mesh. A datagram for a
+//! tunnel address is relayed over a connection to a peer instead of being sent through the socket.
 
 use std::time::Instant;
 
@@ -12,7 +18,7 @@ use generation_quic::{Driver, DriverConfig};
 /// GSO batches sent in one turn before new input is read.
 const BATCHES_PER_TURN: usize = 256;
 
-/// See the module.
+/// The QUIC driver of one core, with the buffers for its incoming and outgoing datagrams.
 pub(super) struct Socket {
     pub(super) driver: Driver,
     datagrams_per_turn: usize,
@@ -51,7 +57,7 @@ impl Socket {
         count == self.datagrams_per_turn
     }
 
-    /// Gives those to the driver, and passes the ones of other cores' connections on.
+    /// Gives the fetched datagrams to the driver, and forwards those that belong to connections of other cores.
     pub(super) fn receive(&mut self, env: &Env, now: Instant, stats: &mut NodeStats) {
         if self.datagrams.is_empty() {
             return;
@@ -69,7 +75,7 @@ impl Socket {
             {
                 let payload = misrouted.payload;
                 let message = MeshMessage::Datagram(Datagram { payload, ..datagram });
-                // A full queue loses it as a full socket would, and QUIC repairs that.
+                // If the queue is full, the datagram is dropped as it would be at a full socket, and QUIC retransmits its data.
                 match env.mesh_send(misrouted.core, message) {
                     Ok(()) => stats.datagrams_forwarded += 1,
                     Err(_) => stats.datagrams_dropped += 1,

@@ -1,5 +1,16 @@
-//! Decides whether a channel's request is executed: flow control, `Hello`, shutdown and authorization. Every request of every front end
-//! passes here once, on the core that received it.
+//! Decides whether a client's request may be executed, before any work is done for it.
+//!
+//! Every request of every front end passes here once, on the core that received it, so other cores need not check it again. The checks are,
+//! in this order:
+//!
+//! 1. Flow control. The request is deferred while its channel has too many unread replies, or too many *heavy*
+//!    requests, which are those whose replies may be long even if values are short.
+//! 2. The handshake. `Hello` is answered here, and must be a client's first request.
+//! 3. Shutdown. A node that is stopping refuses new requests.
+//! 4. Authorization. Some operations and options are reserved for certain front ends, and the client's grants must allow the request.
+//!
+//! The result is a `Verdict`, which also says whether the request may be forwarded to another node. For the dispatcher's fast path, a
+//! `Pass` records that a channel has passed the first three checks in this turn, so that only each key remains to be authorized.
 
 use std::rc::Rc;
 use std::sync::Arc;

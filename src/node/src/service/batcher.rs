@@ -1,4 +1,9 @@
-//! Sorts a turn's operations into one batch per shard. Batches borrow keys and values from the turn's requests.
+//! Groups the operations of a turn into one batch per shard.
+//!
+//! Much of the cost of an operation can be shared: the writes of a batch are proposed together, its reads are confirmed together, and
+//! prefetching lets the cache misses of its lookups overlap. The dispatcher adds operations here, and the executor then takes each batch.
+//!
+//! A batch borrows its keys and values from the turn's requests, so nothing is copied. Its vectors are emptied and reused in later turns.
 
 use generation_engine::batch::Operation;
 use generation_engine::{Command, Condition};
@@ -13,7 +18,7 @@ use crate::shard::writer::Waiter;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reader {
     pub(super) origin: Origin,
-    /// The request's place in the turn.
+    /// The index of the request among the turn's requests.
     pub(super) place: u32,
     /// Code of the requested consistency.
     pub(super) consistency: u8,
@@ -23,7 +28,7 @@ pub(super) struct Reader {
 /// One turn's operations on one shard.
 #[derive(Debug, Default)]
 pub(super) struct Batch<'t> {
-    /// Lookups, with the hash and the reader of each.
+    /// The keys to look up. `hashes` and `readers` have one element for each.
     pub(super) keys: Vec<&'t [u8]>,
     pub(super) hashes: Vec<u64>,
     pub(super) readers: Vec<Reader>,
@@ -36,7 +41,7 @@ pub(super) struct Batch<'t> {
     pub(super) pages: Vec<(Reader, PageKind, Scan<'t>)>,
     /// Read-only transactions and queries.
     pub(super) txns: Vec<(Reader, What)>,
-    /// Reads of a replicated shard that name a consistency.
+    /// Reads of a replicated shard that need not be linearizable.
     pub(super) relaxed: Vec<Read>,
     shard: u16,
 }
@@ -91,18 +96,18 @@ pub(super) fn recycle<A, B>(mut vec: Vec<A>, never: impl FnMut(A) -> B) -> Vec<B
     vec.into_iter().map(never).collect()
 }
 
-/// See the module.
+/// The batches of one turn, for all shards of a core.
 #[derive(Debug, Default)]
 pub(super) struct Batcher<'t> {
     /// The batches that are not empty.
     open: Vec<Batch<'t>>,
-    /// By shard: the place of its open batch, or [`CLOSED`].
+    /// For each shard, the index of its batch in `open`, or [`CLOSED`].
     places: Vec<u16>,
     /// Empty batches, with their memory.
     spare: Vec<Batch<'static>>,
 }
 
-/// The place of a shard that has no open batch.
+/// Marks a shard that has no batch in this turn.
 const CLOSED: u16 = u16::MAX;
 
 impl<'t> Batcher<'t> {
@@ -181,7 +186,8 @@ impl<'t> Batcher<'t> {
             self.places[usize::from(batch.shard)] = CLOSED;
             execute(batch.shard, batch);
         }
-        // In reverse, so that the next turn's batches get the memory that this one's have needed in the same order.
+        // Reversing the order gives the next turn's first batch the vectors of this turn's first, and so on, so their capacities tend to
+        // fit.
         while let Some(batch) = self.open.pop() {
             self.spare.push(batch.recycle());
         }

@@ -1,7 +1,17 @@
-//! Decodes each request of a turn, unless it is plain and so decoded already, and hands it to whoever executes it: a shard's batch, another core, the forwarder, or one of the service's
-//! parts. [`Dispatcher::execute`] is the one place that lists the operations, and translates them for the engine.
+//! Decides, for each request of a turn, which part of the node handles it.
 //!
-//! Nothing here waits. A request is answered, batched, forwarded or deferred, and then forgotten.
+//! A request can arrive on any core, for any shard, and with any operation. The dispatcher takes it through these steps:
+//!
+//! 1. Decode it, unless it is a plain request from the Redis gateway, which arrives decoded.
+//! 2. Ask `admission` whether its client may send it. Requests from other cores were admitted there.
+//! 3. Ask the router for its shard, and for the core that holds the shard.
+//! 4. Hand it to the shard's batch, to another core, to the forwarder for another node, or to a component such as watches or
+//!    administration.
+//!
+//! [`Dispatcher::execute`] is the one place that lists all operations and translates them into the engine's commands. A simple `Get` or
+//! `Put` takes a shorter path, in `fast`.
+//!
+//! Nothing here waits. Each request is answered, batched, forwarded or deferred, and the dispatcher keeps no state about it.
 
 mod fast;
 mod following;
@@ -75,7 +85,7 @@ const _: () = assert!(
 /// A decoded and admitted request.
 #[derive(Debug, Clone, Copy)]
 struct Admitted<'t> {
-    /// Its place in the turn.
+    /// Its index among the turn's requests.
     place: u32,
     incoming: &'t Incoming,
     request: Request<'t>,
@@ -86,7 +96,7 @@ struct Admitted<'t> {
 }
 
 impl Admitted<'_> {
-    /// Who waits for its write.
+    /// Returns the recipient of the write's reply, with the request's deadline.
     const fn waiter(&self) -> Waiter<Origin> {
         Waiter {
             token: self.origin,
@@ -120,7 +130,7 @@ pub(super) struct Dispatcher<'s, 't> {
     pub(super) observer: &'s mut Observer,
     /// Memory for the frames of plain requests that go to other nodes.
     pub(super) chunks: &'s mut Chunks,
-    /// The places of the requests to defer.
+    /// The indexes, among the turn's requests, of those to defer.
     pub(super) deferred: &'s mut Vec<u32>,
 }
 
@@ -142,7 +152,7 @@ impl<'t> Dispatcher<'_, 't> {
         let request = match incoming.request.decode(&self.limits) {
             Ok(request) => request,
             Err(error) => {
-                // The reply ends a heavy request, so one must begin.
+                // Every reply to a heavy opcode lowers the channel's count of heavy requests, so this request must be counted first.
                 if let Source::Channel(channel) = incoming.source
                     && is_heavy(incoming.request.opcode())
                     && let Some(channel) = self.replies.channels_mut().get_mut(channel)
@@ -323,7 +333,7 @@ impl<'t> Dispatcher<'_, 't> {
             Operation::TakeSnapshot { .. } => Admin::take_snapshot(self.shards, self.replies, origin, shard),
             Operation::MoveShard { core, .. } => self.admin.move_shard(self.shards, self.replies, origin, shard, core),
             Operation::Backup(request) => self.backup(shard, origin, request),
-            // Admission answers the one, and the other has a way of its own.
+            // Admission answers `Hello`, and `decode` passes a `Job` to `procedure`, so neither gets here.
             Operation::Hello(_) | Operation::Job(_) => {
                 let message = "internal error: misrouted operation";
                 self.replies.refuse(origin, Status::Internal, message);
@@ -347,7 +357,7 @@ impl<'t> Dispatcher<'_, 't> {
         }
     }
 
-    /// Whether this core executes a request for a shard. If not, it has been refused or sent to the shard's core.
+    /// Whether this core should execute a request for `shard`. If not, the request has been refused or sent to the shard's core.
     fn claim(&mut self, admitted: &Admitted<'_>, shard: u16) -> bool {
         if !self.exists(shard, admitted.origin) {
             return false;
@@ -393,7 +403,9 @@ impl<'t> Dispatcher<'_, 't> {
         }
     }
 
-    /// Has the shard's core forward a request. One that another core has sent leaves from here, even if the shard has moved since.
+    /// Forwards a request to the shard's leader by way of the shard's core on this node.
+    ///
+    /// A request that came from another core is forwarded from here, even if the shard has since moved to a different core.
     fn forward_to_leader(&mut self, admitted: &Admitted<'_>, shard: u16) {
         let is_of_client = matches!(admitted.incoming.source, Source::Channel(_));
         if is_of_client && !self.router.is_local(shard) && !active(Mutant::AnyCoreForwards) {
@@ -413,7 +425,7 @@ impl<'t> Dispatcher<'_, 't> {
         self.submit(request, None);
     }
 
-    /// One key of a multi-key request, as a request of its own.
+    /// Encodes the request for one key of a multi-key request as a frame of its own.
     fn frame_of(&self, part: &Request<'_>, trace: Option<TraceContext>) -> Frame {
         let (mut encoded, mut part) = (BytesMut::new(), *part);
         part.options.database = self.router.routing().placement.option(part.options.database);
@@ -430,8 +442,9 @@ impl<'t> Dispatcher<'_, 't> {
         forwarder.submit(self.replies, self.moment.now, request, after)
     }
 
-    /// Executes the keys of a multi-key request that this core owns, and sends the others to their cores. If it `may_leave`, each key is
-    /// forwarded by itself instead, and writes to the same key keep their order.
+    /// Executes the keys of a multi-key request that this core owns, and sends the others to their cores.
+    ///
+    /// If `may_leave` is set, each key is instead forwarded separately to its leader's node. Writes to the same key keep their order.
     fn multi(&mut self, admitted: &Admitted<'t>, may_leave: bool) {
         let Some(parts) = Parts::of(&admitted.request) else {
             return;
@@ -558,7 +571,7 @@ impl<'t> Dispatcher<'_, 't> {
         }
     }
 
-    /// Queues a read that is executed from its body.
+    /// Queues a read-only transaction or a query, which is later executed from the encoded body of its request.
     fn read_keys(&mut self, admitted: &Admitted<'t>, shard: u16, what: fn(Bytes) -> What) {
         let frame = admitted.incoming.frame();
         let what = || what(frame.payload.slice(usize::from(frame.options_len)..));
@@ -578,7 +591,7 @@ impl<'t> Dispatcher<'_, 't> {
         is_upgraded
     }
 
-    /// A write's number in its session. `None`: it is outside the window, and has been refused.
+    /// Converts a write's session and sequence number for the engine. Returns `None`, and refuses the write, if it is outside the window.
     #[inline]
     fn numbered(&mut self, origin: Origin, session: Session, key: Option<Idempotency>) -> Option<SessionWrite> {
         let session = SessionWrite {
@@ -622,7 +635,7 @@ impl<'t> Dispatcher<'_, 't> {
         }
     }
 
-    /// A count waits for the same freshness as a page does, and travels as one.
+    /// Queues a count of keys as a page of a scan, because both have the same requirements on consistency.
     fn count(&mut self, admitted: &Admitted<'t>, shard: u16, databases: u16) {
         let whole = Scan {
             shard,
@@ -640,7 +653,10 @@ impl<'t> Dispatcher<'_, 't> {
         }
     }
 
-    /// The reader for this turn's batch. `None`: the read of `what` was queued for the shard's group, or refused.
+    /// Returns the `Reader` with which the caller adds a read to this turn's batch.
+    ///
+    /// Returns `None` if the read has been dealt with: it was refused, or it is a read of a replicated shard that need not be linearizable,
+    /// and has been queued as such.
     #[inline]
     fn reader(
         &mut self,
@@ -674,7 +690,7 @@ impl<'t> Dispatcher<'_, 't> {
         })
     }
 
-    /// Whether a session has seen more of a standalone shard than it holds, which only lost state explains.
+    /// Whether a session has seen a later state of a standalone shard than the shard has. That happens only if the shard has lost data.
     fn is_ahead(&mut self, shard: u16, consistency: Consistency) -> bool {
         let Consistency::Session {
             shard: of,
@@ -700,7 +716,7 @@ impl<'t> Dispatcher<'_, 't> {
 
     fn watch(&mut self, admitted: &Admitted<'t>, watch: &Watch<'_>) {
         let origin = admitted.origin;
-        // The places ascend.
+        // The places are sorted by shard, so only the last needs to be checked.
         let last = watch.places.iter().last().map_or(0, |place| place.shard);
         if !self.exists(last, origin) || !self.is_watch_routed(admitted, watch) {
             return;
@@ -805,7 +821,7 @@ impl<'t> Dispatcher<'_, 't> {
         self.gather_from_cores(admitted, &own);
     }
 
-    /// Answers a request of which every core answers a part, with `own` as this core's.
+    /// Handles a request whose reply has one part from every core. `own` is this core's part.
     fn gather_from_cores(&mut self, admitted: &Admitted<'t>, own: &[u8]) {
         let (this, cores, frame) = (self.router.core(), self.router.cores(), admitted.incoming.frame());
         let position = u32::from(this);

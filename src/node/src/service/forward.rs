@@ -1,22 +1,25 @@
-//! Forwards requests to the node that can execute them, for clients that do not follow `Moved`.
+//! Forwards requests to the node that can execute them, for clients that do not follow `Moved` redirections.
 //!
-//! A request becomes a *ticket* and is attempted on one node after another: on this one through the forwarder's own channel, on another by a
-//! peer call. The calls of a turn leave in one write per peer link. The receiving node executes a call on its forwarder's channel and never
-//! passes it on.
+//! A native client sends each request to its shard's leader. A Redis or HTTP client may send any request to any node, so that node acts as
+//! its proxy: it finds a node that can execute the request, sends it there, and relays the reply.
 //!
-//! A request is forwarded by the core that has its shard on this node, so a core calls only the leaders of its own shards, and all of a turn's
-//! writes to a shard travel together.
+//! The forwarder keeps a *ticket* for each request, and attempts it on one node after another. An attempt on this node goes through the
+//! forwarder's own channel into the service. An attempt on another node is a peer call, and the calls of a turn leave in one write per peer
+//! link. The receiving node executes a call on its own forwarder's channel, and never forwards it again.
+//!
+//! A request is forwarded by the core that is responsible for its shard on this node. A core therefore calls only the leaders of its own
+//! shards, and all of a turn's writes to one shard can travel together.
 //!
 //! # Invariants
-//! - Every ticket is answered once. A write is attempted again only after an answer that it was not executed; if its call may have arrived
-//!   and has no answer, it is in doubt.
+//! - Every ticket is answered once. A write is attempted again only if the last attempt certainly did not execute it. If its call may have
+//!   arrived but got no answer, the write is reported as in doubt.
 //! - The deadline travels with the request, and no attempt starts after it.
-//! - Forwarded traffic takes a bounded share of a peer link, so that replication keeps its room.
-//! - A request that waits for a long script holds up no other database's ([`link`]). One that shares its call is
-//!   refused, and sent alone.
+//! - Forwarded traffic takes a bounded share of a peer link, which leaves room for replication.
+//! - A request that waits for a long script does not delay the requests of other databases (see [`link`]). If it shares a call with other
+//!   requests, the leader refuses it, and it is sent again alone.
 //!
 //! # Peer message
-//! [`Kind::Forward`], with [`Feature::Forwarding`]: one request as in [`wire`], or several as a [`bundle`].
+//! [`Kind::Forward`], which needs [`Feature::Forwarding`], carries one request as encoded in [`wire`], or several as a [`bundle`].
 
 mod bundle;
 mod calls;
@@ -54,26 +57,28 @@ use super::replies::Replies;
 use crate::shard::bundled::Bundled;
 use crate::shard::group::{GroupContext, Refused};
 
-/// Tickets of a core, and the bytes of their requests. More are answered `Busy`. Those of other cores' clients count there instead.
+/// The most tickets of a core. Further requests are answered `Busy`, as are those beyond `MAX_TICKET_BYTES`.
+///
+/// Requests from the clients of another core count against that core's limits instead.
 const MAX_TICKETS: usize = 1 << 17;
 const MAX_TICKET_BYTES: usize = 256 << 20;
 
-/// Bytes queued on a peer link at which the replies to its reads become `Busy`.
+/// When this many bytes are queued on a peer link, reads from that peer are answered `Busy`.
 const REPLY_BYTES_PER_LINK: u64 = 16 << 20;
 
-/// Bytes queued on a peer link that keep it busy until more requests are started.
+/// This many queued bytes are enough to keep a peer link occupied until more requests are started.
 const BACKLOG_BYTES: u64 = 64 << 10;
 
-/// Nodes that a request is attempted on.
+/// The most nodes on which one request is attempted.
 const MAX_ATTEMPTS: usize = 4;
 
 /// How long a ticket may wait for its call to start.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The shortest timeout that a link's window adapts to. A retry may come with any rest of its time.
+/// The shortest timeout to which a link's window adapts. A retried request may arrive with arbitrarily little time left.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a call may take, if it is short: more than a leader takes to declare a write in doubt.
+/// The timeout of a call with a small payload. It is longer than a leader takes to declare a write in doubt.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time added for each byte of a request, which allows for 2 Mbit/s.
@@ -150,20 +155,20 @@ struct Ticket {
     since: Instant,
     /// When its current attempt was queued, or its call began.
     queued: Instant,
-    /// Identifies the current attempt.
+    /// The serial number of the current call, or 0 if there is none. A reply with another number is ignored.
     serial: u32,
     nodes: Attempted,
     /// A peer call is in flight.
     is_calling: bool,
-    /// It is the first ticket of that call, and stands for it in the link's count.
+    /// Whether it is the first ticket of that call. The link counts each call once, by its first ticket.
     is_first: bool,
-    /// Whether it may share a call, and does.
+    /// Whether it may share a call with other tickets, and whether it does.
     sharing: Sharing,
     /// The ticket that starts when this one ends.
     successor: Option<usize>,
     /// Its part of its identity's share.
     claim: Option<Claim>,
-    /// The count of shards on the node that sent it, if it said.
+    /// The number of shards that the sending node knew, if it included that. A lower number than here means that it has missed a split.
     known_shards: Option<u16>,
 }
 
@@ -171,7 +176,7 @@ struct Ticket {
 enum Sharing {
     Allowed,
     Bundled,
-    /// It has met a locked slot.
+    /// It was refused in a bundle because its slot is locked, and must be sent alone.
     Never,
 }
 
@@ -249,10 +254,10 @@ impl Mailbox {
     }
 }
 
-/// What the forwarder works with.
+/// The current time and the parts of the service that the forwarder borrows.
 pub(super) struct Context<'a> {
     pub(super) now: Instant,
-    /// What a procedure may take beyond any other request.
+    /// The time that is added to the timeout of a call that carries a procedure.
     pub(super) procedure_time: Duration,
     pub(super) map: &'a ShardMap,
     pub(super) inbox: &'a mut Inbox,
@@ -261,7 +266,7 @@ pub(super) struct Context<'a> {
     pub(super) observer: &'a mut Observer,
 }
 
-/// See the module.
+/// The forwarder of one core, with its tickets and a queue for each node that it calls.
 pub(super) struct Forwarder {
     context: Rc<GroupContext>,
     peers: Peers,
@@ -273,7 +278,7 @@ pub(super) struct Forwarder {
     used: Load,
     limit_bytes: usize,
     serial: u32,
-    /// With their serials and tickets.
+    /// The calls in flight, each with its serial number and the keys of its tickets.
     calls: Calls<(u32, Vec<usize>)>,
     /// Tickets whose first attempt is due.
     fresh: VecDeque<usize>,
@@ -308,7 +313,9 @@ impl Forwarder {
         self.limit_bytes = room.admits(self.used.bytes, link::LIMIT.bytes, MAX_TICKET_BYTES);
     }
 
-    /// Takes a request and returns its ticket, or refuses it. It starts only when the ticket `after`, of this turn, has ended.
+    /// Accepts a request and returns the key of its ticket, or refuses it and returns `None`.
+    ///
+    /// If `after` names a ticket of this turn, the request starts only when that ticket has ended.
     pub(super) fn submit(
         &mut self,
         replies: &mut Replies,
@@ -530,7 +537,7 @@ impl Forwarder {
         let limits = bundle::Limits::of(self.context.agreement.get().format);
         for (&node, link) in &mut self.links {
             for database in link.databases() {
-                // By shard: the place of the bundle that takes more writes.
+                // For each shard, the index in `departures` of the bundle that can take more writes.
                 let mut open = BTreeMap::new();
                 while let Some(&key) = link.waiting(database).front() {
                     let ticket = &self.tickets[key];
@@ -652,7 +659,8 @@ impl Forwarder {
         if let Some(link) = ticket.nodes.last().and_then(|node| self.links.get_mut(node)) {
             link.end(ticket.database.into(), ticket.is_first, ticket.frame.payload.len());
             let window = link.window(ticket.database.into());
-            // The tickets of a call share their delay, and a refusal has options.
+            // The tickets of one call have the same delay, so one sample is usually enough. A reply with options may be a refusal, which
+            // must be counted.
             if let Ok(Some(frame)) = &result
                 && (ticket.is_first || frame.options_len > 0 || !window.is_idle())
             {
@@ -764,7 +772,7 @@ fn congested(replies: &mut Replies, shard: u16, origin: Origin) {
     replies.fail(shard, origin, Status::Busy, CONGESTED);
 }
 
-/// What a request may take beyond any other because it completes a parcel.
+/// Returns the extra time that a call needs if its request delivers the last piece of a parcel (a unit that is sent in pieces).
 fn time_for_parcel(frame: &Frame) -> Duration {
     let is_procedure = frame.opcode == Opcode::Job.code();
     let request = is_procedure.then(|| generation_proto::Request::decode(frame, &Limits::default()).ok());

@@ -1,4 +1,7 @@
-//! A front end that runs on the core, and takes each reply as a value instead of an encoded frame.
+//! The interface through which the service hands replies to the Redis front end without encoding them.
+//!
+//! That front end runs on the same core as the service, and turns each reply into RESP. Encoding a native frame only to decode it again
+//! would cost time and a copy of the value. The service therefore calls a [`Listener`] with the decoded reply.
 
 use bytes::BytesMut;
 use generation_env::types::stats::NodeStats;
@@ -7,13 +10,14 @@ use generation_redis::procedure::LongString;
 
 /// The Redis listener, as the service sees it. Its methods are called from within the service, and must not call back into it.
 pub(crate) trait Listener {
-    /// Takes a reply of one of its direct channels. The body may lie in the arena, and lasts only for this call.
+    /// Receives a reply for one of the listener's direct channels. The body may point into the store's arena, and is valid only in this
+    /// call.
     fn deliver(&self, reply: &Reply<'_>);
 
-    /// The same for a reply whose body is a paged string.
+    /// Receives a reply whose body is a large value that is stored in pages.
     fn deliver_paged(&self, head: &Reply<'_>, value: &dyn LongString);
 
-    /// Copies its counters.
+    /// Copies the listener's counters into `stats`.
     fn count(&self, stats: &mut NodeStats);
 
     /// Appends its channels and patterns with the most subscribers to the reply to `Diagnostics`.

@@ -1,7 +1,11 @@
-//! Lowers the limits of the service's parts while the core's [pool](generation_env::types::memory::Pool) is short.
+//! Keeps the request service within the node's memory limit by lowering the limits of its buffers when memory is short.
 //!
-//! Each part has its own way to stay within a limit, and to choose the identity that holds the most. Here each gets what it holds and a
-//! share of what is free, up to its cap. The least limits let one request of the longest value through.
+//! Replies, watch histories, Raft logs and other buffers each have a configured maximum, their *cap*. Together the caps can exceed the
+//! memory that is free. The core therefore measures its share of the free memory, its [pool](generation_env::types::memory::Pool), and this
+//! module turns each measurement into new limits. A component may keep what it holds and take a share of what is free, up to its cap. Even
+//! the lowest limits let one request with a value of the maximum length through.
+//!
+//! This module only sets the limits. Each component enforces its own, and chooses the client identity that must give up memory.
 
 use std::time::Instant;
 
@@ -12,13 +16,15 @@ use super::Service;
 
 const MIB: usize = 1 << 20;
 
-/// What the history of watches leaves free in a core's pool, so that no client waits because of it.
+/// The memory that the watch history leaves free in a core's pool, so that the history never makes a client wait.
 const HISTORY_MARGIN_BYTES: i64 = 4 << 20;
 
-/// The share of its cap that the history keeps until the pool is overdrawn, as a divisor. Watches need it to survive a failover.
+/// The watch history keeps its cap divided by this number until the pool is overdrawn. Watches need some history to survive a failover.
 const HISTORY_KEPT_SHARE: usize = 8;
 
-/// The limit of a history of `held` bytes. Unlike a buffer it never drains, so it would keep the pool empty if it could take all of it.
+/// Returns the limit for a watch history that currently holds `held` bytes.
+///
+/// A buffer drains, but a history only grows to its limit. If it could take all free memory, the pool would stay empty.
 fn history_limit(room: &Room, held: usize, cap: usize) -> usize {
     let fitting = held.saturating_add_signed(room.free_bytes.saturating_sub(HISTORY_MARGIN_BYTES) as isize);
     fitting
@@ -26,8 +32,9 @@ fn history_limit(room: &Room, held: usize, cap: usize) -> usize {
         .min(room.tolerates(held, MIB, cap))
 }
 
-/// The node's free memory with what its histories would give up, if each core's has `held` bytes. They shrink only afterwards, so no more
-/// counts than the pool tolerates meanwhile.
+/// Estimates the node's free memory, including what the watch histories would release if each core's history holds `held` bytes.
+///
+/// The histories shrink only after the memory has been taken, so the estimate is limited to what the pool can tolerate until then.
 fn available_bytes(room: &Room, held: usize, cores: usize) -> usize {
     let share = room.free_bytes.saturating_add_unsigned(held as u64);
     let share = usize::try_from(share.min(room.tolerated_bytes)).unwrap_or(0);
@@ -35,7 +42,10 @@ fn available_bytes(room: &Room, held: usize, cores: usize) -> usize {
 }
 
 impl Service {
-    /// Reads the pool, and applies the reading within `caps`. The front ends hold `frontend_bytes` beside what the service knows of.
+    /// Measures the pool, sets the limits of the service's components from the result, and returns the measurement.
+    ///
+    /// No limit exceeds its value in `caps`. `frontend_bytes` is the memory that the front ends hold, which the service cannot count
+    /// itself.
     pub(crate) fn read_pool(
         &mut self,
         pool: &mut Pool,
@@ -60,7 +70,7 @@ impl Service {
         room.node_bytes = available_bytes(&room, history, usize::from(self.router.cores()));
         self.counters.pool_empty_time = pool.empty_time();
 
-        // Replication and snapshots may use the reserve, and are the last to give way.
+        // Replication and snapshots may use the pool's reserve, so they are the last to be restricted.
         let value = self.limits.max_value_len;
         if let Some(context) = self.shards.context() {
             let log_bytes = room.tolerates(logs, (4 * value).max(16 * MIB), caps.log_bytes);

@@ -1,8 +1,19 @@
-//! Delivers replies: into a channel of this core, into the results of a multi-key request, or over the mesh to the core that asked.
+//! Delivers each reply to wherever its request came from, and tracks the requests that this core has sent to other cores.
+//!
+//! The core that executes a request is often not the one that has the client's connection, and the keys of one request may belong to
+//! several cores. Every request therefore carries an `Origin`, and the code that executes it only passes that back with the result.
+//! Depending on the origin, the reply goes to one of three places:
+//!
+//! - the output of a channel on this core;
+//! - a *gather*, which collects the results of a multi-key request;
+//! - the mesh (the queues between cores), back to the core that sent the request. That core finds the client by the request's *ticket*.
+//!
+//! This module also bounds the memory of replies that clients have not read. A read whose reply would exceed a limit is postponed or
+//! answered `Busy`. A write has already taken effect, so it always keeps its outcome.
 //!
 //! # Invariants
-//! - A ticket lives from when a request is sent to another core until its last reply, which that core always sends.
-//! - A multi-key request is answered when its last result is in, with the results in the order of its keys.
+//! - A ticket exists from when a request is sent to another core until its last reply arrives. The other core always sends that reply.
+//! - A multi-key request is answered when its last result has arrived, with the results in the order of its keys.
 
 mod paged;
 
@@ -43,7 +54,7 @@ struct Gather {
     places: Vec<(u32, u32)>,
 }
 
-/// The core that a request is sent to, and whether that forwards it to another node if the shard is led there.
+/// The core to which a request is sent, and whether that core may forward it to another node that leads the shard.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Hop {
     pub(super) core: CoreId,
@@ -51,13 +62,13 @@ pub(super) struct Hop {
 }
 
 impl Hop {
-    /// To a core that executes it or refuses it.
+    /// A hop to a core that must execute or refuse the request, and may not forward it.
     pub(super) const fn to(core: CoreId) -> Self {
         Self { core, may_leave: false }
     }
 }
 
-/// A forwarded request, until it is answered.
+/// The record of a request that was sent to another core, which says where its replies go.
 #[derive(Debug)]
 enum Ticket {
     Whole {
@@ -72,7 +83,7 @@ enum Ticket {
     },
 }
 
-/// A shorter value counts as unread only once its channel has been written.
+/// The length from which a value counts as unread immediately. A shorter one counts only after its channel has been written.
 pub(super) const LONG: usize = 64 << 10;
 
 const UNREAD: &str = "too many bytes of unread replies on this core";
@@ -98,23 +109,23 @@ pub(super) struct Replies {
     gathered: usize,
     tickets: Slab<Ticket>,
     links: Vec<Link>,
-    /// Some link may have output.
+    /// Whether any link may have output to send.
     has_mail: bool,
     /// Maximum bytes of values and results in one multi-key reply.
     reply_bytes: usize,
     stream_reply_bytes: usize,
     forwarded_reply_bytes: usize,
-    /// Bytes of unread replies that all identities share, and those up to which no read is refused.
+    /// The limit on unread replies, which all identities share. Below `uncontended_bytes`, no read is refused.
     waiting_bytes: usize,
     uncontended_bytes: usize,
     retry_after_ms: u32,
     /// Requests that one other core may be executing for this one.
     forward_limit: usize,
-    /// The request bytes of each ticket with its identity's claim, the sum of the bytes, and its limit.
+    /// For each ticket, the size of its request and the claim on its identity's share. The next two fields are their sum and its limit.
     ticket_bytes: Vec<(usize, Option<Claim>)>,
     forwarded_bytes: usize,
     forward_limit_bytes: usize,
-    /// Part of every reply.
+    /// The node's time and the epoch of its map, which every reply carries.
     server_time_ms: u64,
     map_epoch: u32,
     /// The peers say that this node was removed from the cluster.
@@ -141,7 +152,7 @@ impl Replies {
         self.uncontended_bytes = shares::uncontended(self.waiting_bytes);
     }
 
-    /// Follows a reading of the pool. An identity that has no unread reply gets one even if that is empty.
+    /// Adjusts the limits to a new measurement of free memory. An identity without unread replies can get one even if no memory is free.
     pub(super) fn follow_pool(&mut self, room: &memory::Room, caps: &NodeLimits) {
         const LEAST_BYTES: usize = 1 << 20;
         let held = self.channels.unread() + self.gathered;
@@ -212,7 +223,7 @@ impl Replies {
         self.reply(origin, &self.meta(Status::Ok), &ReplyOptions::default(), body);
     }
 
-    /// Passes on the reply to a forwarded request. A read's is dropped for `Busy` if too much output is unread.
+    /// Passes on the reply to a forwarded request. The reply to a read is replaced by `Busy` if too much output is unread.
     pub(super) fn relay(&mut self, origin: Origin, reply: &Reply<'_>, is_write: bool) {
         let long = self.weigh(|| self.channel_of(origin), reply.body.len());
         match origin {
@@ -306,16 +317,16 @@ impl Replies {
         }
     }
 
-    /// The bytes of a value that count as unread at once. `None`: too much is unread to serve it.
+    /// Returns how many of a value's `len` bytes count as unread immediately, or `None` if too much is unread to serve the value.
     #[inline]
     fn weigh(&self, channel: impl FnOnce() -> Option<ChannelRef>, len: usize) -> Option<usize> {
         let long = if len < LONG { 0 } else { len };
         (self.channels.unread() + long <= self.uncontended_bytes || self.has_share(channel(), 0, long)).then_some(long)
     }
 
-    /// Whether a channel's identity may leave `long` more bytes unread, beside those that it has `gathered`.
+    /// Whether a channel's identity may have `long` more bytes unread, in addition to the `gathered` bytes of its multi-key reply.
     ///
-    /// Short values have an eighth more room, and one who has read everything always gets them.
+    /// For short values (`long` is 0) the limit is an eighth higher, and an identity that has read all its replies always gets them.
     #[cold]
     fn has_share(&self, channel: Option<ChannelRef>, gathered: usize, long: usize) -> bool {
         let held = channel.map_or(0, |channel| self.channels.unread_of(channel)) + gathered;
@@ -356,7 +367,9 @@ impl Replies {
         has_room
     }
 
-    /// Answers a read. If too much output is unread, it does nothing and returns `false`, and the request must be executed again later.
+    /// Answers a read. Returns `false` without effect if its channel is full, and the read must then be executed again later.
+    ///
+    /// If the core as a whole has too many unread replies, the read is answered `Busy` instead.
     #[inline]
     pub(super) fn reply_read(
         &mut self,
@@ -442,7 +455,7 @@ impl Replies {
         true
     }
 
-    /// Sends this core's part of the reply to another core's request that all cores contribute to.
+    /// Adds this core's part to the reply to a request that every core answers in part.
     pub(super) fn reply_part(&mut self, origin: Origin, part: &[u8]) {
         match origin {
             Origin::Gather { gather, position } => {
@@ -704,7 +717,7 @@ impl Replies {
         Some(ticket)
     }
 
-    /// Adds one result; with the last one the request is answered.
+    /// Adds one result to a gather, and answers the request if it was the last. `encode` is told whether the result's value fits.
     fn result(&mut self, key: u32, position: u32, value_len: usize, encode: impl FnOnce(&mut BytesMut, bool)) {
         let has_room = value_len == 0
             || self.channels.unread() + self.gathered + value_len <= self.uncontended_bytes
@@ -720,7 +733,7 @@ impl Replies {
             return;
         };
         let start = gather.bytes.len();
-        // Totals are short, and are never retried.
+        // Statistics and diagnostics are short and are never retried, so their parts are always accepted.
         let is_report = [Opcode::Stats.code(), Opcode::Diagnostics.code()].contains(&gather.opcode);
         let fits = (has_room && value_len <= gather.room) || is_report;
         if fits {

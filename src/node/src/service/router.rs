@@ -1,4 +1,8 @@
-//! From a key to its shard, and from a shard to its core on this node.
+//! Finds the shard that holds a key, and the core of this node that is responsible for that shard.
+//!
+//! A key maps to a slot by its hash, or to the one home slot of its database if that is unsharded. The partition maps the slot to a shard,
+//! and the assignment maps the shard to a core. All three mappings can change while the node runs. Each core therefore routes by its own
+//! copy, which stays fixed for a turn and is read without synchronization.
 
 use std::rc::Rc;
 
@@ -9,19 +13,19 @@ use generation_proto::placement::Routing;
 
 use crate::shard::assignment::Assignment;
 
-/// A copy of the assignment that stays fixed for a turn.
+/// One core's copy of the routing tables, which stays fixed for a turn.
 #[derive(Debug)]
 pub(super) struct Router {
     core: CoreId,
     cores: CoreId,
-    /// That of `partition`, without a further indirection.
+    /// A copy of the slot table of `partition`, which saves an indirection on every request.
     table: SlotTable,
     partition: Rc<Partition>,
     routing: Routing,
     /// The databases that were ever about to become unsharded, a bit for each.
     placed: u16,
     assignment: Assignment,
-    /// By shard: its core, as of `moves` changes of the assignment.
+    /// The core of each shard, copied when the assignment had changed `moves` times.
     owners: Vec<CoreId>,
     moves: u64,
 }
@@ -41,7 +45,7 @@ impl Router {
         }
     }
 
-    /// Catches up with the assignment. Returns whether a shard has moved.
+    /// Copies the assignment again if it has changed. Returns whether a shard has moved.
     #[inline]
     pub(super) fn refresh(&mut self) -> bool {
         let has_changed = self.moves != self.assignment.changes();
@@ -51,13 +55,13 @@ impl Router {
         has_changed
     }
 
-    /// Returns whether a placement has changed.
+    /// Installs the placement of databases. Returns whether it differs from the previous one.
     pub(super) fn set_routing(&mut self, routing: Routing, placed: u16) -> bool {
         self.placed = placed;
         std::mem::replace(&mut self.routing, routing).placement != routing.placement
     }
 
-    /// Whether a key is elsewhere than in this shard, in a database whose placement a client may be wrong about.
+    /// Whether a key does not belong to `shard`, in a database whose placement may have changed since a client routed the request.
     pub(super) fn has_left(&self, database: u8, key: &[u8], shard: u16) -> bool {
         self.placed >> database & 1 == 1
             && !self
@@ -73,7 +77,7 @@ impl Router {
         (self.table, self.partition) = (partition.table.clone(), partition);
     }
 
-    /// Whether a shard came from a split, so that a client may take its keys for the parent's.
+    /// Whether a shard was created by a split, so that a client with an old map may send its keys to the parent shard.
     pub(super) fn is_split_off(&self, shard: u16) -> bool {
         shard >= self.partition.founding
     }
@@ -93,7 +97,7 @@ impl Router {
         self.table.shard_of_slot(self.routing.placement.slot_of(database, key))
     }
 
-    /// Whether a database is placed otherwise than a request says, or is about to be.
+    /// Whether a request's assumption that its database is sharded, or unsharded, is wrong, or the database's placement is changing.
     #[inline]
     pub(super) fn is_misplaced(&self, database: u8, is_unsharded: bool) -> bool {
         self.routing.changing >> database & 1 == 1 || self.routing.placement.home(database).is_some() != is_unsharded

@@ -1,8 +1,12 @@
-//! A core's *beat*: the moments at which all its shards propose their next entries, and those at which they begin their read rounds.
+//! Decides when the shards of a core propose their next log entries and start their next `ReadIndex` rounds.
 //!
-//! An entry costs the same with one write or with hundreds, and the entries of one turn share a journal frame, a datagram to each follower,
-//! and that follower's frame and reply. So do the rounds of one turn share a request. Writes and reads beat separately, so that neither
-//! waits for the other.
+//! Replicating an entry costs about the same whether it holds one write or hundreds. Entries that several shards propose in one turn also
+//! share a journal frame, a datagram to each follower, and that follower's frame and reply. Read rounds that start in one turn likewise
+//! share one request. Proposing every write on arrival would waste CPU, and waiting for each commit before the next proposal would add
+//! latency.
+//!
+//! The shards of a core therefore act together, at moments called *beats*. Writes and reads have separate beats, so that neither waits for
+//! the other. An idle core overlaps its commits to save time, and a busy core collects larger batches to save CPU:
 //!
 //! ```text
 //! idle core   ├─────── commit ───────┤             busy core   ├─── commit ───┤╌╌├─── commit ───┤
@@ -11,17 +15,19 @@
 //! ```
 //!
 //! # Invariants
-//! - The next beat is due as soon as anything of the last has been answered, so a lone client never waits. Otherwise it is due after a
-//!   *period*: a third of the time that an answer takes, and at least [`MIN_PERIOD`]. No shard waits for others for longer than
-//!   [`BUSY_PERIOD`], however slow they are.
-//! - A beat of writes that nothing had to wait for shows that they are sparse, so that waiting would batch little. The period after it is
-//!   a quarter, unless several writes arrive meanwhile.
-//! - While [other nodes append](foreign) between beats of several writes, an idle core waits up to a second period for their next append,
-//!   and beats in that turn.
-//! - An idle core thus spends CPU to save time. On a [busy](load) one the period is at least [`BUSY_PERIOD`], so it batches instead.
-//! - A shard follows its own unanswered entries or rounds a period apart, and not at all once they take [`PIPELINE`] usual periods. What waits
-//!   then has not been proposed, and is not in doubt if the leader is lost.
-//! - A beat of writes that a commit has made due [lingers](linger) for at most half of that commit's time, a period, and [`MAX_LINGER`].
+//! - The next beat is due as soon as any entry or round of the last beat has completed, so a single client never waits. Otherwise it is due
+//!   after one *period*, which is a third of the measured completion time and at least [`MIN_PERIOD`]. No shard waits for other shards for
+//!   longer than [`BUSY_PERIOD`], however slow they are.
+//! - If a write beat comes well after it was due, writes are sparse and waiting would batch few of them. The next period is then a quarter
+//!   of the completion time, unless several writes arrive meanwhile.
+//! - If [appends from other nodes](foreign) arrive between beats that carry several writes, an idle core waits up to one more period for
+//!   the next such append, and proposes in the same turn.
+//! - On a [busy](load) core the period is at least [`BUSY_PERIOD`].
+//! - A shard that has entries or rounds in flight starts the next one no sooner than a period after the newest. It starts none once the
+//!   oldest has been in flight for [`PIPELINE`] usual periods. Writes that wait then have not been proposed, so their outcome is not in
+//!   doubt if the leader is lost.
+//! - After a commit, the next write beat [lingers](linger) for the clients that were just answered, because they usually send again. It
+//!   waits no longer than the least of half that commit's duration, one period, and [`MAX_LINGER`].
 
 mod foreign;
 mod linger;
@@ -37,10 +43,10 @@ use self::foreign::ForeignAppends;
 use self::linger::Lingering;
 use self::load::Load;
 
-/// The most entries of a shard in flight, unless one has left work behind, and the most read rounds.
+/// The most entries that a shard has in flight, unless an entry has left work unfinished. The same limit applies to read rounds.
 pub const PIPELINE: usize = 6;
 
-/// Beats in the time that an answer takes, and as many after a pause.
+/// The number of periods in one completion time. [`SPARSE_BEATS`] replaces it while writes are sparse.
 const BEATS: u32 = 3;
 const SPARSE_BEATS: u32 = 4;
 
@@ -51,14 +57,14 @@ const BUSY_PERIOD: Duration = Duration::from_millis(10);
 /// The longest linger.
 const MAX_LINGER: Duration = Duration::from_millis(3);
 
-/// What a beat starts.
+/// The kind of work that a beat starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Traffic {
     Writes,
     Reads,
 }
 
-/// A shard's unanswered entries, or rounds: how many, and when the first and the last began.
+/// The number of a shard's entries or read rounds in flight, and the start times of the oldest and the newest.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct InFlight {
     pub(crate) count: usize,
@@ -66,26 +72,27 @@ pub(crate) struct InFlight {
     pub(crate) newest: Instant,
 }
 
-/// The beats of one kind of traffic.
+/// The timing of the beats of one kind of traffic.
 #[derive(Debug, Default)]
 struct Rhythm {
     last: Cell<Option<Instant>>,
-    /// Something of the last beat has been answered.
+    /// Whether an entry or round of the last beat has completed.
     is_answered: Cell<bool>,
     /// The last beat came well after it was due.
     follows_pause: Cell<bool>,
-    /// The time that an answer takes. It follows a shorter one at once, and a longer one by doubling, so that a stall hardly counts.
+    /// The estimated completion time of an entry or round. It falls at once, but at most doubles per sample, so one stall hardly affects
+    /// it.
     answer_time: Cell<Duration>,
-    /// That time divided by [`BEATS`], because every turn needs it.
+    /// `answer_time` divided by [`BEATS`]. It is cached because every turn needs it.
     period: Cell<Duration>,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// By [`Traffic`].
+    /// Indexed by [`Traffic`].
     rhythms: [Rhythm; 2],
     linger: Lingering,
-    /// Writes that have arrived since their last beat.
+    /// The number of writes that have arrived since the last write beat.
     arrived: Cell<usize>,
     appends: ForeignAppends,
     load: Load,
@@ -102,7 +109,9 @@ pub type Company = Beat;
 pub type Linger = Beat;
 
 impl Beat {
-    /// When a shard may start what has waited `since` then, behind what it has in flight itself. `None`: not before that is answered.
+    /// Returns when a shard may start work that has been waiting since `since`.
+    ///
+    /// `own` describes what the shard already has in flight. `None` means that some of that must complete first.
     #[inline]
     pub(crate) fn due(&self, traffic: Traffic, since: Instant, own: Option<InFlight>) -> Option<Instant> {
         let rhythm = self.rhythm(traffic);
@@ -119,7 +128,7 @@ impl Beat {
         (own.count < PIPELINE && at < overdue).then_some(at)
     }
 
-    /// Whether that is `now`.
+    /// Whether the time that [`Self::due`] returns has been reached at `now`.
     #[inline]
     pub(crate) fn is_due(&self, traffic: Traffic, (since, now): (Instant, Instant), own: Option<InFlight>) -> bool {
         let rhythm = self.rhythm(traffic);
@@ -129,13 +138,13 @@ impl Beat {
         self.due(traffic, since, own).is_some_and(|due| due <= now)
     }
 
-    /// A shard has proposed an entry, or begun a round.
+    /// Records a beat: a shard has proposed an entry or started a read round.
     #[inline]
     pub(crate) fn strike(&self, traffic: Traffic, now: Instant) {
         let rhythm = self.rhythm(traffic);
         let last = rhythm.last.replace(Some(now));
         let answer_time = rhythm.answer_time.get();
-        // Otherwise the period is the shortest anyway. A timer may fire a little late.
+        // With a shorter completion time the period is at its minimum anyway. The margin allows for a timer that fires a little late.
         if answer_time > BEATS * MIN_PERIOD && last < Some(now) {
             let pause = rhythm.period.get() + MIN_PERIOD / 4;
             rhythm.follows_pause.set(last.is_none_or(|last| last + pause < now));
@@ -150,7 +159,7 @@ impl Beat {
         }
     }
 
-    /// What a shard `began` then has ended. Returns whether it was of the last beat.
+    /// Records the completion of an entry or round that started at `began`. Returns whether it belonged to the last beat.
     #[inline]
     pub(crate) fn answered(&self, traffic: Traffic, began: Instant, now: Instant) -> bool {
         let (rhythm, took) = (self.rhythm(traffic), now.saturating_duration_since(began));
@@ -163,7 +172,7 @@ impl Beat {
         is_last
     }
 
-    /// An entry that was `proposed` then has been applied, and so many `writes` are answered.
+    /// Records that an entry has been applied and that `writes` writes were answered. This may start a linger for those clients.
     pub(crate) fn committed(&self, proposed: Instant, now: Instant, writes: usize) {
         let is_last = self.answered(Traffic::Writes, proposed, now);
         if self.0.linger.join(now, writes) || !is_last {
@@ -174,7 +183,7 @@ impl Beat {
             + (now.saturating_duration_since(proposed) / 2)
                 .min(period)
                 .min(MAX_LINGER);
-        // Writes that wait already would have had their beat without the commit.
+        // The linger must not delay writes that are already waiting beyond the beat that they would have had without this commit.
         let until = if waiting > 0 {
             until.min(proposed + self.period(Traffic::Writes))
         } else {
@@ -185,33 +194,34 @@ impl Beat {
         }
     }
 
-    /// Counts writes that have arrived at any shard of the core, and ends the linger if most of those expected have. Call it with none after
-    /// a turn's commits.
+    /// Counts writes that have arrived at any shard of the core, and ends the linger if most of the expected writes are there.
+    ///
+    /// Call it with a count of 0 after the commits of a turn.
     #[inline]
     pub(crate) fn arrive(&self, now: Instant, writes: usize) {
         self.0.arrived.update(|arrived| arrived + writes);
         self.0.linger.arrive(now, writes);
     }
 
-    /// This turn writes a journal frame for another node's leader, which the core's own entries can share.
+    /// Records that this turn writes a journal frame for another node's leader. The core's own entries can share that frame.
     #[inline]
     pub(crate) fn share_frame(&self) {
         self.0.appends.arrive();
     }
 
-    /// Ends the turn that `began` then, and counts it as work. `now` reads the clock, if that is of any use.
+    /// Ends the turn that started at `began`, and adds its duration to the core's load. `now` is called only if the time is needed.
     #[inline]
     pub(crate) fn count_turn(&self, began: Instant, now: impl FnOnce() -> Instant) {
         self.0.appends.end_turn();
         self.0.load.count_turn(began, now);
     }
 
-    /// About the longest recent turn of a core that batches.
+    /// Returns the approximate duration of the longest recent turn, which is measured only while the core batches.
     pub(crate) fn longest_turn(&self, now: Instant) -> Duration {
         self.0.load.longest_turn(now)
     }
 
-    /// The period after the last beat.
+    /// Returns the time from the last beat to the next.
     #[inline]
     fn period(&self, traffic: Traffic) -> Duration {
         let rhythm = self.rhythm(traffic);

@@ -1,19 +1,25 @@
-//! A leader's log entries: opens one when it may, proposes it once it has been [executed](super::writer), and returns its replies by token
-//! when it is committed.
+//! Turns a leader's writes into Raft proposals, and reports the outcome of each write.
+//!
+//! A leader [executes](super::writer) a log entry on its own state first, with an undo log, and proposes it afterwards. The replies are
+//! thus known early, but are valid only if the entry commits directly after the state that it was executed on. The proposer decides when
+//! the next entry may be opened, proposes it, tracks the entries in flight, and rolls the state back if the log turns out differently.
+//!
+//! The caller attaches a *token* of its own type to each write, and gets it back together with the write's outcome.
 //!
 //! # Invariants
-//! - **Every token comes back exactly once**, with its reply, as not proposed, or in doubt, and no later than its entry's timeout. That
-//!   counts from when it was opened, less a long wait of its writes, or from when a long append to a voter last made progress.
-//! - **An entry is executed only on the state that it will follow.** The leader has applied an entry of its term, its log ends with the
-//!   last entry that it has executed, and openraft appends the proposal only in that term. If another entry comes between all the same,
-//!   the state is rewound, and the late entry is applied like any other. The effects of its procedures are void then.
-//! - An entry is proposed on its core's [beat](super::beat), behind at most [`PIPELINE`] others, and later writes are batched into the next.
-//!   More follow without waiting when one could not take all that waited, up to a window.
-//! - A change of the configuration is proposed behind the evictions that it needs, and nothing is executed until it is applied.
-//! - What the journal would reject is refused before any of it is proposed.
-//! - A leader without a current lease confirms its leadership first.
+//! - **Every token is returned exactly once**: with its reply, as not proposed, or as in doubt. That happens no later than its entry's
+//!   timeout. The timeout runs from when the entry was opened, and is shortened if its writes had already waited long. It restarts whenever
+//!   a long append to a voter makes progress.
+//! - **An entry is executed only on the state that it will follow in the log.** The leader has applied an entry of its own term, its log
+//!   ends with the last entry that it has executed, and openraft appends the proposal only in that term. If another entry still comes
+//!   between them, the state is rolled back, and the late entry is applied like any other. The effects of its procedures are then void.
+//! - An entry is proposed on its core's [beat](super::beat), behind at most [`PIPELINE`] others, and later writes are batched into the next
+//!   entry. If an entry could not take all waiting work, more entries follow without waiting for the beat, up to the limit of a window.
+//! - A configuration change is proposed after the evictions that it needs, and nothing else is executed until it has been applied.
+//! - A write that the journal would reject is refused before any part of it is proposed.
+//! - A leader without a current lease confirms its leadership before it proposes.
 //!
-//! Not here: who sent a write, what a token means, and whether this replica should get writes at all.
+//! This module does not know who sent a write or what a token means, and does not decide whether this replica should receive writes.
 
 mod admission;
 mod flights;

@@ -1,9 +1,14 @@
-//! A shard without a log: an entry is committed as soon as it has been executed.
+//! A shard that is neither replicated nor stored on disk, as on a single in-memory node.
+//!
+//! It runs the same state machine as a replicated shard, and groups its writes into numbered entries too, so that versions, expiry and
+//! watches behave the same. But there is no log: an entry is committed as soon as it has been executed.
 //!
 //! # Invariants
-//! - An entry has the next index, and is stamped with the node's clock unless shard time is ahead. What exceeds it continues in the next.
-//! - While no procedure is under way, nothing could take an entry back or has to wait, so its writes need neither bytes nor an undo log.
-//!   Only a write that needs more [evictions](super::evictions) than one entry takes goes to the backlog, with those behind it.
+//! - Each entry has the next index, and is stamped with the node's clock unless shard time is ahead of that. Writes that do not fit in an
+//!   entry continue in the next one.
+//! - While no procedure is running, no entry can be rolled back and no write has to wait for a lock. Writes are then applied directly,
+//!   without being encoded and without an undo log. Only a write that needs more [evictions](super::evictions) than one entry allows goes
+//!   to the backlog, together with the writes after it.
 
 use std::time::Instant;
 
@@ -21,7 +26,7 @@ use super::group::Token;
 use super::group::withheld::Withheld;
 use super::writer::{LOCK_TIMEOUT, Landing, Page, Waiter, Writer};
 
-/// See the module.
+/// The state of a standalone shard, with its waiting writes and the replies that have not been collected yet.
 #[derive(Debug)]
 pub(crate) struct Standalone {
     machine: Machine,
@@ -29,9 +34,9 @@ pub(crate) struct Standalone {
     history: Option<History>,
     writer: Writer<Token>,
     entries: u64,
-    /// This turn has had its evictions, so the next [`Standalone::flush`] does nothing.
+    /// Whether this turn has already done its share of evictions, so that the next [`Standalone::flush`] executes no entry.
     has_evicted: bool,
-    /// `None`: the write was not executed.
+    /// The results that have not been collected yet. `None` means that the write was not executed.
     replies: Vec<(Origin, Option<Reply>)>,
     clock: ShardClock,
     pub(crate) allotment: Allotment,
@@ -80,12 +85,12 @@ impl Standalone {
         &mut self.machine
     }
 
-    /// Works with the history for watchers, and the index up to which they may be told.
+    /// Calls `work` with the history of changes for watchers, and the highest index that they may see.
     pub(crate) fn with_history(&mut self, work: impl FnOnce(&mut Option<History>, u64)) {
         let shown = self.history.as_ref().map(History::shown);
         work(&mut self.history, shown.unwrap_or(self.machine.shard().applied_index()));
         if shown.is_none() && self.history.is_some() {
-            // It was not told what the open entry has changed.
+            // The new history lacks the changes of the open entry, so that entry is rolled back.
             self.rewind();
         }
     }
@@ -213,7 +218,7 @@ impl Standalone {
         }
     }
 
-    /// Opens an entry for procedures, unless one is open or the next belongs to other writes. Returns whether there is one.
+    /// Opens an entry for procedures, unless one is open or the next is reserved for the backlog. Returns whether an entry is open.
     pub(crate) fn open(&mut self, now: Instant, now_ms: u64) -> bool {
         if !self.writer.is_open() && !self.writer.is_starved() {
             self.writer.open(&mut self.machine, now, now_ms);
@@ -221,12 +226,12 @@ impl Standalone {
         self.writer.is_open()
     }
 
-    /// Whether the entry that was left open still is.
+    /// Whether the entry that procedures have left open is still open.
     pub(crate) const fn check_open(&self) -> bool {
         self.writer.is_open()
     }
 
-    /// Works with the open entry.
+    /// Calls `work` with the open entry, if there is one.
     pub(crate) fn with_page<R>(&mut self, work: impl FnOnce(&mut Page<'_>) -> R) -> Option<R> {
         Some(work(&mut self.writer.page(&mut self.machine, self.history.as_mut())?))
     }
@@ -248,7 +253,7 @@ impl Standalone {
             .extend(replies.filter_map(|landing| Some((landing.token.origin()?, Some(landing.reply)))));
     }
 
-    /// Executes an entry of the writes that wait and may go on, and refuses those that are overdue.
+    /// Refuses the waiting writes that are overdue, and executes one entry of those that can run.
     pub(crate) fn flush(&mut self, now: Instant, now_ms: u64) {
         self.expire(now);
         while let Some(late) = self.writer.pop_parked_if(|front| front.arrival.deadline <= now) {
@@ -268,7 +273,7 @@ impl Standalone {
         self.writer.expire(now, refuse);
     }
 
-    /// Takes back the open entry, if there is one.
+    /// Rolls back the open entry, if there is one.
     pub(crate) fn rewind(&mut self) {
         self.machine.rewind();
         self.writer.abandon();
@@ -277,7 +282,7 @@ impl Standalone {
         }
     }
 
-    /// Begins an entry for good.
+    /// Begins an entry that cannot be rolled back.
     #[inline]
     fn begin(&mut self, now_ms: u64) {
         let shard = self.machine.shard_mut();

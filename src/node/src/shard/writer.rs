@@ -1,19 +1,29 @@
-//! The one path of every write, standalone or replicated: it waits in the backlog, and is executed in the next log entry.
+//! Queues a shard's writes, and executes them as log entries. Standalone and replicated shards both use it.
+//!
+//! A write cannot always run when it arrives. The next entry may not be due yet, the shard may have to evict first, or a long script may
+//! have locked the write's slot. Writes therefore wait in the *backlog*, in batches, and those for a locked slot are *parked* in a second
+//! queue.
+//!
+//! The owner *opens* an entry when one is due. Procedures (Redis commands and scripts) then run directly in the open entry. *Closing* the
+//! entry executes as much of the backlog as fits. The result is the entry's bytes for the log, and a reply for each *token*, which is the
+//! value by which the owner identifies a write.
 //!
 //! ```text
-//! writes ─▶ backlog ─────────────────▶ ┐
-//! procedures ─▶ open ─▶ they run in place ─▶ close ─▶ the entry's bytes, and the reply for each token
+//! writes ─▶ backlog ───────────────────────────┐
+//!                                              ▼
+//! open ─▶ procedures run in the open entry ─▶ close ─▶ the entry's bytes, and the reply for each token
 //! ```
 //!
 //! # Invariants
-//! - Writes are executed in the order of their arrival, except that those on a locked slot are parked until it is free.
-//!   One that would hold up others so is refused instead.
-//! - No write is executed after its client's deadline, or so shortly before it that the answer would be late ([`deadlines`]).
-//! - An operation that [changes the configuration](Operation::is_control) is a batch of its own, and is not executed here.
-//! - A batch holds half a megabyte, or one longer write. So does an entry, beside the effects of procedures.
-//! - The backlog holds writes as the log does, so a batch that needs no evictions between its writes becomes the entry without a copy.
+//! - Writes are executed in the order of their arrival, except that those for a locked slot are parked until it is free. A write is refused
+//!   instead if parking it would delay other writes.
+//! - No write is executed after its client's deadline, or so shortly before it that the reply would be late (see [`deadlines`]).
+//! - An operation that [changes the configuration](Operation::is_control) forms a batch of its own, and is not executed here.
+//! - A batch holds about half a megabyte, or one longer write. The same limit applies to an entry, not counting the effects of procedures.
+//! - The backlog stores writes in the log's encoding, so a batch that needs no evictions between its writes becomes the entry without a
+//!   copy.
 //!
-//! Not here: when an entry may be opened, and what becomes of it.
+//! The owner decides when an entry may be opened, and replicates or commits it once it is closed.
 
 mod deadlines;
 
@@ -43,10 +53,10 @@ const BACKLOG_BYTES: usize = 32 << 20;
 /// The most bytes of writes that wait for a locked slot. The rest of the backlog is for the other slots.
 const PARKED_BYTES: usize = BACKLOG_BYTES / 2;
 
-/// The least time before an entry is in doubt.
+/// The least time that an entry is given to commit before it is in doubt, however long its writes have waited.
 const MIN_FLIGHT_TIME: Duration = Duration::from_secs(2);
 
-/// Tells the tokens whose replies travel with those of other writes.
+/// A predicate that is true for a token whose reply is sent together with the replies of other writes.
 pub(super) struct IsBundled<K>(pub(super) Box<dyn Fn(&K) -> bool>);
 
 impl<K> std::fmt::Debug for IsBundled<K> {
@@ -58,16 +68,16 @@ impl<K> std::fmt::Debug for IsBundled<K> {
 /// How long a request waits for a locked slot. The node that has forwarded it waits longer.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// When the requests of a batch or an entry came.
+/// The arrival time and the timeout of the requests in a batch or an entry.
 #[derive(Debug, Clone)]
 pub(super) struct Arrival {
     pub(super) since: Instant,
     pub(super) deadline: Instant,
-    /// The first of them.
+    /// A description of the first request, for diagnostics.
     pub(super) first: Option<Described>,
 }
 
-/// Since when the writes of an entry have been in the backlog, and the first of their clients' deadlines.
+/// When the oldest write of an entry entered the backlog, and the earliest deadline of the entry's clients.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Queueing {
     pub(super) since: Instant,
@@ -80,7 +90,7 @@ impl Queueing {
     }
 }
 
-/// Who waits for a write, and until when.
+/// The token that identifies a write's requester, and that requester's deadline.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Waiter<K> {
     pub(crate) token: K,
@@ -88,7 +98,7 @@ pub(crate) struct Waiter<K> {
 }
 
 impl<K> Waiter<K> {
-    /// One without a deadline.
+    /// Creates a waiter without a deadline.
     pub(crate) const fn new(token: K) -> Self {
         Self { token, deadline: None }
     }
@@ -102,26 +112,26 @@ impl<K> Waiter<K> {
     }
 }
 
-/// Writes that wait together.
+/// A batch of encoded writes that wait in the backlog or are parked.
 #[derive(Debug)]
 pub(super) struct Gathered<K> {
     pub(super) batch: BatchWriter,
-    /// With the ordinal of each one's operation.
+    /// The waiters, each with the index of its operation in `batch`.
     pub(super) tokens: Vec<(Waiter<K>, u32)>,
-    /// The first of their deadlines.
+    /// The earliest deadline of the waiters.
     earliest: Option<Instant>,
     pub(super) arrival: Arrival,
-    /// The most that they add to the shard.
+    /// An upper bound on how much these writes make the shard grow.
     most: Growth,
     pub(super) control: Option<Control>,
 }
 
-/// What a change of the configuration asks of the entry before it.
+/// The properties of a configuration change for which the preceding entry must prepare.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Control {
-    /// The budget that it sets.
+    /// The memory budget that it sets, to which the shard must first be trimmed.
     pub(super) budget_bytes: Option<u64>,
-    /// It may place a database elsewhere.
+    /// Whether it changes the settings of a database, which may move that database to another shard.
     pub(super) is_rule: bool,
 }
 
@@ -129,17 +139,17 @@ pub(super) struct Control {
 #[derive(Debug)]
 pub(crate) struct Landing<K> {
     pub(crate) token: K,
-    /// That of its operation. `None`: it has only read.
+    /// The index of its operation in the entry, or `None` if it has only read.
     pub(crate) ordinal: Option<u32>,
     pub(crate) reply: Reply,
 }
 
-/// The units of an entry's procedures beyond the first of each.
+/// Counts the units of an entry's procedures, without the first unit of each.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ExtraUnits {
-    /// Those of chains, which one client has sent together.
+    /// Units in chains, which are commands that one client has pipelined.
     pub(crate) chained: usize,
-    /// Those of batches, each of which stands for a request.
+    /// Units in batches, each of which is a separate request.
     pub(crate) batched: usize,
 }
 
@@ -151,7 +161,7 @@ pub(crate) struct Open<K> {
     pub(super) arrival: Arrival,
     pub(super) queued: Queueing,
     pub(super) landings: Vec<Landing<K>>,
-    /// Something depends on its time, so it is logged even without operations.
+    /// Whether a result depends on the entry's timestamp, so that the entry must be logged even without operations.
     is_timed: bool,
 }
 
@@ -162,7 +172,7 @@ impl<K> Open<K> {
     }
 }
 
-/// What procedures work with while an entry is open.
+/// Access to the open entry, for the procedures that run in it.
 pub(crate) struct Page<'a> {
     pub(crate) entry: Entry<'a>,
     /// The longest that the entry may become.
@@ -171,21 +181,21 @@ pub(crate) struct Page<'a> {
 }
 
 impl Page<'_> {
-    /// Notes when a procedure has come, and what the first has written, for diagnostics.
+    /// Records, for diagnostics, when a procedure arrived and what the entry's first write was.
     pub(crate) fn describe(&mut self, since: Instant, first: Option<Described>) {
         self.arrival.since = self.arrival.since.min(since);
         self.arrival.first = self.arrival.first.take().or(first);
     }
 }
 
-/// See the module. `K` is the token that a reply comes back with.
+/// The backlog and the open entry of one shard. `K` is the type of the token that is returned with each reply.
 #[derive(Debug)]
 pub(crate) struct Writer<K> {
     backlog: VecDeque<Gathered<K>>,
     parked: VecDeque<Gathered<K>>,
     len_bytes: Charge,
     open: Option<Open<K>>,
-    /// The first batch found no room in the last entry.
+    /// Whether the first batch found no room in the last entry, so that procedures must stay out of the next one.
     is_starved: bool,
     pub(super) may_evict: bool,
     pub(super) is_bundled: Option<IsBundled<K>>,
@@ -225,18 +235,18 @@ impl<K> Writer<K> {
         }
     }
 
-    /// Counts the backlog of a new writer on `charge`.
+    /// Makes a new writer count the bytes of its backlog in `charge`.
     pub(super) fn count_on(&mut self, charge: Charge) {
         self.len_bytes = charge;
     }
 
-    /// The batches that wait for the next entries, the first one first.
+    /// The batches that wait for the next entries, oldest first.
     #[inline]
     pub(super) const fn backlog(&self) -> &VecDeque<Gathered<K>> {
         &self.backlog
     }
 
-    /// The batches that wait, for an entry or for a lock, and the open entry.
+    /// The number of batches in the backlog or parked, plus one if an entry is open.
     #[inline]
     pub(super) fn len(&self) -> usize {
         self.backlog.len() + self.parked.len() + usize::from(self.open.is_some())
@@ -257,7 +267,7 @@ impl<K> Writer<K> {
         self.len_bytes.get() - self.parked.iter().map(|parked| parked.batch.len_bytes()).sum::<usize>()
     }
 
-    /// Whether the next entry belongs to the backlog alone.
+    /// Whether the next entry is reserved for the backlog, so that no procedure may run in it.
     pub(super) const fn is_starved(&self) -> bool {
         self.is_starved
     }
@@ -285,7 +295,7 @@ impl<K> Writer<K> {
         self.is_starved = !self.backlog.is_empty();
     }
 
-    /// What the writes that wait may add.
+    /// An upper bound on the bytes that the writes in the backlog will add to the shard.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.backlog.iter().map(|gathered| gathered.most.0).sum()
     }
@@ -307,7 +317,7 @@ impl<K> Writer<K> {
         Some(self.expiry.map_or(first, |expiry| expiry.at.min(first)))
     }
 
-    /// Adds a write to the backlog. The token of one that cannot be logged comes back.
+    /// Adds a write to the backlog. If the write cannot be encoded in a log entry, its token is returned with the error.
     #[inline]
     pub(super) fn push(
         &mut self,
@@ -402,7 +412,7 @@ impl<K> Writer<K> {
         })
     }
 
-    /// An entry that has been begun for good, and whose bytes nobody needs.
+    /// Returns access to an entry that is never logged or rolled back, so that its operations need not be encoded.
     #[inline]
     pub(super) fn unlogged<'a>(&'a mut self, machine: &'a mut Machine, history: Option<&'a mut History>) -> Entry<'a> {
         Entry {
@@ -414,7 +424,7 @@ impl<K> Writer<K> {
         }
     }
 
-    /// Gives up the open entry, which the state no longer has. Returns whether there was one.
+    /// Forgets the open entry after the state has been rolled back. Returns whether there was one.
     pub(super) fn abandon(&mut self) -> bool {
         self.open.take().is_some()
     }
@@ -426,7 +436,9 @@ impl<K> Writer<K> {
         }
     }
 
-    /// Executes what waits, as far as the open entry has room, and closes that. One that is not [needed](Open::is_needed) is taken back.
+    /// Executes as much of the backlog as fits in the open entry, then closes the entry and returns it.
+    ///
+    /// An entry that is not [needed](Open::is_needed) is cancelled in the state machine, but is still returned for its replies.
     pub(super) fn close(
         &mut self,
         machine: &mut Machine,
@@ -455,7 +467,7 @@ impl<K> Writer<K> {
             if let Some(rest) = self.execute(machine, history.as_deref_mut(), gathered, now) {
                 self.len_bytes += rest.batch.len_bytes();
                 self.backlog.push_front(rest);
-                // Procedures get an entry between any two writes that wait for evictions.
+                // Procedures are kept out of the next entry, except that they get one between any two writes that wait for evictions.
                 self.is_starved = !self.is_evicting() || self.open.as_ref()?.landings.len() == procedures;
                 break;
             }
@@ -469,7 +481,7 @@ impl<K> Writer<K> {
         Some(open)
     }
 
-    /// Executes a batch in the open entry. Returns what found no room there.
+    /// Executes a batch in the open entry. Returns the writes that did not fit, as a new batch.
     fn execute(
         &mut self,
         machine: &mut Machine,
@@ -534,7 +546,7 @@ impl<K> Writer<K> {
                 Written::Full
             };
             let (token, since) = (token_of(place), gathered.arrival.since);
-            // Each has been in a batch, so it fits one.
+            // Each operation was already encoded in a batch, so adding it to another cannot fail.
             let (ordinal, reply) = match written {
                 Written::Done(ordinal, reply) => (Some(ordinal), reply),
                 Written::Dropped => (None, Reply::Outcome(Outcome::NotFound)),
@@ -576,14 +588,14 @@ impl<K> Gathered<K> {
     }
 }
 
-/// Whether a write to a locked slot may wait with these.
+/// Whether a write to a locked slot may be parked. It may not if the queue is full, or if other replies would have to wait for its own.
 #[cold]
 fn may_park<K>(parked: &VecDeque<Gathered<K>>, token: Option<(&IsBundled<K>, &Waiter<K>)>) -> bool {
     let len_bytes: usize = parked.iter().map(|gathered| gathered.batch.len_bytes()).sum();
     len_bytes < PARKED_BYTES && !token.is_some_and(|(is_bundled, waiter)| is_bundled.0(&waiter.token))
 }
 
-/// Adds a write to the last of some batches, or to a new one with these times. Returns the bytes that they have grown by.
+/// Appends a write to the last of `batches`, or to a new batch with the arrival time and deadline in `times`. Returns the bytes added.
 #[inline]
 fn gather<K>(
     batches: &mut VecDeque<Gathered<K>>,

@@ -1,11 +1,16 @@
-//! Runs the [commands](generation_proto::command) of native and HTTP clients in the core's gateway.
+//! Runs the Redis [commands](generation_proto::command) that native and HTTP clients send, using the core's Redis gateway.
 //!
-//! Each exchange has a *proxy*: a connection of the gateway without a socket, under its client's credentials. So one that waits holds up
-//! no other. A proxy serves its client's next exchange too, and is closed when it has been idle for a while.
+//! The gateway can run commands only for one of its connections, and these clients have none. This module therefore gives them *proxies*,
+//! which are gateway connections without a socket that run under the client's credentials.
+//!
+//! An *exchange* is the sequence of requests and replies that carries one command, block or pipeline. Each exchange has a proxy to itself,
+//! so a blocking command delays no other exchange. Afterwards the proxy is kept for the same client's next exchange, and is closed once it
+//! has been idle for a while.
 //!
 //! # Invariants
 //! - Every request is answered once.
-//! - Nothing is sent that was not asked for, so the gateway's limits on unread output apply.
+//! - Output is sent only in reply to a request. Output that the client has not fetched stays in the gateway, whose limits on unread output
+//!   therefore apply.
 
 mod exchange;
 
@@ -26,7 +31,7 @@ use super::NodeHost;
 use super::peers::{Peers, place};
 use crate::service::{ClientId, CommandRequest, Service};
 
-/// The most proxies of a core, how many it has however little memory is left, and about what one takes.
+/// The most proxies of a core. It may have `LEAST_PROXIES` however short memory is, and one takes about `PROXY_BYTES`.
 const MAX_PROXIES: usize = 65_536;
 const LEAST_PROXIES: usize = 2_048;
 const PROXY_BYTES: usize = 8 << 10;
@@ -60,7 +65,7 @@ struct Proxy {
 pub(super) struct Proxies {
     by_connection: Vec<Option<Proxy>>,
     by_exchange: BTreeMap<(ClientId, u64), ConnectionId>,
-    /// The one that was used last comes last. A list may name connections that are no longer idle.
+    /// The idle proxies of each client, with the most recently used last. A list may name connections that are no longer idle.
     idle: BTreeMap<ClientId, Vec<ConnectionId>>,
     seats: Shares,
 }
@@ -173,7 +178,7 @@ impl Proxies {
         Ok(())
     }
 
-    /// A proxy of a client that has no exchange.
+    /// Returns an idle proxy of the client, or opens a new one.
     fn acquire(
         &mut self,
         client: ClientId,
@@ -200,7 +205,7 @@ impl Proxies {
         Ok(connection)
     }
 
-    /// Follows a change of a proxy's connection.
+    /// Advances a proxy's exchange after its gateway connection has changed, and releases the proxy if that has closed.
     #[inline(never)]
     pub(super) fn update(
         &mut self,
@@ -232,7 +237,7 @@ impl Proxies {
         }
     }
 
-    /// Has the requests answered whose time has come, and closes the proxies that nobody needs.
+    /// Has held requests answered when they are due, and closes the proxies that are idle or abandoned.
     pub(super) fn tick(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant, is_stopping: bool) {
         for connection in 0..self.by_connection.len() {
             let Some(proxy) = &self.by_connection[connection] else {

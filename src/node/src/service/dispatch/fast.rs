@@ -1,7 +1,10 @@
-//! The fast path: a `Get` or `Put` on a shard of this core, in any database, with at most a time to live, a deadline and a session.
+//! The fast path of the dispatcher, for the most common requests: a simple `Get` or `Put` on a shard of this core.
 //!
-//! It takes plain requests and frames alike, and refuses nothing that the general path would not. Whatever it is not sure of, it leaves
-//! to that path untouched.
+//! The general path decodes every option and runs admission for every request. This path reads only what such a request needs, and reuses
+//! the result of admission for consecutive requests of one channel. It accepts native frames and the Redis gateway's plain requests, in any
+//! database, with no options but a time to live, a deadline and a session.
+//!
+//! It refuses nothing that the general path would accept. In any unusual case it leaves the request untouched for that path.
 
 use generation_engine::{Command, Condition};
 use generation_proto::placement::UNSHARDED;
@@ -28,8 +31,10 @@ struct Simple<'t> {
 }
 
 impl<'t> Dispatcher<'_, 't> {
-    /// Batches a request, or returns `false` with nothing done. `pass` is that of the channel that last passed admission: requests come in
-    /// runs, and the verdict holds while they are dispatched.
+    /// Adds a request to its shard's batch, or returns `false` without effect if the request needs the general path.
+    ///
+    /// `pass` caches the result of admission for the last channel. Requests of one channel arrive consecutively, and the result stays valid
+    /// while a turn's requests are dispatched.
     #[inline]
     pub(super) fn fast(&mut self, place: u32, incoming: &'t Incoming, pass: &mut Option<Pass>) -> bool {
         let simple = match &incoming.request {

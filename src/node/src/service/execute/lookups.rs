@@ -1,4 +1,12 @@
-//! Reads a shard's state, and encodes the replies straight from it.
+//! Looks up keys, pages of scans and counts in a shard's store, and encodes the replies.
+//!
+//! This is the last step of a read, for standalone and replicated shards alike. The caller has already established that the state is recent
+//! enough. Keys are looked up in batches, and each value is encoded directly from the store into the reply, without an intermediate copy
+//! unless it is a large value that is stored in pages.
+//!
+//! A lookup is handed back to the caller unanswered in two cases. One is that there is no room for its reply. The other is that its entry
+//! has expired by this node's clock but not by *shard time*, the time that the log has reached. Expiry goes through the log, so that all
+//! replicas agree on it.
 
 use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};

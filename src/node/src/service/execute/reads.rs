@@ -1,4 +1,18 @@
-//! The reads of a replicated shard: each waits until the local replica is as fresh as it requires, and is then looked up.
+//! Serves the reads of a replicated shard at the consistency that each has asked for.
+//!
+//! The local replica may be behind, or may have lost its leadership without knowing it. A read is therefore looked up only once the replica
+//! is known to be recent enough:
+//!
+//! - A linearizable read is served at once by a leader that is the only voter, or that holds a lease for the read's database. Otherwise it
+//!   waits for a `ReadIndex` round, which confirms many reads together.
+//! - A session read waits until the replica has applied the log index that its client has already seen.
+//! - A stale read is served if the replica's state is younger than the requested age, even if no leader can be reached.
+//!
+//! A read can also have to wait after that. It is withheld while it would see changes that are not final, and postponed while its channel
+//! has no room for the reply. If it finds an entry that has expired by the clock but not yet in the log, the leader proposes the expiry,
+//! and the read is repeated after the commit.
+//!
+//! The shard's `Group` holds the waiting reads and runs the rounds. The lookups themselves are in `lookups`.
 
 use std::cell::LazyCell;
 use std::time::Duration;

@@ -1,4 +1,13 @@
-//! Proposes a batch's writes, and turns their outcomes into replies.
+//! Passes the writes of a batch to a replicated shard, and answers them once their outcome is known.
+//!
+//! A write may be acknowledged only after its log entry has committed, which takes more than one turn. The work therefore has two halves:
+//!
+//! - `propose` checks that this replica may propose, refuses the writes for which an overloaded or throttled shard has no room, and queues
+//!   the others in the shard's proposer.
+//! - `settle` collects the proposer's results in a later turn, and translates each into a reply of the protocol.
+//!
+//! A failed write is reported in one of two ways. It is *not executed* if it certainly had no effect, so that the client may send it again
+//! anywhere. It is *in doubt* if its entry was proposed and may still commit.
 
 use generation_engine::atomic::Atomic;
 use generation_engine::batch::Operation;
@@ -67,14 +76,15 @@ impl Executor<'_> {
         });
     }
 
-    /// Gives the proposer the writes that it has room for. A `throttled` shard takes [`BULK_BYTES`] of each turn's.
+    /// Queues the writes for which the proposer has room, and refuses the rest. A `throttled` shard accepts [`BULK_BYTES`] per turn.
     #[cold]
     fn push_admitted(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>, throttled: Option<Refused>) {
         let (now, mut admitted_bytes, mut of_part) = (self.moment.now, 0, None);
         batch.merge_writes();
         for (waiter, operation) in &batch.operations {
             let len_bytes = len_bytes(operation);
-            // A request may name a key twice, and the retry of the first write must not follow the second.
+            // Once one part of a multi-key request is refused, all later parts are. A request may name a key twice, and the retry of the
+            // first write must not be applied after the second.
             let is_part = matches!(waiter.token, Origin::Gather { .. } | Origin::MeshGather { .. });
             let refused = of_part
                 .filter(|_| is_part)
@@ -243,7 +253,7 @@ fn len_bytes(operation: &Operation<'_>) -> usize {
     }
 }
 
-/// Answers a write under an idempotency key, alike at every attempt.
+/// Answers a write that has an idempotency key from its stored receipt, so that every attempt gets the same reply.
 fn reply_receipt(replies: &mut Replies, shard: u16, origin: Origin, receipt: &Receipt) {
     match receipt {
         Receipt::Outcome { index, outcome } => write_reply(replies, shard, *index, origin, *outcome),
@@ -255,7 +265,7 @@ fn reply_receipt(replies: &mut Replies, shard: u16, origin: Origin, receipt: &Re
             (meta.shard, meta.index, meta.version) = (shard, *index, answer.version().get());
             meta.server_time_ms = *time_ms;
             if !replies.reply_if_room(origin, &meta, answer.body()) {
-                // The next attempt gets the values.
+                // There is no room for the reply. The client's next attempt gets it from the receipt.
                 replies.in_doubt(shard, origin);
             }
         }

@@ -1,17 +1,19 @@
-//! Stops a long procedure that overdraws the pool. Its Lua heap, its replies and its undo log have no common counter, so it is charged
-//! with all that the pool has lost while it ran.
+//! Stops a long-running procedure that makes the core run out of memory.
+//!
+//! A procedure's Lua heap, replies and undo log have no common counter. It is therefore charged with all the free memory that the core's
+//! pool has lost while it ran.
 
 use generation_env::types::memory::Room;
 
-/// What a procedure may take however empty the pool is.
+/// The memory that a procedure may take even if the pool is empty.
 const LEAST_BYTES: i64 = 8 << 20;
 
-/// See the module.
+/// Tracks how much free memory the core has lost during one long-running procedure.
 #[derive(Debug, Default)]
 pub(super) struct Appetite {
-    /// The most that was free since the procedure became long.
+    /// The most memory that has been free since the procedure became long-running.
     most_free_bytes: Option<i64>,
-    /// The readings in a row at which it has overdrawn the pool.
+    /// The number of consecutive measurements at which the procedure had overdrawn the pool.
     overdrafts: u8,
 }
 
@@ -29,7 +31,9 @@ impl Appetite {
         };
     }
 
-    /// The error that stops it, if one does. After the first reading, the connections that hold the most are closed instead.
+    /// Returns the error with which to stop the procedure, if it has overdrawn the pool at two consecutive measurements.
+    ///
+    /// One is not enough, because the node first frees memory by closing the connections that hold the most.
     pub(super) fn objection(&self) -> Option<String> {
         let error = "OOM the node has too little free memory for this command, which has changed nothing: try again, do less at a \
                      time, or raise `memory.limit`";

@@ -1,4 +1,6 @@
-//! How procedures share a core: one long procedure at a time, and rests for other requests.
+//! Keeps procedures, such as Lua scripts, from starving the other work of their core.
+//!
+//! A core runs only one long procedure at a time. While it also has other requests, it pauses after each large slice of procedure work.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +10,10 @@ use generation_redis::procedure::Runner;
 const TURN_WORK: usize = 200_000;
 const SHARED_TURN_WORK: usize = 50_000;
 
-/// For how long after another request procedures leave half of the core's time.
+/// For this long after any other request, procedures leave half of the core's time free.
 const NEIGHBOUR_TIME: Duration = Duration::from_secs(1);
 
-/// The longest work that is followed by an equal rest.
+/// The longest pause after a slice of script work. Up to this limit, a pause lasts as long as the slice did.
 const MAX_REST: Duration = Duration::from_millis(4);
 
 /// For how long long procedures may follow each other, and the gap that follows. Backups and splits begin in a gap.
