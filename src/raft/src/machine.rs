@@ -1,16 +1,23 @@
-//! A shard's state machine as openraft drives it, and as the rest of the core reads it.
+//! Connects a shard's data to openraft, as the state machine of its Raft group.
 //!
-//! There is one state, shared on its core: openraft's worker applies the log to it, and the reactor reads from it. A leader's reactor also
-//! [executes](executed) entries on it before it proposes them.
+//! openraft expects to own a state machine to which it applies committed entries, and from which it takes snapshots. The request service
+//! needs the same data to serve reads, without a message or a copy. Both run on one core, so `StateMachine` is a shared handle to a single
+//! state. openraft applies the log through one clone, and the core reads through another.
 //!
-//! # What holds
-//! - Entries are applied in order, each whole; what its operations answered goes to whoever proposed it, after it was applied.
-//! - **Snapshots are monotonic.** A snapshot that took long and is older than one installed meanwhile is thrown away; openraft is told of
-//!   the newer one. One that was found damaged is replaced by one of the same state too.
-//! - A snapshot that cannot be written, because the disk is full or fails, is tried again with a new file; openraft, for which any
-//!   error of storage is the end, only sees that it takes long.
+//! A follower executes each entry when it is committed. A leader [executes](executed) its own entries before it proposes them, and keeps an
+//! undo log. When such an entry commits, only its undo log is dropped. If a different entry commits in its place, the state is rolled back.
 //!
-//! Not here: the log, what operations mean, when snapshots are taken.
+//! This module also builds and installs snapshots, and wakes those who wait for a log index to be applied. In the code, an *image* is the
+//! point-in-time view of the state that is written to a snapshot in slices, while later entries continue to be applied.
+//!
+//! # Invariants
+//! - Entries are applied in order, and each one completely. The proposer of an entry gets its replies only after it has been applied.
+//! - **Snapshots are monotonic.** If a newer snapshot is installed while one is being built, the older one is discarded, and openraft is
+//!   given the newer one. A snapshot that was found damaged may also be replaced by one of the same state.
+//! - A snapshot that cannot be written, because the disk is full or fails, is retried with a new file. openraft treats every storage error
+//!   as fatal, so it is not told, and only sees that the snapshot takes long.
+//!
+//! Other modules store the log, define what operations do, and decide when to take a snapshot.
 
 mod cost;
 mod elided;

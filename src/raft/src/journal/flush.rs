@@ -1,4 +1,17 @@
-//! The flusher: the stage of a turn in which what was queued becomes a frame, and those who waited for durable frames are notified.
+//! The flusher, which is the task that writes a journal's queued records to disk and reports when they are durable.
+//!
+//! All shards of a core share one journal, so that one synced write covers all their log entries and votes (group commit). In each turn,
+//! the flusher *seals* the queued records into a *frame*, which fixes their bytes and their position in the current segment file, and
+//! starts to write it. Two frames may be in flight. Those who wait for a record are notified once its frame and all earlier frames are
+//! durable.
+//!
+//! The flusher also manages the segment files. It opens the next segment when the current one is full, reuses segments that are no longer
+//! needed, and starts the tasks that allocate, zero and remove files.
+//!
+//! When the journal is out of space, client writes stay queued until a snapshot frees a segment. Votes, purges and the first entry of a new
+//! leader are moved ahead of them, and use a reserve at the end of the segment, because that snapshot may depend on them.
+//!
+//! A failed write or sync fails the whole journal. Nothing is acknowledged after it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
@@ -20,13 +33,13 @@ use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Wait
 use crate::runtime::pass;
 use crate::runtime::{CoreInstant, Runtime, Sleep, spawn};
 
-/// After this long without anything to write, a frame without records covers the last one.
+/// After this long without a write, an empty frame is written. It proves to recovery that the frame before it was durable.
 const IDLE: Duration = Duration::from_millis(200);
 
 /// How long to wait before a full disk is asked for another file again.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// Kept at the end of each segment for what makes room, votes and what a new leader writes, in bytes.
+/// The bytes at the end of each segment that are reserved for votes, for a new leader's first entry, and for records that free space.
 pub(super) const SPARE_BYTES: usize = 8 * BLOCK_BYTES;
 
 const MARK_BYTES: usize = Record::Committed { shard: 0, log_id: None }.len_bytes();
@@ -135,7 +148,7 @@ impl Flusher {
         }
     }
 
-    /// It runs, and will see what happens meanwhile.
+    /// Records that the flusher is running. It needs no wake-up until it waits again.
     fn begin(&mut self, waker: &Waker) {
         self.waker.clone_from(waker);
         self.is_waiting = false;
@@ -146,8 +159,9 @@ impl Flusher {
     }
 }
 
-/// Decides what to do, and seals what is to be written. If the last wait `has_elapsed`, the journal is idle, or it is time to ask for space
-/// again.
+/// Decides what the flusher does next, and seals a frame if there is one to write.
+///
+/// `has_elapsed` says that the last wait has timed out, so the journal is idle or it is time to ask a full disk for space again.
 fn next(journal: &Journal, has_elapsed: bool) -> Next {
     let mut state = journal.0.state.borrow_mut();
     let state = &mut *state;
@@ -189,14 +203,15 @@ fn next(journal: &Journal, has_elapsed: bool) -> Next {
     }
 }
 
-/// Whether another frame may be written. Only commands are worth batching, so a vote does not wait because syncs queue.
+/// Whether another frame may be started. While syncs queue at the disk, commands wait to be batched, but other records such as votes do
+/// not.
 fn has_room_in_flight(state: &State) -> bool {
     let is_urgent = |queued: &Queued| !is_commands(&queued.record.as_record());
     state.in_flight < state.sync_queue.frames_allowed()
         || (state.in_flight < IN_FLIGHT && state.queue.iter().any(is_urgent))
 }
 
-/// Builds the next frame, or the head of the next segment where the open one has no room. `Ok(None)`: there is no file.
+/// Builds the next frame, or the header of the next segment if the current one is full. Returns `Ok(None)` if nothing can be written yet.
 fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError> {
     let marks = state.committed.len() * MARK_BYTES;
     // A frame that waited for long must still fit a segment.
@@ -215,7 +230,7 @@ fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError
         count += 1;
     }
     let size = (len + marks).next_multiple_of(BLOCK_BYTES);
-    // No other segment would have more room than an empty one.
+    // An empty segment may use its reserve, because no other segment would have more room.
     let is_empty = state.writer.room() + state.writer.opening_bytes() as u64 >= journal.0.config.segment_bytes;
     let fits = state.writer.room()
         >= (size
@@ -225,7 +240,7 @@ fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError
                 spare
             }) as u64;
     if state.growing && (state.emergency || !fits) {
-        // Whether the next file is the last one is known when the disk has answered.
+        // Wait for the allocation. Only its result shows whether the next file is the last one available.
         return Ok(None);
     }
     let blocked = journal.needs_snapshot(state);
@@ -234,7 +249,7 @@ fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError
         if !blocked {
             return begin_segment(journal, state);
         }
-        // Until a snapshot has made room only what makes it, and votes, may go on.
+        // Until a snapshot has freed space, only votes and the records that help to free it may be written.
         count = bring_forward(state);
         if count == 0 {
             return Ok(None);
@@ -256,7 +271,7 @@ fn seal(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError
     seal_records(journal, state, count, size)
 }
 
-/// Makes a frame of at most `size` bytes of the first `count` records of the queue. `Ok(None)`: its place is being zeroed.
+/// Seals the first `count` queued records into a frame of at most `size` bytes. Returns `Ok(None)` while that range is being zeroed.
 fn seal_records(journal: &Journal, state: &mut State, count: usize, size: usize) -> Result<Option<Write>, SealError> {
     let segment = state.segments.get_mut(&state.writer.generation());
     let segment = segment.expect("invariant: the open segment has its file");
@@ -271,7 +286,8 @@ fn seal_records(journal: &Journal, state: &mut State, count: usize, size: usize)
         let pushed = frame.push(&queued.record.as_record());
         pushed.expect("invariant: the buffer was made for these records");
     }
-    // What they mark must be in this frame or before it: an entry can be committed by others before it is durable here.
+    // A commit mark must not precede the entry that it marks, so marks are added only if the frame takes the whole queue. Other replicas
+    // can commit an entry before it is durable here.
     if count == state.queue.len() || active(Mutant::CommitMarkEarly) {
         for (shard, log_id) in state.committed.drain(..) {
             let pushed = frame.push(&Record::Committed { shard, log_id });
@@ -280,7 +296,8 @@ fn seal_records(journal: &Journal, state: &mut State, count: usize, size: usize)
     }
     let placement = state.writer.seal(frame)?.placement;
     let (sequence, offset) = (placement.sequence, placement.offset);
-    // There was room for marks that wait. What is behind the frame is the next one's, which may be written first.
+    // The buffer has room for commit marks that may have been left out. The bytes after the frame belong to the next frame, which may be
+    // written first, so they must not be overwritten.
     if !active(Mutant::FrameOverlong) {
         bytes.resize(placement.len as usize);
     }
@@ -315,8 +332,10 @@ fn seal_records(journal: &Journal, state: &mut State, count: usize, size: usize)
     }))
 }
 
-/// Moves votes, purges and ends of replicas, what a purge needs, and entries without commands that nothing of their log precedes, in
-/// front of everything else; returns how many records that is.
+/// Moves the records that may use the reserve to the front of the queue, and returns their number.
+///
+/// These are votes, purges with the truncations that they need, retirements of replicas, and entries without commands. A record overtakes
+/// only records of its shard that it does not depend on.
 fn bring_forward(state: &mut State) -> usize {
     let purged: BTreeSet<u32> = state
         .queue
@@ -327,7 +346,7 @@ fn bring_forward(state: &mut State) -> usize {
     for shard in purged {
         condense(state, shard);
     }
-    // The lowest index that anything in front is about, by shard; 0 where a replica begins or ends there.
+    // For each shard, the lowest log index that a record which stays behind concerns. It is 0 if such a record starts or ends a replica.
     let mut in_front: BTreeMap<u32, u64> = BTreeMap::new();
     let (mut forward, mut rest) = (VecDeque::new(), VecDeque::new());
     let mut has_passed = false;
@@ -335,21 +354,21 @@ fn bring_forward(state: &mut State) -> usize {
         let record = queued.record.as_record();
         let lowest = in_front.entry(record.shard()).or_insert(u64::MAX);
         let (passes, about) = match record {
-            // A promise has nothing to do with the log, but with the replica.
+            // A vote is independent of the log, but must not overtake the start or the end of its replica.
             Record::Vote { .. } => (*lowest > 0, u64::MAX),
             Record::Purge { up_to, .. } => (*lowest > up_to.index, up_to.index + 1),
-            // It ends what is in front of it.
+            // A truncation applies to the entries before it, so it must not overtake any of them.
             Record::Truncate { after, .. } => {
                 let end = after.map_or(0, |after| after.index + 1);
                 (*lowest == u64::MAX, end.max(1))
             }
-            // What a new leader writes commits what was there before it. Without that no snapshot covers the oldest entries, and
-            // there would never be room.
+            // A new leader's first entry commits the entries before it. Without it, no snapshot could cover the oldest entries, and space
+            // would never be freed.
             Record::Entry { kind, log_id, .. } => {
                 let first = *lowest == u64::MAX && kind != EntryKind::Commands;
                 (first, log_id.index.max(1))
             }
-            // It sets free whatever the replica has held, and nothing of that is queued any more.
+            // Retiring a replica frees all its space. It may go first if no other record of its log is queued before it.
             Record::Retire { .. } => (*lowest == u64::MAX, 0),
             _ => (false, 0),
         };
@@ -367,8 +386,9 @@ fn bring_forward(state: &mut State) -> usize {
     count
 }
 
-/// Rewrites what is queued about a shard's log so that a purge stands in front: entries that it covers need not be written. Does
-/// nothing where the purge can pass them, or where a replica begins or ends in the queue.
+/// Rewrites a shard's queued log records so that its purge comes first, and drops the queued entries that the purge covers.
+///
+/// It does nothing if the purge can overtake those entries anyway, or if the queue starts or ends a replica of the shard.
 fn condense(state: &mut State, shard: u32) {
     let Some(log) = state.logs.get(shard) else { return };
     let Some(purged) = log.purged.filter(|purged| log.first_unsealed() <= purged.index + 1) else {
@@ -386,7 +406,7 @@ fn condense(state: &mut State, shard: u32) {
     let Some(sealed) = state.writer.index().shard(shard) else {
         return;
     };
-    // What was durable and is written again must not be taken apart.
+    // Joined records rewrite data that was already durable, and must stay together.
     if state
         .queue
         .iter()
@@ -404,7 +424,7 @@ fn condense(state: &mut State, shard: u32) {
         }
     }
     let mut records = Vec::new();
-    // Whatever the index holds behind the purge was truncated since.
+    // Any sealed entries after the purged index have since been truncated, so the truncation must be recorded first.
     if sealed.last.is_some_and(|last| last.index >= purged.index) {
         let after = Some(purged);
         records.push(Owned::Other(Record::Truncate { shard, after }));
@@ -431,7 +451,7 @@ fn condense(state: &mut State, shard: u32) {
     state.queue = queue;
 }
 
-/// Opens the next segment, in a spare file or in the oldest that is dead.
+/// Opens the next segment, in a spare file or else in the file of the oldest segment that is no longer needed.
 fn begin_segment(journal: &Journal, state: &mut State) -> Result<Option<Write>, SealError> {
     let opening_bytes = state.writer.opening_bytes();
     if let Some(segment) = state.free.last()
@@ -470,7 +490,7 @@ fn begin_segment(journal: &Journal, state: &mut State) -> Result<Option<Write>, 
     }))
 }
 
-/// Makes a frame durable and tells those who waited for it and for all before it.
+/// Writes a frame durably. Then notifies the waiters of all frames that are durable with no gap before them.
 async fn finish(journal: &Journal, write: Write) {
     let Write {
         file,
@@ -523,7 +543,7 @@ async fn finish(journal: &Journal, write: Write) {
     pass(failpoints::FRAME_ACKNOWLEDGED);
 }
 
-/// Allocates segment files for as long as there are few.
+/// Allocates segment files until the journal has enough.
 pub(super) async fn grow(journal: &Journal) -> io::Result<()> {
     let next = || begin_growing(journal, &mut journal.0.state.borrow_mut());
     while let Some(name) = next() {
@@ -532,7 +552,7 @@ pub(super) async fn grow(journal: &Journal) -> io::Result<()> {
     Ok(())
 }
 
-/// Names the file to [`allocate`] next, if there are few and one can be made.
+/// Returns the name of the file to [`allocate`] next, if the journal needs one and can create it.
 fn begin_growing(journal: &Journal, state: &mut State) -> Option<String> {
     if state.growing || state.full || !journal.wants_file(state) {
         return None;
@@ -548,7 +568,7 @@ async fn allocate(journal: &Journal, name: String) -> io::Result<()> {
     let made = async {
         let file = disk.open(&name, Open::CreateNew).await?;
         if let Err(error) = file.allocate(journal.0.config.segment_bytes).await {
-            // It would only be found blank at the next start.
+            // Remove the file, which the next start would only find blank.
             let _ = disk.remove(&name).await;
             return Err(error);
         }

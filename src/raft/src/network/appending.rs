@@ -1,24 +1,30 @@
-//! The stream of appends to one follower.
+//! Sends a leader's `AppendEntries` requests to one follower, and returns the replies to openraft in order.
+//!
+//! Waiting for each reply would limit replication to one append per round trip, so this stream pipelines them. It also saves work in two
+//! ways. Small appends travel as QUIC datagrams instead of on a reliable stream. And entries for a *spare* follower, which the majority
+//! does not currently need, are held back briefly, so that it receives fewer and larger appends.
 //!
 //! ```text
 //! openraft ─▶ held, while the follower is spare ─▶ in flight, in order ─▶ replies, in the same order ─▶ openraft
 //! ```
 //!
 //! # Invariants
-//! - The first append travels alone. Later ones follow each other without waiting for a reply, up to [`WINDOW_APPENDS`] and
-//!   the bytes of the follower's [`AppendWindow`]. While the window is full on a long path, the next one is read, and grows to [`flight_bytes`](super::flight_bytes).
-//! - openraft is not asked for a second request until the first is accepted. That ends its backoff, but not a delay that has begun.
+//! - The first append is sent alone. Later ones do not wait for replies, up to [`WINDOW_APPENDS`] appends and the bytes of the follower's
+//!   [`AppendWindow`]. While the window is full on a path with a long round trip, the next append is read ahead, and may grow to
+//!   [`flight_bytes`](super::flight_bytes).
+//! - openraft is not asked for a second request until the first has been accepted. The acceptance ends openraft's backoff, but would not
+//!   end a delay that had already begun.
 //! - An append that was sent behind another may overtake it, or be lost. If it is refused or lost, the stream ends without an error, and
-//!   openraft begins the next from what has been accepted.
-//! - An append of one packet travels as a datagram while the follower answers quickly. Without a reply after [`DATAGRAM_TIMEOUT`] it is sent
-//!   again, reliably. A follower that gets both accepts the second as it would any repeated append.
-//! - Entries are [held](crate::pauses) only for a follower that is [spare](crate::followers::Followers::is_spare), answers quickly and is
-//!   not hurried. That costs no wake-up while the others answer in time.
-//! - An append fails when its connection is lost, or after [`STALL_TIMEOUT`](super::STALL_TIMEOUT) without progress; never for its size.
-//!   What was not sent of a failed one is dropped, so a retry does not wait behind it.
-//! - A follower does not hold up a purge that the leader needs. openraft postpones a purge while it streams from below it, so the stream
-//!   ends with an error; openraft then purges, and sends a snapshot.
-//! - Every wait but that for openraft's next request has a deadline, so a stream that openraft has closed ends.
+//!   openraft starts a new stream from the last accepted entry.
+//! - An append that fits in one packet is sent as a datagram while the follower answers quickly. If no reply arrives within
+//!   [`DATAGRAM_TIMEOUT`], it is sent again reliably. A follower that receives both treats the second like any repeated append.
+//! - Entries are [held](crate::pauses) only for a follower that is [spare](crate::followers::Followers::is_spare), answers quickly, and is
+//!   not needed urgently. Holding them causes no extra wake-up while the other followers answer in time.
+//! - An append fails when its connection is lost, or after [`STALL_TIMEOUT`](super::STALL_TIMEOUT) without progress, but never because of
+//!   its size. The unsent rest of a failed append is dropped, so that a retry does not wait behind it.
+//! - A slow follower cannot block a purge of the log that the leader needs. openraft postpones a purge while a stream reads entries that it
+//!   would remove, so the stream ends with an error. openraft then purges, and sends the follower a snapshot.
+//! - Every wait has a deadline, except the wait for openraft's next request. A stream that openraft has closed therefore always ends.
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
@@ -44,7 +50,7 @@ use crate::transport::Answer;
 use crate::types::{LogId, Types};
 use crate::wire::{AppendReply, Malformed};
 
-/// The most bytes of an append beside its entries.
+/// An upper bound on the size of an append without its entries, in bytes.
 const HEAD_BYTES: usize = 79;
 
 /// The most appends in flight.
@@ -56,10 +62,10 @@ const QUICK: Duration = Duration::from_millis(5);
 /// How long the reply to a datagram is waited for.
 const DATAGRAM_TIMEOUT: Duration = QUICK.saturating_mul(2);
 
-/// An append is late after twice the time of the last one, and not before this.
+/// An append is late once it has taken twice as long as the previous one, but never sooner than this.
 const MIN_LATE: Duration = Duration::from_millis(1);
 
-/// Entries and bytes of an append after which nothing is held: the follower would gain little, and fall behind.
+/// After an append with this many entries, or `LARGE_BYTES`, no entries are held back. The follower would save little, and fall behind.
 const LARGE_ENTRIES: usize = 32;
 const LARGE_BYTES: usize = 128 << 10;
 
@@ -94,13 +100,13 @@ impl Span {
 
 /// The wait for the reply to an append.
 enum Call<'s> {
-    /// With the request, which may have to be sent again.
+    /// An append that was sent as a datagram. The request is kept in case it has to be sent again.
     Datagram(Answer, Asked, Request),
     Reliable(LocalBoxFuture<'s, Response>),
 }
 
 impl<'s> Call<'s> {
-    /// The append has been queued when this returns.
+    /// Starts a reliable append. It is polled once, so that it has been queued when this returns.
     fn reliable(route: &'s Route, rpc: Request, option: RPCOption, context: &mut Context<'_>) -> Self {
         let mut call = async move { append_reliably(route, &rpc, &option).await }.boxed_local();
         match call.poll_unpin(context) {
@@ -127,7 +133,7 @@ struct Flight<'s> {
     is_last: bool,
     /// Others were in flight when it was sent.
     is_behind: bool,
-    /// It left as soon as its last entry was in the log.
+    /// Whether it was sent in the same turn in which its last entry was appended to the log.
     is_fresh: bool,
 }
 
@@ -137,16 +143,16 @@ pub(super) struct Appending<'s, S> {
     input: Input<S>,
     option: RPCOption,
     flights: VecDeque<Flight<'s>>,
-    /// Up to where the replica has confirmed its log in this stream, and up to where it has been sent.
+    /// The last entry that the follower has acknowledged in this stream. `sent` is the last entry that was sent to it.
     matched: Option<LogId>,
     sent: Option<LogId>,
-    /// The time of the last append, if it had entries and was accepted quickly.
+    /// The round-trip time of the last append, if that had entries and was accepted quickly.
     took: Option<Duration>,
     /// The size to which the next append may grow, on a long path.
     ahead_bytes: Option<usize>,
-    /// The last commit notification, unless an append has followed it.
+    /// The commit notification that has yet to be sent. A later append makes it unnecessary.
     commit: Option<Request>,
-    /// Since when there may be a commit that the follower has not heard of. openraft is not asked for it while it would be held.
+    /// Since when the follower may be missing a commit notification. openraft is not asked for one while it would only be held back.
     untold_since: Option<CoreInstant>,
     /// See [`Pauses::hold`](crate::pauses::Pauses::hold).
     listed_for: Option<u64>,
@@ -157,7 +163,7 @@ pub(super) struct Appending<'s, S> {
 
 /// What a stream does next about its input.
 enum Step {
-    /// It has taken a request.
+    /// It has taken a request, and should look for another.
     Again,
     /// It has arranged to be woken, at this time at the latest.
     Wait(Option<CoreInstant>),
@@ -182,7 +188,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         }
     }
 
-    /// Waits for the reply to the oldest append. `None`: it has to be sent again, with all that follow it.
+    /// Polls for the reply to the oldest append. `None` means that this append and all later ones must be sent again.
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Option<Response>> {
         let Some(Flight { call, is_behind, .. }) = self.flights.front_mut() else {
             return Poll::Pending;
@@ -204,7 +210,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         Poll::Ready((!has_overtaken).then_some(response))
     }
 
-    /// Ends the oldest append.
+    /// Removes the oldest append from those in flight, updates the follower's statistics, and converts the response for openraft.
     fn land(&mut self, response: Response, now: CoreInstant) -> Option<Outcome> {
         let Route {
             followers, follower, ..
@@ -279,7 +285,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         self.flights.iter().map(|flight| flight.bytes).sum()
     }
 
-    /// The wait before openraft is asked for more, if nothing that it may have is needed yet.
+    /// Returns how long to wait before asking openraft for its next request, or `None` if the follower needs that request at once.
     fn hold(&mut self, now: CoreInstant, context: &Context<'_>) -> Option<Step> {
         let Route {
             followers,
@@ -310,7 +316,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         Some(Step::Wait(until))
     }
 
-    /// Sends the commit notification, once the follower has accepted what it is about.
+    /// Sends the pending commit notification if the follower has accepted the entries that it covers, or if no append is in flight.
     fn tell_commit(&mut self, is_due: bool) {
         self.untold_since = None;
         let (matched, is_idle) = (self.matched, self.flights.is_empty());
@@ -336,7 +342,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         route.follower.note_told(committed_by(&rpc));
         (self.sent, self.commit, self.untold_since) = (span.last, None, None);
         let bytes_ahead = self.bytes_in_flight();
-        // Behind much else, a datagram would time out while the follower waits for what precedes it.
+        // Behind much other data, a datagram would time out while the follower waits for the appends before it.
         let is_light = self.took.is_some()
             && bytes_ahead < AppendWindow::MIN_BYTES
             && HEAD_BYTES + bytes <= MAX_DATAGRAM_PAYLOAD_BYTES;
@@ -364,7 +370,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         });
     }
 
-    /// When the oldest append will be late, if commits count on this follower. Once it is, they no longer do.
+    /// Returns when the oldest append becomes late, if commits rely on this follower. If it is late already, they stop relying on it.
     fn late_at(&self, now: CoreInstant) -> Option<CoreInstant> {
         let oldest = self.flights.front().filter(|_| self.route.follower.is_prompt())?;
         let late_at = oldest.sent + (2 * self.took?).max(MIN_LATE);
@@ -420,7 +426,7 @@ impl<S> Drop for Appending<'_, S> {
     }
 }
 
-/// Fails if an append holds up an urgent purge.
+/// Fails if this append would delay an urgent purge of the log.
 fn release(route: &Route, rpc: &Request) -> Result<(), NetworkError<Types>> {
     let next_index = rpc.prev_log_id.next_index();
     if rpc.entries.is_empty() || !route.followers.must_release(&route.follower, next_index) {
@@ -457,7 +463,7 @@ pub(super) async fn append_reliably(route: &Route, rpc: &Request, option: &RPCOp
     route.while_progressing(RPCTypes::AppendEntries, call, check).await
 }
 
-/// Up to which index the follower may apply when it has accepted the request.
+/// Returns the highest index that the follower may apply once it has accepted the request.
 fn committed_by(rpc: &Request) -> u64 {
     let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
     index(rpc.leader_commit).min(index(last_of(rpc)))

@@ -1,4 +1,8 @@
-//! The tasks of a core's replicas and journals, which the core's own loop polls in the stages of its turn.
+//! A single-threaded executor for the asynchronous tasks of a core's Raft replicas and journals.
+//!
+//! openraft is written as tasks that wake each other. A general executor would run them in any order, so one write could take several
+//! wake-ups of the core, and the journal could write before all shards had appended. The core's loop therefore polls these tasks itself, at
+//! fixed stages of its turn: `step` runs the replicas, and `write` then lets each journal write what they have queued as one frame.
 //!
 //! ```text
 //! woken ─▶ ready ──────────▶ polled by `step`, in the order of waking, until none is ready
@@ -7,11 +11,11 @@
 //! ```
 //!
 //! # Invariants
-//! - A task that is not woken costs a turn nothing.
-//! - A task has one timer: the earliest deadline of the [sleeps](super::Sleep) that its last poll has left pending. So a timeout that is
-//!   dropped has nothing to cancel, and wakes nobody.
-//! - Tasks see the [time of the turn](super::turn), and read no clock.
-//! - A waker works on its scheduler's thread only. It may outlive its task, and then causes a needless poll at most.
+//! - A task that has not been woken adds no cost to a turn.
+//! - Each task has one timer, which is set to the earliest deadline of the [sleeps](super::Sleep) that its last poll left pending. A
+//!   timeout that is dropped therefore has nothing to cancel, and wakes no task.
+//! - Tasks use the [time of the turn](super::turn), and do not read a clock.
+//! - A waker works only on its scheduler's thread. It may outlive its task, and then causes at most one needless poll.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -28,11 +32,12 @@ use generation_quic::Timers;
 
 use super::turn;
 
-/// Polls in one step, after which the turn goes on although tasks are ready.
+/// The most polls in one stage. After that many, the turn continues even if tasks are still ready.
 const POLLS_PER_STEP: usize = 1_024;
 
-/// The longest delay of a [deferred](defer_wakes) wake-up. It outlasts a commit and the gap to a shard's next entry, so that it rarely costs
-/// a wake-up of the core.
+/// The longest delay of a [deferred](defer_wakes) wake-up.
+///
+/// It is longer than a commit plus the gap to a shard's next entry, so the timer rarely has to wake the core.
 pub(super) const DEFERRAL: Duration = Duration::from_millis(10);
 
 pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -57,12 +62,12 @@ enum Status {
 }
 
 struct Record {
-    /// `None` while it is polled. The waker stays with a free record, for the next task.
+    /// The task and its waker, or `None` while the task is polled. A free record keeps its waker for the next task.
     parts: Option<(Option<Task>, Waker)>,
     status: Status,
     stage: Stage,
     wake_at: Option<Instant>,
-    /// Those of its next poll.
+    /// The effect of the wake-ups that the task causes during its next poll.
     wakes: Wakes,
 }
 
@@ -76,11 +81,11 @@ struct Table {
     timers: Timers,
 }
 
-/// See the module.
+/// The tasks of one core, with their ready queues and timers.
 pub struct Scheduler {
     id: u64,
     table: RefCell<Table>,
-    /// The waker of whoever runs the tasks, and whether it waits for one to become ready.
+    /// The waker of the loop that runs the tasks. `is_parked` says whether that loop is waiting for a task to become ready.
     runner: RefCell<Waker>,
     is_parked: Cell<bool>,
     is_closed: Cell<bool>,
@@ -95,15 +100,15 @@ struct Polled {
     wakes: Wakes,
 }
 
-/// What waking a task does.
+/// The effect that waking a task has on that task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Wakes {
     /// It becomes ready.
     #[default]
     Prompt,
-    /// It becomes ready with its next other input, or after [`DEFERRAL`].
+    /// It is polled when something else wakes it, or after [`DEFERRAL`] at the latest.
     Deferred,
-    /// It becomes ready, and its own wakes are deferred.
+    /// It becomes ready, and the wake-ups that it causes in its next poll are deferred.
     Relayed,
 }
 
@@ -117,7 +122,9 @@ thread_local! {
     static TALLY: Cell<Tally> = const { Cell::new(Tally(NonZeroU64::MIN)) };
 }
 
-/// Names the count of unread messages. A poll that leaves one behind ends the count, so taking that message later changes no other.
+/// Identifies one run of the count of messages that a task has sent to itself.
+///
+/// A poll that leaves such a message unread starts a new run, so that receiving the message later does not lower another poll's count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tally(NonZeroU64);
 
@@ -154,8 +161,10 @@ pub(super) fn wake_at(waker: &Waker, deadline: Instant) -> bool {
     is_own
 }
 
-/// Counts a message for the task of `waker`, if that is being polled. The task is woken unless it [takes](took_own) the message in the
-/// same poll, as the stages of openraft's apply do. A wake-up would cost every entry a turn.
+/// Counts a message that the running task sends to itself. Returns `None` if `waker` belongs to another task.
+///
+/// The task is woken only if it does not [receive](took_own) the message in the same poll. The stages of openraft's apply do receive it,
+/// and waking them anyway would cost every entry an extra turn.
 #[inline]
 pub(super) fn sent_to_own(waker: &Waker) -> Option<Tally> {
     let is_own = POLLED.get().waker == waker.data().addr() && !waker.data().is_null();
@@ -168,8 +177,10 @@ pub(super) fn took_own(tally: Tally) {
     UNREAD.set(UNREAD.get().saturating_sub(u32::from(tally == TALLY.get())));
 }
 
-/// Sets whether the tasks that the running one wakes in the rest of its poll may wait for their next other input, for up to [`DEFERRAL`].
-/// It is for notifications that no client waits for, and has no effect outside a scheduler.
+/// Sets whether the wake-ups that the running task causes in the rest of its poll are deferred.
+///
+/// A task with a deferred wake-up is polled when something else wakes it, or after [`DEFERRAL`]. This is for notifications that no client
+/// waits for. It has no effect outside a scheduler.
 #[inline]
 pub(crate) fn defer_wakes(defers: bool) {
     let mut polled = POLLED.get();
@@ -372,7 +383,7 @@ impl Scheduler {
         let wake_at = POLLED.get().wake_at.filter(|_| is_pending);
         let has_unread = UNREAD.take() > 0;
         drop(polling);
-        // What a task drops may wake others.
+        // A finished task is dropped before the table is borrowed, because dropping it may wake other tasks.
         let task = is_pending.then_some(task);
 
         let table = &mut *self.table.borrow_mut();

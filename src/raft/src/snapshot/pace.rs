@@ -1,13 +1,13 @@
-//! How fast a snapshot is taken, sent and taken in: it leaves most of its core, and of its disk, to requests.
+//! Limits how fast a snapshot is built, sent and loaded, so that most of the core and the disk remain available for requests.
 //!
-//! A slice of an image takes a fraction of a millisecond, and what is written completes at once where the disk is fast, so an image that
-//! goes on whenever it can has a request wait for a slice, and for the turn of everything else that has piled up behind it, again and
-//! again. So after each piece of work the image rests for some times as long. A piece that has waited for the disk, or for the replica
-//! that it was sent to, counts with its wait: where those are slow they are spared as well.
+//! A snapshot is processed in slices of a fraction of a millisecond, and a fast disk completes their writes at once. If the snapshot
+//! continued whenever it could, a request would wait at each of its steps for a slice, and for all the work that had queued up behind that
+//! slice. So after each slice, the snapshot pauses for a multiple of the slice's duration. That duration includes any wait for the disk or
+//! for the receiving replica, so a slow disk or replica is relieved too.
 //!
-//! A snapshot that the journal waits for rests less the faster the journal fills ([`Pacing`]). Where the journal is short of room there
-//! is no rest: writes would be refused before the snapshot makes room for them. Nor is there any for a replica that
-//! [loses ground](crate::catch_up) to writers.
+//! If the journal needs the snapshot to free space, the pauses shrink as the journal fills faster (see [`Pacing`]). There are no pauses
+//! when the journal is nearly full, because writes would be refused before the snapshot had made room. There are also none for a replica
+//! that is [falling further behind](crate::catch_up) the writers.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use openraft_rt::AsyncRuntime as _;
 
 use crate::runtime::{CoreInstant, Runtime, yield_now};
 
-/// How many times as long as it has worked the image rests: it takes a quarter of the core at most.
+/// The length of a pause as a multiple of the preceding slice's duration. A snapshot thus takes at most a quarter of the core.
 const REST: u32 = 3;
 
-/// The longest rest: a piece of work that took long because the core or the disk was busy says nothing about the next.
+/// The longest pause. A slice that took long because the core or the disk was busy says nothing about the next slice.
 const LONGEST_REST: Duration = Duration::from_millis(10);
 
 /// What the snapshots of a core share with their scheduler.
@@ -55,7 +55,7 @@ impl Pacing {
     /// What creating, syncing and renaming a snapshot file costs, in bytes written.
     pub(crate) const FIXED_COST_BYTES: u64 = 64 << 10;
 
-    /// The share of their usual rests that snapshots take, from 0 to 1.
+    /// The fraction of their usual pauses that snapshots take, from 0 to 1.
     pub(crate) fn leisure(&self) -> f64 {
         self.leisure.get()
     }
@@ -88,14 +88,14 @@ impl Pacing {
     }
 }
 
-/// The pace of one image.
+/// Times the slices of one snapshot, and pauses between them.
 pub(crate) struct Pace<'a> {
     hurries: &'a dyn Fn() -> bool,
     began: CoreInstant,
 }
 
 impl<'a> Pace<'a> {
-    /// Begins with the work. `hurries` says whether there is no time to rest.
+    /// Starts to time the first slice. While `hurries` returns true, pauses are skipped.
     pub(crate) fn new(hurries: &'a dyn Fn() -> bool) -> Self {
         Self {
             hurries,
@@ -103,12 +103,12 @@ impl<'a> Pace<'a> {
         }
     }
 
-    /// Ends a piece of work, rests, and begins the next. Others have their turn in any case.
+    /// Ends a slice, pauses, and starts to time the next. It yields to other tasks even if there is no pause.
     pub(crate) async fn rest(&mut self) {
         self.rest_partly(1.0).await;
     }
 
-    /// The same with a share of the usual rest, from 0 to 1.
+    /// Like `rest`, but pauses for only the fraction `share` of the usual time, from 0 to 1.
     pub(crate) async fn rest_partly(&mut self, share: f64) {
         let worked = CoreInstant::precise().get().saturating_duration_since(self.began.get());
         let rest = (worked * REST).min(LONGEST_REST).mul_f64(share);
