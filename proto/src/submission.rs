@@ -1,5 +1,9 @@
-//! Requests as a gateway submits them. An operation on one key is [`Plain`]: it stays decoded all the way to its shard's batch, and becomes
-//! a frame only if another node must execute it. Everything else is a native frame.
+//! The two forms in which a request enters a node's request service.
+//!
+//! A native client's request arrives as an encoded frame. The Redis gateway runs inside the node, and has already parsed its client's
+//! command, so encoding a frame only to decode it again would be wasted work. It submits a simple operation on one key as a [`Plain`]
+//! request instead, which stays decoded all the way to its shard's batch. A plain request is encoded only if another node must execute it.
+//! Every other request is submitted as a native frame.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -12,7 +16,7 @@ use crate::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, R
 /// The size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// A payload of more bytes gets memory of its own, which later requests must not keep alive.
+/// A longer payload gets its own allocation, so that later requests in the same chunk do not keep it alive.
 const SHARED_BYTES: usize = CHUNK_BYTES / 4;
 
 /// Bytes of a request's header and options, at most.
@@ -26,7 +30,7 @@ const OPTIONS_LEN_AT: usize = 6;
 pub struct Chunks(BytesMut);
 
 impl Chunks {
-    /// The bytes that `fill` appends, which are about `len`.
+    /// Returns the bytes that `fill` appends. `len` is an estimate of their length.
     #[inline]
     pub fn payload(&mut self, len: usize, fill: impl FnOnce(&mut BytesMut)) -> Bytes {
         if len > SHARED_BYTES {
@@ -63,7 +67,7 @@ pub enum Verb {
     /// Reads its kind, length and expiry, without its value. A node admits and serves it as a `Get`. Its frame and its
     /// reply are those of a `TxnRead` of one step, except that an absent key may be answered `NotFound`.
     Inspect {
-        /// Its database is read on leases, which a transaction has to ask for.
+        /// Whether its database allows reads under a leader lease. The frame of a transaction must ask for that explicitly.
         is_leased: bool,
     },
     /// Writes it.
@@ -79,7 +83,7 @@ pub enum Verb {
 }
 
 impl Verb {
-    /// The step that does the same. `argument` is as in [`Plain::verb`].
+    /// Returns the equivalent step of a transaction. `argument` is as in [`Plain::verb`].
     #[inline]
     pub const fn step<'a>(self, argument: u64, key: &'a [u8], value: &'a [u8]) -> Step<'a> {
         let expiry = if argument == 0 {
@@ -114,21 +118,21 @@ impl Verb {
 /// A decoded operation on one key, whose key and value have been checked against the limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plain {
-    /// The key, `gap` bytes that mean nothing, and the value.
+    /// The key, then `gap` bytes that are ignored, then the value.
     bytes: Bytes,
-    /// By verb: the time to live in milliseconds, the delta, or the node in whose session it reads. 0: none.
+    /// Depending on the verb: the time to live in milliseconds, the increment, or the node in whose session it reads. 0 means none.
     argument: u64,
-    /// Its session's id. Bytes need no alignment, which keeps the request small.
+    /// The id of its session. A byte array needs no alignment, unlike a `u128`, which keeps the request small.
     session: [u8; 16],
-    /// Its number in the session; 0: it is in none.
+    /// Its sequence number in the session, or 0 if it has no session.
     seq: u64,
-    /// By how much that is above the first unacknowledged number.
+    /// The difference between `seq` and the session's first unacknowledged sequence number.
     unacked: u16,
     id: u32,
     key_len: u16,
     gap: u8,
     slot: u16,
-    /// With [`UNSHARDED`], if it was routed so.
+    /// The database, with the flag [`UNSHARDED`] if the request was routed as one for an unsharded database.
     database: u8,
     verb: Verb,
 }
@@ -175,7 +179,7 @@ impl Plain {
         (self.verb, self.argument)
     }
 
-    /// The step that does the same.
+    /// Returns the equivalent step of a transaction.
     #[inline]
     pub fn step(&self) -> Step<'_> {
         self.verb.step(self.argument, self.key(), self.value())
@@ -187,7 +191,7 @@ impl Plain {
         self.slot
     }
 
-    /// The database, with [`UNSHARDED`] if it was routed so.
+    /// The database, with the flag [`UNSHARDED`] if the request was routed as one for an unsharded database.
     #[inline]
     pub const fn database(&self) -> u8 {
         self.database

@@ -1,41 +1,71 @@
-//! The bytes of a procedure and of its results. Nodes of format 6 and later exchange them. Numbers are little-endian, and a *string* is a
-//! u32 length and as many bytes.
+//! Encodes and decodes the Redis commands that a gateway sends to a shard's leader, and the results that come back.
+//!
+//! A client may be connected to any node, but its writes and scripts run at the leader of their shard. The gateway sends them there as a
+//! *procedure*, whose encoded form is a *program*. Nodes of format 6 and later exchange programs and results. Sessions keep results to
+//! answer retries, so the encoding of results is also a storage format.
+//!
+//! - A program holds the *sources* of Lua scripts, and a list of units.
+//! - A *unit* is one command, script call or `MULTI` block. It takes effect atomically, and has one result.
+//! - An *item* is one command within a unit.
+//! - A [parcel](super::parcels) is a unit or reply that is too long for one message, and travels in *pieces*.
+//! - A [brief read](super::run) is a read that the leader may decline if it is slow or has a long reply. The gateway then sends it alone.
+//! - A *batch* is a procedure whose units, its *members*, each have their own slot and connection.
+//!
+//! The sender builds each [`Unit`] and collects them in a [`ProgramWriter`]. The leader reads them with [`Program`], [`Parsed`] and
+//! [`Item`], and answers each with a [`UnitResult`].
+//!
+//! # Format
+//! Numbers are little-endian. A *string* is a u32 length followed by that many bytes. "Format N" marks what needs that format or a later
+//! one.
 //!
 //! ```text
-//! program  u8 RESP version and flags, string of sources, then each unit as a string
-//!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
-//!          from format 8 on, the flag 8: it wants the keys that its scripts read
-//!          and the flag 128: it is a [follower](super::follower)'s, and has no other flag and no sources
-//!          The flag 4 marks a request about [libraries](crate::libraries), which has a format of its own.
-//! source   40 digits of the SHA-1, the script as a string. A first one of 40 dashes, without a script, marks a [retry](is_retry).
-//! unit     u8 kind, from format 8 on plus 128 for a [brief read](super::run), u8 database, then by kind:
-//!          0 transaction  its body, as in the native protocol
-//!          1 command      one item
-//!          2 block        u8 database of the watches, string of watches (key as a string, u64 version), items
-//!                         From format 8 on that byte may have a [`Guard`]: 64 a probe, or 128 a term, whose u64 follows it.
-//!                         From format 9 on it may have 32: the watches are followed by a string with a u64 for each
-//!                         whose version is 0, the log index at which its key was absent.
-//!          3 load         its body, as in the native protocol
-//!          4 piece        from format 8 on, and alone in its program: the reference to a [parcel](super::parcels), u32 offset, bytes. The
-//!                         parcel is a unit as a string. Without bytes it asks for a piece of a reply.
-//!          5 move         from format 9 on, and alone in its program: one item, whose target is in another slot of the shard
-//!          6 member       from format 9 on, and only beside others of its kind: u16 slot, u64 connection, one item
-//! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1,
-//!                and from format 8 on a function by the SHA-1 of its library and its own name, as one word
-//!          u8 1, u8 database: SELECT
-//!          u8 2, string: a reply that is known beforehand
-//!          u8 3, u8 shape with two i64, string: from format 8 on, a command as the body of a transaction with its steps
-//!          u8 4, a shape likewise, u8 verb, u64 argument, key and value as strings: from format 8 on, a plain request. The verbs
-//!          from 0 on are get, put, put if absent, delete, increment and touch.
-//!          u8 5, string: from format 9 on, a step of a [move between shards](super::moves)
-//! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
-//!          [messages](crate::message). After them, if the next unit could not run:
-//!          2 (empty) it needs a full procedure, or 3 (u16 slot) it uses a key although the procedure has no slot,
-//!          or 5 (messages without payloads) it needs the counts of these channels,
-//!          or 6 (u32 offset) it needs this piece, or 7 a piece of a reply, which is empty if that is gone
-//! reference  u8 '@', u64 name, u32 length. It also stands in the place of a long Redis reply.
+//! program    u8 RESP version and flags, a string with all sources, then each unit as a string
+//!   flag 4     the request is about function libraries, and has a format of its own (see crate::libraries)
+//!   flag 8     format 8: return the keys that the scripts read
+//!   flag 16    format 7: return keyspace events
+//!   flag 32    format 7: scripts that publish need the subscriber counts of their channels
+//!   flag 64    format 7: a string of subscriber counts follows the sources
+//!   flag 128   format 8: sent by an import that follows another server (see super::follower); no other flag, and no sources
+//!
+//! source     the 40 hexadecimal digits of the script's SHA-1, then the script as a string
+//!            A first source of 40 dashes with an empty script marks the program as a retry.
+//!
+//! unit       u8 kind (format 8: plus 128 for a brief read), u8 database, then by kind:
+//!   0 transaction  its body, as in the native protocol
+//!   1 command      one item
+//!   2 block        u8 database of the watched keys, a string of watches (each a key as a string and a u64 version), then items
+//!                  Format 8: the database byte may carry a Guard, 64 for a probe or 128 for a term. The term follows it as a u64.
+//!                  Format 9: if the byte has 32 set, a string follows the watches. For each watch of version 0, it holds the
+//!                  u64 log index at which the key was absent.
+//!   3 load         its body, as in the native protocol
+//!   4 piece        format 8, alone in its program: a reference to a parcel, u32 offset, bytes
+//!                  The parcel is a unit as a string. A piece without bytes requests a piece of a reply.
+//!   5 move         format 9, alone in its program: one item, whose target key is in another slot of the shard
+//!   6 member       format 9, only together with other members: u16 slot, u64 connection, one item
+//!
+//! item       u8 kind, then by kind:
+//!   0 command      u32 number of arguments, then each as a string. A script is named by its SHA-1.
+//!                  Format 8: a function is named by one argument, the SHA-1 of its library followed by its own name.
+//!   1 SELECT       u8 database
+//!   2 reply        a string: a reply that the gateway already knows
+//!   3 steps        format 8: the shape of the reply (a u8 and two i64), then the body of a transaction as a string
+//!   4 plain        format 8: a shape as above, u8 verb, u64 argument, then the key and the value as strings
+//!                  The verbs are 0 get, 1 put, 2 put if absent, 3 delete, 4 increment and 5 touch.
+//!   5 move step    format 9: a string with one step of a move between shards (see super::moves)
+//!
+//! results    for each unit that ran, u8 kind and a string:
+//!   0              a transaction's reply
+//!   1              a Redis reply
+//!   4              a Redis reply as a string, then the messages that the unit publishes (see crate::message)
+//!            then, if the next unit could not run, u8 kind and a string:
+//!   2              empty: the unit needs a full procedure, with all sources and databases
+//!   3              u16 slot: the unit uses a key of this slot, but the procedure names no slot
+//!   5              messages without payloads: the unit needs the subscriber counts of these channels
+//!   6              u32 offset: the leader needs the piece at this offset
+//!   7              the requested piece of a reply, which is empty if the leader no longer has the reply
+//!
+//! reference  u8 '@', u64 id of a parcel, u32 length. It also replaces a long Redis reply in a result.
 //! ```
-//! Sessions keep results, so their format is also a stored one.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -70,7 +100,7 @@ const PIECE: u8 = 4;
 const MOVE: u8 = 5;
 const MEMBER: u8 = 6;
 
-/// Added to the kind of a brief read.
+/// The flag in a unit's kind byte that marks a brief read.
 const BRIEF: u8 = 128;
 
 const WANTS_READS: u8 = 8;
@@ -79,7 +109,7 @@ const NEEDS_COUNTS: u8 = 32;
 const HAS_COUNTS: u8 = 64;
 const IS_FOLLOWERS: u8 = 128;
 
-/// What a follower's program begins with.
+/// The first bytes of every program from an import that follows another server: the flags, and an empty string of sources.
 const FOLLOWERS_HEAD: [u8; 5] = [Protocol::Resp2 as u8 | IS_FOLLOWERS, 0, 0, 0, 0];
 
 const HAS_ABSENCES: u8 = 32;
@@ -93,7 +123,7 @@ const ITEM_STEPS: u8 = 3;
 const ITEM_PLAIN: u8 = 4;
 const ITEM_MOVE: u8 = 5;
 
-/// By their codes.
+/// The verbs of plain requests, indexed by their codes in an item.
 const VERBS: [Verb; 6] = [
     Verb::Get,
     Verb::Put,
@@ -106,19 +136,19 @@ const VERBS: [Verb; 6] = [
 /// A key, and the version that `WATCH` saw.
 pub type Watch = (Vec<u8>, u64);
 
-/// How a block's watches were read, and what it means if they do not hold.
+/// How the versions of a block's watched keys were read, which determines what a mismatch means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Guard {
     /// They were read linearizably.
     #[default]
     None,
-    /// The block is the probe of a blocking command. That its watches do not hold is only a hint.
+    /// The block only checks whether a blocking command would find its keys absent. A mismatch is just a hint that a key exists.
     Probe,
-    /// A leader has read them unconfirmed, so they hold only in its term, which this names.
+    /// A leader read them without confirming its leadership, so they are valid only in its term, which is given here.
     Term(u64),
 }
 
-/// The place and the sender of a unit in a [batch](super::run), which stand in for those of its procedure.
+/// The slot and the sender of one unit in a [batch](super::run). For that unit they replace those of the procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Member {
     /// The slot of its keys.
@@ -127,16 +157,16 @@ pub struct Member {
     pub connection: u64,
 }
 
-/// What a procedure asks of its leader beside running its units.
+/// The options with which the leader runs a procedure's units.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Asks<'a> {
-    /// To add keyspace events to their results.
+    /// Whether to add keyspace events to the results.
     pub wants_events: bool,
-    /// To add the keys that their scripts read.
+    /// Whether to add the keys that scripts read to the results.
     pub wants_reads: bool,
-    /// To keep no script that has [published](super::publish) on a channel without a count.
+    /// Whether to undo a script that has [published](super::publish) on a channel whose subscriber count is not in `counts`.
     pub needs_counts: bool,
-    /// A message for each channel whose count is known.
+    /// The known subscriber counts, encoded as one message for each channel.
     pub counts: &'a [u8],
 }
 
@@ -148,28 +178,30 @@ pub struct Unit {
     pub scripts: Vec<Arc<Script>>,
     /// The databases that it uses, a bit for each.
     pub databases: u16,
-    /// As [`Asks::counts`].
+    /// The subscriber counts for its scripts, encoded like [`Asks::counts`].
     pub counts: Vec<u8>,
     /// `Some` if it travels as a parcel.
     upload: Option<Box<Upload>>,
 }
 
-/// A unit on its way as a parcel.
+/// The progress of a unit that is sent in pieces.
 #[derive(Debug, Default)]
 struct Upload {
     id: u64,
     /// The offset of the next piece.
     offset: usize,
-    /// The arguments that are still in their connection's input.
+    /// Long arguments that were not copied into the unit, and are read from the connection's input buffer.
     inserts: Vec<Insert>,
 }
 
 impl Unit {
-    /// The longest unit that needs no parcel. With its sources and its caller's grants, it is one message between nodes.
+    /// The longest unit that is sent whole. Together with its scripts and its caller's grants, it fits in one message between nodes.
     pub const MAX_WHOLE_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
 
-    /// Takes the answer that its procedure was not full. Unless a script's source was missing, a script has selected
-    /// another database, so it names all from now on. A long unit locks its slot in each that it names.
+    /// Prepares the unit to be resent after the leader has asked for a full procedure.
+    ///
+    /// If the last attempt carried all sources, the cause must be that a script selected another database, so the unit names all databases
+    /// from then on. It does not do so from the start, because a long unit locks its slot in every database that it names.
     pub fn widen(&mut self, was_full: bool) {
         let is_short = |script: &Arc<Script>| script.source().len() <= SHORT_SCRIPT_BYTES;
         if was_full || self.scripts.iter().all(is_short) {
@@ -177,7 +209,7 @@ impl Unit {
         }
     }
 
-    /// A unit that takes exactly one item.
+    /// Creates an empty unit, to which the caller must add exactly one item.
     pub fn command(database: u8) -> Self {
         Self::new(COMMAND, database, 128)
     }
@@ -189,7 +221,7 @@ impl Unit {
         unit
     }
 
-    /// The unit of a `MOVE` or `COPY` whose target is in another slot of the same shard. It must not join a chain.
+    /// Creates the unit of a `MOVE` or `COPY` whose target is in another slot of the same shard. It must be alone in its procedure.
     pub fn of_move(database: u8, command: Command, args: Args<'_>) -> Self {
         let mut unit = Self::of(database, command, args);
         unit.bytes[0] = MOVE;
@@ -225,7 +257,7 @@ impl Unit {
         self.databases |= command.target(args).map_or(0, |database| 1 << database);
     }
 
-    /// Has it travel as the parcel of this name.
+    /// Marks the unit to be sent in pieces, as the parcel with this id.
     pub fn make_parcel(&mut self, id: u64) {
         self.upload.get_or_insert_default().id = id;
     }
@@ -235,7 +267,7 @@ impl Unit {
         self.upload.is_some()
     }
 
-    /// Chooses the piece that is sent next. Returns whether it comes after the last one.
+    /// Sets the offset of the next piece to send. Returns whether that is beyond the previous offset.
     pub fn seek(&mut self, offset: usize) -> bool {
         let upload = self.upload.as_mut();
         upload.is_some_and(|upload| std::mem::replace(&mut upload.offset, offset) < offset)
@@ -374,7 +406,7 @@ impl Unit {
     }
 }
 
-/// Appends the item of a command with so many arguments.
+/// Appends the item of a command that has `count` arguments.
 pub fn put_command<'a>(out: &mut Vec<u8>, count: usize, arguments: impl Iterator<Item = &'a [u8]>) {
     out.push(ITEM_COMMAND);
     out.extend((count as u32).to_le_bytes());
@@ -392,8 +424,10 @@ pub fn program_of_load(database: u8, load: &Load<'_>) -> Bytes {
     out.freeze()
 }
 
-/// The program for a piece of a load's items. The first piece of its parcel begins with the rest of the load, so that no client chooses
-/// the unit.
+/// Builds the program that carries one piece of a load's items.
+///
+/// The unit's header and the load's other fields are put in front of the first piece here. A client thus supplies only items, and cannot
+/// choose which kind of unit runs.
 pub fn program_of_load_piece(database: u8, load: &Load<'_>, piece: LoadPiece<'_>) -> Bytes {
     let (mut head, items) = (BytesMut::from(&[LOAD, database][..]), Items::default());
     Load {
@@ -469,7 +503,7 @@ impl ProgramWriter {
         });
     }
 
-    /// A writer with memory for so many bytes of units.
+    /// Creates a writer with capacity for `len_bytes` bytes of units.
     pub fn with_capacity(len_bytes: usize) -> Self {
         Self {
             units: Vec::with_capacity(len_bytes),
@@ -486,7 +520,7 @@ impl ProgramWriter {
         self.databases |= 1 << database;
     }
 
-    /// Adds a unit and its short scripts. A *full* procedure has the long ones too.
+    /// Adds a unit and the sources of its short scripts. If `is_full`, the sources of its long scripts are added too.
     pub fn add(&mut self, unit: &Unit, is_full: bool) {
         match &unit.upload {
             None => put_string(&mut self.units, &unit.bytes),
@@ -569,7 +603,7 @@ pub(super) struct Program<'a> {
     pub(super) asks: Asks<'a>,
     pub(super) is_followers: bool,
     pub(super) sources: &'a [u8],
-    /// Strings.
+    /// The units, each encoded as a string.
     pub(super) units: &'a [u8],
 }
 
@@ -598,14 +632,14 @@ impl<'a> Program<'a> {
         })
     }
 
-    /// The piece that is its unit, if it has one.
+    /// Returns the program's first unit if that is a piece of a parcel.
     #[inline]
     pub(super) fn piece(&self) -> Option<Piece<'a>> {
         self.units.get(4).filter(|kind| **kind == PIECE)?;
         Piece::decode(self.units.get(6..)?)
     }
 
-    /// The source of a script, if it has come along.
+    /// Returns the source of the script with this SHA-1, if the program carries it.
     pub(super) fn source(&self, digest: &[u8]) -> Option<&'a [u8]> {
         let mut rest = self.sources;
         loop {
@@ -617,7 +651,7 @@ impl<'a> Program<'a> {
     }
 }
 
-/// Whether a program is a [follower](super::follower)'s.
+/// Whether a program comes from an import that [follows](super::follower) another server.
 #[inline]
 pub fn is_followers(program: &[u8]) -> bool {
     program.starts_with(&FOLLOWERS_HEAD)
@@ -634,7 +668,7 @@ pub fn batch_len(program: &[u8]) -> Option<usize> {
     (units.get(4) == Some(&MEMBER)).then(|| std::iter::from_fn(|| take_string(&mut units)).count())
 }
 
-/// Whether an earlier attempt of a procedure may have been executed, or may be yet.
+/// Whether a program is marked as a retry, which means that an earlier attempt may have been executed or may still be.
 pub fn is_retry(program: &[u8]) -> bool {
     Program::parse(program).is_some_and(|program| program.sources.starts_with(RETRY))
 }
@@ -646,12 +680,12 @@ pub fn parcel_bytes(program: &[u8]) -> usize {
     last.map_or(0, |piece| piece.parcel.len_bytes)
 }
 
-/// A program with the mark of a [retry](is_retry). Leaders of format 6 pass over it.
+/// Returns a copy of a program that is marked as a [retry](is_retry). Leaders of format 6 ignore the mark.
 pub fn as_retry(program: &[u8]) -> Option<Vec<u8>> {
     with_source(program, RETRY)
 }
 
-/// A program with another first source.
+/// Returns a copy of a program with `source` inserted before its other sources.
 pub(super) fn with_source(mut program: &[u8], source: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(program.len() + source.len());
     out.push(*program.split_off_first()?);
@@ -793,7 +827,7 @@ pub enum Item<'a> {
     Select(u8),
     /// An encoded reply that was known beforehand.
     Reply(&'a [u8]),
-    /// With the body of a transaction.
+    /// A command as the body of a transaction, with the shape of its Redis reply.
     Steps(Shape, &'a [u8]),
     /// A plain request.
     Plain(Shape, Step<'a>),
@@ -802,7 +836,7 @@ pub enum Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// Takes the first of some items. `spans` is memory for its arguments.
+    /// Decodes the first item of `rest` and advances past it. `spans` receives the positions of a command's arguments.
     pub fn take<'b: 'a>(rest: &mut &'b [u8], spans: &'a mut Vec<Span>) -> Option<Self> {
         match *rest.split_off_first()? {
             ITEM_SELECT => take_database(rest).map(Self::Select),
@@ -836,7 +870,7 @@ impl<'a> Item<'a> {
     }
 }
 
-/// What became of a unit.
+/// The result of a unit, or the reason why it did not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitResult<'a> {
     /// The body of a transaction's reply.
@@ -855,11 +889,11 @@ pub enum UnitResult<'a> {
     NeedsFullProcedure,
     /// It did not run, because it uses a key of this slot and the procedure has none.
     NeedsSlot(u16),
-    /// It did not run, because a script needs the counts of the channels of these messages.
+    /// It did not run, because a script needs the subscriber counts of the channels that these messages name.
     NeedsCounts(&'a [u8]),
     /// It did not run, because its parcel lacks the piece at this offset.
     NeedsPiece(u32),
-    /// A piece of a reply, or nothing if that is gone.
+    /// A piece of a reply. It is empty if the leader no longer has the reply.
     Piece(&'a [u8]),
 }
 
@@ -894,7 +928,7 @@ impl<'a> UnitResult<'a> {
         put_string(out, bytes);
     }
 
-    /// Takes the first of some results.
+    /// Decodes the first result of `rest` and advances past it.
     pub fn take(rest: &mut &'a [u8]) -> Option<Self> {
         let (kind, mut bytes) = (*rest.split_off_first()?, take_string(rest)?);
         Some(match kind {

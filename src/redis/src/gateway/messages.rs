@@ -1,4 +1,27 @@
-//! Pub/sub, keyspace events and client-side caching on one core.
+//! The state of pub/sub, keyspace notifications and client-side caching on one core.
+//!
+//! These Redis features send a client messages that are not replies to its commands. The cause of a message, such as a `PUBLISH` or a
+//! write, may occur on any core of any node, while only the core that owns a connection knows its subscriptions. [`Messages`] holds what
+//! one core needs to send messages to the other cores, and to decide which of its own connections receive a message.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `registry` | the subscriptions of this core's connections |
+//! | `audiences` | the channels and patterns with the most subscribers, for diagnostics |
+//! | `backlog` | the messages that a subscriber has not been sent yet |
+//! | `outbox` | the messages and queries that this core broadcasts to other cores |
+//! | `tracking` | the keys that clients may have cached, and the invalidations that are due to them |
+//! | `changes` | turning changes of keys into invalidations and keyspace events |
+//! | `sequencer` | putting keyspace events into the order of their shard's log |
+//! | `gate` | the conditions under which a command must wait before it starts |
+//! | `hold` | pausing writes during a planned change of master, for Sentinel clients |
+//! | `silence` | a core's promise to give notice before it publishes, so that subscribers can outlive the failure of its node |
+//! | `notices` | the broadcasts that start and end those pauses and promises |
+//!
+//! A replica reports that a key has changed, but not which command changed it. The core that ran the command therefore broadcasts a
+//! *label*, which names the keyspace events of the change.
+//!
+//! Nothing here writes to a connection. The gateway's `delivery` module does that.
 
 pub(super) mod audiences;
 pub(super) mod backlog;
@@ -30,11 +53,11 @@ use crate::config::{Config, Node};
 use crate::notifications::Switches;
 use crate::procedure::program::put_string;
 
-/// Decides which connections of a core get which messages, and what has to wait for them. It writes to no connection.
+/// Decides which connections of a core receive which messages, and which commands must wait. It knows connections only by their ids.
 pub(super) struct Messages {
     node: Node,
     board: Board,
-    /// The cluster's format.
+    /// The format version that the cluster uses, which determines the features that all nodes support.
     format: u8,
     registry: Registry,
     outbox: Outbox,
@@ -46,7 +69,7 @@ pub(super) struct Messages {
     blindness: Blindness,
     /// The connections to which clients of other nodes redirect their invalidations.
     remote_targets: BTreeSet<ConnectionId>,
-    /// The planned moves of shards that have advanced.
+    /// The planned leader transfers whose preparation has made progress, each with its shard.
     preparations: Vec<(u16, Preparation)>,
 }
 
@@ -69,7 +92,7 @@ impl Messages {
         }
     }
 
-    /// Starts a turn. `is_placing`: the placement of some database is changing.
+    /// Starts a turn. `is_placing` is true while the placement of some database is changing.
     #[inline]
     pub(super) fn begin(&mut self, format: u8, is_placing: bool) {
         self.gate.set_placing(is_placing);
@@ -87,7 +110,7 @@ impl Messages {
         self.node.is_replicated && self.supports(Feature::ListenerNotices)
     }
 
-    /// Whether the writes of this core's clients get labels with their keyspace events.
+    /// Whether this core broadcasts the keyspace events (labels) of its clients' writes.
     #[inline]
     pub(crate) const fn is_labelling(&self) -> bool {
         self.events.labelled.0 != 0 && self.supports(Feature::KeyspaceEvents)
@@ -108,8 +131,9 @@ impl Messages {
         self.board.set_subscribed(self.node.core, has_subscribers);
     }
 
-    /// Who is asked for the target of a redirect, and the start of the request. By itself that only asks whether the
-    /// target exists.
+    /// Returns the recipients and the prefix of a broadcast to the client `target` of `CLIENT TRACKING REDIRECT`.
+    ///
+    /// If nothing is appended to the prefix, the request only asks whether that client exists.
     pub(crate) fn redirect_request(&self, target: u64, identity: &str) -> (Scope, Vec<u8>) {
         let is_remote = self.has_notices() && !Scope::Client(target).includes(self.node.id);
         let (scope, verb) = if is_remote {
@@ -138,18 +162,18 @@ impl Messages {
         }
     }
 
-    /// Has a connection woken when the gate opens.
+    /// Registers a connection to be woken when its command no longer has to wait.
     pub(super) fn add_waiter(&mut self, id: ConnectionId) {
         self.gate.waiters.insert(id);
     }
 
-    /// The connections to wake after a hold or a promise has ended.
+    /// Takes the connections to wake after a pause of writes or a promise not to publish has ended.
     pub(super) fn take_waiters(&mut self) -> BTreeSet<ConnectionId> {
         self.gate.update();
         std::mem::take(&mut self.gate.waiters)
     }
 
-    /// Whether a node has promised that it owes no message.
+    /// Whether a node has promised not to publish without notice, so that its failure cannot have lost a message.
     pub(super) fn is_silent(&self, node: u64) -> bool {
         self.promises.is_silent(node)
     }
@@ -163,7 +187,7 @@ impl Messages {
         self.sequencer.next_due()
     }
 
-    /// Drops the events that are due if there are too many, and returns whether it has.
+    /// Drops the keyspace events that await delivery if there are too many. Returns whether it dropped them.
     pub(super) fn shed_events(&mut self) -> bool {
         self.sequencer.shed()
     }

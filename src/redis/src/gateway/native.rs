@@ -1,11 +1,19 @@
-//! The state of a connection that has no socket, and serves the [exchanges](generation_proto::command) of a native client one by one.
+//! The state of a gateway connection that has no socket, and runs the commands of a native client.
+//!
+//! Such a connection serves one [exchange](generation_proto::command) at a time, which is one command, block or pipeline. The main
+//! difference from a Redis connection is who retries a write. A native client numbers its writes in its own session, and may retry on
+//! another node, so the gateway must send the write under the client's sequence number instead of one of its own.
+//!
+//! A *repetition* is the client's retry of a write whose outcome it does not know.
 //!
 //! # Invariants
-//! - A write to one slot is one procedure, under the client's number or under none. The gateway never sends it again when it is in doubt.
-//! - A repetition executes no write. It sends an empty procedure under the number, which gets the logged result or uses the number up.
-//! - Under an idempotency key any attempt may be a repetition. So a reply that the gateway makes by itself, such as `NOSCRIPT`, is withheld
-//!   until the shard has said that the number is unused.
-//! - A result that is recovered so publishes nothing. The first gateway has published its messages, or their loss has been reported.
+//! - A write to one slot is one procedure, sent under the client's sequence number or without any. The gateway never resends it when its
+//!   outcome is in doubt.
+//! - A repetition executes no write. It sends an empty procedure under the same number. That returns the logged result if the write was
+//!   executed, and otherwise uses up the number, so that the original can no longer run.
+//! - With an idempotency key, any attempt may be a repetition. A reply that the gateway produces by itself, such as `NOSCRIPT`, is
+//!   therefore withheld until the shard has confirmed that the number is unused.
+//! - A result that is recovered from the log publishes no messages. The first gateway has published them, or their loss has been reported.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +30,7 @@ use crate::procedure::numbered::{NUMBER_USED, as_numbered};
 use crate::procedure::program::{Asks, ProgramWriter, as_retry};
 use crate::value::Protocol;
 
-/// What the first request of an exchange says.
+/// The parameters of an exchange, which its first request carries.
 #[derive(Debug, Clone, Copy)]
 pub struct Terms {
     /// The database of its commands.
@@ -31,9 +39,9 @@ pub struct Terms {
     pub slot: u16,
     /// The flags of its [`Program`].
     pub flags: u8,
-    /// The part of a blocking command's timeout that is over.
+    /// The part of a blocking command's timeout that has already elapsed.
     pub waited: Duration,
-    /// The number of its write.
+    /// The session and sequence number of its write.
     pub session: Option<Session>,
     /// The idempotency key that the number stands for.
     pub idempotency: Option<Idempotency>,
@@ -50,7 +58,7 @@ pub struct Refusal {
     pub retry_after_ms: Option<u32>,
 }
 
-/// How far an exchange is.
+/// The state of an exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
     /// This is its outcome once its output has been taken.
@@ -68,7 +76,7 @@ pub enum Standing {
 pub(super) enum Effect {
     /// They can be run again.
     Reads,
-    /// They are one procedure in this slot.
+    /// They write to this slot only, as one procedure.
     WritesSlot(u16),
     WritesSlots,
     /// They publish, change all shards, or are a pipeline.
@@ -88,7 +96,7 @@ pub(super) struct Native {
     pub(super) is_whole: bool,
     /// Its one reply has been begun.
     pub(super) is_started: bool,
-    /// A command that keeps state was refused, so the rest of its pipeline would mean something else.
+    /// Whether a command that changes the connection's state was refused. The rest of its pipeline would then have a different meaning.
     pub(super) lacks_state: bool,
     /// Its connection was halted with a complete reply.
     pub(super) is_cut_short: bool,
@@ -96,9 +104,9 @@ pub(super) struct Native {
     pub(super) is_recovering: bool,
     /// The gateway's own reply, while it asks whether the number is used.
     pub(super) withheld: Option<Vec<u8>>,
-    /// What it ends with instead of its reply.
+    /// The outcome that replaces the exchange's normal reply, if there is one.
     pub(super) verdict: Option<Standing>,
-    /// Of the last reply of a shard, which the client's later reads have to see.
+    /// The metadata of the last reply from a shard. The client's later reads must see at least that state.
     pub(super) meta: ReplyMeta,
 }
 
@@ -136,7 +144,7 @@ impl Native {
         self.verdict = Some(Standing::Ended(Outcome::Unknown, reason.into()));
     }
 
-    /// Whether the client is to retry a refused request, and not the gateway. It paces itself, and may know a better node.
+    /// Whether the client, rather than the gateway, should retry a refused request. The client paces itself, and may know a better node.
     pub(super) fn leaves_retry(&self, reply: &Reply<'_>, now: Instant) -> bool {
         let wait = Duration::from_millis(reply.options.retry_after_ms.unwrap_or(0).into());
         let is_late = now + wait + generation_proto::command::RUNNING_HOLD >= self.terms.deadline;
@@ -172,7 +180,7 @@ impl Native {
         }
     }
 
-    /// The procedure of its write, with the client's number and deadline.
+    /// Re-encodes the procedure of the exchange's write with the client's sequence number and deadline.
     pub(super) fn adopt(&self, frame: &Frame, frames: &mut Frames, now: Instant) -> Frame {
         let Ok(Request {
             operation: Operation::Job(procedure),
@@ -188,9 +196,10 @@ impl Native {
         frames.request(Operation::Job(Procedure { program, ..procedure }), options)
     }
 
-    /// The empty procedure of a repetition. It names all databases, so that it waits for a long unit of its slot.
+    /// Builds the empty procedure of a repetition. It names all databases, so that it waits for any long unit that has locked its slot.
     ///
-    /// For a reply that is withheld it is marked like a write instead: it leaves an unused number so, and is refused under a used one.
+    /// If a reply is being withheld, the procedure is marked as a numbered write instead of a retry. It then leaves an unused number
+    /// unused, and is refused if the number has been used.
     pub(super) fn recovery(&self, frames: &mut Frames, now: Instant) -> Frame {
         let empty = ProgramWriter::default().finish(Protocol::Resp2, Asks::default());
         let mark = if self.withheld.is_some() { as_numbered } else { as_retry };

@@ -339,7 +339,7 @@ impl Pipeline {
         Some(&self.parked[reply])
     }
 
-    /// Adds an entry that the end of a broadcast answers, and returns its number.
+    /// Reserves a pipeline entry for a broadcast's reply, and returns its sequence number.
     pub(super) fn reserve(&mut self, len: usize) -> u64 {
         let seq = self.seqs().end;
         self.push(Entry::new(

@@ -1,14 +1,17 @@
-//! Chooses how a command or block travels to its keys.
+//! Chooses the kind of request that carries a Redis command or `MULTI` block to the shard that holds its keys.
 //!
-//! | request | route |
+//! A procedure, which the shard's leader executes, can express any command on one slot, but simpler requests cost less. [`choose`] picks
+//! the cheapest form that can express the command:
+//!
+//! | command or block | route |
 //! |---|---|
 //! | one simple command | plain request |
-//! | a short read of collections, or steps on strings that fit one frame | query or transaction |
+//! | a short read of collections, or steps on strings that fit in one frame | query or transaction |
 //! | anything else in one slot | procedure |
-//! | several slots | [gather](super::gather) |
+//! | keys in several slots | [gather](super::gather), which runs key by key and combines the replies |
 //!
-//! Only a gather is not atomic, and no size selects it. A request whose reply turns out too long has changed nothing,
-//! and is [repeated](super::oversized) as a procedure.
+//! Every route but a gather is atomic. The size of a command does not make it a gather, except in the clusters that `legacy` serves. A
+//! request whose reply turns out to be too long has changed nothing, and is [repeated](super::oversized) as a procedure.
 
 pub(super) mod legacy;
 
@@ -24,19 +27,19 @@ use crate::plan::Place;
 use crate::procedure::query;
 use crate::value::Protocol;
 
-/// The most arguments of a query. Its replica opens all keys in one piece.
+/// The most arguments of a query. The limit exists because a replica opens all keys of a query without yielding.
 const MAX_QUERY_ARGUMENTS: usize = 1_024;
 
-/// The cheapest request that can express a command or block, if that is short.
+/// The cheapest kind of request that can express a command or block, provided that it is small enough.
 #[derive(Clone, Copy)]
 pub(super) enum Form<'a> {
     /// The steps of one command.
     Command,
     /// Steps that run if these comparisons hold.
     Transaction(&'a [Compare<'a>]),
-    /// A function on its keys.
+    /// A command that is implemented as a function of its keys, such as a command on a collection.
     Function(Command, Args<'a>, Protocol),
-    /// Only a procedure's unit expresses it.
+    /// A command or block that only a procedure can express.
     Unit,
 }
 
@@ -47,9 +50,9 @@ pub(super) struct Outline<'a> {
     pub(super) slot: Option<u16>,
     pub(super) database: u8,
     pub(super) form: Form<'a>,
-    /// Its steps on strings, if it has nothing else and they have been planned.
+    /// Its steps on strings. Empty unless it consists only of such steps and they have been planned.
     pub(super) steps: &'a [Step<'a>],
-    /// It has only reads and unconditional writes, so it is useful key by key.
+    /// Whether it has only reads and unconditional writes, so that it may run key by key.
     pub(super) is_divisible: bool,
 }
 
@@ -61,7 +64,7 @@ pub(super) enum Route {
     Gather,
 }
 
-/// Chooses the route. There is none for what has to be atomic across slots.
+/// Chooses the route. Returns `None` if the keys are in several slots and the command may not run key by key.
 #[expect(clippy::inline_always, reason = "most callers have one form, which leaves one arm")]
 #[inline(always)]
 pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route> {
@@ -91,7 +94,7 @@ pub(super) fn choose(outline: Outline<'_>, shared: &mut Shared) -> Option<Route>
     })
 }
 
-/// The query for a function that only reads, unless its arguments are too long or name the empty key.
+/// Builds the query for a read-only command. Returns `None` if its arguments are too many or too long, or include the empty key.
 fn short_query(
     command: Command,
     args: Args<'_>,
@@ -104,7 +107,7 @@ fn short_query(
         return None;
     }
     let (program, mut keys) = (query::program(args, protocol), Vec::new());
-    // Its keys are in it twice.
+    // A query holds each key twice: in its list of keys, and in its program.
     (2 * program.len() < max_bytes).then(|| {
         let query = Query::new(command.keys(args), &program, &mut keys);
         shared.requests.frames().query(database, query).into()

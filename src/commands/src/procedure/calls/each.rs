@@ -1,4 +1,10 @@
-//! `MGET`, `MSET`, `DEL` and the like in a unit: one step for each key, in as many slices as that takes.
+//! Executes commands that apply the same operation to each of their keys, such as `MGET`, `MSET` and `DEL`, within a procedure.
+//!
+//! Such a command can name so many keys that running it at once would stall the core. It therefore runs one *step* per key, and pauses when
+//! the current slice of work is used up. [`Steps`] holds its progress until the next slice.
+//!
+//! A conditional command such as `MSETNX` makes two passes. The first checks the condition on every key. If any key fails, the reply is 0
+//! and nothing is written. Otherwise the second pass runs the steps.
 
 use generation_proto::txn::{Outcome, Test};
 
@@ -10,15 +16,18 @@ use crate::plan::{Each, Shape, error_of};
 use crate::rows::{LEAST_ROOM_BYTES, ROOM_BYTES, check_copies};
 use crate::value::{Error, Protocol, Value, put_length};
 
-/// How far such a command is.
+/// The progress of a multi-key command, which is kept between slices.
 pub(in crate::procedure) struct Steps {
     each: Each,
-    /// The keys whose condition has been checked, and those whose step has run.
+    /// The number of keys whose condition has been checked.
     checked: usize,
+    /// The number of keys whose step has run.
     executed: usize,
-    /// The steps that were done, the first that failed, and the values.
+    /// The number of steps that succeeded. During the first pass, it counts the keys that fail the condition instead.
     done: usize,
+    /// The error of the first step that failed.
     error: Option<Error>,
+    /// The reply so far, in RESP, if the command returns values.
     values: Vec<u8>,
     protocol: Protocol,
 }
@@ -47,7 +56,7 @@ impl Calls<'_> {
         }
     }
 
-    /// Checks that a command may hold so many bytes of the values that it has read.
+    /// Fails if `len_bytes` of values that a command has read exceed the limit on replies, or the memory that is free.
     #[inline]
     pub(super) fn check_values(&self, len_bytes: usize) -> Result<(), Halt> {
         if len_bytes <= LEAST_ROOM_BYTES {
@@ -64,7 +73,7 @@ impl Calls<'_> {
         check_copies(len_bytes, self.context.free_bytes).map_err(Halt::Failed)
     }
 
-    /// Returns the reply, unless the slice is over first.
+    /// Runs steps until the command ends or the slice is used up. Returns the reply, or `None` if the command must continue later.
     pub(super) fn run_steps(&mut self, steps: &mut Steps, args: Args<'_>) -> Started {
         let (each, end) = (steps.each, self.end_of_slice());
         while steps.executed < each.len {
@@ -73,7 +82,7 @@ impl Calls<'_> {
             }
             if steps.checked < each.len {
                 let is_absent = self.version(each.step(args, steps.checked).key)? == 0;
-                // The keys that follow must be in the slot all the same.
+                // The pass goes on after a failed condition, because the remaining keys must still be checked for being in the slot.
                 steps.done += usize::from(is_absent != (each.condition == Some(Test::Absent)));
                 steps.checked += 1;
                 if steps.checked == each.len && steps.done > 0 {
@@ -92,7 +101,7 @@ impl Calls<'_> {
                 result.outcome
             });
             let outcome = match stepped {
-                // Only `MGET` returns values, and it can start again.
+                // A value is too long to copy at once. Only `MGET` returns values, and it writes nothing, so it can restart in pieces.
                 Err(halt) if each.shape == Shape::Values && self.is_long(&halt) => {
                     return self.in_pieces(Origin::Command(Command::Mget, args.owned()), steps.protocol);
                 }

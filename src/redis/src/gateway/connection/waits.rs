@@ -1,5 +1,16 @@
-//! Drives the commands of a connection that take several requests, one after the other: a reply in parts, a command
-//! that blocks, and a transfer.
+//! Advances the commands of a Redis connection that need a sequence of requests instead of one.
+//!
+//! Most commands send one request to a shard, and end with its reply. This module handles three kinds that decide on their next
+//! request from the last reply:
+//!
+//! - A read with a very long reply fetches it in *parts*, which all come from one version of the data. If that version is lost before any
+//!   part has gone to the client, a read starts again. If it is lost later, the reply cannot be completed and the connection ends.
+//! - A blocking command, such as `BLPOP`, tries to take an element, waits to be woken, and tries again.
+//! - A *transfer*, which is a `MOVE` or `COPY` between shards, sends requests to both shards.
+//!
+//! The last two are *barriers*: the connection starts no later command until they have ended. Each kind has its own state machine in the
+//! gateway. This module connects those to the connection's pipeline, which is its queue of commands in the order of their replies, and in
+//! which `seq` identifies an entry.
 
 use generation_proto::{Frame, Reply};
 
@@ -18,7 +29,9 @@ const LOST: Error =
     Error::new("TRYAGAIN The command was not executed: the replica that it was reading from keeps changing");
 
 impl Connection {
-    /// Takes the first of several parts. Unless its entry is the first, it is read again when it is.
+    /// Handles the first part of a long reply.
+    ///
+    /// Only the first entry of the pipeline may collect parts. Any other entry discards this part, and repeats its query once it is first.
     #[cold]
     pub(super) fn begin_parts(&mut self, seq: u64, query: Frame, reply: &Reply<'_>, shared: &mut Shared) {
         if seq == self.pipeline.seqs().start {
@@ -33,6 +46,7 @@ impl Connection {
         }
     }
 
+    /// Handles the reply to a request for a part. If that has failed, the command is restarted if possible, and fails otherwise.
     pub(super) fn take_part(
         &mut self,
         (seq, mut parts): (u64, Box<Parts>),
@@ -71,25 +85,25 @@ impl Connection {
         }
     }
 
-    /// Moves a part to the output if that is empty, and asks for the next.
+    /// Moves the next part of a reply to the connection's output if that is empty, and requests the following part.
     pub(super) fn advance_parts(&mut self, seq: u64, shared: &mut Shared) {
         let (has_room, is_gathering) = (self.pipeline.output.is_empty(), self.pipeline.is_gathering);
         let Some(entry) = self.pipeline.get_mut(seq) else {
             return;
         };
         let State::Parts(parts) = &mut entry.state else { return };
-        // A reply that is a part of another does not go to the output.
+        // A reply that will be combined into a larger one is collected whole, and does not go to the output.
         let (part, max_bytes) = if is_gathering {
             let limit = shared.config.max_output_bytes + shared.config.long_request_bytes;
             let fitting = shared.pressure.gathered_bytes(parts.bytes);
             let (len, limit) = match &parts.source {
                 Source::Query(_) => (parts.bytes, limit.min(fitting)),
                 Source::Parcel(parcel, Some(_)) if parts.bytes == 0 => (parcel.len_bytes, fitting),
-                // It has been admitted, or its unit has written.
+                // The size is not checked again once the first part was accepted, nor if the unit has written and so cannot be refused.
                 Source::Parcel(..) => (0, fitting),
             };
             if !parts.is_asking() && len > limit {
-                // No reply follows that would make the gather look at its entry.
+                // No further reply will arrive to wake the connection, so a timer makes the gather see this failure.
                 shared.timers.insert((shared.now, self.client.id));
                 let error = Error::reply_too_long(limit);
                 return self.fail(seq, Ending::Refused(error), shared);
@@ -114,11 +128,11 @@ impl Connection {
         }
     }
 
-    /// Goes on with a barrier that makes its requests in the pipeline.
+    /// Advances the blocking command or transfer that the connection is waiting for, and starts the requests that it adds to the pipeline.
     pub(super) fn advance_barrier(&mut self, shared: &mut Shared) {
         let first = self.pipeline.seqs().end;
         match &mut self.client.barrier {
-            // An attempt is a write.
+            // An attempt to take an element is a write, so it must wait while writes are paused for a change of master.
             Barrier::Blocked(blocked)
                 if blocked.is_waiting() && shared.messages.gate().hold.is_on() && self.phase == Phase::Open =>
             {
@@ -137,7 +151,9 @@ impl Connection {
         }
     }
 
-    /// A client that closes its connection while it waits is gone, with the commands that it has sent after that one.
+    /// Advances a blocking command, and ends it if `CLIENT UNBLOCK` has interrupted it.
+    ///
+    /// If the client closes its connection while it waits, the command is dropped together with all commands that were sent after it.
     fn advance_blocked(&mut self, shared: &mut Shared) {
         let (first, is_gone) = (self.pipeline.seqs().end, self.phase != Phase::Open);
         let (Barrier::Blocked(blocked), false) = (&mut self.client.barrier, self.phase == Phase::Ended) else {

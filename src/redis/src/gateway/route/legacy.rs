@@ -1,7 +1,12 @@
-//! Runs plain steps of one slot in several requests, if they are too large for a unit. Only clusters below format 8
-//! need that, and those of format 8 that limit the length of values.
+//! Runs a large multi-key command as several smaller transactions, in clusters that cannot run it as one unit.
 //!
-//! The same keys in different slots would have run key by key, so a common tag must not make them fail. As there, it is not atomic.
+//! A command such as `MGET` or `MSET` whose keys share a slot normally runs atomically. Clusters below format 8, and clusters of format 8
+//! that limit the length of values, bound the size of one atomic unit. The same command with keys in different slots would run key by key
+//! and succeed, so giving the keys a common hash tag must not make it fail. It is divided instead, and is then not atomic, exactly as
+//! across slots. This applies only to *plain* steps: reads and unconditional writes.
+//!
+//! [`exceeds_unit`] predicts before sending that a command may be too large. [`Split`] handles a transaction that the shard has rejected as
+//! too large: it resends the steps in consecutive parts, and halves the size of a part whenever one is rejected again.
 
 use generation_proto::format::Feature;
 use generation_proto::limits::MAX_TXN_STEPS;
@@ -16,13 +21,13 @@ use crate::procedure::calls::without_value;
 use crate::procedure::program::Unit;
 use crate::value::{Error, Value};
 
-/// The most steps of a unit that reads values or has to fit one log entry.
+/// The most steps in a unit that reads values or must fit in one log entry.
 const MAX_STEPS: usize = 8_192;
 
-/// Upper bound on what a step takes beside its key and its value, in bytes.
+/// An upper bound on the encoded size of a step without its key and value, in bytes.
 const STEP_BYTES: usize = 96;
 
-/// Whether plain steps of one slot could fail as a unit because of their size.
+/// Whether these plain steps, which share a slot, might be rejected as too large if they ran as one unit.
 #[cold]
 pub(in crate::gateway) fn exceeds_unit(steps: &[Step<'_>], database: u8, shared: &Shared) -> bool {
     if shared.context.has_large_units() || !shared.lacks(Feature::LargeUnits) {
@@ -45,19 +50,20 @@ pub(in crate::gateway) fn exceeds_unit(steps: &[Step<'_>], database: u8, shared:
         || len_bytes > shared.context.limits.max_txn_len()
 }
 
+/// The progress of a transaction that is being resent in parts.
 #[derive(Debug)]
 pub(in crate::gateway) struct Split {
-    /// The transaction that was too large.
+    /// The original transaction, which was rejected as too large.
     whole: Frame,
-    /// Steps in one request.
+    /// The number of steps to send in each request.
     stride: usize,
-    /// The results so far, with their values.
+    /// The result of each step that has run, with an owned copy of its value.
     results: Vec<(StepResult<'static>, Option<Vec<u8>>)>,
     value_bytes: usize,
 }
 
 impl Split {
-    /// A split of `request`, if `reply` says that it was too large and it may run in parts.
+    /// Starts to divide `request` if `reply` rejects it as too large and its steps may run separately. Otherwise returns `None`.
     #[inline]
     pub(in crate::gateway) fn after(reply: &Reply<'_>, request: &Submission, shared: &Shared) -> Option<Box<Self>> {
         let frame = request.as_frame()?;
@@ -75,7 +81,7 @@ impl Split {
         })
     }
 
-    /// The next request, unless all steps have run.
+    /// Builds the request for the next part, or returns `None` if all steps have run.
     pub(in crate::gateway) fn request(&self, database: u8, shared: &mut Shared) -> Option<Result<Frame, Error>> {
         let limits = shared.context.limits;
         let steps = plain_steps(&self.whole, &limits).unwrap_or_default();
@@ -83,7 +89,9 @@ impl Split {
         Some(shared.requests.frames().transaction(database, &[], next, &limits))
     }
 
-    /// Takes the reply to the last request. Returns the bytes that it keeps of it.
+    /// Records the reply to the last part, or halves the part size if it was too large. Returns the number of value bytes newly retained.
+    ///
+    /// Fails if the part was aborted and cannot be divided further, or if the values so far exceed `max_bytes`.
     pub(in crate::gateway) fn add(&mut self, txn: &TxnReply<'_>, max_bytes: usize) -> Result<usize, Error> {
         if is_too_large(txn) && self.stride > 1 {
             self.stride /= 2;
@@ -102,7 +110,7 @@ impl Split {
         Ok(self.value_bytes - before)
     }
 
-    /// The error of a split that has stopped at `error`.
+    /// Returns the error for the client after a part has failed with `error`. It says so if earlier parts have already written.
     pub(in crate::gateway) fn failure(&self, error: Error, limits: &Limits) -> Error {
         let steps = plain_steps(&self.whole, limits).unwrap_or_default();
         if steps.iter().take(self.results.len()).any(Step::writes) {
@@ -112,7 +120,7 @@ impl Split {
         }
     }
 
-    /// The reply, once all steps have run.
+    /// Builds the client's reply from the results of all steps.
     pub(in crate::gateway) fn reply(&self, render: &Render, unix_ms: u64) -> Value<'_> {
         let results = self.results.iter().map(|(result, value)| StepResult {
             value: value.as_deref(),
@@ -131,7 +139,7 @@ fn is_too_large(txn: &TxnReply<'_>) -> bool {
     txn.abort.is_some_and(|abort| abort.reason == Outcome::TooLarge)
 }
 
-/// A transaction's steps, if they are useful one by one.
+/// Returns the steps of a transaction if it has no comparisons and only plain steps, so that they may run separately.
 fn plain_steps<'a>(frame: &'a Frame, limits: &Limits) -> Option<Vec<Step<'a>>> {
     let (Operation::Txn(txn) | Operation::TxnRead(txn)) = Request::decode(frame, limits).ok()?.operation else {
         return None;
