@@ -1,7 +1,11 @@
-//! Fetching the map from whichever node answers first: when there is a reason, and every now and then.
+//! Fetches the cluster map, which tells the client where each shard is, and installs it.
 //!
-//! When to fetch is the core's decision ([`crate::core::refresh`]). A map that turns out to be older than the one the client has is
-//! passed over ([`crate::core::routing::Routes::install`]), so it does not matter who answers.
+//! The client's map becomes stale when shards move or split, or when nodes join or leave. Any node may be down when a new map is needed, so
+//! several are asked, each a short delay after the previous one, and the first answer is used. The seed addresses are asked too if those
+//! nodes fail or are slow. The map is also fetched periodically, so that an idle client keeps up with the cluster.
+//!
+//! [`crate::core::refresh`] decides when a fetch on demand starts. It does not matter which node answers, because
+//! [`crate::core::routing::Routes::install`] ignores a map that is older than the installed one.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -24,13 +28,13 @@ use crate::core::reply::Meta;
 use crate::core::retry::jittered;
 use crate::core::routing::Installed;
 
-/// Nodes of the map that are asked.
+/// The most nodes that one fetch asks, not counting the seeds.
 const NODES_ASKED: usize = 8;
-/// Time after which the seeds are asked too.
+/// How long a fetch waits for the known nodes before it also asks the seeds.
 const HEAD_START: Duration = Duration::from_millis(1500);
 
 impl Inner {
-    /// Has the map fetched in the background, unless somebody does already. `from`: who is known to have a newer one.
+    /// Starts to fetch the map in the background, unless a fetch is already under way. `from` is a node known to have a newer map.
     pub(crate) fn refresh_soon(self: &Arc<Self>, reason: Reason, from: Option<Key>) {
         let known = self.read_routes().epoch();
         let begun = self.refresh_state().wanted(reason, known, self.now());
@@ -60,8 +64,10 @@ impl Inner {
         self.refresh.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fetches the map: from `from` if that is given, from nodes that are connected, from others of the map, and from the seeds when those
-    /// have nothing to say.
+    /// Fetches and installs the map.
+    ///
+    /// It asks `from`, then the connected nodes, then the other nodes of the map. It asks the seeds if all of those fail, or if none has
+    /// answered within [`HEAD_START`].
     pub(crate) async fn refresh(self: &Arc<Self>, from: Option<Key>) -> Result<(), Error> {
         let mut nodes = Box::pin(self.map_from_nodes(from));
         let seeds = || async { self.seeds.map(&self.pool).await.map_err(Error::from) };
@@ -80,7 +86,9 @@ impl Inner {
         self.install(map)
     }
 
-    /// Waits until the map is as new as that of the node which sent a reply, so that it shows every split that the reply reflects.
+    /// Waits until the client's map is at least as new as that of the node which sent a reply.
+    ///
+    /// The map then shows every split of a shard that the reply reflects.
     pub(super) async fn catch_up_with(self: &Arc<Self>, meta: &Meta, allowed: Option<Duration>) -> Result<(), Error> {
         let after = self.allowed(allowed);
         let caught_up = async {
@@ -99,7 +107,8 @@ impl Inner {
             .map_err(|_| NotSent::Timeout { after }.into())
     }
 
-    /// The map from the node of the known one that answers first; the last error, if there was anybody to ask.
+    /// Asks the known nodes for the map, and returns the first answer. The error is the last failure, or `None` if there was no node to
+    /// ask.
     async fn map_from_nodes(self: &Arc<Self>, from: Option<Key>) -> Result<PlacedMap, Option<Error>> {
         let wait = self.settings.connect_timeout;
         let mut asked: FuturesUnordered<_> = self
@@ -122,7 +131,7 @@ impl Inner {
         Err(last)
     }
 
-    /// Whom to ask for the map, in this order.
+    /// Returns the nodes to ask for the map, in order, each with its id if that is known.
     fn order(&self, from: Option<Key>) -> Vec<(Key, Option<u64>)> {
         let mut nodes: Vec<(Key, Option<u64>)> = {
             let routes = self.read_routes();
@@ -148,12 +157,13 @@ impl Inner {
                 order.push(candidate);
             }
         }
-        // Those who do not answer come last, in the order they have.
+        // Nodes that are considered down come last. The sort is stable, so the order is otherwise kept.
         order.sort_by_key(|(_, node)| node.is_some_and(|node| self.health.of(node).is_down()));
         order.truncate(NODES_ASKED);
         order
     }
 
+    /// Installs a fetched map unless it is outdated, and updates the state that depends on its shards and nodes.
     fn install(&self, (map, placement): PlacedMap) -> Result<(), Error> {
         let epoch = map.epoch;
         let mut routes = self.write_routes();
@@ -168,7 +178,8 @@ impl Inner {
             peer: self.settings.cluster.clone(),
             reason: error.to_string(),
         })?;
-        // It has no epoch: a node refuses a request that was routed by an outdated one.
+        // The placement of databases has no epoch, so it is installed even with an older map. That is safe, because a node refuses a
+        // request that was routed by an outdated placement.
         let founding = placement
             .founding()
             .or(routes.placement().founding().filter(|_| installed == Installed::Older));
@@ -193,7 +204,8 @@ impl Inner {
         if seen.len() < shards || history.is_gt() {
             seen.resize(shards, (0, 0));
         }
-        // Replies of a new shard may have come before the map that has its epoch. An index of an earlier history means nothing.
+        // Replies from a new shard may have arrived before the map that gives its epoch, so their log index gets that epoch here. An index
+        // from before the cluster was initialised again or recovered is meaningless, and is reset.
         for (seen, epoch) in seen[shards - epochs.len()..]
             .iter_mut()
             .zip(epochs)
@@ -213,11 +225,12 @@ impl Inner {
     }
 }
 
-/// Fetches the map and looks where the seeds are every `interval` for as long as the client is there, so that one which has had nothing to
-/// do for a while still finds a cluster that has moved.
+/// Resolves the seeds and fetches the map about every `interval`, until the client is dropped.
+///
+/// This lets a client that has been idle for a long time still find a cluster whose addresses have changed.
 pub(super) async fn refresh_periodically(inner: Weak<Inner>, interval: Duration) {
     while let Some(random) = inner.upgrade().map(|inner| inner.random()) {
-        // So that clients which were started together do not go on asking together.
+        // The jitter keeps clients that started together from all asking at the same time.
         sleep(jittered(interval, random)).await;
         let Some(inner) = inner.upgrade() else { break };
         inner.seeds.resolve().await;

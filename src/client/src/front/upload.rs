@@ -38,7 +38,7 @@ pub(super) async fn load(client: &Client, load: Load<'_>, timeout: Option<Durati
     }
 }
 
-/// Whether the leader of a load's key takes pieces. It is sent the first of two bytes, which it forgets.
+/// Whether the leader of a load's key accepts loads in pieces. It probes with one byte of a two-byte upload, which never completes.
 pub(super) async fn are_taken(client: &Client, load: Load<'_>) -> Result<bool, Error> {
     let piece = LoadPiece {
         id: client.inner.random(),

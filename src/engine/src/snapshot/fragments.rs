@@ -14,7 +14,7 @@ const FRAGMENT: Part = Part {
 /// The longest run that is not cut: one element with its lengths.
 const MAX_RUN_BYTES: usize = MAX_WHOLE_BYTES + 16;
 
-/// A cursor is a rank, with the number of that element's fragments so far above so many bits.
+/// The layout of a cursor: the low 48 bits are the index of an element, and the high 16 count its fragments that have been written.
 const RANK_BITS: u32 = 48;
 
 impl Part {

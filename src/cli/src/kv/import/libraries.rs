@@ -25,7 +25,7 @@ pub(super) fn lose(message: &str, allows_loss: bool, json: bool) -> Result<(), F
     Err(Failure::new(Exit::Rejected, message).with_code("unsupported"))
 }
 
-/// What an import does with a change of the libraries.
+/// Applies the source's changes of function libraries to the cluster.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Librarian {
     patience: std::time::Duration,

@@ -1,5 +1,8 @@
-//! Requests that take no permit: those that the node holds until something happens, and those whose reply nobody reads. The node limits
-//! the exchanges to which they belong.
+//! Sends the requests that bypass a connection's limit on requests in flight.
+//!
+//! An ordinary request holds a permit until its reply arrives. That does not suit a request that the node holds until some event occurs,
+//! which would keep its permit indefinitely, or a request whose reply nobody reads. These take no permit. The node limits the exchanges to
+//! which they belong instead.
 
 use bytes::BytesMut;
 use generation_proto::{Frame, Operation, Request, RequestOptions};

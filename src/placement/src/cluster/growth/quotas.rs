@@ -65,7 +65,9 @@ pub fn divisions(cluster: &Cluster, wanted: Wanted) -> Vec<Division> {
     split.map(division).collect()
 }
 
-/// Of how many equal parts of a quota the narrowest shard has one, once the cluster is as `wanted`.
+/// Returns the quota divisor of the shard with the fewest slots, once the cluster has grown as `wanted`.
+///
+/// That shard's share of a database's quota is the quota divided by this number.
 #[must_use]
 pub fn most_parts(cluster: &Cluster, wanted: Wanted) -> u16 {
     let ranges = (0..).zip(Splits::of(cluster).ranges(cluster));

@@ -1,6 +1,13 @@
-//! Runs [blocks](generation_redis::procedure::follower) at the leaders of their lanes, and sends each again until it has a reply.
+//! Applies the writes of a followed Redis server to the cluster exactly once, despite lost replies and changes of leader.
 //!
-//! All of this blocks, and needs the runtime to be driven by another thread.
+//! `kv import --follow` groups the source's writes by *lane*, which is one slot of a sharded database or a whole unsharded database. This
+//! module sends the writes of a lane to its shard's leader as one atomic [block](generation_redis::procedure::follower).
+//!
+//! The block also sets the lane's *marker*, a key that holds the replication offset of the last write applied. The leader skips a block
+//! whose first write the marker already covers. A block can therefore be resent safely, and is resent until it gets a reply or has failed
+//! for `OUTAGE_LIMIT`.
+//!
+//! The entry points block the calling thread, so another thread must drive the tokio runtime.
 
 use std::time::Instant;
 
@@ -17,38 +24,40 @@ use super::writes::{Effect, Write};
 use super::{OUTAGE_LIMIT, RETRY_PAUSE, cannot_resume};
 use crate::{Exit, Failure};
 
-/// Most blocks in flight for one primary.
+/// The most blocks in flight for one primary of the source.
 const WINDOW: usize = 2_048;
 
-/// The time to live up to which a key or a field that the source deletes counts as expired, in milliseconds. The source's clock may be ahead.
+/// A key or field that the source deletes counts as expired if its time to live here is at most this many milliseconds.
+///
+/// The margin is needed because the source's clock may be ahead.
 const EXPIRING_MS: i64 = 2_000;
 
-/// Writes of one lane, and at least one, with the marker that covers them.
+/// One or more writes of one lane, with the name of the lane's marker key.
 pub(super) struct Call<'a> {
     pub(super) marker: String,
     pub(super) writes: &'a [Write],
 }
 
-/// What became of a [`Call`]. It is applied as a whole or not at all.
+/// The outcome of a [`Call`], which is applied completely or not at all.
 pub(super) enum Outcome {
-    /// So many of its writes are more than the deletion of keys or fields that had expired.
+    /// The writes were applied. `changes` counts them, without those that only deleted expired keys or fields.
     Applied { changes: u64 },
-    /// The lane's writes up to this offset, among them its first, were applied before.
+    /// Nothing was applied, because the lane's marker is already at `offset`, which covers the call's first write.
     Covered { offset: u64 },
-    /// The write of this index has failed.
+    /// Nothing was applied, because the write at `index` failed.
     Failed { index: usize, reason: String },
-    /// It has exceeded a limit of blocks.
+    /// Nothing was applied, because the block exceeded a limit. The string gives the reason.
     Stopped(String),
 }
 
-/// Why a block has changed nothing, if the reason lies in the block.
+/// The reason why the leader rolled back a block, when resending the same block would not help.
 struct Aborted {
-    /// The place of the command that has failed, if one has.
+    /// The index within the block of the command that failed, if the cause was one command.
     place: Option<usize>,
     reason: String,
 }
 
-/// See the module.
+/// Sends blocks to the leaders of their shards, and retries them.
 #[derive(Clone)]
 pub(super) struct Leaders {
     client: Client,
@@ -73,7 +82,7 @@ impl Leaders {
         self.runtime.block_on(outcomes.try_collect())
     }
 
-    /// Runs a block that leaves no write behind, and returns the replies of its commands. The inner error is why it has failed.
+    /// Runs a block that has no lasting effect, and returns the replies of its commands. The inner error is the reason why it was aborted.
     pub(super) fn read<T: FromRedisValue>(
         &self,
         lane: Lane,
@@ -90,7 +99,8 @@ impl Leaders {
     async fn apply_one(&self, Call { marker, writes }: &Call<'_>) -> Result<Outcome, Failure> {
         let (first, last) = (&writes[0], &writes[writes.len() - 1]);
         let mut block = Block::new(first.lane.database, Some((marker.as_bytes(), first.offset)));
-        // For each write, the place of its first command.
+        // The index of each write's first command. A deletion takes two commands, because a `PTTL` first finds out whether the key had
+        // expired.
         let (mut places, mut count) = (Vec::with_capacity(writes.len()), 0);
         for write in *writes {
             places.push(count);
@@ -110,7 +120,7 @@ impl Leaders {
                 offset: offset.cast_unsigned(),
             },
             Ok(Value::Array(replies)) if replies.len() > count => {
-                // An idle source still deletes the keys that expire.
+                // A source that no application writes to still deletes expired keys, so those deletions do not count as changes.
                 let has_expired = |place: usize| is_expiring(&replies[place]);
                 let writes = writes.iter().zip(places);
                 let changes = writes.filter(|(write, place)| write.effect != Effect::Deletion || !has_expired(*place));
@@ -130,8 +140,10 @@ impl Leaders {
         })
     }
 
-    /// Counts the writes that delete only fields which have expired. That takes a block of its own, because one with a marker returns no
-    /// arrays. Beside other writes, which show anyway that the source is in use, none is counted.
+    /// Counts the writes that delete only expired hash fields.
+    ///
+    /// The fields' times to live are read in a separate block, because a block with a marker returns only integers. The count only serves
+    /// to detect an idle source, so it is skipped, and 0 is returned, if the call also has ordinary writes.
     async fn count_field_expiries(&self, writes: &[Write]) -> Result<usize, Failure> {
         let has = |effect| writes.iter().any(|write| write.effect == effect);
         if has(Effect::Write) || !has(Effect::FieldDeletion) {
@@ -189,7 +201,7 @@ const fn is_expiring(ttl_ms: &Value) -> bool {
     matches!(ttl_ms, Value::Int(-2 | 0..=EXPIRING_MS))
 }
 
-/// Reads the reply of a block.
+/// Parses the reply to a block. The outer error ends the import, and the inner one concerns only this block.
 fn result_of(reply: &[u8]) -> Result<Result<Value, Aborted>, Failure> {
     let Some(error) = reply.strip_prefix(b"-") else {
         return redis::parse_redis_value(reply)
