@@ -135,7 +135,7 @@ pub(crate) struct Agreement {
     value_capacity: u64,
     agreed: Cell<Agreed>,
     /// The last announcement of each other node.
-    heard: RefCell<BTreeMap<u64, Announcement>>,
+    announcements: RefCell<BTreeMap<u64, Announcement>>,
     /// Nodes whose announcement is of the process that runs now.
     current: RefCell<BTreeSet<u64>>,
     asking: RefCell<BTreeSet<u64>>,
@@ -192,7 +192,7 @@ impl Agreement {
                 is_informed: false,
                 databases: Default::default(),
             }),
-            heard: RefCell::default(),
+            announcements: RefCell::default(),
             current: RefCell::default(),
             asking: RefCell::default(),
             settled_at: Cell::new(None),
@@ -249,8 +249,8 @@ impl Agreement {
 
     /// The budget of a known file that `bytes` falls just short of, since not every byte is allotted; otherwise `bytes`.
     pub(crate) fn nearest_file_budget(&self, bytes: u64) -> u64 {
-        let heard = self.heard.borrow();
-        let files = heard
+        let announcements = self.announcements.borrow();
+        let files = announcements
             .values()
             .map(|announcement| announcement.file)
             .chain([self.file, self.get().effective]);
@@ -336,8 +336,8 @@ impl Agreement {
 
     /// The newest format that every node of the cluster is known to support at this moment.
     pub(crate) fn supported_by_all(&self, view: &View, peers: &Peers) -> u8 {
-        let (heard, current) = (self.heard.borrow(), self.current.borrow());
-        let supported = |node: u64| match heard.get(&node) {
+        let (announcements, current) = (self.announcements.borrow(), self.current.borrow());
+        let supported = |node: u64| match announcements.get(&node) {
             Some(announcement) if current.contains(&node) && peers.is_alive(node) => announcement.supported,
             _ => format::FIRST,
         };
@@ -347,10 +347,10 @@ impl Agreement {
     /// Of the nodes that have announced it, the one whose journal holds the shortest value, and the largest `limits.max_value` that it
     /// would start with.
     pub(crate) fn least_value_capacity(&self, view: &View) -> (u64, u64) {
-        let heard = self.heard.borrow();
+        let announcements = self.announcements.borrow();
         let others = self
             .others(view)
-            .filter_map(|node| Some((node, heard.get(&node)?.value_capacity)));
+            .filter_map(|node| Some((node, announcements.get(&node)?.value_capacity)));
         let own = (self.node, self.value_capacity);
         let (node, capacity) = others.fold(own, |least, other| if other.1 < least.1 { other } else { least });
         // A configuration file must leave 128 KiB beside the value, and five bytes of evictions for eight of its own.
@@ -370,8 +370,8 @@ impl Agreement {
             });
             (format, settings, settings, true)
         } else {
-            let heard = self.heard.borrow();
-            let announced = || self.others(view).filter_map(|node| heard.get(&node));
+            let announcements = self.announcements.borrow();
+            let announced = || self.others(view).filter_map(|node| announcements.get(&node));
             let in_use = announced().map(|announcement| announcement.in_use);
             let format = in_use.fold(self.supported_by_all(view, peers), u8::max);
             let files: Vec<Settings> = announced()
@@ -423,10 +423,10 @@ impl Agreement {
                 None => known,
             };
         }
-        let heard = self.heard.borrow();
+        let announcements = self.announcements.borrow();
         let others = self
             .others(view)
-            .map(|node| heard.get(&node).and_then(Announcement::evidence));
+            .map(|node| announcements.get(&node).and_then(Announcement::evidence));
         let (mut greatest, mut is_complete) = (known, true);
         for evidence in others.chain([self.own().evidence()]) {
             greatest = greatest.max(evidence.unwrap_or_default());
@@ -444,10 +444,10 @@ impl Agreement {
         if view.managed {
             return Default::default();
         }
-        let heard = self.heard.borrow();
-        let others = self.others(view).filter_map(|node| heard.get(&node));
+        let announcements = self.announcements.borrow();
+        let others = self.others(view).filter_map(|node| announcements.get(&node));
         let files: Vec<_> = others
-            .map(|heard| &heard.databases)
+            .map(|announcement| &announcement.databases)
             .chain([&self.databases.file])
             .collect();
         std::array::from_fn(|place| {
@@ -518,7 +518,7 @@ impl Agreement {
             );
         }
         self.settled_at.set(None);
-        self.heard.borrow_mut().insert(node, *announcement);
+        self.announcements.borrow_mut().insert(node, *announcement);
         self.current.borrow_mut().insert(node);
     }
 

@@ -59,9 +59,9 @@ struct Connection {
     client: ClientId,
     /// The address against whose connection limit it counts.
     host: IpAddr,
-    /// The account of its identity. `_seat` counts the connection in that account until it is dropped.
+    /// The account of its identity. `_permit` counts the connection in that account until it is dropped.
     account: Rc<Account>,
-    _seat: Charge,
+    _permit: Charge,
     streams: Vec<ChannelRef>,
     /// Nothing more is read. It is closed once its replies are acknowledged.
     is_closing: bool,
@@ -345,7 +345,7 @@ impl Connections {
         };
         let host = host_of(remote.ip());
         let (account, has_reserve) = (cx.service.account(client), cx.service.has_reserve(client));
-        if let Some(reason) = self.crowding(cx.driver.connections(), host, &account, has_reserve) {
+        if let Some(reason) = self.refusal_reason(cx.driver.connections(), host, &account, has_reserve) {
             cx.service.stats().connections_crowded += 1;
             cx.service.disconnect(client);
             tracing::info!(%remote, reason, "connection refused");
@@ -358,7 +358,7 @@ impl Connections {
             key,
             client,
             host,
-            _seat: account.connections.charged(1),
+            _permit: account.connections.charged(1),
             account,
             streams: Vec::new(),
             is_closing: false,
@@ -367,7 +367,7 @@ impl Connections {
     }
 
     /// Returns the reason to refuse a new connection if it would exceed a limit. `connections` includes the new one.
-    fn crowding(&self, connections: usize, host: IpAddr, account: &Account, has_reserve: bool) -> Option<String> {
+    fn refusal_reason(&self, connections: usize, host: IpAddr, account: &Account, has_reserve: bool) -> Option<String> {
         let limit = self.capacity - if has_reserve { 0 } else { shares::reserve(self.capacity) };
         let key = if self.capacity < self.configured_capacity {
             "memory.limit"

@@ -46,7 +46,7 @@ use self::feeds::Feeds;
 use self::handshakes::Handshakes;
 use self::mover::Mover;
 use self::native::Proxies;
-use self::peers::{Peers, Seat};
+use self::peers::{ConnectionPermit, Peers};
 use self::sharing::Exchanges;
 use self::socket::Socket;
 use crate::service::{Frontend, Intake, Listener, Moment, SLOW_REQUESTS, Service};
@@ -260,7 +260,7 @@ impl RedisFrontend {
             self.broadcasts.start(broadcast, gateway, service, now);
             self.exchange(gateway, service);
         }
-        self.dismiss_crowded(gateway);
+        self.dismiss_over_limit(gateway);
         if !self.stalled.is_empty() {
             self.stalled
                 .retain(|&channel| matches!(service.intake(channel), Intake::Retrying));
@@ -278,14 +278,19 @@ impl RedisFrontend {
 
     /// Follows a reading of the pool.
     pub(crate) fn follow_pool(&mut self, room: &Room) {
-        let (mut gateway, seats) = (self.gateway.borrow_mut(), &mut self.peers.seats);
+        let (mut gateway, permits) = (self.gateway.borrow_mut(), &mut self.peers.permits);
         let held = gateway.buffered_bytes();
         gateway.follow_pool(Memory {
             admitted_bytes: room.admits(held, 0, usize::MAX),
             tolerated_bytes: room.tolerates(held, 0, usize::MAX),
             node_free_bytes: room.node_bytes,
         });
-        seats.set_limit(room.seats(seats.used(), CONNECTION_BYTES, LEAST_CONNECTIONS, self.peers.most_seats));
+        permits.set_limit(room.seats(
+            permits.used(),
+            CONNECTION_BYTES,
+            LEAST_CONNECTIONS,
+            self.peers.max_permits,
+        ));
         self.proxies.follow_pool(room);
     }
 
@@ -463,7 +468,7 @@ impl RedisFrontend {
                 self.handle(gateway, service, connection, &event);
             }
         });
-        self.dismiss_crowded(gateway);
+        self.dismiss_over_limit(gateway);
         for socket in refused {
             let reply = self.tls.is_none().then(|| format!("-{CROWDED}\r\n"));
             self.tcp.close(socket, reply.unwrap_or_default().as_bytes());
@@ -471,8 +476,8 @@ impl RedisFrontend {
     }
 
     #[inline]
-    fn dismiss_crowded(&mut self, gateway: &mut Gateway) {
-        while let Some(connection) = self.peers.crowded.pop() {
+    fn dismiss_over_limit(&mut self, gateway: &mut Gateway) {
+        while let Some(connection) = self.peers.over_limit.pop() {
             gateway.count_refusal();
             gateway.halt(connection);
         }
@@ -480,21 +485,22 @@ impl RedisFrontend {
 
     fn accept(&mut self, gateway: &mut Gateway, socket: SocketId, remote: SocketAddr, listener: usize) -> Option<()> {
         let tls = self.tls.clone().map(ServerConnection::new).transpose().ok()?;
-        // It may turn out to be an administrator's, so it can have a reserved seat until it authenticates.
+        // It may turn out to be an administrator's, so it can have a reserved permit until it authenticates.
         let holder = Holder::at(remote.ip());
         let port = self.peers.ports.get(listener).copied().unwrap_or_default();
-        if (port == Port::Sentinel && self.peers.sentinel_seats == 0) || !self.peers.seats.try_take(&holder, 1) {
+        if (port == Port::Sentinel && self.peers.sentinel_permits == 0) || !self.peers.permits.try_take(&holder, 1) {
             gateway.count_refusal();
             return None;
         }
         let Some(connection) = gateway.open(remote) else {
-            self.peers.seats.give_back(&holder, 1);
+            self.peers.permits.give_back(&holder, 1);
             return None;
         };
         gateway.set_port(connection, port);
-        self.peers.sentinel_seats -= usize::from(port == Port::Sentinel);
+        self.peers.sentinel_permits -= usize::from(port == Port::Sentinel);
         let (socket, core) = (Socket::new(socket, remote, tls), self.peers.core);
-        self.peers.insert(connection, socket, Seat { core, holder }, port);
+        self.peers
+            .insert(connection, socket, ConnectionPermit { core, holder }, port);
         Some(())
     }
 
@@ -577,7 +583,7 @@ impl RedisFrontend {
     /// Submits the gateway's requests, which come in runs of one connection.
     fn submit(&mut self, gateway: &mut Gateway, service: &mut Service, now: Instant) {
         let requests = gateway.requests();
-        let (mut paused, mut crowded) = (Vec::new(), Vec::new());
+        let (mut paused, mut retrying) = (Vec::new(), Vec::new());
         let mut rest = requests.drain(..);
         while let [(connection, _), others @ ..] = rest.as_slice() {
             let len = 1 + others.iter().take_while(|(next, _)| next == connection).count();
@@ -586,19 +592,19 @@ impl RedisFrontend {
                 .expect("invariant: it has authenticated");
             let run = rest.by_ref().take(len);
             if !service.has_room() {
-                crowded.extend(run);
+                retrying.extend(run);
                 continue;
             }
             match service.intake(channel) {
                 Intake::Open(mut submitter) => run.for_each(|(_, request)| submitter.submit(request, now)),
-                Intake::Retrying => crowded.extend(run),
+                Intake::Retrying => retrying.extend(run),
                 Intake::Paused => paused.extend(run),
             }
         }
         drop(rest);
         self.paused = paused.len();
-        if !paused.is_empty() || !crowded.is_empty() {
-            requests.extend(paused.into_iter().chain(crowded));
+        if !paused.is_empty() || !retrying.is_empty() {
+            requests.extend(paused.into_iter().chain(retrying));
         }
     }
 
@@ -626,10 +632,10 @@ impl RedisFrontend {
             }
             if state == State::Closed {
                 self.peers.disconnect(service, connection);
-                if let Some(seat) = self.peers.take_seat(connection) {
-                    self.peers.free(service, seat);
+                if let Some(permit) = self.peers.take_permit(connection) {
+                    self.peers.free(service, permit);
                 }
-                self.peers.sentinel_seats += usize::from(self.peers.connections[connection].port == Port::Sentinel);
+                self.peers.sentinel_permits += usize::from(self.peers.connections[connection].port == Port::Sentinel);
                 gateway.release(connection);
             }
         }
@@ -651,7 +657,7 @@ impl Host for NodeHost<'_> {
         let token = token.map(|token| Credentials::Token(token.to_owned()));
         let credentials = token.or_else(|| socket.certificate()).ok_or("no certificate")?;
         let client = self.service.connect(Frontend::Redis, &credentials, socket.remote)?;
-        if !self.peers.seat(self.service, connection, client) {
+        if !self.peers.assign_permit(self.service, connection, client) {
             self.service.disconnect(client);
             return Err(CROWDED.to_owned());
         }

@@ -16,12 +16,12 @@
 //! [`Kind::Blocking`], from format 6 on, between the cores that the shard has on both nodes. Numbers are little-endian.
 //! ```text
 //! message  u8 0 waits, 1 wake-ups; u16 shard; u64 node and u16 core of the waiters; then one after the other
-//! wait     u64 waiter, u64 microseconds waited, u16 number of lines (0: it waits no more), each after its u32 length
-//! line     u8 database, u16 key length, key, condition
+//! wait     u64 waiter, u64 microseconds waited, u16 number of queues (0: it waits no more), each after its u32 length
+//! queue    u8 database, u16 key length, key, condition
 //! wake-up  u64 waiter, u8 1 if the leader has no room for it
 //! ```
 
-mod board;
+mod waiter_table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -34,7 +34,7 @@ use generation_peers::{Kind, PeerId, Peers};
 use generation_proto::diagnostics::{Audience, Key, Waiting};
 use generation_redis::{Wait, Wake};
 
-use self::board::{Board, Waiter, parts};
+use self::waiter_table::{Waiter, WaiterTable, parts};
 use super::forward::Mailbox;
 use super::map::ShardMap;
 use super::replies::Replies;
@@ -115,8 +115,8 @@ impl Outbox {
 /// A blocked client of this core.
 struct Client {
     since: Instant,
-    /// Its lines, each with the slot of its key.
-    lines: Vec<(u16, Bytes)>,
+    /// Its queues, each with the slot of its key.
+    queues: Vec<(u16, Bytes)>,
     /// It has been woken, and has not waited again.
     is_attempting: bool,
 }
@@ -139,7 +139,7 @@ pub(super) struct Blocking {
     mail: Vec<(u64, Bytes)>,
     outbox: Outbox,
     /// The waiters of this core's shards.
-    boards: BTreeMap<u16, Board>,
+    tables: BTreeMap<u16, WaiterTable>,
 }
 
 impl Blocking {
@@ -156,7 +156,7 @@ impl Blocking {
             unreachable: BTreeMap::new(),
             mail: Vec::new(),
             outbox: Outbox::default(),
-            boards: BTreeMap::new(),
+            tables: BTreeMap::new(),
         }
     }
 
@@ -187,7 +187,7 @@ impl Blocking {
     #[inline]
     pub(super) fn is_active(&self) -> bool {
         self.has_backlog()
-            || !self.boards.is_empty()
+            || !self.tables.is_empty()
             || !self.mail.is_empty()
             || self
                 .mailbox
@@ -196,7 +196,7 @@ impl Blocking {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.boards.values().filter_map(Board::next_deadline).min()
+        self.tables.values().filter_map(WaiterTable::next_deadline).min()
     }
 
     /// Sends and handles the messages that are due, and wakes the waiters whose turn it is.
@@ -216,10 +216,10 @@ impl Blocking {
             self.deliver(node, message, cx);
         }
         self.flush(cx);
-        self.boards.retain(|&shard, board| {
+        self.tables.retain(|&shard, table| {
             let is_alive = |node| node == self.home.0 || self.peers.is_alive(node);
             let wake = &mut |waiter| self.outbox.wake(shard, waiter, Wake::Ready { shard });
-            board.advance(cx.shards.member_mut(shard), cx.now, &is_alive, wake)
+            table.advance(cx.shards.member_mut(shard), cx.now, &is_alive, wake)
         });
         self.flush(cx);
     }
@@ -227,7 +227,7 @@ impl Blocking {
     /// Repeats this core's waits where that is due, and forgets other cores' that were not.
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
-        self.boards.values_mut().for_each(|board| board.expire(now));
+        self.tables.values_mut().for_each(|table| table.expire(now));
         let has_new_leader = self
             .leaders
             .iter()
@@ -246,7 +246,7 @@ impl Blocking {
     pub(super) fn encode(&self, now: Instant, out: &mut BytesMut) {
         let mut keys: BTreeMap<(u8, &[u8]), (u32, Instant)> = BTreeMap::new();
         for client in self.clients.values() {
-            for (database, key, _) in client.lines.iter().filter_map(|(_, line)| parts(line)) {
+            for (database, key, _) in client.queues.iter().filter_map(|(_, queue)| parts(queue)) {
                 let (clients, since) = keys.entry((database, key)).or_insert((0, now));
                 (*clients, *since) = (*clients + 1, client.since.min(*since));
             }
@@ -262,19 +262,19 @@ impl Blocking {
 
     /// Wakes the clients that no leader will.
     fn wake_stranded(&mut self, cx: &Context<'_>) {
-        let lines = self.clients.values().flat_map(|client| &client.lines);
-        let shards: BTreeSet<u16> = lines.map(|(slot, _)| cx.router.shard_of_slot(*slot)).collect();
+        let queues = self.clients.values().flat_map(|client| &client.queues);
+        let shards: BTreeSet<u16> = queues.map(|(slot, _)| cx.router.shard_of_slot(*slot)).collect();
         let unreachable = shards.into_iter().filter(|shard| !is_reachable(*shard, cx));
         let since = |shard| (shard, self.unreachable.get(&shard).copied().unwrap_or(cx.now));
         self.unreachable = unreachable.map(since).collect();
         let placement = cx.router.routing().placement;
-        let is_stranded = |(slot, line): &(u16, Bytes)| {
+        let is_stranded = |(slot, queue): &(u16, Bytes)| {
             let since = self.unreachable.get(&cx.router.shard_of_slot(*slot));
             since.is_some_and(|since| *since + CUT_OFF <= cx.now)
-                || parts(line).is_some_and(|(database, key, _)| placement.slot_of(database, key) != *slot)
+                || parts(queue).is_some_and(|(database, key, _)| placement.slot_of(database, key) != *slot)
         };
         for (number, client) in &mut self.clients {
-            if !client.is_attempting && client.lines.iter().any(is_stranded) {
+            if !client.is_attempting && client.queues.iter().any(is_stranded) {
                 client.is_attempting = true;
                 self.woken.push((*number, Wake::Stranded));
             }
@@ -289,7 +289,7 @@ impl Blocking {
             }
             return;
         }
-        let lines = wait.keys.iter().map(|waited| {
+        let queues = wait.keys.iter().map(|waited| {
             let len = (waited.key.len() as u16).to_le_bytes();
             (
                 waited.slot,
@@ -298,16 +298,16 @@ impl Blocking {
                     .into(),
             )
         });
-        let lines: Vec<(u16, Bytes)> = lines.collect();
+        let queues: Vec<(u16, Bytes)> = queues.collect();
         let client = self.clients.entry(wait.waiter).or_insert_with(|| Client {
             since: cx.now,
-            lines: Vec::new(),
+            queues: Vec::new(),
             is_attempting: false,
         });
-        if client.lines != lines {
+        if client.queues != queues {
             tell(&mut self.outbox, waiter, client, true, cx);
         }
-        (client.lines, client.is_attempting) = (lines, false);
+        (client.queues, client.is_attempting) = (queues, false);
         tell(&mut self.outbox, waiter, client, false, cx);
     }
 
@@ -371,12 +371,12 @@ impl Blocking {
     }
 
     fn take_wake(&mut self, shard: u16, items: &mut Bytes) -> Option<()> {
-        let (number, is_crowded) = (items.try_get_u64_le().ok()?, items.try_get_u8().ok()? == 1);
+        let (number, is_over_limit) = (items.try_get_u64_le().ok()?, items.try_get_u8().ok()? == 1);
         if let Some(client) = self.clients.get_mut(&number) {
             client.is_attempting = true;
             self.woken.push((
                 number,
-                if is_crowded {
+                if is_over_limit {
                     Wake::Crowded
                 } else {
                     Wake::Ready { shard }
@@ -394,16 +394,16 @@ impl Blocking {
         let since = now
             .checked_sub(Duration::from_micros(items.try_get_u64_le().ok()?))
             .unwrap_or(now);
-        let lines = (0..items.try_get_u16_le().ok()?).map(|_| {
+        let queues = (0..items.try_get_u16_le().ok()?).map(|_| {
             let len = items.try_get_u32_le().ok()? as usize;
             (len <= items.len()).then(|| items.split_to(len))
         });
-        let room_bytes = limit_bytes.saturating_sub(self.boards.values().map(Board::bytes).sum());
-        let (lines, board) = (
-            lines.collect::<Option<Vec<_>>>()?,
-            self.boards.entry(head.shard).or_default(),
+        let room_bytes = limit_bytes.saturating_sub(self.tables.values().map(WaiterTable::bytes).sum());
+        let (queues, table) = (
+            queues.collect::<Option<Vec<_>>>()?,
+            self.tables.entry(head.shard).or_default(),
         );
-        if !board.set(waiter, (since, now), &lines, room_bytes) {
+        if !table.set(waiter, (since, now), &queues, room_bytes) {
             self.outbox.wake(head.shard, waiter, Wake::Crowded);
         }
         Some(())
@@ -424,13 +424,13 @@ fn is_reachable(shard: u16, cx: &Context<'_>) -> bool {
 /// Queues a client's wait for each of its shards, or that it `has_left`.
 fn tell(outbox: &mut Outbox, (home, number): ((u64, u16), u64), client: &Client, has_left: bool, cx: &Context<'_>) {
     let mut shards: BTreeMap<u16, Vec<&Bytes>> = BTreeMap::new();
-    for (slot, line) in &client.lines {
+    for (slot, queue) in &client.queues {
         shards
             .entry(cx.router.shard_of_slot(*slot))
             .or_default()
-            .extend((!has_left).then_some(line));
+            .extend((!has_left).then_some(queue));
     }
-    for (shard, lines) in shards {
+    for (shard, queues) in shards {
         let message = outbox.open(Head {
             verb: WAITS,
             shard,
@@ -438,10 +438,10 @@ fn tell(outbox: &mut Outbox, (home, number): ((u64, u16), u64), client: &Client,
         });
         message.put_u64_le(number);
         message.put_u64_le(cx.now.saturating_duration_since(client.since).as_micros() as u64);
-        message.put_u16_le(lines.len() as u16);
-        for line in lines {
-            message.put_u32_le(line.len() as u32);
-            message.put_slice(line);
+        message.put_u16_le(queues.len() as u16);
+        for queue in queues {
+            message.put_u32_le(queue.len() as u32);
+            message.put_slice(queue);
         }
     }
 }

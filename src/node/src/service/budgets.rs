@@ -120,12 +120,12 @@ impl Budgets {
                 self.busy.insert(shard);
             }
         }
-        self.put_off_excess(shard, member, batch, replies, now);
+        self.defer_excess(shard, member, batch, replies, now);
     }
 
     /// Under `no-evict`, answers `Busy` to the writes that do not fit, if more budget is on its way: a loan is late, or replicas are being
     /// moved. Executing them would refuse them for good.
-    fn put_off_excess(
+    fn defer_excess(
         &self,
         shard: u16,
         member: &mut Member,
@@ -135,7 +135,7 @@ impl Budgets {
     ) {
         let is_rebalancing = self.rebalancing_until.is_some_and(|until| now < until);
         if is_rebalancing || self.accounts.get(&shard).is_some_and(Account::is_loan_promised) {
-            account::put_off_excess(shard, member, batch, replies);
+            account::defer_excess(shard, member, batch, replies);
         }
     }
 
@@ -286,7 +286,7 @@ impl Budgets {
         if let Some(account) = self.accounts.get(&shard) {
             account.refuse_oversized(shard, member, batch, replies, (now, false));
         }
-        self.put_off_excess(shard, member, batch, replies, now);
+        self.defer_excess(shard, member, batch, replies, now);
     }
 
     fn heed(&mut self, cx: &mut Context<'_>, ballot: Ballot, notice: &Notice, now_ms: u64) {

@@ -620,8 +620,8 @@ impl<'t> Dispatcher<'_, 't> {
 
     fn open_session(&mut self, origin: Origin, request: ShardSession) {
         let ShardSession { id: session, shard } = request;
-        let is_crowded = |table: &session::SessionTable| table.is_nearly_full() && !table.contains(session);
-        if request.is_low_priority() && self.shards.member_mut(shard).with_sessions(is_crowded) == Some(true) {
+        let lacks_room = |table: &session::SessionTable| table.is_nearly_full() && !table.contains(session);
+        if request.is_low_priority() && self.shards.member_mut(shard).with_sessions(lacks_room) == Some(true) {
             return self.replies.sessions_crowded(shard, origin);
         }
         self.batcher

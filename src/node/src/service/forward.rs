@@ -233,7 +233,7 @@ impl std::ops::Deref for Attempted {
 }
 
 /// The tickets of one call, and their bytes in a bundle.
-struct Departure {
+struct OutgoingCall {
     node: u64,
     keys: Vec<usize>,
     bytes: usize,
@@ -533,11 +533,11 @@ impl Forwarder {
     }
 
     fn start_calls(&mut self, cx: &mut Context<'_>) {
-        let (mut departures, mut expired, mut shed) = (Vec::<Departure>::new(), Vec::new(), Vec::new());
+        let (mut outgoing, mut expired, mut shed) = (Vec::<OutgoingCall>::new(), Vec::new(), Vec::new());
         let limits = bundle::Limits::of(self.context.agreement.get().format);
         for (&node, link) in &mut self.links {
             for database in link.databases() {
-                // For each shard, the index in `departures` of the bundle that can take more writes.
+                // For each shard, the index in `outgoing` of the bundle that can take more writes.
                 let mut open = BTreeMap::new();
                 while let Some(&key) = link.waiting(database).front() {
                     let ticket = &self.tickets[key];
@@ -563,24 +563,24 @@ impl Forwarder {
                         limits.filter(|limits| limits.accepts(&ticket.frame) && ticket.sharing != Sharing::Never);
                     let joined = limits.and_then(|limits| {
                         let place: usize = *open.get(&ticket.shard)?;
-                        limits.has_room(departures[place].bytes, &ticket.frame).then_some(place)
+                        limits.has_room(outgoing[place].bytes, &ticket.frame).then_some(place)
                     });
                     if !link.start(database, joined.is_none(), ticket.frame.payload.len()) {
                         break;
                     }
                     let place = joined.unwrap_or_else(|| {
-                        open.extend(limits.map(|_| (ticket.shard, departures.len())));
+                        open.extend(limits.map(|_| (ticket.shard, outgoing.len())));
                         let keys = Vec::new();
-                        departures.push(Departure { node, keys, bytes: 0 });
-                        departures.len() - 1
+                        outgoing.push(OutgoingCall { node, keys, bytes: 0 });
+                        outgoing.len() - 1
                     });
-                    departures[place].keys.extend(link.waiting(database).pop_front());
-                    departures[place].bytes += bundle::len(&ticket.frame);
+                    outgoing[place].keys.extend(link.waiting(database).pop_front());
+                    outgoing[place].bytes += bundle::len(&ticket.frame);
                 }
             }
         }
-        for departure in departures {
-            self.call(cx, departure);
+        for call in outgoing {
+            self.call(cx, call);
         }
         for key in shed {
             self.end(cx, key, |replies, shard, origin| {
@@ -597,7 +597,7 @@ impl Forwarder {
     }
 
     /// Sends one ticket, or several of one shard as a bundle.
-    fn call(&mut self, cx: &mut Context<'_>, Departure { node, keys, bytes }: Departure) {
+    fn call(&mut self, cx: &mut Context<'_>, OutgoingCall { node, keys, bytes }: OutgoingCall) {
         self.serial = self.serial.wrapping_add(1).max(1);
         let (serial, shard) = (self.serial, self.tickets[keys[0]].shard);
         let mut deadline = None;

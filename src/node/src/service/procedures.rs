@@ -20,16 +20,16 @@
 //! | `round` | the procedures of one entry |
 //! | `running`, `draft` | one procedure, and the shard as it sees it |
 //! | `catalog` | a request about the libraries of functions |
-//! | `long_running`, `appetite` | a procedure that spans entries, and the memory that it takes |
+//! | `long_running`, `memory_guard` | a procedure that spans entries, and the memory that it takes |
 //!
 //! Not here: what a procedure's commands do (`generation_redis::procedure`).
 
-mod appetite;
 mod catalog;
 mod draft;
 mod fairness;
 mod lines;
 mod long_running;
+mod memory_guard;
 mod round;
 mod running;
 
@@ -197,7 +197,7 @@ impl Procedures {
         self.queue_limit_bytes = room.admits(self.queued.get().1, 4 << 20, NodeLimits::QUEUED_PROCEDURE_BYTES);
         self.runner.set_free_bytes(room.node_bytes);
         for long in self.queues.values_mut().filter_map(|queue| queue.long.as_mut()) {
-            long.appetite.follow_pool(room);
+            long.memory_guard.follow_pool(room);
         }
     }
 
@@ -475,7 +475,7 @@ impl Procedures {
         if let Some(loan) = round.loan {
             cx.budgets.borrow(shard, member, loan, now);
         }
-        for (mut procedure, need) in round.put_off.into_iter().rev() {
+        for (mut procedure, need) in round.deferred.into_iter().rev() {
             let (asker, replies) = ((procedure.origin, procedure.session), &mut *cx.executor.replies);
             if !cx
                 .budgets

@@ -110,7 +110,7 @@ pub(super) struct Replies {
     tickets: Slab<Ticket>,
     links: Vec<Link>,
     /// Whether any link may have output to send.
-    has_mail: bool,
+    has_output: bool,
     /// Maximum bytes of values and results in one multi-key reply.
     reply_bytes: usize,
     stream_reply_bytes: usize,
@@ -170,7 +170,7 @@ impl Replies {
             gathered: 0,
             tickets: Slab::new(),
             links: (0..cores).map(|_| Link::default()).collect(),
-            has_mail: false,
+            has_output: false,
             reply_bytes: config.limits.max_frame_len() - FRAME_OVERHEAD,
             stream_reply_bytes: limits.stream_reply_bytes,
             forwarded_reply_bytes: limits.forwarded_reply_bytes,
@@ -638,19 +638,19 @@ impl Replies {
     /// Sends this turn's output to the other cores.
     #[inline]
     pub(super) fn flush(&mut self, env: &Env, stats: &mut NodeStats) {
-        if self.has_mail {
-            self.send_mail(env, stats);
+        if self.has_output {
+            self.send_output(env, stats);
         }
     }
 
     /// The link to a core, for adding output.
     fn link(&mut self, core: CoreId) -> &mut Link {
-        self.has_mail = true;
+        self.has_output = true;
         &mut self.links[usize::from(core)]
     }
 
-    fn send_mail(&mut self, env: &Env, stats: &mut NodeStats) {
-        self.has_mail = false;
+    fn send_output(&mut self, env: &Env, stats: &mut NodeStats) {
+        self.has_output = false;
         for core in 0..self.links.len() as CoreId {
             let link = &mut self.links[usize::from(core)];
             if !link.answers.is_empty() {
@@ -662,7 +662,7 @@ impl Replies {
             while let Some(message) = link.outbox.pop_front() {
                 if let Err(message) = env.mesh_send(core, message) {
                     link.outbox.push_front(message);
-                    self.has_mail = true;
+                    self.has_output = true;
                     break;
                 }
             }

@@ -38,7 +38,7 @@ pub(crate) struct Meter {
     samples: u64,
     quick: u64,
     slow: u64,
-    told: Option<u64>,
+    last_reported: Option<u64>,
 }
 
 impl Meter {
@@ -59,7 +59,7 @@ impl Meter {
 
     /// The last result of [`Meter::load`].
     pub(crate) const fn last_load(&self) -> Option<u64> {
-        self.told
+        self.last_reported
     }
 
     /// Operations per second, if known. Call it periodically. `leads`: whether this node leads the shard.
@@ -79,7 +79,7 @@ impl Meter {
         };
         let passed = now.saturating_duration_since(sampled);
         if passed < SAMPLE {
-            return self.told;
+            return self.last_reported;
         }
         let served = total - std::mem::replace(&mut self.sampled_operations, total);
         let served = u128::from(served) * u128::from(UNIT);
@@ -94,14 +94,14 @@ impl Meter {
         (self.quick, self.slow) = (average(self.quick, QUICK), average(self.slow, SLOW));
         let agreed = self.quick.abs_diff(self.slow) <= self.slow / AGREED + FEW * UNIT;
         if self.samples < LEAST || !agreed {
-            self.told = None;
+            self.last_reported = None;
         } else if self
-            .told
-            .is_none_or(|told| (told * UNIT).abs_diff(self.slow) > self.slow / TOLD)
+            .last_reported
+            .is_none_or(|reported| (reported * UNIT).abs_diff(self.slow) > self.slow / TOLD)
         {
-            self.told = Some(self.slow / UNIT);
+            self.last_reported = Some(self.slow / UNIT);
         }
-        self.told
+        self.last_reported
     }
 }
 

@@ -23,7 +23,7 @@ use crate::cluster::splitter::message::{Ask, Reply};
 const AT_ONCE: usize = 16;
 
 /// How long an operator's request waits for the counts. Whatever is not counted by then is before its own split.
-const REQUEST_PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a count stands while neither the shards nor the quotas change.
 const LIFETIME: Duration = Duration::from_mins(1);
@@ -76,7 +76,7 @@ impl QuotaCheck {
     pub(super) async fn quick_shortage(&self, records: &RecordStore, wanted: Wanted) -> Option<Shortage> {
         let mut found = None;
         // What was found until the timeout counts.
-        let _ = Runtime::timeout(REQUEST_PATIENCE, self.find_shortage(records, wanted, &mut found)).await;
+        let _ = Runtime::timeout(REQUEST_TIMEOUT, self.find_shortage(records, wanted, &mut found)).await;
         found
     }
 

@@ -41,7 +41,7 @@ const WEIGHING_STEPS: usize = 128;
 pub(super) struct Source {
     attempt: Attempt,
     /// The last request of the child, or the start of this leader's term.
-    heard: Option<(u64, CoreInstant)>,
+    last_request: Option<(u64, CoreInstant)>,
     image: Image,
     /// Since when the child has been ready.
     ready_since: Option<CoreInstant>,
@@ -61,7 +61,7 @@ impl Source {
     pub(super) fn new(attempt: Attempt) -> Self {
         Self {
             attempt,
-            heard: None,
+            last_request: None,
             image: Image::None,
             ready_since: None,
             seals: 0,
@@ -107,8 +107,10 @@ impl Splitter {
         }
         let (term, now) = (replica.term(), CoreInstant::now());
         let is_silent = self.with_source(attempt, |source| {
-            source.heard.take_if(|(known, _)| *known != term || ask != Ask::Status);
-            source.heard.get_or_insert((term, now)).1 + SILENCE <= now
+            source
+                .last_request
+                .take_if(|(known, _)| *known != term || ask != Ask::Status);
+            source.last_request.get_or_insert((term, now)).1 + SILENCE <= now
         });
         // The records of a parent that was recreated no longer show the attempt.
         let pending = self.pending(attempt).filter(|pending| pending.parent == shard);

@@ -17,7 +17,7 @@ use generation_env::{CoreId, Env};
 use generation_redis::{Board, ConnectionId, Departure, Gateway, MovedClient, Port, State};
 
 use super::load::Load;
-use super::peers::{Peers, Seat};
+use super::peers::{ConnectionPermit, Peers};
 use super::socket::Socket;
 use crate::service::{Passport, Service};
 
@@ -30,7 +30,7 @@ struct Transit {
     socket: Socket,
     client: MovedClient,
     passport: Passport,
-    seat: Seat,
+    permit: ConnectionPermit,
     port: Port,
     since: Instant,
 }
@@ -67,10 +67,10 @@ impl Mover {
         }
     }
 
-    /// Takes a connection of another core, or the seat of one that has ended there.
+    /// Takes a connection of another core, or the permit of one that has ended there.
     pub(super) fn receive(&mut self, ConnectionMail(mail): ConnectionMail, peers: &mut Peers) {
-        match mail.downcast::<Seat>() {
-            Ok(seat) => peers.seats.give_back(&seat.holder, 1),
+        match mail.downcast::<ConnectionPermit>() {
+            Ok(permit) => peers.permits.give_back(&permit.holder, 1),
             Err(other) => self.arrived.extend(other.downcast::<Transit>().map(|transit| *transit)),
         }
     }
@@ -103,7 +103,7 @@ impl Mover {
             match (socket, client) {
                 (Some(socket), Ok(client)) if !cx.is_stopping => {
                     let connection = cx.gateway.import(transit.client);
-                    cx.peers.insert(connection, socket, transit.seat, transit.port);
+                    cx.peers.insert(connection, socket, transit.permit, transit.port);
                     cx.peers.connect(cx.service, connection, client);
                 }
                 (socket, client) => {
@@ -114,7 +114,7 @@ impl Mover {
                     if let Some(socket) = socket {
                         socket.close(cx.tcp);
                     }
-                    cx.peers.free(cx.service, transit.seat);
+                    cx.peers.free(cx.service, transit.permit);
                 }
             }
         }
@@ -145,7 +145,7 @@ impl Mover {
 
     /// The core on which a connection had better be, unless that is this one.
     fn destination(&self, connection: ConnectionId, cx: &Context<'_>) -> Option<CoreId> {
-        let accepted_by = cx.peers.connections[connection].seat.as_ref()?.core;
+        let accepted_by = cx.peers.connections[connection].permit.as_ref()?.core;
         let core = match cx.gateway.home_shard(connection).map(|shard| cx.service.core_of(shard)) {
             Some(core) if core != cx.peers.core || !self.load.has_surplus() => core,
             _ => accepted_by,
@@ -168,7 +168,7 @@ impl Mover {
             detached,
             socket: peer.socket.take().expect("invariant: it was there just now"),
             port: peer.port,
-            seat: cx.peers.take_seat(connection).expect("invariant: it is open"),
+            permit: cx.peers.take_permit(connection).expect("invariant: it is open"),
             client: cx.gateway.export(connection),
             passport,
             since: cx.now,

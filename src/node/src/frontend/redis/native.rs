@@ -67,7 +67,7 @@ pub(super) struct Proxies {
     by_exchange: BTreeMap<(ClientId, u64), ConnectionId>,
     /// The idle proxies of each client, with the most recently used last. A list may name connections that are no longer idle.
     idle: BTreeMap<ClientId, Vec<ConnectionId>>,
-    seats: Shares,
+    permits: Shares,
 }
 
 impl Proxies {
@@ -76,13 +76,13 @@ impl Proxies {
             by_connection: Vec::new(),
             by_exchange: BTreeMap::new(),
             idle: BTreeMap::new(),
-            seats: Shares::new(MAX_PROXIES),
+            permits: Shares::new(MAX_PROXIES),
         }
     }
 
     #[inline]
     pub(super) const fn is_empty(&self) -> bool {
-        self.seats.used() == 0
+        self.permits.used() == 0
     }
 
     #[inline]
@@ -91,8 +91,8 @@ impl Proxies {
     }
 
     pub(super) fn follow_pool(&mut self, room: &Room) {
-        self.seats
-            .set_limit(room.seats(self.seats.used(), PROXY_BYTES, LEAST_PROXIES, MAX_PROXIES));
+        self.permits
+            .set_limit(room.seats(self.permits.used(), PROXY_BYTES, LEAST_PROXIES, MAX_PROXIES));
     }
 
     /// Takes the requests that the other front ends have submitted.
@@ -192,11 +192,11 @@ impl Proxies {
         }
         let name = Arc::clone(&host.service.account(client).name);
         let holder = Holder::Identity(Arc::clone(&name));
-        if !self.seats.try_take(&holder, 1) {
+        if !self.permits.try_take(&holder, 1) {
             return Err((Status::Busy, overload::OVERLOADED.to_owned()));
         }
         let (proxy, remote) = host.service.connect_proxy(client).map_err(|reason| {
-            self.seats.give_back(&holder, 1);
+            self.permits.give_back(&holder, 1);
             (Status::PermissionDenied, reason)
         })?;
         let (connection, state) = (gateway.open_native(remote, &name), Use::Closing);
@@ -230,7 +230,7 @@ impl Proxies {
         if gateway.state(connection) == State::Closed {
             self.end_exchange(connection, service);
             if let Some(proxy) = self.by_connection[connection].take() {
-                self.seats.give_back(&proxy.holder, 1);
+                self.permits.give_back(&proxy.holder, 1);
             }
             peers.disconnect(service, connection);
             gateway.release(connection);

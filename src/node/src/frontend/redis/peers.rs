@@ -1,6 +1,6 @@
-//! What the front end keeps for each connection beside its gateway: its socket, its client in the service, and its seat.
+//! What the front end keeps for each connection beside its gateway: its socket, its client in the service, and its permit.
 //!
-//! A connection keeps its seat on the core that has accepted it, also while another core serves it. So moves change no limit.
+//! A connection keeps its permit on the core that has accepted it, also while another core serves it. So moves change no limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::service::{ClientId, Service};
 
 /// A connection's place among those that the listener may have.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct ConnectionPermit {
     /// The core whose part of the listener's connections it counts against.
     pub(super) core: CoreId,
     /// Whom it counts for: its address, until it has authenticated.
@@ -29,7 +29,7 @@ pub(super) struct Peer {
     pub(super) socket: Option<Socket>,
     /// `None` until it has authenticated.
     pub(super) client: Option<(ClientId, ChannelRef)>,
-    pub(super) seat: Option<Seat>,
+    pub(super) permit: Option<ConnectionPermit>,
     pub(super) port: Port,
 }
 
@@ -37,32 +37,32 @@ pub(super) struct Peer {
 pub(super) struct Peers {
     pub(super) core: CoreId,
     /// This core's part of the listener's connections.
-    pub(super) seats: Shares,
-    pub(super) most_seats: usize,
+    pub(super) permits: Shares,
+    pub(super) max_permits: usize,
     /// How many more the Sentinel's port takes. Its clients may stay without an identity, so they get half.
-    pub(super) sentinel_seats: usize,
-    /// The connections whose seats are on other cores.
+    pub(super) sentinel_permits: usize,
+    /// The connections whose permits are on other cores.
     pub(super) guests: usize,
     /// By listener.
     pub(super) ports: Vec<Port>,
     /// Connections to close, because their identities have their shares.
-    pub(super) crowded: Vec<ConnectionId>,
+    pub(super) over_limit: Vec<ConnectionId>,
     pub(super) connections: Vec<Peer>,
     pub(super) by_socket: Vec<Option<ConnectionId>>,
     pub(super) by_client: BTreeMap<ClientId, ConnectionId>,
 }
 
 impl Peers {
-    /// For a core that has so many seats.
-    pub(super) fn new(core: CoreId, seats: usize, ports: Vec<Port>) -> Self {
+    /// For a core that has so many permits.
+    pub(super) fn new(core: CoreId, permits: usize, ports: Vec<Port>) -> Self {
         Self {
             core,
-            seats: Shares::new(seats),
-            most_seats: seats,
-            sentinel_seats: seats.div_ceil(2),
+            permits: Shares::new(permits),
+            max_permits: permits,
+            sentinel_permits: permits.div_ceil(2),
             guests: 0,
             ports,
-            crowded: Vec::new(),
+            over_limit: Vec::new(),
             connections: Vec::new(),
             by_socket: Vec::new(),
             by_client: BTreeMap::new(),
@@ -70,18 +70,18 @@ impl Peers {
     }
 
     /// Adds a connection that has no client yet.
-    pub(super) fn insert(&mut self, connection: ConnectionId, socket: Socket, seat: Seat, port: Port) {
-        self.guests += usize::from(seat.core != self.core);
+    pub(super) fn insert(&mut self, connection: ConnectionId, socket: Socket, permit: ConnectionPermit, port: Port) {
+        self.guests += usize::from(permit.core != self.core);
         *place(&mut self.by_socket, socket.id) = Some(connection);
         *place(&mut self.connections, connection) = Peer {
             socket: Some(socket),
             client: None,
-            seat: Some(seat),
+            permit: Some(permit),
             port,
         };
     }
 
-    /// Adds a connection without a socket and a seat.
+    /// Adds a connection without a socket and a permit.
     pub(super) fn insert_proxy(&mut self, service: &mut Service, connection: ConnectionId, client: ClientId) {
         *place(&mut self.connections, connection) = Peer::default();
         self.connect(service, connection, client);
@@ -95,37 +95,39 @@ impl Peers {
     }
 
     /// Counts a connection for the identity of `client`, if that has room. Otherwise the connection is to be closed.
-    pub(super) fn seat(&mut self, service: &mut Service, connection: ConnectionId, client: ClientId) -> bool {
+    pub(super) fn assign_permit(&mut self, service: &mut Service, connection: ConnectionId, client: ClientId) -> bool {
         let holder = Holder::Identity(Arc::clone(&service.account(client).name));
-        let seat = self.connections[connection].seat.as_ref();
-        if seat.is_some_and(|seat| seat.holder == holder) {
+        let permit = self.connections[connection].permit.as_ref();
+        if permit.is_some_and(|permit| permit.holder == holder) {
             return true;
         }
-        let here = seat.filter(|seat| seat.core == self.core).map(|seat| &seat.holder);
-        if !self.seats.transfer(here, &holder, service.has_reserve(client)) {
-            self.crowded.push(connection);
+        let here = permit
+            .filter(|permit| permit.core == self.core)
+            .map(|permit| &permit.holder);
+        if !self.permits.transfer(here, &holder, service.has_reserve(client)) {
+            self.over_limit.push(connection);
             return false;
         }
-        if let Some(elsewhere) = self.take_seat(connection).filter(|seat| seat.core != self.core) {
+        if let Some(elsewhere) = self.take_permit(connection).filter(|permit| permit.core != self.core) {
             self.free(service, elsewhere);
         }
         let core = self.core;
-        self.connections[connection].seat = Some(Seat { core, holder });
+        self.connections[connection].permit = Some(ConnectionPermit { core, holder });
         true
     }
 
-    pub(super) fn take_seat(&mut self, connection: ConnectionId) -> Option<Seat> {
-        let seat = self.connections[connection].seat.take()?;
-        self.guests -= usize::from(seat.core != self.core);
-        Some(seat)
+    pub(super) fn take_permit(&mut self, connection: ConnectionId) -> Option<ConnectionPermit> {
+        let permit = self.connections[connection].permit.take()?;
+        self.guests -= usize::from(permit.core != self.core);
+        Some(permit)
     }
 
-    /// Gives a seat back to its core.
-    pub(super) fn free(&mut self, service: &mut Service, seat: Seat) {
-        if seat.core == self.core {
-            self.seats.give_back(&seat.holder, 1);
+    /// Gives a permit back to its core.
+    pub(super) fn free(&mut self, service: &mut Service, permit: ConnectionPermit) {
+        if permit.core == self.core {
+            self.permits.give_back(&permit.holder, 1);
         } else {
-            service.post(seat.core, MeshMessage::Connection(ConnectionMail(Box::new(seat))));
+            service.post(permit.core, MeshMessage::Connection(ConnectionMail(Box::new(permit))));
         }
     }
 

@@ -330,7 +330,7 @@ impl Account {
 }
 
 /// Under `no-evict`, answers `Busy` to the writes that exceed the shard's budget. Those that add nothing, such as overwrites, stay.
-pub(super) fn put_off_excess(shard: u16, member: &mut Member, batch: &mut Batch<'_>, replies: &mut Replies) {
+pub(super) fn defer_excess(shard: u16, member: &mut Member, batch: &mut Batch<'_>, replies: &mut Replies) {
     let Some(room) = member.room() else { return };
     let mut free_bytes = room.budget_bytes.saturating_sub(room.used_bytes);
     member.with(|state| {

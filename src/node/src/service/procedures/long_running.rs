@@ -30,8 +30,8 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::NodeLimits;
 use generation_redis::procedure::{Finished, Runner, may_write, out_of_memory, parcel_bytes, stopped};
 
-use super::appetite::Appetite;
 use super::draft::{FULL_KEYS, Fate, Terms, disk_full, may_fit};
+use super::memory_guard::ScriptMemoryGuard;
 use super::running::{Running, Tools, kept_results, session_of};
 use crate::service::waiting::Loan;
 use crate::shard::entry::{Entry, of_procedure};
@@ -97,7 +97,7 @@ pub(super) struct Long {
     pub(super) basis: Basis,
     /// It was asked to stop.
     pub(super) is_killed: bool,
-    pub(super) appetite: Appetite,
+    pub(super) memory_guard: ScriptMemoryGuard,
     /// The last entry had no room for its step, so the next is its own.
     pub(super) is_starved: bool,
     /// Its slot has to be locked in the log before the shard's time goes on.
@@ -137,7 +137,7 @@ impl Long {
             running,
             basis,
             is_killed: false,
-            appetite: Appetite::default(),
+            memory_guard: ScriptMemoryGuard::default(),
             is_starved: false,
             needs_lock: false,
             finished: None,
@@ -155,7 +155,7 @@ impl Long {
 
     /// Runs a slice of a procedure without keys. Returns what it has done once it has ended.
     pub(super) fn step_keyless(&mut self, tools: &mut Tools<'_, '_>) -> Option<Finished> {
-        match self.objection(tools) {
+        match self.stop_reason(tools) {
             Some(error) => Some(self.running.cut(None, Some(&error))),
             None => self.running.advance(None, tools),
         }
@@ -167,7 +167,7 @@ impl Long {
         running.start = entry.shard().mark();
         running.work.unit.resume(entry.shard());
         if (self.finished.is_none() || self.is_killed)
-            && let Some(error) = self.objection(tools)
+            && let Some(error) = self.stop_reason(tools)
         {
             return self.fail(entry, &error);
         }
@@ -333,9 +333,9 @@ impl Long {
         Some(self.fail(entry, &error))
     }
 
-    fn objection(&self, tools: &mut Tools<'_, '_>) -> Option<String> {
+    fn stop_reason(&self, tools: &mut Tools<'_, '_>) -> Option<String> {
         let killed = || "ERR Script killed by user with SCRIPT KILL...".to_owned();
-        let error = self.is_killed.then(killed).or_else(|| self.appetite.objection());
+        let error = self.is_killed.then(killed).or_else(|| self.memory_guard.stop_reason());
         let error = error.or_else(|| overtime(&self.running, tools))?;
         self.running.report(tools, tools.executor.moment.now);
         Some(error)

@@ -71,7 +71,7 @@ pub(super) struct Round {
     /// A procedure has been suspended in it, so its time is too old for another.
     has_paused: bool,
     /// Procedures that have found no room, each with what it needs.
-    pub(super) put_off: Vec<(Queued, Box<Need>)>,
+    pub(super) deferred: Vec<(Queued, Box<Need>)>,
     /// What the long procedure asks for.
     pub(super) loan: Option<Loan>,
 }
@@ -83,7 +83,7 @@ impl Round {
             .suspended
             .iter()
             .map(|suspended| &suspended.procedure)
-            .chain(self.put_off.iter().map(|(procedure, _)| procedure));
+            .chain(self.deferred.iter().map(|(procedure, _)| procedure));
         let landings = self.landings.iter().filter_map(|landing| landing.token.origin());
         landings.chain(others.map(|procedure| procedure.origin))
     }
@@ -251,7 +251,7 @@ impl Round {
             (Fate::PutOff(need), _) if finished.units == 0 => {
                 // Only parts are sure to fit the log.
                 running.procedure.is_long |= running.work.is_stretched && *need == Need::default();
-                self.put_off.push((running.procedure, need));
+                self.deferred.push((running.procedure, need));
             }
             (_, Some(refused)) => {
                 running.undo(entry);

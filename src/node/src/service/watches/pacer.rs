@@ -17,7 +17,7 @@ use crate::service::accounts::Account;
 use crate::service::channels::Channels;
 
 /// How long an identity's watchers wait without progress before one goes regardless.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl Pacer {
 
     pub(super) fn tick(&mut self, now: Instant) {
         for line in self.lines.values_mut() {
-            line.is_overdue = now >= *line.since.get_or_insert(now) + PATIENCE;
+            line.is_overdue = now >= *line.since.get_or_insert(now) + STALL_TIMEOUT;
         }
     }
 

@@ -10,14 +10,14 @@ const LEAST_BYTES: i64 = 8 << 20;
 
 /// Tracks how much free memory the core has lost during one long-running procedure.
 #[derive(Debug, Default)]
-pub(super) struct Appetite {
+pub(super) struct ScriptMemoryGuard {
     /// The most memory that has been free since the procedure became long-running.
     most_free_bytes: Option<i64>,
     /// The number of consecutive measurements at which the procedure had overdrawn the pool.
     overdrafts: u8,
 }
 
-impl Appetite {
+impl ScriptMemoryGuard {
     pub(super) fn follow_pool(&mut self, room: &Room) {
         let most = self
             .most_free_bytes
@@ -34,7 +34,7 @@ impl Appetite {
     /// Returns the error with which to stop the procedure, if it has overdrawn the pool at two consecutive measurements.
     ///
     /// One is not enough, because the node first frees memory by closing the connections that hold the most.
-    pub(super) fn objection(&self) -> Option<String> {
+    pub(super) fn stop_reason(&self) -> Option<String> {
         let error = "OOM the node has too little free memory for this command, which has changed nothing: try again, do less at a \
                      time, or raise `memory.limit`";
         (self.overdrafts > 1).then(|| error.to_owned())

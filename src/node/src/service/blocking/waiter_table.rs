@@ -1,11 +1,11 @@
 //! The clients that wait for keys of one shard, at its leader.
 //!
-//! Those with the same key and condition stand in one *line*, the longest waiter first. A line's *supply* is the number of elements that its
+//! Those with the same key and condition share one *wait queue*, the longest waiter first. A queue's *supply* is the number of elements that its
 //! key has for them, and so many of its first waiters are entitled to one.
 //!
 //! - Up to [`IN_TURN`] of them are woken one after the other, each when the last has left or waits again. So the first gets the first element.
 //!   More are woken together, since a burst must not take a round trip for each.
-//! - A waiter is woken only by the first of its lines that has a supply, because that is where it will pop. In its other lines it keeps its
+//! - A waiter is woken only by the first of its queues that has a supply, because that is where it will pop. In its other queues it keeps its
 //!   place meanwhile.
 //! - One that neither leaves nor waits again within [`GRACE`], as when its node has died, is passed over, and twice as many are woken.
 
@@ -21,21 +21,21 @@ use generation_redis::procedure::Awaited;
 use crate::service::lengths;
 use crate::shard::local::Member;
 
-/// For how long a woken client keeps its line from going on.
+/// For how long a woken client keeps its queue from going on.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The most entitled waiters of a line that are woken one after the other, and the most that are woken together.
+/// The most entitled waiters of a queue that are woken one after the other, and the most that are woken together.
 const IN_TURN: usize = 8;
 const TOGETHER: usize = 4_096;
 
 /// For how long a waiter is kept that its core does not repeat.
 const LEASE: Duration = Duration::from_secs(5);
 
-/// The memory that a waiter takes in a line beside the line's name.
+/// The memory that a waiter takes in a queue beside the queue's name.
 const PLACE_BYTES: usize = 256;
 
-/// Lines that are looked at in one turn.
-const LINES_PER_TURN: usize = 4_096;
+/// Queues that are looked at in one turn.
+const QUEUES_PER_TURN: usize = 4_096;
 
 /// A blocked client: its node and core, and its number there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,12 +57,12 @@ struct Waiting {
     since: Instant,
     repeated_at: Instant,
     /// In the order in which it tries them.
-    lines: Vec<Bytes>,
+    queues: Vec<Bytes>,
     state: State,
 }
 
 #[derive(Default)]
-struct Line {
+struct WaitQueue {
     waiters: BTreeSet<(Instant, Waiter)>,
     /// The hash of its key, once it has been looked at.
     hash: Option<u64>,
@@ -70,50 +70,50 @@ struct Line {
     lapses: u32,
 }
 
-/// See the module.
+/// The blocked clients of one shard, and the wait queues that they are in.
 #[derive(Default)]
-pub(super) struct Board {
+pub(super) struct WaiterTable {
     waiters: BTreeMap<Waiter, Waiting>,
-    lines: BTreeMap<Bytes, Line>,
+    queues: BTreeMap<Bytes, WaitQueue>,
     by_hash: BTreeSet<(u64, Bytes)>,
     /// The waiters that are [woken](State::Woken), by the end of their grace.
     woken: BTreeSet<(Instant, Waiter)>,
-    /// The lines whose supplies are to be looked at, and since when some have been left for a later turn.
+    /// The queues whose supplies are to be looked at, and since when some have been left for a later turn.
     due: BTreeSet<Bytes>,
     due_since: Option<Instant>,
-    /// The lines that have a supply for a waiter who prefers another line.
+    /// The queues that have a supply for a waiter who prefers another queue.
     deferred: BTreeSet<Bytes>,
     bytes: usize,
 }
 
-impl Board {
-    /// Notes a waiter's lines, or with none that it has left. Returns whether it fits into `room_bytes` more.
+impl WaiterTable {
+    /// Notes a waiter's queues, or with none that it has left. Returns whether it fits into `room_bytes` more.
     pub(super) fn set(
         &mut self,
         waiter: Waiter,
         (mut since, now): (Instant, Instant),
-        lines: &[Bytes],
+        queues: &[Bytes],
         mut room_bytes: usize,
     ) -> bool {
         if let Some(known) = self.waiters.get_mut(&waiter) {
             (since, known.repeated_at) = (known.since, now);
-            if known.state == State::Asleep && known.lines == lines {
+            if known.state == State::Asleep && known.queues == queues {
                 // The shard notes only edits, and a group's readers must also learn that their stream is gone.
-                self.due.extend(known.lines.iter().cloned());
+                self.due.extend(known.queues.iter().cloned());
                 return true;
             }
-            room_bytes += size(&known.lines);
+            room_bytes += size(&known.queues);
             self.remove(waiter);
         }
-        let bytes = size(lines);
-        if lines.is_empty() || bytes > room_bytes {
-            return lines.is_empty();
+        let bytes = size(queues);
+        if queues.is_empty() || bytes > room_bytes {
+            return queues.is_empty();
         }
         self.bytes += bytes;
         // They must not keep their whole message alive.
-        let lines: Vec<_> = lines.iter().map(|name| Bytes::copy_from_slice(name)).collect();
-        for name in &lines {
-            self.lines
+        let queues: Vec<_> = queues.iter().map(|name| Bytes::copy_from_slice(name)).collect();
+        for name in &queues {
+            self.queues
                 .entry(name.clone())
                 .or_default()
                 .waiters
@@ -123,7 +123,7 @@ impl Board {
         let waiting = Waiting {
             since,
             repeated_at: now,
-            lines,
+            queues,
             state: State::Asleep,
         };
         self.waiters.insert(waiter, waiting);
@@ -165,11 +165,11 @@ impl Board {
                 _ if !is_wanted => return,
                 Some(_) if active(Mutant::WakeLost) => {}
                 Some(hashes) => hashes.into_iter().for_each(|hash| self.changed(hash)),
-                None => self.due.extend(self.lines.keys().cloned()),
+                None => self.due.extend(self.queues.keys().cloned()),
             }
             let mut supplies = BTreeMap::new();
             let supply = &mut |name: &Bytes| *supplies.entry(name.clone()).or_insert_with(|| supply(name, shard));
-            let due = std::iter::from_fn(|| self.due.pop_first()).take(LINES_PER_TURN);
+            let due = std::iter::from_fn(|| self.due.pop_first()).take(QUEUES_PER_TURN);
             for name in due.collect::<Vec<_>>() {
                 self.index(&name, shard);
                 self.serve(&name, (now, supply), is_alive, wake);
@@ -187,28 +187,28 @@ impl Board {
             && let Some(waiting) = self.waiters.get_mut(&waiter)
         {
             waiting.state = State::PassedOver;
-            lapsed.extend(waiting.lines.iter().cloned());
+            lapsed.extend(waiting.queues.iter().cloned());
         }
         for name in lapsed {
-            self.lines.entry(name.clone()).and_modify(|line| line.lapses += 1);
+            self.queues.entry(name.clone()).and_modify(|queue| queue.lapses += 1);
             self.due.insert(name);
         }
     }
 
     fn changed(&mut self, hash: u64) {
-        let lines = self
+        let queues = self
             .by_hash
             .range((hash, Bytes::new())..)
             .take_while(|(own, _)| *own == hash);
-        self.due.extend(lines.map(|(_, name)| name.clone()));
+        self.due.extend(queues.map(|(_, name)| name.clone()));
     }
 
-    /// Makes a line known by the hash of its key.
+    /// Makes a queue known by the hash of its key.
     fn index(&mut self, name: &Bytes, shard: &Shard) {
-        if let Some((line, (database, key, _))) = self.lines.get_mut(name).zip(parts(name))
-            && line.hash.is_none()
+        if let Some((queue, (database, key, _))) = self.queues.get_mut(name).zip(parts(name))
+            && queue.hash.is_none()
         {
-            let hash = *line.hash.insert(shard.hash_in(database, key));
+            let hash = *queue.hash.insert(shard.hash_in(database, key));
             self.by_hash.insert((hash, name.clone()));
         }
     }
@@ -220,20 +220,20 @@ impl Board {
         is_alive: &dyn Fn(u64) -> bool,
         wake: &mut dyn FnMut(Waiter),
     ) {
-        let Some(line) = self.lines.get(name) else { return };
+        let Some(queue) = self.queues.get(name) else { return };
         let own_supply = supply(name);
-        let mut left = match line.waiters.len().min(own_supply.try_into().unwrap_or(usize::MAX)) {
+        let mut left = match queue.waiters.len().min(own_supply.try_into().unwrap_or(usize::MAX)) {
             0 => return,
             _ if own_supply == FOR_ALL => usize::MAX,
-            1..=IN_TURN => 1 << line.lapses.min(16),
-            entitled => entitled.min(TOGETHER) << line.lapses.min(16),
+            1..=IN_TURN => 1 << queue.lapses.min(16),
+            entitled => entitled.min(TOGETHER) << queue.lapses.min(16),
         };
-        for &(_, waiter) in &line.waiters {
+        for &(_, waiter) in &queue.waiters {
             let Some(waiting) = self.waiters.get_mut(&waiter) else {
                 continue;
             };
             if waiting.state == State::Asleep {
-                let mut earlier = waiting.lines.iter().take_while(|other| *other != name);
+                let mut earlier = waiting.queues.iter().take_while(|other| *other != name);
                 if own_supply != FOR_ALL && earlier.any(|other| supply(other) > 0) {
                     self.deferred.insert(name.clone());
                 } else {
@@ -257,33 +257,33 @@ impl Board {
         let Some(waiting) = self.waiters.remove(&waiter) else {
             return;
         };
-        self.bytes -= size(&waiting.lines);
+        self.bytes -= size(&waiting.queues);
         if let State::Woken(until) = waiting.state {
             self.woken.remove(&(until, waiter));
         }
         self.due.extend(std::mem::take(&mut self.deferred));
-        for name in waiting.lines {
-            let Some(line) = self.lines.get_mut(&name) else {
+        for name in waiting.queues {
+            let Some(queue) = self.queues.get_mut(&name) else {
                 continue;
             };
-            line.waiters.remove(&(waiting.since, waiter));
+            queue.waiters.remove(&(waiting.since, waiter));
             if waiting.state != State::Asleep {
-                line.lapses = 0;
+                queue.lapses = 0;
                 self.due.insert(name.clone());
             }
-            if line.waiters.is_empty() {
-                self.by_hash.remove(&(line.hash.unwrap_or(0), name.clone()));
+            if queue.waiters.is_empty() {
+                self.by_hash.remove(&(queue.hash.unwrap_or(0), name.clone()));
                 self.due.remove(&name);
-                self.lines.remove(&name);
+                self.queues.remove(&name);
             }
         }
     }
 }
 
-/// The supply of a line whose waiters all get an answer without taking anything from each other.
+/// The supply of a queue whose waiters all get an answer without taking anything from each other.
 const FOR_ALL: u64 = u64::MAX;
 
-/// How many waiters of a line its key can serve.
+/// How many waiters of a queue its key can serve.
 fn supply(name: &[u8], shard: &Shard) -> u64 {
     let Some((database, key, condition)) = parts(name) else {
         return 0;
@@ -308,11 +308,11 @@ fn supply(name: &[u8], shard: &Shard) -> u64 {
     }
 }
 
-fn size(lines: &[Bytes]) -> usize {
-    lines.iter().map(|name| PLACE_BYTES + name.len()).sum()
+fn size(queues: &[Bytes]) -> usize {
+    queues.iter().map(|name| PLACE_BYTES + name.len()).sum()
 }
 
-/// The database, the key and the condition in a line's name.
+/// The database, the key and the condition in a queue's name.
 pub(super) fn parts(name: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[database, low, high], rest) = name.split_first_chunk()?;
     let (key, condition) = rest.split_at_checked(u16::from_le_bytes([low, high]).into())?;
@@ -329,48 +329,48 @@ mod tests {
         Waiter { home: (1, 0), number }
     }
 
-    /// Waiters that have come one after the other, each on the lines that its letters name.
-    fn board(waiters: impl IntoIterator<Item = &'static str>) -> Board {
-        let mut board = Board::default();
+    /// Waiters that have come one after the other, each on the queues that its letters name.
+    fn table(waiters: impl IntoIterator<Item = &'static str>) -> WaiterTable {
+        let mut table = WaiterTable::default();
         for (number, letters) in (0..).zip(waiters) {
-            let lines: Vec<Bytes> = letters.bytes().map(|letter| vec![letter].into()).collect();
+            let queues: Vec<Bytes> = letters.bytes().map(|letter| vec![letter].into()).collect();
             let since = test_origin() + Duration::from_micros(number);
-            assert!(board.set(waiter(number), (since, since), &lines, usize::MAX / 2));
+            assert!(table.set(waiter(number), (since, since), &queues, usize::MAX / 2));
         }
-        board
+        table
     }
 
-    /// Lets some waiters leave, and returns who is woken with these supplies of the lines `u` and `n`.
-    fn step(board: &mut Board, left: &[u64], [urgent, normal]: [u64; 2], now: Instant) -> Vec<u64> {
+    /// Lets some waiters leave, and returns who is woken with these supplies of the queues `u` and `n`.
+    fn step(table: &mut WaiterTable, left: &[u64], [urgent, normal]: [u64; 2], now: Instant) -> Vec<u64> {
         for number in left {
-            board.remove(waiter(*number));
+            table.remove(waiter(*number));
         }
-        board.pass_over(now);
+        table.pass_over(now);
         let (mut woken, supply) = (Vec::new(), &mut |name: &Bytes| {
             if name == "u" { urgent } else { normal }
         });
-        while let Some(name) = board.due.pop_first() {
-            board.serve(&name, (now, supply), &|_| true, &mut |waiter| woken.push(waiter.number));
+        while let Some(name) = table.due.pop_first() {
+            table.serve(&name, (now, supply), &|_| true, &mut |waiter| woken.push(waiter.number));
         }
         woken
     }
 
     #[test]
     fn a_burst_wakes_as_many_as_it_serves_and_a_few_elements_go_in_turn() {
-        let (mut board, now) = (board(["n"; 100]), test_origin());
-        let first = step(&mut board, &[], [0, 90], now);
+        let (mut table, now) = (table(["n"; 100]), test_origin());
+        let first = step(&mut table, &[], [0, 90], now);
         assert_eq!(first, (0..90).collect::<Vec<_>>());
-        assert_eq!(step(&mut board, &first[..50], [0, 40], now), [0; 0]);
-        assert_eq!(step(&mut board, &first[50..], [0, 3], now), [90]);
-        assert_eq!(step(&mut board, &[90], [0, 2], now), [91]);
-        assert_eq!(step(&mut board, &[], [0, 2], now + GRACE), [92, 93]);
+        assert_eq!(step(&mut table, &first[..50], [0, 40], now), [0; 0]);
+        assert_eq!(step(&mut table, &first[50..], [0, 3], now), [90]);
+        assert_eq!(step(&mut table, &[90], [0, 2], now), [91]);
+        assert_eq!(step(&mut table, &[], [0, 2], now + GRACE), [92, 93]);
     }
 
     #[test]
     fn a_waiter_is_not_woken_to_take_an_urgent_element_from_a_longer_one() {
-        let (mut board, now) = (board(["u", "un", "n"]), test_origin());
-        assert_eq!(step(&mut board, &[], [1, 1], now), [0]);
-        assert_eq!(step(&mut board, &[0], [0, 1], now), [1]);
-        assert_eq!(step(&mut board, &[1], [0, 0], now), [0; 0]);
+        let (mut table, now) = (table(["u", "un", "n"]), test_origin());
+        assert_eq!(step(&mut table, &[], [1, 1], now), [0]);
+        assert_eq!(step(&mut table, &[0], [0, 1], now), [1]);
+        assert_eq!(step(&mut table, &[1], [0, 0], now), [0; 0]);
     }
 }
