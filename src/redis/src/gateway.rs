@@ -86,7 +86,7 @@ pub use self::shared::Counters;
 use self::shared::Shared;
 use generation_proto::submission::Submission;
 
-use crate::board::gauges::{Sample, Speedometer, UsedBytes};
+use crate::board::gauges::{RateMeter, Sample, UsedBytes};
 use crate::config::{Config, Node};
 use crate::procedure::Runner;
 use crate::script::{Clock, ScriptOwner};
@@ -140,7 +140,7 @@ pub struct Gateway {
     deliveries: Deliveries,
     rounds: Rounds,
     batches: Batches,
-    speedometer: Speedometer,
+    rate_meter: RateMeter,
     /// Connections that can start commands, and those whose output or state may have changed.
     runnable: VecDeque<ConnectionId>,
     changed: Vec<ConnectionId>,
@@ -165,7 +165,7 @@ impl Gateway {
             connections: Slab::new(),
             numbers: BTreeMap::new(),
             deliveries: Deliveries::default(),
-            speedometer: Speedometer::new(moment.now),
+            rate_meter: RateMeter::new(moment.now),
             rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
             shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
             batches: Batches::default(),
@@ -600,7 +600,7 @@ impl Gateway {
             counters, node, now, ..
         } = &self.shared;
         let totals = [counters.commands, counters.received_bytes, counters.sent_bytes];
-        if let Some(rates) = self.speedometer.read(totals, *now) {
+        if let Some(rates) = self.rate_meter.read(totals, *now) {
             let (used_bytes, libraries) = held();
             let (mut watching_clients, mut watched_keys) = (0, 0);
             for id in &self.ticked {

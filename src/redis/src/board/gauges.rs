@@ -16,12 +16,12 @@ type Flow = [u64; 3];
 
 /// Turns a core's totals into rates.
 #[derive(Debug)]
-pub(crate) struct Speedometer {
+pub(crate) struct RateMeter {
     totals: Flow,
     read_at: Instant,
 }
 
-impl Speedometer {
+impl RateMeter {
     pub(crate) const fn new(now: Instant) -> Self {
         Self {
             totals: [0; _],

@@ -177,7 +177,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Quit);
         }
         self.shared.counters.unsupported += u64::from(Command::find(args.at(0)).is_none());
-        self.client.transaction.spoil();
+        self.client.transaction.mark_aborted();
         Err(error)
     }
 

@@ -39,7 +39,7 @@ use std::collections::BTreeSet;
 
 use generation_proto::format::{self, Feature};
 
-use self::changes::Blindness;
+use self::changes::UnfollowedDatabases;
 use self::gate::Gate;
 use self::notices::Preparation;
 use self::outbox::{Outbox, REDIRECT, REDIRECT_REMOTE, Scope};
@@ -66,7 +66,7 @@ pub(super) struct Messages {
     tracking: Tracking,
     events: Switches,
     sequencer: Sequencer,
-    blindness: Blindness,
+    unfollowed: UnfollowedDatabases,
     /// The connections to which clients of other nodes redirect their invalidations.
     remote_targets: BTreeSet<ConnectionId>,
     /// The planned leader transfers whose preparation has made progress, each with its shard.
@@ -86,7 +86,7 @@ impl Messages {
             tracking: Tracking::default(),
             events: Switches::new(config.keyspace_events),
             sequencer: Sequencer::default(),
-            blindness: Blindness::default(),
+            unfollowed: UnfollowedDatabases::default(),
             remote_targets: BTreeSet::new(),
             preparations: Vec::new(),
         }

@@ -4,7 +4,7 @@
 //! A connection moves only while nothing on its core refers to it: all its commands are answered and sent, no other has begun to arrive,
 //! and it has no block, watch, subscription or tracking.
 //!
-//! Not here: where it goes, and its socket, identity and seat. Those are the node's.
+//! Not here: where it goes, and its socket, identity and permit. Those are the node's.
 
 use super::Gateway;
 use super::connection::Connection;

@@ -45,7 +45,7 @@ pub(super) const LONG_REPLY_BYTES: usize = 4 << 10;
 pub(super) const LONG_COMMAND_BYTES: usize = 32 << 10;
 
 /// For how long one waits before stalled connections are closed, and for how long those have made no progress.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How soon waiting connections want another reading, and how often the connections are ranked.
 const RETRY: Duration = Duration::from_millis(5);
@@ -249,7 +249,7 @@ impl Gateway {
         let is_overdue = pressure
             .waiters
             .front()
-            .is_some_and(|first| first.since + PATIENCE <= now);
+            .is_some_and(|first| first.since + STALL_TIMEOUT <= now);
         if room > 0 {
             (pressure.shortage, pressure.uploader) = (None, None);
         } else if is_ranking_due || !pressure.is_short() {

@@ -56,7 +56,7 @@ impl Connection {
     }
 
     fn refuse_command(&mut self, error: Error) {
-        self.client.transaction.spoil();
+        self.client.transaction.mark_aborted();
         self.refusal = Some(Box::new(Refusal::Command(self.parser.abandon(), Some(error))));
         self.is_starved = false;
     }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::{Connection, Phase};
 use crate::gateway::intake::Intake;
-use crate::gateway::pressure::{LONG_COMMAND_BYTES, PATIENCE};
+use crate::gateway::pressure::{LONG_COMMAND_BYTES, STALL_TIMEOUT};
 use crate::gateway::shared::Shared;
 use crate::gateway::uploads::Upload;
 
@@ -79,8 +79,8 @@ impl Connection {
 
     /// Whether its client has neither taken its replies nor continued its command for a while.
     pub(in crate::gateway) fn is_stalled(&self, now: Instant) -> bool {
-        let is_silent = self.silent_since().is_some_and(|since| since + PATIENCE <= now);
-        is_silent || (self.sending > 0 && self.sent_at + PATIENCE <= now)
+        let is_silent = self.silent_since().is_some_and(|since| since + STALL_TIMEOUT <= now);
+        is_silent || (self.sending > 0 && self.sent_at + STALL_TIMEOUT <= now)
     }
 
     /// Ends its wait for memory.

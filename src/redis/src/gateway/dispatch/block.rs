@@ -124,7 +124,7 @@ pub(in crate::gateway) struct Block {
     /// The bytes that it may have beyond the limit, for its longest value.
     long_bytes: usize,
     /// A command was refused, so `EXEC` will be.
-    is_spoiled: bool,
+    is_aborted: bool,
     /// The positions of its `INFO` commands, and their replies so far. `EXEC` gets those first.
     infos: Vec<usize>,
     figures: Vec<Value<'static>>,
@@ -159,13 +159,13 @@ impl Block {
         self.long_bytes = self.long_bytes.max(len_bytes);
     }
 
-    pub(super) const fn is_spoiled(&self) -> bool {
-        self.is_spoiled
+    pub(super) const fn is_aborted(&self) -> bool {
+        self.is_aborted
     }
 
-    pub(super) fn spoil(&mut self) {
+    pub(super) fn mark_aborted(&mut self) {
         *self = Self {
-            is_spoiled: true,
+            is_aborted: true,
             ..Self::default()
         };
     }
@@ -179,7 +179,7 @@ impl Block {
         (max_bytes, may_be_bulk): (usize, bool),
     ) -> Result<(), Error> {
         if !command.has(Flags::IN_BLOCKS) || (command.is_keyspace() && !is_unsharded) {
-            self.spoil();
+            self.mark_aborted();
             let cure = if command.is_keyspace() {
                 " of a sharded database: see `generation database set N --unsharded`"
             } else {
@@ -203,7 +203,7 @@ impl Block {
             self.has_selected |= command == Command::Select;
         }
         if self.bytes > max_bytes + self.long_bytes {
-            self.spoil();
+            self.mark_aborted();
             return Err(format!(
                 "ERR a transaction may have {max_bytes} bytes: split it, or raise `redis.max_request`"
             )
@@ -211,7 +211,7 @@ impl Block {
         }
         if command == Command::Info {
             if self.infos.len() == MAX_INFOS {
-                self.spoil();
+                self.mark_aborted();
                 return Err(format!("ERR a transaction may have {MAX_INFOS} INFO commands").into());
             }
             self.infos.push(before);
@@ -263,7 +263,7 @@ impl Dispatcher<'_> {
             .transaction
             .take()
             .ok_or(Error::new("ERR EXEC without MULTI"))?;
-        if block.is_spoiled {
+        if block.is_aborted {
             return Err(Error::new(
                 "EXECABORT Transaction discarded because of previous errors.",
             ));

@@ -144,7 +144,7 @@ impl Dispatcher<'_> {
         }
         let moved = Error::from(format!("MOVED {slot} {endpoint}"));
         self.shared.counters.redirects += 1;
-        self.client.transaction.spoil();
+        self.client.transaction.mark_aborted();
         Some(self.reply(&moved.into()))
     }
 }

@@ -21,7 +21,7 @@ const NO_RECEIPT: Error =
 impl Dispatcher<'_> {
     pub(super) fn dispatch_native(&mut self, command: Option<Command>, args: Args<'_>) -> Progress {
         let is_pipeline = self.native().has(Program::PIPELINE);
-        if !is_pipeline && self.client.transaction.block().is_some_and(Block::is_spoiled) {
+        if !is_pipeline && self.client.transaction.block().is_some_and(Block::is_aborted) {
             self.native().is_cut_short = true;
             return Progress::Quit;
         }
@@ -37,7 +37,7 @@ impl Dispatcher<'_> {
         if progress == Progress::Taken && !is_pipeline {
             match self.client.transaction.block() {
                 // `MULTI` and the commands that are queued have no reply.
-                Some(block) if !block.is_spoiled() => self.pipeline.output.truncate(before),
+                Some(block) if !block.is_aborted() => self.pipeline.output.truncate(before),
                 _ => self.native().is_started = true,
             }
             self.withhold_reply(before);

@@ -40,8 +40,8 @@ impl Transaction {
     }
 
     /// Makes `EXEC` refuse the block, if there is one.
-    pub(in crate::gateway) fn spoil(&mut self) {
-        self.block.iter_mut().for_each(Block::spoil);
+    pub(in crate::gateway) fn mark_aborted(&mut self) {
+        self.block.iter_mut().for_each(Block::mark_aborted);
     }
 
     /// Follows a command that is not executed, so that no part of its block is.
@@ -51,7 +51,7 @@ impl Transaction {
             Some(Command::Exec | Command::Discard) => self.clear(),
             _ => {}
         }
-        self.spoil();
+        self.mark_aborted();
     }
 
     /// Takes the block and the watches for `EXEC`. Without a block, the watches stay.

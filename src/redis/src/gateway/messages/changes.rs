@@ -25,7 +25,7 @@ const JOIN_WAIT: Duration = Duration::from_millis(10);
 
 /// The databases whose changes are not all followed, a bit for each.
 #[derive(Debug, Default)]
-pub(super) struct Blindness {
+pub(super) struct UnfollowedDatabases {
     /// For the standalone port, and for the Redis Cluster port.
     databases: [u16; 2],
     flushed_at: Option<Instant>,
@@ -87,7 +87,7 @@ impl Messages {
         now: Instant,
         uses_cluster_port: impl Fn(ConnectionId) -> bool,
     ) {
-        let state = &mut self.blindness;
+        let state = &mut self.unfollowed;
         let before = std::mem::replace(&mut state.databases, blind);
         let is_due = state.flushed_at.is_none_or(|at| at + BLIND_INTERVAL <= now);
         if before == blind && (blind == [0; 2] || !is_due) {
