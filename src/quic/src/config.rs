@@ -17,8 +17,8 @@ use crate::tls::ServerCrypto;
 
 /// Smallest UDP payload every path carries (RFC 9000, section 14).
 const MIN_MTU: u16 = 1200;
-/// Largest payload of one UDP datagram over IPv4, and so of one train.
-pub(crate) const MAX_TRAIN_BYTES: usize = 65_507;
+/// Largest payload of one UDP datagram over IPv4, and so of one GSO batch.
+pub(crate) const MAX_GSO_BATCH_BYTES: usize = 65_507;
 /// Least time between two stateless resets. quinn-proto's 20 ms would have a thousand connections wait for twenty seconds after a restart;
 /// none at all would let a service that answers whatever it is sent go round with this one for ever.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
@@ -85,7 +85,7 @@ pub struct Limits {
     /// Largest UDP payload that is probed for on a path to another machine, at most `max_udp_payload`. Probes are padded to
     /// their size and padding is slow to read, so this is worth raising only where the network is known to carry more.
     pub probed_udp_payload: u16,
-    /// Datagrams in one train. The kernel takes at most 64.
+    /// Datagrams in one GSO batch. The kernel takes at most 64.
     pub max_train: usize,
     /// Whether a peer may change its address. Connection ids name the core, so a connection survives it.
     pub migration: bool,
@@ -156,7 +156,7 @@ pub(crate) fn endpoint(config: &DriverConfig, rng: &Arc<Mutex<StdRng>>) -> Arc<E
     endpoint.rng_seed(Some(config.seed));
     endpoint.min_reset_interval(RESET_INTERVAL);
     endpoint
-        .max_udp_payload_size(config.limits.max_udp_payload.clamp(MIN_MTU, MAX_TRAIN_BYTES as u16))
+        .max_udp_payload_size(config.limits.max_udp_payload.clamp(MIN_MTU, MAX_GSO_BATCH_BYTES as u16))
         .expect("invariant: clamped to what QUIC allows");
     Arc::new(endpoint)
 }
@@ -200,7 +200,7 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) 
         .allow_spin(false)
         // The first flight is repeated after three of these. A data centre's round trip is far below the RFC's 333 ms.
         .initial_rtt(Duration::from_millis(50));
-    let largest = limits.max_udp_payload.clamp(MIN_MTU, MAX_TRAIN_BYTES as u16);
+    let largest = limits.max_udp_payload.clamp(MIN_MTU, MAX_GSO_BATCH_BYTES as u16);
     let mut mtu = MIN_MTU;
     transport.mtu_discovery_config(None);
     if profile.loopback {

@@ -15,14 +15,14 @@ use rand::rngs::StdRng;
 use rustls::pki_types::CertificateDer;
 
 use crate::cid;
-use crate::config::{self, DriverConfig, Limits, MAX_TRAIN_BYTES, Profile, UnixTime, WIDE_WINDOW_BYTES};
+use crate::config::{self, DriverConfig, Limits, MAX_GSO_BATCH_BYTES, Profile, UnixTime, WIDE_WINDOW_BYTES};
 use crate::congestion::SHORT_PACKET_BYTES;
 use crate::error::{CloseReason, ConnectError, Misrouted, StreamError};
+use crate::gso::{GsoBatches, Transmit};
 use crate::handshakes::{Attempt, Backlog, Handshake, Handshakes};
 use crate::steer;
 use crate::timers::Timers;
 use crate::tls::{ClientCrypto, ServerCrypto};
-use crate::trains::{Trains, Transmit};
 
 /// Answers of the endpoint itself (Retry, refusals, version negotiation, resets) that may wait to be sent. Under a flood more are
 /// dropped: their senders ask again.
@@ -185,7 +185,7 @@ pub struct Driver {
     /// Connections that have received unreliable datagrams.
     with_datagrams: Vec<ConnectionKey>,
     responses: VecDeque<(Transmit, Vec<u8>)>,
-    trains: Trains,
+    batches: GsoBatches,
     scratch: Vec<u8>,
     config: DriverConfig,
     /// By [`Profile`].
@@ -240,7 +240,7 @@ impl Driver {
             dirty: VecDeque::new(),
             with_datagrams: Vec::new(),
             responses: VecDeque::new(),
-            trains: Trains::default(),
+            batches: GsoBatches::default(),
             scratch: Vec::new(),
             config,
             transports,
@@ -668,7 +668,7 @@ impl Driver {
 
     /// Whether some connection may have something to send.
     pub fn has_transmits(&self) -> bool {
-        !self.dirty.is_empty() || !self.responses.is_empty() || !self.trains.is_empty()
+        !self.dirty.is_empty() || !self.responses.is_empty() || !self.batches.is_empty()
     }
 
     /// Counters.
@@ -676,8 +676,8 @@ impl Driver {
         self.stats
     }
 
-    /// Fills `buffer` (cleared first) with the next train of datagrams to send, if there is one. Connections take turns, one
-    /// train each, so that one with much to send does not hold up the others. Small datagrams of several connections to one
+    /// Fills `buffer` (cleared first) with the next GSO batch of datagrams to send, if there is one. Connections take turns, one
+    /// batch each, so that one with much to send does not hold up the others. Small datagrams of several connections to one
     /// address leave together, after everything else.
     pub fn poll_transmit(&mut self, now: Instant, buffer: &mut Vec<u8>) -> Option<Transmit> {
         buffer.clear();
@@ -694,9 +694,9 @@ impl Driver {
                 record.dirty = false;
                 continue;
             }
-            let fitting = MAX_TRAIN_BYTES / usize::from(record.connection.current_mtu());
-            let train = self.config.limits.max_train.clamp(1, fitting.max(1));
-            if let Some(transmit) = record.connection.poll_transmit(now, train, buffer) {
+            let fitting = MAX_GSO_BATCH_BYTES / usize::from(record.connection.current_mtu());
+            let max_datagrams = self.config.limits.max_train.clamp(1, fitting.max(1));
+            if let Some(transmit) = record.connection.poll_transmit(now, max_datagrams, buffer) {
                 buffer.truncate(transmit.size);
                 // A packet that is half empty has taken all there is. Asking again would cost a third as much as making it.
                 let is_short = transmit.size < SHORT_PACKET_BYTES && transmit.segment_size.is_none();
@@ -707,11 +707,11 @@ impl Driver {
                     self.dirty.push_back(index);
                 }
                 let (transmit, limit) = (from_quinn(&transmit), self.config.limits.max_train);
-                if self.dirty.is_empty() && self.trains.is_empty() {
-                    // There is nothing that it could share a train with.
+                if self.dirty.is_empty() && self.batches.is_empty() {
+                    // There is nothing that it could share a batch with.
                     return Some(transmit);
                 }
-                if let Some(transmit) = self.trains.add(transmit, buffer, limit) {
+                if let Some(transmit) = self.batches.add(transmit, buffer, limit) {
                     return Some(transmit);
                 }
             } else {
@@ -719,7 +719,7 @@ impl Driver {
                 self.rearm(index);
             }
         }
-        self.trains.next(buffer)
+        self.batches.next(buffer)
     }
 
     /// One event of one connection, or `None` when it has no more.

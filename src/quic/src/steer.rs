@@ -1,7 +1,7 @@
 //! Which core a datagram belongs to: the first byte of its destination connection id, modulo the number of cores.
 //!
 //! The same rule is what the kernel's steering program applies to choose a socket, so in the steady state the answer is always
-//! "here"; it differs where steering is missing, or where one GSO train carried datagrams of several connections.
+//! "here"; it differs where steering is missing, or where one GSO batch carried datagrams of several connections.
 
 /// Position of the connection id's length in a packet with a long header (RFC 8999, section 5.1).
 const LONG_LEN_AT: usize = 5;

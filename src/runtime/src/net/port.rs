@@ -16,8 +16,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::steering;
 
-/// Largest GRO train the kernel hands over: the largest UDP payload.
-const TRAIN_MAX_BYTES: usize = 65_535;
+/// Largest GRO batch the kernel hands over: the largest UDP payload.
+const MAX_GRO_BATCH_BYTES: usize = 65_535;
 /// Messages a receive call asks for while it finds few; it asks for [`BATCH_SIZE`] as long as calls come back full.
 const SMALL_BATCH: usize = 4;
 const _: () = assert!(SMALL_BATCH <= BATCH_SIZE);
@@ -144,7 +144,7 @@ fn socket(address: SocketAddr) -> io::Result<Socket> {
 
 /// The receive side's memory and what was received but not yet taken.
 struct Inbox {
-    /// [`BATCH_SIZE`] buffers of [`TRAIN_MAX_BYTES`]. The kernel writes here; what arrived is copied out, so that a datagram that
+    /// [`BATCH_SIZE`] buffers of [`MAX_GRO_BATCH_BYTES`]. The kernel writes here; what arrived is copied out, so that a datagram that
     /// is kept for long (out-of-order data) keeps its own bytes alive and not a whole buffer.
     buffers: Vec<Vec<u8>>,
     ready: Vec<Datagram>,
@@ -166,7 +166,7 @@ impl CoreSocket {
     /// Takes one socket of a [`Port`] into use: non-blocking, GRO on, ECN and local addresses reported.
     pub fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
-        let buffers = (0..BATCH_SIZE).map(|_| vec![0; TRAIN_MAX_BYTES]).collect();
+        let buffers = (0..BATCH_SIZE).map(|_| vec![0; MAX_GRO_BATCH_BYTES]).collect();
         let inbox = Inbox {
             buffers,
             ready: Vec::new(),
@@ -255,7 +255,7 @@ impl CoreSocket {
         };
         inbox.full = messages == BATCH;
         for (meta, buffer) in meta[..messages].iter().zip(&inbox.buffers) {
-            let mut train = BytesMut::from(&buffer[..meta.len]);
+            let mut batch = BytesMut::from(&buffer[..meta.len]);
             let mut datagram = |payload| {
                 inbox.ready.push(Datagram {
                     remote: plain(meta.addr),
@@ -264,17 +264,17 @@ impl CoreSocket {
                     payload,
                 });
             };
-            while meta.stride > 0 && train.len() > meta.stride {
-                datagram(train.split_to(meta.stride));
+            while meta.stride > 0 && batch.len() > meta.stride {
+                datagram(batch.split_to(meta.stride));
             }
-            if !train.is_empty() {
-                datagram(train);
+            if !batch.is_empty() {
+                datagram(batch);
             }
         }
         messages > 0
     }
 
-    /// Sends a datagram or a train of them; `false` if the send buffer is full and nothing of it was sent.
+    /// Sends a datagram or a batch of them; `false` if the send buffer is full and nothing of it was sent.
     pub fn transmit(&self, transmit: &Transmit, payload: &[u8]) -> bool {
         let segments = self.state.max_gso_segments();
         let sent = match transmit.segment_size {
@@ -385,7 +385,7 @@ mod tests {
             segment_size: None,
         };
         let socket = CoreSocket::new(port.sockets.into_iter().next().unwrap()).unwrap();
-        for (len, refused) in [(1_200, 0), (TRAIN_MAX_BYTES, 1)] {
+        for (len, refused) in [(1_200, 0), (MAX_GRO_BATCH_BYTES, 1)] {
             assert!(socket.transmit(&to_itself, &vec![0; len]));
             assert_eq!(socket.refused_sends(), refused);
         }

@@ -1,21 +1,21 @@
-//! Trains of datagrams of several connections.
+//! Combines the small datagrams of several connections into batches for generic segmentation offload (GSO).
 //!
 //! What a datagram costs is mostly the kernel's way through its layers, once per send. GSO spares a connection that by sending
-//! its datagrams as one train; a process with many connections to this core, each with a small reply to be sent, gains nothing
-//! from that. But the kernel does not care whose datagrams a train holds: they must go to one address and have one size, which
-//! replies to the same kind of request mostly have. So small datagrams are put off until every connection of the turn was asked,
+//! its datagrams as one batch; a process with many connections to this core, each with a small reply to be sent, gains nothing
+//! from that. But the kernel does not care whose datagrams a batch holds: they must go to one address and have one size, which
+//! replies to the same kind of request mostly have. So small datagrams are deferred until every connection of the turn was asked,
 //! and leave together.
 //!
 //! The order of one connection's datagrams is kept as long as they have one size; where sizes differ, one may pass another by a
 //! few places, as on any network.
 //!
-//! A train reaches one socket of the receiver whole. Where the receiver's sockets share a port and it steers by connection id,
-//! datagrams for different cores must not share a train: only those with the same first byte of the connection id do.
+//! A batch reaches one socket of the receiver whole. Where the receiver's sockets share a port and it steers by connection id,
+//! datagrams for different cores must not share a batch: only those with the same first byte of the connection id do.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::config::MAX_TRAIN_BYTES;
+use crate::config::MAX_GSO_BATCH_BYTES;
 
 /// Where and how a buffer of datagrams goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,26 +26,26 @@ pub struct Transmit {
     pub local_ip: Option<IpAddr>,
     /// The two ECN bits of the IP header.
     pub ecn: u8,
-    /// `Some(n)`: the buffer is a train of datagrams of `n` bytes, the last may be shorter. `None`: one datagram.
+    /// `Some(n)`: the buffer is a batch of datagrams of `n` bytes, the last may be shorter. `None`: one datagram.
     pub segment_size: Option<usize>,
 }
 
-/// Datagrams up to this size are put off. Of larger ones a train holds so few that copying them costs more than it saves.
+/// Datagrams up to this size are deferred. Of larger ones a batch holds so few that copying them costs more than it saves.
 const SMALL_BYTES: usize = 12 << 10;
 
 const _: () = assert!(
-    MAX_TRAIN_BYTES / SMALL_BYTES >= 5,
-    "what is put off shares a send with several others"
+    MAX_GSO_BATCH_BYTES / SMALL_BYTES >= 5,
+    "what is deferred shares a send with several others"
 );
 
-/// Sizes and destinations waiting at a time; then the oldest train leaves.
+/// Sizes and destinations waiting at a time; then the oldest batch leaves.
 const OPEN: usize = 32;
 
 /// The bit of a datagram's first byte that tells a long header, of a handshake (RFC 9000, section 17.2).
 const LONG_HEADER: u8 = 0x80;
 
 #[derive(Debug)]
-struct Train {
+struct GsoBatch {
     transmit: Transmit,
     /// Length of each datagram.
     size: usize,
@@ -55,20 +55,20 @@ struct Train {
     bytes: Vec<u8>,
 }
 
-/// Trains being put together.
+/// The GSO batches that are being filled.
 #[derive(Debug, Default)]
-pub(crate) struct Trains {
-    open: VecDeque<Train>,
-    /// Memory of trains that have left.
+pub(crate) struct GsoBatches {
+    open: VecDeque<GsoBatch>,
+    /// Memory of batches that have left.
     spare: Vec<Vec<u8>>,
 }
 
-impl Trains {
+impl GsoBatches {
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_empty()
     }
 
-    /// Puts a datagram off if it is fit for that, emptying `buffer`. What must leave at once, because a train is complete or too
+    /// Defers a datagram if it can join a batch, emptying `buffer`. What must leave at once, because a batch is complete or too
     /// many are open, is returned with its bytes in `buffer`.
     pub(crate) fn add(&mut self, transmit: Transmit, buffer: &mut Vec<u8>, max_train: usize) -> Option<Transmit> {
         let size = buffer.len();
@@ -77,20 +77,20 @@ impl Trains {
             return Some(transmit);
         }
         let core = buffer[1];
-        let fits = |train: &Train| train.size == size && train.core == core && train.transmit == transmit;
+        let fits = |batch: &GsoBatch| batch.size == size && batch.core == core && batch.transmit == transmit;
         // The newest is looked at first: connections of one kind come in runs.
         if let Some(place) = self.open.iter().rposition(fits) {
-            let train = &mut self.open[place];
-            train.bytes.extend_from_slice(buffer);
-            train.datagrams += 1;
+            let batch = &mut self.open[place];
+            batch.bytes.extend_from_slice(buffer);
+            batch.datagrams += 1;
             buffer.clear();
-            let complete = train.datagrams == max_train || train.bytes.len() + size > MAX_TRAIN_BYTES;
+            let complete = batch.datagrams == max_train || batch.bytes.len() + size > MAX_GSO_BATCH_BYTES;
             return complete.then(|| self.leave(place, buffer)).flatten();
         }
         let mut bytes = self.spare.pop().unwrap_or_default();
         std::mem::swap(&mut bytes, buffer);
         buffer.clear();
-        self.open.push_back(Train {
+        self.open.push_back(GsoBatch {
             transmit,
             size,
             core,
@@ -100,13 +100,13 @@ impl Trains {
         (self.open.len() > OPEN).then(|| self.leave(0, buffer)).flatten()
     }
 
-    /// The oldest train, whether or not it is complete, with its bytes in `buffer`.
+    /// The oldest batch, whether or not it is complete, with its bytes in `buffer`.
     pub(crate) fn next(&mut self, buffer: &mut Vec<u8>) -> Option<Transmit> {
         self.leave(0, buffer)
     }
 
     fn leave(&mut self, place: usize, buffer: &mut Vec<u8>) -> Option<Transmit> {
-        let Train {
+        let GsoBatch {
             transmit,
             size,
             datagrams,
@@ -146,59 +146,63 @@ mod tests {
     }
 
     #[test]
-    fn equal_datagrams_to_one_address_share_a_train() {
-        let mut trains = Trains::default();
+    fn equal_datagrams_to_one_address_share_a_batch() {
+        let mut batches = GsoBatches::default();
         for tag in 0..5 {
-            assert_eq!(trains.add(to(1), &mut datagram(0x40, 0, 100, tag), 64), None);
+            assert_eq!(batches.add(to(1), &mut datagram(0x40, 0, 100, tag), 64), None);
         }
         let mut buffer = datagram(0x40, 0, 100, 9);
-        assert_eq!(trains.add(to(2), &mut buffer, 64), None, "another address");
+        assert_eq!(batches.add(to(2), &mut buffer, 64), None, "another address");
         buffer = datagram(0x40, 1, 100, 9);
-        assert_eq!(trains.add(to(1), &mut buffer, 64), None, "another core of the receiver");
-        let first = trains.next(&mut buffer).unwrap();
+        assert_eq!(
+            batches.add(to(1), &mut buffer, 64),
+            None,
+            "another core of the receiver"
+        );
+        let first = batches.next(&mut buffer).unwrap();
         assert_eq!(
             (first.segment_size, buffer.len(), first.remote.port()),
             (Some(100), 500, 1)
         );
         assert!(buffer.chunks(100).map(|datagram| datagram[2]).eq(0..5), "in order");
         for port in [2, 1] {
-            let next = trains.next(&mut buffer).unwrap();
+            let next = batches.next(&mut buffer).unwrap();
             assert_eq!((next.segment_size, buffer.len(), next.remote.port()), (None, 100, port));
         }
-        assert_eq!(trains.next(&mut buffer), None);
-        assert!(trains.is_empty());
+        assert_eq!(batches.next(&mut buffer), None);
+        assert!(batches.is_empty());
     }
 
     #[test]
-    fn handshakes_trains_and_large_datagrams_leave_at_once() {
-        let mut trains = Trains::default();
+    fn handshakes_batches_and_large_datagrams_leave_at_once() {
+        let mut batches = GsoBatches::default();
         let mut buffer = datagram(0xC0, 0, 1200, 0);
-        assert_eq!(trains.add(to(1), &mut buffer, 64), Some(to(1)));
+        assert_eq!(batches.add(to(1), &mut buffer, 64), Some(to(1)));
         let mut buffer = datagram(0x40, 0, SMALL_BYTES + 1, 0);
-        assert_eq!(trains.add(to(1), &mut buffer, 64), Some(to(1)));
-        let train = Transmit {
+        assert_eq!(batches.add(to(1), &mut buffer, 64), Some(to(1)));
+        let batch = Transmit {
             segment_size: Some(50),
             ..to(1)
         };
         let mut buffer = datagram(0x40, 0, 100, 0);
-        assert_eq!(trains.add(train, &mut buffer, 64), Some(train));
-        assert_eq!(trains.add(to(1), &mut buffer, 1), Some(to(1)), "trains are off");
+        assert_eq!(batches.add(batch, &mut buffer, 64), Some(batch));
+        assert_eq!(batches.add(to(1), &mut buffer, 1), Some(to(1)), "batches are off");
         assert_eq!(buffer.len(), 100);
-        assert!(trains.is_empty());
+        assert!(batches.is_empty());
     }
 
     proptest! {
-        /// Every datagram leaves once, to where it should, in trains that the kernel takes.
+        /// Every datagram leaves once, to where it should, in batches that the kernel takes.
         #[test]
         fn nothing_is_lost_or_misdirected(
             sizes in prop::collection::vec((1_u16..4, 0_u8..3, 20_usize..24), 0..400),
             max_train in 2_usize..70,
         ) {
-            let mut trains = Trains::default();
+            let mut batches = GsoBatches::default();
             let mut left = Vec::new();
             let mut take = |transmit: Transmit, bytes: &[u8]| {
                 let size = transmit.segment_size.unwrap_or(bytes.len());
-                assert!(bytes.len() <= MAX_TRAIN_BYTES && bytes.len() <= size * max_train);
+                assert!(bytes.len() <= MAX_GSO_BATCH_BYTES && bytes.len() <= size * max_train);
                 for datagram in bytes.chunks(size) {
                     assert_eq!(datagram[1], bytes[1]);
                     left.push((transmit.remote.port(), datagram.to_vec()));
@@ -210,12 +214,12 @@ mod tests {
                 buffer = datagram(0x40, core, size, 0);
                 buffer[2..6].copy_from_slice(&(tag as u32).to_le_bytes());
                 given.push((port, buffer.clone()));
-                if let Some(transmit) = trains.add(to(port), &mut buffer, max_train) {
+                if let Some(transmit) = batches.add(to(port), &mut buffer, max_train) {
                     take(transmit, &buffer);
                 }
-                prop_assert!(trains.open.len() <= OPEN);
+                prop_assert!(batches.open.len() <= OPEN);
             }
-            while let Some(transmit) = trains.next(&mut buffer) {
+            while let Some(transmit) = batches.next(&mut buffer) {
                 take(transmit, &buffer);
             }
             given.sort();
