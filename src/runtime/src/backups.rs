@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 const NICE: i32 = 10;
 
 /// How long a shard may be unavailable before a backup fails.
-const PATIENCE: Duration = Duration::from_mins(1);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A node's schedule, which runs until it is replaced or this is dropped. A backup that is running then stays incomplete.
 pub(crate) struct Backups {
@@ -65,7 +65,7 @@ impl Backups {
             retention: backup.retention(),
             options: CreateOptions {
                 rate: backup.bytes_per_s(),
-                patience: PATIENCE,
+                patience: UNAVAILABLE_TIMEOUT,
             },
             spool_directory: self.data_dir.clone(),
             state: State::default(),

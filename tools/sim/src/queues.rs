@@ -103,7 +103,7 @@ impl Kind {
 
 /// What a client waits for.
 #[derive(Debug)]
-enum Errand {
+enum PendingRequest {
     Push(std::ops::Range<u64>),
     Pop { at_most: u64, called: Duration },
     CreateGroup,
@@ -112,7 +112,7 @@ enum Errand {
 #[derive(Debug)]
 struct Worker {
     caller: Caller,
-    errand: Option<Errand>,
+    request: Option<PendingRequest>,
     idle_until: Instant,
 }
 
@@ -138,30 +138,30 @@ impl Queue {
                 sim.wake_at(self.workers[number].idle_until);
             }
             let worker = &self.workers[number];
-            if worker.errand.is_none()
+            if worker.request.is_none()
                 && sim.now() >= worker.idle_until
-                && let Some((errand, pipeline)) = self.next_errand(sim, dice, number, is_auditing)
+                && let Some((request, pipeline)) = self.next_request(sim, dice, number, is_auditing)
             {
-                self.workers[number].errand = Some(errand);
+                self.workers[number].request = Some(request);
                 self.workers[number].caller.ask(sim, dice, pipeline);
             }
         }
     }
 
-    fn next_errand(
+    fn next_request(
         &mut self,
         sim: &Sim,
         dice: &mut Dice,
         worker: usize,
         is_auditing: bool,
-    ) -> Option<(Errand, Pipeline)> {
+    ) -> Option<(PendingRequest, Pipeline)> {
         let pop = |(pipeline, at_most)| {
             let called = sim.elapsed();
-            (Errand::Pop { at_most, called }, pipeline)
+            (PendingRequest::Pop { at_most, called }, pipeline)
         };
         if !self.has_group {
             let command = format!("XGROUP CREATE {} workers 0 MKSTREAM", self.kind.key());
-            return (worker == 0).then(|| (Errand::CreateGroup, vec![words(&command)]));
+            return (worker == 0).then(|| (PendingRequest::CreateGroup, vec![words(&command)]));
         }
         if is_auditing {
             let drains = worker == 0 && !self.is_drained && self.is_idle();
@@ -174,19 +174,21 @@ impl Queue {
         let jobs = self.next_job..self.next_job + count;
         self.next_job = jobs.end;
         self.ledger.offered(jobs.clone());
-        Some((Errand::Push(jobs.clone()), self.kind.push(jobs)))
+        Some((PendingRequest::Push(jobs.clone()), self.kind.push(jobs)))
     }
 
     fn answered(&mut self, sim: &Sim, worker: usize, answer: Answer, is_auditing: bool) {
-        let errand = self.workers[worker].errand.take().expect("an answer has a question");
-        match (errand, answer) {
-            (Errand::CreateGroup, Answer::Reply(Resp::Error(error))) => self.has_group = error.starts_with("BUSYGROUP"),
-            (Errand::CreateGroup, Answer::Reply(_)) => self.has_group = true,
-            (Errand::Push(jobs), Answer::Reply(Resp::Error(_))) => self.ledger.rejected(jobs),
-            (Errand::Push(jobs), Answer::Reply(_)) => self.ledger.acknowledged(jobs),
-            (Errand::Pop { at_most, .. }, Answer::Lost) => self.ledger.popped_unseen(at_most),
-            (Errand::Pop { .. }, Answer::Reply(Resp::Error(_))) | (_, Answer::Lost) => {}
-            (Errand::Pop { called, .. }, Answer::Reply(reply)) => {
+        let request = self.workers[worker].request.take().expect("an answer has a question");
+        match (request, answer) {
+            (PendingRequest::CreateGroup, Answer::Reply(Resp::Error(error))) => {
+                self.has_group = error.starts_with("BUSYGROUP");
+            }
+            (PendingRequest::CreateGroup, Answer::Reply(_)) => self.has_group = true,
+            (PendingRequest::Push(jobs), Answer::Reply(Resp::Error(_))) => self.ledger.rejected(jobs),
+            (PendingRequest::Push(jobs), Answer::Reply(_)) => self.ledger.acknowledged(jobs),
+            (PendingRequest::Pop { at_most, .. }, Answer::Lost) => self.ledger.popped_unseen(at_most),
+            (PendingRequest::Pop { .. }, Answer::Reply(Resp::Error(_))) | (_, Answer::Lost) => {}
+            (PendingRequest::Pop { called, .. }, Answer::Reply(reply)) => {
                 let jobs = jobs_in(&reply);
                 self.is_drained |= is_auditing && worker == 0 && jobs.is_empty();
                 self.ledger.popped(&jobs, called..sim.elapsed());
@@ -195,7 +197,7 @@ impl Queue {
     }
 
     fn is_idle(&self) -> bool {
-        self.workers.iter().all(|worker| worker.errand.is_none())
+        self.workers.iter().all(|worker| worker.request.is_none())
     }
 }
 
@@ -224,7 +226,7 @@ impl Queues {
         let caller = || Caller::new(client, shape, patience);
         let worker = || Worker {
             caller: caller(),
-            errand: None,
+            request: None,
             idle_until: sim.now(),
         };
         let queue = |kind| Queue {

@@ -19,7 +19,7 @@ use crate::database::unchanged;
 use crate::{Exit, Failure};
 
 /// How long each step may take.
-const PATIENCE: Duration = Duration::from_mins(1);
+const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The pause before a new controller is asked again.
 const RETRY: Duration = Duration::from_millis(100);
@@ -75,7 +75,7 @@ impl Preset {
             // The client may have its map from before the cluster was formed.
             client.map().await?;
             let settings = [Setting::Retention(Retention::NoEvict), Setting::Unsharded(true)];
-            databases::change_all(client, &settings, PATIENCE)
+            databases::change_all(client, &settings, STEP_TIMEOUT)
                 .await
                 .map_err(|error| match error {
                     databases::ChangeError::NotEmpty { number, .. } => {
@@ -91,7 +91,7 @@ impl Preset {
 
 /// Repeats a request while the controller is not available.
 async fn persist<T>(request: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         match request().await {
             Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt) && Instant::now() < deadline => {

@@ -18,7 +18,7 @@ const SOCKET: &str = "dev.sock";
 /// Longest request or answer, in bytes.
 const LONGEST: u64 = 64 << 10;
 /// How long the other side may take to send its line. Starting a node can take as long as reading its data back.
-const PATIENCE: Duration = Duration::from_mins(2);
+const LINE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// What is asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ pub(super) fn listen(directory: &Path, each: impl Fn(Asked) + Send + 'static) ->
     thread::Builder::new().name("control".into()).spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
             let request = stream
-                .set_read_timeout(Some(PATIENCE))
+                .set_read_timeout(Some(LINE_TIMEOUT))
                 .and_then(|()| read_line(&stream));
             match request {
                 Ok(request) => each(Asked { request, stream }),
@@ -131,7 +131,7 @@ pub(super) fn ask(directory: &Path, request: &Request) -> Result<Answer, Failure
             ),
         )
     };
-    stream.set_read_timeout(Some(PATIENCE)).map_err(lost)?;
+    stream.set_read_timeout(Some(LINE_TIMEOUT)).map_err(lost)?;
     write_line(&mut stream, request).map_err(lost)?;
     read_line(&stream).map_err(lost)
 }

@@ -153,7 +153,7 @@ pub(super) struct Appending<'s, S> {
     /// The commit notification that has yet to be sent. A later append makes it unnecessary.
     commit: Option<Request>,
     /// Since when the follower may be missing a commit notification. openraft is not asked for one while it would only be held back.
-    untold_since: Option<CoreInstant>,
+    commit_unsent_since: Option<CoreInstant>,
     /// See [`Pauses::hold`](crate::pauses::Pauses::hold).
     listed_for: Option<u64>,
     timer: Option<(CoreInstant, Sleep)>,
@@ -181,7 +181,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
             took: None,
             ahead_bytes: None,
             commit: None,
-            untold_since: None,
+            commit_unsent_since: None,
             listed_for: None,
             timer: None,
             has_ended: false,
@@ -211,7 +211,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
     }
 
     /// Removes the oldest append from those in flight, updates the follower's statistics, and converts the response for openraft.
-    fn land(&mut self, response: Response, now: CoreInstant) -> Option<Outcome> {
+    fn complete_oldest(&mut self, response: Response, now: CoreInstant) -> Option<Outcome> {
         let Route {
             followers, follower, ..
         } = self.route;
@@ -231,7 +231,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         followers.set_prompt(follower, self.took.is_some() && !is_large);
         if is_accepted && flight.entries > 0 {
             followers.race(follower, flight.sent, flight.is_fresh);
-            self.untold_since.get_or_insert(now);
+            self.commit_unsent_since.get_or_insert(now);
         }
         Some(response.and_then(|reply| flight.span.outcome(reply)))
     }
@@ -260,7 +260,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
             && self.matched.is_some()
             && self.sent >= rpc.prev_log_id
         {
-            self.untold_since.get_or_insert(now);
+            self.commit_unsent_since.get_or_insert(now);
             self.commit = Some(rpc);
         } else {
             self.send(rpc, now, context);
@@ -300,7 +300,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
             let since = follower.unsent_since()?;
             (Awaited::Need, Some(since).filter(|_| !active(Mutant::PausedForEver)))
         } else if self.flights.is_empty() {
-            (Awaited::Entry, Some(self.untold_since?))
+            (Awaited::Entry, Some(self.commit_unsent_since?))
         } else {
             (Awaited::Entry, None)
         };
@@ -318,7 +318,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
 
     /// Sends the pending commit notification if the follower has accepted the entries that it covers, or if no append is in flight.
     fn tell_commit(&mut self, is_due: bool) {
-        self.untold_since = None;
+        self.commit_unsent_since = None;
         let (matched, is_idle) = (self.matched, self.flights.is_empty());
         if let Some(mut commit) = self.commit.take_if(|commit| is_idle || commit.leader_commit <= matched) {
             commit.prev_log_id = matched;
@@ -340,7 +340,7 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
             route.follower.note_all_sent();
         }
         route.follower.note_told(committed_by(&rpc));
-        (self.sent, self.commit, self.untold_since) = (span.last, None, None);
+        (self.sent, self.commit, self.commit_unsent_since) = (span.last, None, None);
         let bytes_ahead = self.bytes_in_flight();
         // Behind much other data, a datagram would time out while the follower waits for the appends before it.
         let is_light = self.took.is_some()
@@ -385,8 +385,8 @@ impl<'s, S: Stream<Item = Request> + Unpin> Appending<'s, S> {
         if self.timer.as_ref().map(|(set, _)| *set) != at {
             self.timer = at.map(|at| (at, Runtime::sleep_until(at)));
         }
-        let rung = self.timer.take_if(|(_, sleep)| sleep.poll_unpin(context).is_ready());
-        if rung.is_some() {
+        let expired = self.timer.take_if(|(_, sleep)| sleep.poll_unpin(context).is_ready());
+        if expired.is_some() {
             context.waker().wake_by_ref();
         }
     }
@@ -403,7 +403,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Appending<'_, S> {
         let held_until = loop {
             if let Poll::Ready(response) = this.poll_reply(context) {
                 this.has_ended = true;
-                return Poll::Ready(response.and_then(|response| this.land(response, now)));
+                return Poll::Ready(response.and_then(|response| this.complete_oldest(response, now)));
             }
             if let Step::Wait(until) = this.advance(now, context) {
                 break until;

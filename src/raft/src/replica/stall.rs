@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// For how long a replica may apply nothing while it is behind.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -30,13 +30,13 @@ impl Stall {
         self.committed.get()
     }
 
-    /// Whether it was behind at the same index at all calls of the last [`PATIENCE`]. `committed` is by its own log,
+    /// Whether it was behind at the same index at all calls of the last [`STALL_TIMEOUT`]. `committed` is by its own log,
     /// and `is_appending` says that appends wait for an answer.
     pub(super) fn has_lasted(&self, now: Instant, applied: u64, committed: u64, is_appending: bool) -> bool {
         let is_behind = committed.max(self.committed.get()) > applied || (is_appending && self.sent.get() > applied);
         let known = self.behind.get().filter(|(index, _)| *index == applied);
         let behind = is_behind.then(|| known.unwrap_or((applied, now)));
         self.behind.set(behind);
-        behind.is_some_and(|(_, since)| since + PATIENCE <= now)
+        behind.is_some_and(|(_, since)| since + STALL_TIMEOUT <= now)
     }
 }

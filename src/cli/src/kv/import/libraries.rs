@@ -27,23 +27,23 @@ pub(super) fn lose(message: &str, allows_loss: bool, json: bool) -> Result<(), F
 
 /// Applies the source's changes of function libraries to the cluster.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Librarian {
-    patience: std::time::Duration,
+pub(super) struct LibraryImporter {
+    timeout: std::time::Duration,
     allows_loss: bool,
     json: bool,
 }
 
-impl Librarian {
+impl LibraryImporter {
     pub(super) const fn new(args: &Args, json: bool) -> Self {
         Self {
-            patience: args.bulk.timeout,
+            timeout: args.bulk.timeout,
             allows_loss: args.allow_loss,
             json,
         }
     }
 
     pub(super) async fn change(self, client: &Client, change: Change) -> Result<(), Failure> {
-        match crate::libraries::change(client, change, self.patience).await {
+        match crate::libraries::change(client, change, self.timeout).await {
             Err(Error::Unavailable(reason)) => Err(Failure::new(Exit::Unavailable, reason)),
             Err(error) => lose(&error.to_string(), self.allows_loss, self.json),
             Ok(()) => Ok(()),
@@ -63,7 +63,7 @@ pub(super) async fn store(
         Ok(libraries) if libraries.is_empty() => Ok(()),
         Ok(libraries) => {
             let change = Change::Add(libraries, policy);
-            Librarian::new(args, json).change(client, change).await
+            LibraryImporter::new(args, json).change(client, change).await
         }
         Err(refusal) => lose(&unloadable(&refusal), args.allow_loss, json),
     }

@@ -17,7 +17,7 @@ use super::leaders::{Call, Leaders, Outcome};
 use super::state::{Checkpoint, Lane, Store};
 use super::writes::{Barrier, Batch, Crossing, Write};
 use crate::Failure;
-use crate::kv::import::libraries::Librarian;
+use crate::kv::import::libraries::LibraryImporter;
 use crate::kv::output::warn;
 
 /// The writes, and the bytes of the stream, after which a round takes no further batch.
@@ -48,7 +48,7 @@ pub(super) struct Applier {
     /// The offset beyond which no earlier process has applied a write.
     pub(super) resumed_offset: u64,
     pub(super) leaders: Leaders,
-    pub(super) librarian: Librarian,
+    pub(super) library_importer: LibraryImporter,
     pub(super) gauge: Arc<Gauge>,
     pub(super) runtime: Handle,
     pub(super) json: bool,
@@ -71,7 +71,7 @@ impl Applier {
                 Some(Barrier::Functions(edit)) => {
                     for change in edit.changes(&mut self.checkpoint.libraries) {
                         self.runtime
-                            .block_on(self.librarian.change(self.leaders.client(), change))?;
+                            .block_on(self.library_importer.change(self.leaders.client(), change))?;
                     }
                     self.gauge.changes.fetch_add(1, Ordering::SeqCst);
                 }

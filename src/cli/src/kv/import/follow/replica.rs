@@ -23,7 +23,7 @@ use crate::kv::bulk::Bulk;
 use crate::kv::import::Args;
 use crate::kv::import::dump::Dump;
 use crate::kv::import::keys::{self, Expired, Mapping};
-use crate::kv::import::libraries::Librarian;
+use crate::kv::import::libraries::LibraryImporter;
 use crate::kv::progress::Progress;
 use crate::{Exit, Failure};
 
@@ -207,7 +207,7 @@ impl<'a> Replica<'a> {
             destination: Arc::clone(&self.destination),
             checkpoint,
             resumed_offset,
-            librarian: Librarian::new(self.target.args, self.target.json),
+            library_importer: LibraryImporter::new(self.target.args, self.target.json),
             leaders: Leaders::new(&self.target.client),
             gauge: Arc::clone(&gauge),
             runtime: Handle::current(),
