@@ -395,7 +395,7 @@ impl Service {
         self.router.routing()
     }
 
-    /// Takes what the Redis listener says of its blocked clients, and returns those that are to go on.
+    /// Registers the new waits of the Redis listener's blocked clients, and returns the clients to wake.
     #[inline]
     pub(crate) fn exchange_blocked(&mut self, waits: &mut Vec<Wait>) -> Vec<(u64, Wake)> {
         self.blocking.exchange(waits)
