@@ -1,16 +1,17 @@
 //! Combines the small datagrams of several connections into batches for generic segmentation offload (GSO).
 //!
-//! What a datagram costs is mostly the kernel's way through its layers, once per send. GSO spares a connection that by sending
-//! its datagrams as one batch; a process with many connections to this core, each with a small reply to be sent, gains nothing
-//! from that. But the kernel does not care whose datagrams a batch holds: they must go to one address and have one size, which
-//! replies to the same kind of request mostly have. So small datagrams are deferred until every connection of the turn was asked,
-//! and leave together.
+//! Most of the cost of sending a datagram is the kernel's network stack, which runs once per send. With GSO, one send carries a batch of
+//! datagrams. A batch per connection does not help a client process that has many connections to this core, each with one small reply. But
+//! the datagrams of a batch need not belong to one connection. They only need the same destination and the same size, which replies to the
+//! same kind of request mostly have. Small datagrams are therefore deferred until every connection has been polled in this turn, and are
+//! then sent together. A full batch is sent at once, and handshake packets are never deferred.
 //!
-//! The order of one connection's datagrams is kept as long as they have one size; where sizes differ, one may pass another by a
+//! The datagrams of one connection keep their order as long as they have the same size. If their sizes differ, they may be reordered by a
 //! few places, as on any network.
 //!
-//! A batch reaches one socket of the receiver whole. Where the receiver's sockets share a port and it steers by connection id,
-//! datagrams for different cores must not share a batch: only those with the same first byte of the connection id do.
+//! A whole batch arrives at one socket of the receiver. If the receiver's cores share a port and steer by connection id, datagrams for
+//! different cores must not share a batch. Datagrams are therefore combined only if their destination connection ids have the same first
+//! byte.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};

@@ -1,19 +1,24 @@
-//! Sans-IO QUIC: datagrams and time in, datagrams and stream events out.
+//! A QUIC endpoint for one core that does no I/O of its own (sans-IO).
 //!
-//! [`Driver`] owns everything one core needs of QUIC: quinn-proto's endpoint, its connections, one timer heap, and the list of
-//! connections that have something to say or to send. It is the server side (mutual TLS, address validation under load, limits)
-//! and the client side (a connection to a chosen core of a peer) of the same socket.
+//! A core must decide itself when it receives and sends, and the same code must run over real sockets and in the simulator. The caller
+//! therefore passes in datagrams and the time, and takes out stream events and the datagrams to send.
 //!
-//! Invariants:
-//! - Every connection id this endpoint issues begins with its core ([`steer`]), followed by [`cid::RANDOM_BYTES`] unpredictable
-//!   bytes, so that a datagram finds its core whatever address it came from.
-//! - A [`ConnectionKey`] names one connection for ever: after that connection is gone, calls with its key do nothing.
-//! - Nothing is sent between turns: a caller feeds what has arrived, reads and writes streams, and then asks
-//!   [`Driver::poll_transmit`] once for all dirty connections, so that one turn costs a connection one GSO batch of datagrams.
-//! - All memory a peer can make this crate hold is bounded by [`Limits`], unless the caller has [widened](Driver::widen) its connection.
+//! [`Driver`] holds all QUIC state of one core: quinn-proto's endpoint, its connections, one timer heap, and the list of connections that
+//! have events to report or data to send. On the same socket, it acts as a server (with mutual TLS, address validation under load, and
+//! limits) and as a client (which connects to a chosen core of a peer).
 //!
-//! Not here: sockets, clocks, tasks, and any knowledge of what flows over the streams. Randomness comes from the seed in
-//! [`DriverConfig`] (TLS key shares come from the TLS provider).
+//! # Invariants
+//! - Every connection id that this endpoint issues begins with the number of its core ([`steer`]), followed by [`cid::RANDOM_BYTES`]
+//!   unpredictable bytes, so that a datagram reaches its core whatever address it came from.
+//! - A [`ConnectionKey`] is never reused. After its connection has ended, calls with that key do nothing.
+//! - Nothing is sent between turns of the core. The caller passes in what has arrived, reads and writes streams, and only then calls
+//!   [`Driver::poll_transmit`] for the output of all connections. A connection thus sends one batch of datagrams per turn, using generic
+//!   segmentation offload (GSO).
+//! - All memory that a peer can make this crate hold is bounded by [`Limits`], unless the caller has [raised](Driver::widen) the
+//!   flow-control windows of its connection.
+//!
+//! This crate has no sockets, clocks or tasks, and does not interpret stream data. Its randomness comes from the seed in [`DriverConfig`],
+//! except for TLS key shares, which come from the TLS provider.
 
 pub mod cid;
 mod config;

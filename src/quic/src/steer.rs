@@ -1,7 +1,11 @@
-//! Which core a datagram belongs to: the first byte of its destination connection id, modulo the number of cores.
+//! Finds the core that owns the connection of a datagram.
 //!
-//! The same rule is what the kernel's steering program applies to choose a socket, so in the steady state the answer is always
-//! "here"; it differs where steering is missing, or where one GSO batch carried datagrams of several connections.
+//! The cores of a node share one UDP port, but only one of them has a connection's state. That core is the first byte of the datagram's
+//! destination connection id, modulo the number of cores.
+//!
+//! The kernel's steering program chooses a socket by the same rule, so the result is normally the core that received the datagram. It can
+//! be another core if no steering program is installed, or if one batch of generic segmentation offload (GSO) carried datagrams of several
+//! connections.
 
 /// Position of the connection id's length in a packet with a long header (RFC 8999, section 5.1).
 const LONG_LEN_AT: usize = 5;

@@ -10,6 +10,12 @@
 //! - A [parcel](super::parcels) is a unit or reply that is too long for one message, and travels in *pieces*.
 //! - A [brief read](super::run) is a read that the leader may decline if it is slow or has a long reply. The gateway then sends it alone.
 //! - A *batch* is a procedure whose units, its *members*, each have their own slot and connection.
+//! - A *load* is a unit with which a native client writes a part of a collection.
+//! - A *guard* says that the versions of a block's watched keys were not read linearizably. With a *term*, a leader read them without
+//!   confirming its leadership, so they are valid only in that term. A *probe* only checks whether a blocking command would find its keys
+//!   absent.
+//! - A *shape* says how the results of a command's steps become its Redis reply.
+//! - A *full* procedure carries the sources of all its scripts. Others carry only the short ones, and rely on the leader to know the rest.
 //!
 //! The sender builds each [`Unit`] and collects them in a [`ProgramWriter`]. The leader reads them with [`Program`], [`Parsed`] and
 //! [`Item`], and answers each with a [`UnitResult`].

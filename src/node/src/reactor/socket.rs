@@ -4,7 +4,8 @@
 //! At its end, it sends what the driver has produced, in batches for generic segmentation offload (GSO).
 //!
 //! There are two exceptions. A datagram that belongs to a connection of another core is passed to that core over the mesh. A datagram for a
-//! tunnel address is relayed over a connection to a peer instead of being sent through the socket.
+//! *tunnel address*, which stands for a node that cannot be reached directly, is relayed through a third node over a peer connection
+//! instead of being sent through the socket.
 
 use std::time::Instant;
 

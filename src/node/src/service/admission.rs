@@ -3,8 +3,9 @@
 //! Every request of every front end passes here once, on the core that received it, so other cores need not check it again. The checks are,
 //! in this order:
 //!
-//! 1. Flow control. The request is deferred while its channel has too many unread replies, or too many *heavy*
-//!    requests, which are those whose replies may be long even if values are short.
+//! 1. Flow control. The request is deferred while its channel has too many unread replies. A *heavy* request is also deferred while its
+//!    channel has too many others in progress. Heavy requests are those whose replies can be long even if every value is short, such as
+//!    `MultiGet`, scans and statistics.
 //! 2. The handshake. `Hello` is answered here, and must be a client's first request.
 //! 3. Shutdown. A node that is stopping refuses new requests.
 //! 4. Authorization. Some operations and options are reserved for certain front ends, and the client's grants must allow the request.

@@ -1,19 +1,28 @@
 //! Wakes the Redis clients that block on keys, through whichever node they are connected to.
 //!
+//! A command such as `BLPOP` waits until a key has an element. The client may be connected to any core of any node, but the key is changed
+//! at its shard's leader. The client's core therefore registers the client there as a *waiter*. When the key changes, the leader sends a
+//! wake-up, and the client's core attempts the command again.
+//!
 //! ```text
 //! a pop finds nothing ─▶ its core tells the shard's leader ─▶ the key changes ─▶ the leader wakes the longest waiters ─▶ they pop again
 //! ```
 //!
 //! # Invariants
-//! - Nothing here decides who gets an element. A message that is lost, late or repeated costs time or an attempt, and no more.
-//! - A client is woken when a push is executed, before it is committed. Its pop follows the push in the log, and shares its fate.
-//! - A leader's waiters are soft state. Their cores repeat them every [`REPEAT`], and at once to a new leader. Each says for how long it
-//!   has waited, so their order needs no common clock and survives a failover.
-//! - A client whose wait cannot reach the right leader is woken by its own core: when its keys have got other slots, and when its node has
-//!   been cut off from their shard for [`CUT_OFF`]. Its attempt then finds the keys, or fails.
+//! - Nothing here decides who gets an element. A message that is lost, late or repeated only causes a delay or a needless attempt.
+//! - A client is woken when a push is executed, before it is committed. That is safe, because its pop follows the push in the log, and
+//!   cannot commit unless the push does.
+//! - A leader's waiters are soft state: they are neither logged nor replicated. Their cores register them again every [`REPEAT`], and at
+//!   once with a new leader. Each registration says how long the client has waited, so the order of waiters needs no common clock and
+//!   survives a failover.
+//! - A client whose wait cannot reach the right leader is woken by its own core. That happens when its keys map to different slots because
+//!   their database's placement has changed, and when its node has been cut off from their shard for [`CUT_OFF`]. Its attempt then finds
+//!   the keys, or fails.
 //!
 //! # Peer message
-//! [`Kind::Blocking`], from format 6 on, between the cores that the shard has on both nodes. Numbers are little-endian.
+//! [`Kind::Blocking`], from format 6 on, travels between the cores that are responsible for the shard on the two nodes. Numbers are
+//! little-endian. A *queue* names a wait queue at the leader, and its *condition* says what the client needs from the key, such as an
+//! element of a list.
 //! ```text
 //! message  u8 0 waits, 1 wake-ups; u16 shard; u64 node and u16 core of the waiters; then one after the other
 //! wait     u64 waiter, u64 microseconds waited, u16 number of queues (0: it waits no more), each after its u32 length

@@ -1,7 +1,8 @@
 //! Forwards requests to the node that can execute them, for clients that do not follow `Moved` redirections.
 //!
-//! A native client sends each request to its shard's leader. A Redis or HTTP client may send any request to any node, so that node acts as
-//! its proxy: it finds a node that can execute the request, sends it there, and relays the reply.
+//! A native client normally sends each request to its shard's leader, although it can ask to have one forwarded. A Redis or HTTP client may
+//! send any request to any node, so that node acts as its proxy: it finds a node that can execute the request, sends it there, and relays
+//! the reply.
 //!
 //! The forwarder keeps a *ticket* for each request, and attempts it on one node after another. An attempt on this node goes through the
 //! forwarder's own channel into the service. An attempt on another node is a peer call, and the calls of a turn leave in one write per peer

@@ -1,28 +1,36 @@
-//! Runs the Redis listeners' procedures at their shards' leaders, in place.
+//! Queues and runs *procedures*, which are Redis commands, `MULTI` blocks and Lua scripts, at the leader of their shard.
+//!
+//! A procedure decides what to write from what it reads, and each of its *units* (one command, block or script) must be atomic. It
+//! therefore runs directly on the leader's state, inside the shard's next log entry, which records its effects. The procedures that share
+//! an entry are a *round*.
+//!
+//! A script can also run for a long time on a core that has other work. Procedures therefore run in *slices* of bounded work. One whose
+//! unit outlasts a slice becomes *long*: it locks its slot, and continues in later turns and entries.
 //!
 //! ```text
-//! line ─▶ the next entry is due ─▶ a round of procedures runs in it ─▶ the other writes join ─▶ commit ─▶ replies
-//!                                   └─▶ nothing was written ─▶ ReadIndex ─▶ replies
+//! queue ─▶ the next entry is due ─▶ a round of procedures runs in it ─▶ the other writes join ─▶ commit ─▶ replies
+//!                                    └─▶ nothing was written ─▶ ReadIndex ─▶ replies
 //! ```
 //!
 //! # Invariants
 //! - One identity's procedures on a slot run in the order of their arrival. Among identities, the one with the least recent script time is
 //!   next.
-//! - A shard's other writes go into the entries of its rounds, or between them, so none starves.
+//! - A shard's other writes go into the entries of its rounds, or into entries between them, so procedures cannot starve them.
 //! - A core runs one [long](long_running) procedure at a time, and a slice of it in each turn.
-//! - No procedure is answered before all that it has seen is committed. One whose entry goes astray is answered `Busy`.
-//!   The exception is a [hint](Finished::is_hint), which no client gets to see.
+//! - No procedure is answered before all that it has seen is committed. If its entry is rolled back while it runs, as after a change of
+//!   leader, it is answered `Busy`. A [hint](Finished::is_hint) does not wait for the commit. It only tells a gateway where to attempt a
+//!   blocking command, and no client sees it.
 //! - A shard whose disk is full still runs procedures, and refuses the units that write.
 //!
 //! | module | mechanism |
 //! |---|---|
 //! | `lines`, `fairness` | the procedures that wait, and how they share the core |
 //! | `round` | the procedures of one entry |
-//! | `running`, `draft` | one procedure, and the shard as it sees it |
+//! | `running`, `draft` | one running procedure, and its view of the shard |
 //! | `catalog` | a request about the libraries of functions |
 //! | `long_running`, `memory_guard` | a procedure that spans entries, and the memory that it takes |
 //!
-//! Not here: what a procedure's commands do (`generation_redis::procedure`).
+//! The effects of a procedure's commands are defined in `generation_redis::procedure`.
 
 mod catalog;
 mod draft;

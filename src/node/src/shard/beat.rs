@@ -23,9 +23,10 @@
 //! - If [appends from other nodes](foreign) arrive between beats that carry several writes, an idle core waits up to one more period for
 //!   the next such append, and proposes in the same turn.
 //! - On a [busy](load) core the period is at least [`BUSY_PERIOD`].
-//! - A shard that has entries or rounds in flight starts the next one no sooner than a period after the newest. It starts none once the
-//!   oldest has been in flight for [`PIPELINE`] usual periods. Writes that wait then have not been proposed, so their outcome is not in
-//!   doubt if the leader is lost.
+//! - A shard that has entries or rounds in flight starts the next one no sooner than a period after the newest. It starts none while
+//!   [`PIPELINE`] are in flight, or once the oldest has been in flight for [`PIPELINE`] periods, measured without the adjustments for
+//!   sparse writes and for appends from other nodes. Writes that wait then have not been proposed, so their outcome is not in doubt if the
+//!   leader is lost.
 //! - After a commit, the next write beat [lingers](linger) for the clients that were just answered, because they usually send again. It
 //!   waits no longer than the least of half that commit's duration, one period, and [`MAX_LINGER`].
 

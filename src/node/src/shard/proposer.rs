@@ -13,8 +13,9 @@
 //! - **An entry is executed only on the state that it will follow in the log.** The leader has applied an entry of its own term, its log
 //!   ends with the last entry that it has executed, and openraft appends the proposal only in that term. If another entry still comes
 //!   between them, the state is rolled back, and the late entry is applied like any other. The effects of its procedures are then void.
-//! - An entry is proposed on its core's [beat](super::beat), behind at most [`PIPELINE`] others, and later writes are batched into the next
-//!   entry. If an entry could not take all waiting work, more entries follow without waiting for the beat, up to the limit of a window.
+//! - An entry is proposed on its core's [beat](super::beat), while fewer than [`PIPELINE`] others are in flight, and later writes are
+//!   batched into the next entry. If an entry could not take all waiting work, more entries follow without waiting for the beat, up to
+//!   `WINDOW_ENTRIES` in flight and a limit on their bytes.
 //! - A configuration change is proposed after the evictions that it needs, and nothing else is executed until it has been applied.
 //! - A write that the journal would reject is refused before any part of it is proposed.
 //! - A leader without a current lease confirms its leadership before it proposes.

@@ -15,8 +15,9 @@
 //! ```
 //!
 //! # Invariants
-//! - Writes are executed in the order of their arrival, except that those for a locked slot are parked until it is free. A write is refused
-//!   instead if parking it would delay other writes.
+//! - Writes are executed in the order of their arrival, except that those for a locked slot are parked until it is free. Such a write is
+//!   refused instead if the parked queue is full, or if its reply travels together with those of other writes, which would have to wait
+//!   too.
 //! - No write is executed after its client's deadline, or so shortly before it that the reply would be late (see [`deadlines`]).
 //! - An operation that [changes the configuration](Operation::is_control) forms a batch of its own, and is not executed here.
 //! - A batch holds about half a megabyte, or one longer write. The same limit applies to an entry, not counting the effects of procedures.

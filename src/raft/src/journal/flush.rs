@@ -2,8 +2,9 @@
 //!
 //! All shards of a core share one journal, so that one synced write covers all their log entries and votes (group commit). In each turn,
 //! the flusher *seals* the queued records into a *frame*, which fixes their bytes and their position in the current segment file, and
-//! starts to write it. Two frames may be in flight. Those who wait for a record are notified once its frame and all earlier frames are
-//! durable.
+//! starts to write it. Two frames may be in flight. While syncs queue at the disk, client writes do not start a second frame, and are
+//! batched instead. Those who wait for a record are notified once its frame and all earlier frames are durable. When the journal becomes
+//! idle, the flusher writes one empty frame, which proves to recovery that the frame before it was durable.
 //!
 //! The flusher also manages the segment files. It opens the next segment when the current one is full, reuses segments that are no longer
 //! needed, and starts the tasks that allocate, zero and remove files.

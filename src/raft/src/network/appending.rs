@@ -12,12 +12,14 @@
 //! - The first append is sent alone. Later ones do not wait for replies, up to [`WINDOW_APPENDS`] appends and the bytes of the follower's
 //!   [`AppendWindow`]. While the window is full on a path with a long round trip, the next append is read ahead, and may grow to
 //!   [`flight_bytes`](super::flight_bytes).
-//! - openraft is not asked for a second request until the first has been accepted. The acceptance ends openraft's backoff, but would not
-//!   end a delay that had already begun.
+//! - openraft is not asked for a second request until the first has been accepted. After a failure, openraft delays each request by a
+//!   backoff until an append succeeds. That success does not cancel a delay that has already begun, so asking earlier would delay the
+//!   second append.
 //! - An append that was sent behind another may overtake it, or be lost. If it is refused or lost, the stream ends without an error, and
 //!   openraft starts a new stream from the last accepted entry.
 //! - An append that fits in one packet is sent as a datagram while the follower answers quickly. If no reply arrives within
-//!   [`DATAGRAM_TIMEOUT`], it is sent again reliably. A follower that receives both treats the second like any repeated append.
+//!   [`DATAGRAM_TIMEOUT`], it is sent again reliably, unless it was sent behind another append, in which case the stream ends as above. A
+//!   follower that receives both copies treats the second like any repeated append.
 //! - Entries are [held](crate::pauses) only for a follower that is [spare](crate::followers::Followers::is_spare), answers quickly, and is
 //!   not needed urgently. Holding them causes no extra wake-up while the other followers answer in time.
 //! - An append fails when its connection is lost, or after [`STALL_TIMEOUT`](super::STALL_TIMEOUT) without progress, but never because of

@@ -12,9 +12,13 @@
 //!
 //! # Invariants
 //! - A task that has not been woken adds no cost to a turn.
+//! - A stage makes at most `POLLS_PER_STEP` polls. Tasks that are still ready then stay queued, and the turn continues.
+//! - A task can *defer* the wake-ups that it causes if no client waits for them. The woken task is then polled when something else wakes
+//!   it, or after `DEFERRAL` at the latest.
 //! - Each task has one timer, which is set to the earliest deadline of the [sleeps](super::Sleep) that its last poll left pending. A
 //!   timeout that is dropped therefore has nothing to cancel, and wakes no task.
-//! - Tasks use the [time of the turn](super::turn), and do not read a clock.
+//! - Tasks use the [time of the turn](super::turn) instead of reading a clock. One that measures a duration, such as that of a disk write,
+//!   reads the clock explicitly with `CoreInstant::precise`, which also advances the time of the turn.
 //! - A waker works only on its scheduler's thread. It may outlive its task, and then causes at most one needless poll.
 
 use std::cell::{Cell, RefCell};

@@ -5,9 +5,10 @@
 //! slice. So after each slice, the snapshot pauses for a multiple of the slice's duration. That duration includes any wait for the disk or
 //! for the receiving replica, so a slow disk or replica is relieved too.
 //!
-//! If the journal needs the snapshot to free space, the pauses shrink as the journal fills faster (see [`Pacing`]). There are no pauses
-//! when the journal is nearly full, because writes would be refused before the snapshot had made room. There are also none for a replica
-//! that is [falling further behind](crate::catch_up) the writers.
+//! A pause lasts at most `LONGEST_REST`. If the journal needs the snapshot to free space, the pauses shrink as the journal fills faster
+//! (see [`Pacing`]). They also shrink as the copies of entries that changed during the snapshot approach their memory limit. There are no
+//! pauses when the journal is nearly full, because writes would be refused before the snapshot had made room. There are also none for a
+//! replica that is [falling further behind](crate::catch_up) the writers.
 
 use std::cell::Cell;
 use std::time::Duration;

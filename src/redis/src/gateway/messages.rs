@@ -15,7 +15,7 @@
 //! | `sequencer` | putting keyspace events into the order of their shard's log |
 //! | `gate` | the conditions under which a command must wait before it starts |
 //! | `hold` | pausing writes during a planned change of master, for Sentinel clients |
-//! | `silence` | a core's promise to give notice before it publishes, so that subscribers can outlive the failure of its node |
+//! | `silence` | a core's promise to give notice before it publishes, so that the failure of its node need not count as lost messages |
 //! | `notices` | the broadcasts that start and end those pauses and promises |
 //!
 //! A replica reports that a key has changed, but not which command changed it. The core that ran the command therefore broadcasts a

@@ -1,10 +1,14 @@
-//! The gateway's part in moving a connection to another core: which ones may move, and what they take along.
+//! The gateway's part in moving a Redis connection to another core.
+//!
+//! All keys of an unsharded database are in one shard. A connection that uses such a database is cheapest to serve on that shard's core,
+//! where its requests need not cross to another core. This module lists the connections that are candidates for a move, exports a
+//! connection's settings and protocol version from one gateway, and imports them into another.
 //!
 //! # Invariant
-//! A connection moves only while nothing on its core refers to it: all its commands are answered and sent, no other has begun to arrive,
-//! and it has no block, watch, subscription or tracking.
+//! A connection moves only while nothing on its core refers to it. All its commands have been answered and the replies sent, no further
+//! command has begun to arrive, and it has no open `MULTI` block, watched key, subscription or client tracking.
 //!
-//! Not here: where it goes, and its socket, identity and permit. Those are the node's.
+//! The node's Redis front end chooses the target core, and moves the socket, the identity and the connection permit.
 
 use super::Gateway;
 use super::connection::Connection;

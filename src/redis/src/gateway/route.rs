@@ -6,12 +6,15 @@
 //! | command or block | route |
 //! |---|---|
 //! | one simple command | plain request |
-//! | a short read of collections, or steps on strings that fit in one frame | query or transaction |
+//! | a short read of collections, or operations on strings that fit in one frame | query or transaction |
 //! | anything else in one slot | procedure |
 //! | keys in several slots | [gather](super::gather), which runs key by key and combines the replies |
 //!
-//! Every route but a gather is atomic. The size of a command does not make it a gather, except in the clusters that `legacy` serves. A
-//! request whose reply turns out to be too long has changed nothing, and is [repeated](super::oversized) as a procedure.
+//! Every route but a gather is atomic. A gather is therefore chosen only for reads and unconditional writes, and only if the configuration
+//! allows `cross_slot`. Any other command or block with keys in several slots has no route, and `choose` returns `None`.
+//!
+//! The size of a command does not make it a gather, except in the clusters that `legacy` serves. A request whose reply turns out to be too
+//! long has changed nothing, and is [repeated](super::oversized) as a procedure.
 
 pub(super) mod legacy;
 

@@ -1,8 +1,11 @@
 //! Sends the requests that bypass a connection's limit on requests in flight.
 //!
 //! An ordinary request holds a permit until its reply arrives. That does not suit a request that the node holds until some event occurs,
-//! which would keep its permit indefinitely, or a request whose reply nobody reads. These take no permit. The node limits the exchanges to
-//! which they belong instead.
+//! such as the wait of a blocking Redis command, which would keep its permit for the whole wait. Nor does it suit a request whose reply
+//! nobody reads, such as a cancellation. These take no permit.
+//!
+//! Each of them belongs to an *exchange*, which is the sequence of requests and replies that carries one Redis command, block or pipeline.
+//! The node limits the number of exchanges instead.
 
 use bytes::BytesMut;
 use generation_proto::{Frame, Operation, Request, RequestOptions};

@@ -1,6 +1,12 @@
-//! What the front end keeps for each connection beside its gateway: its socket, its client in the service, and its permit.
+//! The Redis front end's table of connections, which also enforces the limit on their number.
 //!
-//! A connection keeps its permit on the core that has accepted it, also while another core serves it. So moves change no limit.
+//! The gateway does no I/O and decides no access, so it knows a connection only by its id. For each id, this table holds the socket, the
+//! client and channel in the request service, and the *permit*, which is the connection's unit of the listener's connection limit. That
+//! limit is divided among the cores. A permit counts against the client's address until the client has authenticated, and against its
+//! identity afterwards.
+//!
+//! A connection that moves to another core keeps the permit of the core that issued it, so a move changes no core's count. Only if it then
+//! authenticates as a different identity does it exchange that permit for one of its current core.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

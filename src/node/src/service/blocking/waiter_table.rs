@@ -1,13 +1,17 @@
-//! The clients that wait for keys of one shard, at its leader.
+//! Decides, at a shard's leader, which blocked clients to wake when a key changes.
 //!
-//! Those with the same key and condition share one *wait queue*, the longest waiter first. A queue's *supply* is the number of elements that its
-//! key has for them, and so many of its first waiters are entitled to one.
+//! Waking every client that waits for a key would cause many failed attempts, and would not serve them in the order in which they blocked.
+//! Waiters with the same key and condition therefore share one *wait queue*, with the longest waiter first. A queue's *supply* is the
+//! number of elements that its key has for them. That many waiters at the front of the queue are *entitled* to an element.
 //!
-//! - Up to [`IN_TURN`] of them are woken one after the other, each when the last has left or waits again. So the first gets the first element.
-//!   More are woken together, since a burst must not take a round trip for each.
-//! - A waiter is woken only by the first of its queues that has a supply, because that is where it will pop. In its other queues it keeps its
-//!   place meanwhile.
-//! - One that neither leaves nor waits again within [`GRACE`], as when its node has died, is passed over, and twice as many are woken.
+//! - If at most [`IN_TURN`] waiters are entitled, they are woken one at a time, each when the previous one has left the queue or waits
+//!   again. The first waiter thus gets the first element. If more are entitled, they are woken together, up to `TOGETHER` at once, so that
+//!   a burst does not take a round trip for each.
+//! - If the waiters take nothing from each other, as with readers of a stream outside a consumer group, all of them are woken at once.
+//! - A client that waits for several keys is woken only by the first of its queues that has a supply, because that is where it will pop. It
+//!   keeps its place in its other queues meanwhile.
+//! - A woken waiter that neither leaves nor waits again within [`GRACE`], for example because its node has died, is skipped. Each time that
+//!   happens in a row, the queue doubles the number of waiters that it wakes at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -6,7 +6,8 @@
 //!
 //! A lookup is handed back to the caller unanswered in two cases. One is that there is no room for its reply. The other is that its entry
 //! has expired by this node's clock but not by *shard time*, the time that the log has reached. Expiry goes through the log, so that all
-//! replicas agree on it.
+//! replicas agree on it. A leader leaves such entries out of a page of a scan. A follower in contact with its leader does not answer that
+//! page, because the leader may have extended their time to live.
 
 use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};

@@ -8,9 +8,13 @@
 //! - A session read waits until the replica has applied the log index that its client has already seen.
 //! - A stale read is served if the replica's state is younger than the requested age, even if no leader can be reached.
 //!
-//! A read can also have to wait after that. It is withheld while it would see changes that are not final, and postponed while its channel
-//! has no room for the reply. If it finds an entry that has expired by the clock but not yet in the log, the leader proposes the expiry,
-//! and the read is repeated after the commit.
+//! A read can also have to wait after that, for three reasons:
+//!
+//! - It would see an uncommitted change, or a slot that a long-running procedure has locked. A leader *withholds* it until that has ended.
+//!   A follower refuses it instead, because only the leader learns of the end promptly.
+//! - Its channel has no room for the reply, so it is *postponed*.
+//! - It finds an entry that has expired by the clock but not yet in the log. The leader proposes the expiry, and repeats the read after the
+//!   commit. A follower refuses the read, except that a stale read goes by this node's clock if no leader can be reached.
 //!
 //! The shard's `Group` holds the waiting reads and runs the rounds. The lookups themselves are in `lookups`.
 

@@ -1,6 +1,11 @@
 //! Keeps procedures, such as Lua scripts, from starving the other work of their core.
 //!
-//! A core runs only one long procedure at a time. While it also has other requests, it pauses after each large slice of procedure work.
+//! A request takes several turns of the core, and would wait for a slice of a script in each of them. Two mechanisms limit that:
+//!
+//! - `Pace` bounds the work on procedures in one turn. While the core also has other requests, the bound is lower, and a turn that reaches
+//!   it is followed by a pause in which no procedure runs. The pause lasts as long as the work did, up to `MAX_REST`.
+//! - `Permit` lets a core run only one *long* procedure at a time, which is one that outlasts a slice and continues in later turns. When
+//!   long procedures have followed each other for `BUSY_TIME`, the next waits for `GAP`, so that backups and splits can begin.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,8 @@
 //! Stops a long-running procedure that makes the core run out of memory.
 //!
 //! A procedure's Lua heap, replies and undo log have no common counter. It is therefore charged with all the free memory that the core's
-//! pool has lost while it ran.
+//! pool (its share of the node's free memory) has lost while it ran. It is stopped with an `OOM` error if, at two consecutive measurements,
+//! the pool is overdrawn and that charge exceeds `LEAST_BYTES`.
 
 use generation_env::types::memory::Room;
 

@@ -5,8 +5,9 @@
 //! and succeed, so giving the keys a common hash tag must not make it fail. It is divided instead, and is then not atomic, exactly as
 //! across slots. This applies only to *plain* steps: reads and unconditional writes.
 //!
-//! [`exceeds_unit`] predicts before sending that a command may be too large. [`Split`] handles a transaction that the shard has rejected as
-//! too large: it resends the steps in consecutive parts, and halves the size of a part whenever one is rejected again.
+//! [`exceeds_unit`] predicts before sending that a command may be too large, and the command then runs key by key, as a gather. [`Split`]
+//! handles a transaction that the shard has rejected as too large: it resends the steps in consecutive parts, and halves the size of a part
+//! whenever one is rejected again. Nothing is divided unless the configuration allows `cross_slot`.
 
 use generation_proto::format::Feature;
 use generation_proto::limits::MAX_TXN_STEPS;
