@@ -157,8 +157,6 @@ pub enum Feature {
     CacheClusters,
     /// The peer messages that fetch the whole eviction order in pages.
     PagedEvictionOrders,
-    /// The peer messages and log entries by which followers report all their uses of keys.
-    UseReports,
 }
 
 impl Feature {
@@ -218,7 +216,7 @@ impl Feature {
             | Self::NativeCommands
             | Self::RecordedMoves
             | Self::LinkReports => LEASES,
-            Self::CacheClusters | Self::PagedEvictionOrders | Self::UseReports => CACHES,
+            Self::CacheClusters | Self::PagedEvictionOrders => CACHES,
         }
     }
 }

@@ -323,6 +323,8 @@ pub struct Each {
     pub shape: Shape,
     /// As in [`Plan::IfAll`].
     pub condition: Option<Test<'static>>,
+    /// The condition of each step. With one, a get counts as a use of its key although it returns no value.
+    test: Test<'static>,
 }
 
 impl Each {
@@ -335,10 +337,15 @@ impl Each {
             action,
             shape,
             condition: None,
+            test: Test::Always,
         };
         let each = match command {
             Command::Mget => Ok(keys(Action::Get, Shape::Values)),
-            Command::Exists | Command::Touch => Ok(keys(Action::Get, Shape::Count)),
+            Command::Exists => Ok(keys(Action::Get, Shape::Count)),
+            Command::Touch => Ok(Self {
+                test: Test::Present,
+                ..keys(Action::Get, Shape::Count)
+            }),
             Command::Del | Command::Unlink => Ok(keys(Action::Delete, Shape::Count)),
             Command::Mset | Command::MsetNx if args.len().is_multiple_of(2) => Err(Error::arity(command.spec().name)),
             Command::Mset => Ok(Self::puts(1, args.len() / 2, Expiry::Never, None)),
@@ -378,6 +385,7 @@ impl Each {
             action: Action::Put { value, expiry, pin },
             shape: Shape::Ok,
             condition,
+            test: Test::Always,
         }
     }
 
@@ -404,7 +412,7 @@ impl Each {
                 Step::new(key, Action::Put { value, expiry, pin })
             }
             _ if self.shape == Shape::Values => Step::get(args.at(self.first + index)),
-            action => Step::new(args.at(self.first + index), action),
+            action => Step::new(args.at(self.first + index), action).when(self.test),
         }
     }
 

@@ -107,6 +107,11 @@ pub trait Draft {
         Err(NEEDS_UPGRADE.to_owned())
     }
 
+    /// [`Draft::with_keys`] for one key that `run` only describes, which does not count as a use.
+    fn inspect_key(&mut self, database: u8, key: &[u8], run: &mut dyn FnMut(&mut dyn Keyspace)) -> Result<(), String> {
+        self.with_keys(&[(database, key, Access::Read)], run)
+    }
+
     /// Visits keys as the current unit sees them, each with the code of its kind or 0. Returns the next cursor, 0 at the end, and how many entries it has looked at.
     fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String>;
 

@@ -123,6 +123,8 @@ pub(crate) struct Arena {
     /// which may take its time. What is not the beginning of a page has a record that means nothing.
     pages: Region,
     extents: Vec<Extent>,
+    /// The earliest expiry time that was noted since it was last taken; [`NEVER`] if none was.
+    earliest_noted: u32,
     /// Units touched, over all chunks.
     touched: u64,
     /// Numbers of chunks given back.
@@ -158,6 +160,7 @@ impl Arena {
                 (MOST_CHUNKS * UNITS_PER_CHUNK * size_of::<Page>()).div_ceil(CHUNK_BYTES),
             ),
             extents: Vec::new(),
+            earliest_noted: NEVER,
             touched: 0,
             vacant: BTreeSet::new(),
             free: Default::default(),
@@ -353,6 +356,17 @@ impl Arena {
         let page = self.page_of(cell);
         let page = self.page_mut(page);
         page.earliest = page.earliest.min(earliest);
+        self.earliest_noted = self.earliest_noted.min(earliest);
+    }
+
+    /// The earliest expiry time that was noted since [`Arena::take_earliest_noted`].
+    #[inline]
+    pub(crate) const fn earliest_noted(&self) -> u32 {
+        self.earliest_noted
+    }
+
+    pub(crate) const fn take_earliest_noted(&mut self) -> u32 {
+        std::mem::replace(&mut self.earliest_noted, NEVER)
     }
 
     /// Sets the bound of the expiry times in a page, after all of it has been looked at.

@@ -24,6 +24,7 @@ mod classes;
 mod command;
 mod config;
 mod cpu;
+mod curve;
 mod digest;
 mod entries;
 mod entry;
@@ -36,6 +37,8 @@ mod memory;
 mod moves;
 mod progress;
 mod repack;
+mod s3_fifo;
+mod samples;
 mod segment;
 mod sequence;
 mod shard;
@@ -65,6 +68,7 @@ pub use command::{Command, Condition, Outcome, Victim};
 pub use config::{
     DATABASES, MAX_KEY_BYTES, MAX_STRING_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost,
 };
+pub use curve::{CURVE_SIZES, MissCurve};
 pub use databases::Rule;
 pub use generation_mutants::{mutants, planted};
 pub use generation_proto::format;
@@ -74,12 +78,12 @@ pub use progress::Progress;
 pub use repack::{IsSparse, Repack};
 pub use shard::{
     Admission, ByDatabase, Change, ChangeKind, Claim, Claimant, Cursor, EntryRef, Held, LongImage, LongImageError,
-    LongLoader, Mark, Met, Misfit, Need, Obstacle, Opened, Prior, Restore, RestoreError, Shard, Surveyed, Tell, Unit,
-    UnitLimit, Weight, Weights,
+    LongLoader, Mark, Met, Misfit, Need, Obstacle, Opened, Prior, Purpose, Restore, RestoreError, Shard, Surveyed,
+    Tell, Unit, UnitLimit, Weight, Weights,
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};
-pub use store::{DroppedEntries, SweepBudget};
+pub use store::{DroppedEntries, OrderPage, SweepBudget};
 pub use version::Version;
 
 #[cfg(test)]

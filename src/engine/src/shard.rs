@@ -27,6 +27,8 @@ mod survey;
 mod txn;
 mod undo;
 mod unit;
+mod uses;
+mod victims;
 mod weights;
 
 use self::ahead::Ahead;
@@ -35,6 +37,7 @@ use self::collections::{FREED_PER_ENTRY, Readers};
 use self::long_units::{Hold, Long};
 use self::rules::{Delta, Rules};
 use self::undo::{Old, Stamp};
+use self::uses::Executors;
 use crate::arena::{NIL, Ref};
 use crate::catalog::Catalog;
 use crate::collection::Size;
@@ -49,10 +52,12 @@ use crate::memory::PlainChunk;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::repack::Repack;
+use crate::s3_fifo::PROMOTE_AT;
+use crate::samples::AccessSamples;
 use crate::snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 use crate::split::Ownership;
 use crate::stats::{DatabaseStats, ShardStats};
-use crate::store::{BATCH, DroppedEntries, Lifetime, PROMOTE_AT, Store, SweepBudget};
+use crate::store::{BATCH, DroppedEntries, Lifetime, Store, SweepBudget};
 use crate::version::Version;
 
 pub(crate) use ahead::Before;
@@ -66,6 +71,7 @@ pub use restore::{Restore, RestoreError};
 pub use survey::Surveyed;
 pub(crate) use undo::Undo;
 pub use unit::{Admission, Claim, Claimant, Mark, Met, Misfit, Unit, UnitLimit};
+pub use uses::Purpose;
 pub use weights::{Weight, Weights};
 
 /// Keys of a batch whose buckets are asked for together.
@@ -162,6 +168,7 @@ pub struct Shard {
     /// Hits, misses and evictions are counted by database.
     counters: ShardStats,
     by_database: [DatabaseStats; DATABASES as usize],
+    samples: AccessSamples,
     rules: Rules,
     catalog: Catalog,
     moves: moves::HashedMoves,
@@ -217,6 +224,7 @@ impl Shard {
             digests: Digests::default(),
             counters: ShardStats::default(),
             by_database: Default::default(),
+            samples: AccessSamples::default(),
             rules: Rules::default(),
             catalog: Catalog::default(),
             moves: moves::HashedMoves::default(),
@@ -261,6 +269,7 @@ impl Shard {
         } else {
             self.time_ms.max(time_ms)
         };
+        self.store.curve.advance(self.time_ms);
         self.tolerated.bytes = self.tolerated.bytes.min(self.store.used_bytes());
         self.tolerated.records = self.tolerated.records.min(self.store.len());
         if !self.store.scrap().is_empty() {
@@ -417,36 +426,11 @@ impl Shard {
     /// Looks a key up, and counts it as used. `None` if it is absent or expired by shard time. The caller compares
     /// [`EntryRef::expires_at_ms`] with its own clock, which may be ahead of shard time.
     pub fn get(&mut self, key: &[u8]) -> Option<EntryRef<'_>> {
-        let found = self.find_live(self.hash(key), key);
-        self.count_lookup(found)
-    }
-
-    /// Counts entries as used that another replica has served, by the hashes of their keys. What is not here is passed over.
-    pub fn note_uses(&mut self, hashes: &[u64]) {
-        // Most reads are of few keys, and only the last uses of each count: S3-FIFO counts three, and LRU one.
-        let mut later = [(0, 0_u8); 256];
-        let counts = |hash: &&u64| {
-            let (known, uses) = &mut later[usize::from(**hash as u8)];
-            *uses = if *known == **hash { uses.saturating_add(1) } else { 1 };
-            *known = **hash;
-            *uses <= 3
-        };
-        let counted: Vec<&u64> = hashes.iter().rev().filter(counts).collect();
-        let likely = self.store.likely_database();
-        for &&hash in &counted {
-            self.store.prefetch_home(likely, hash);
-        }
-        for &hash in counted.into_iter().rev() {
-            if let Some(entry) = self.store.find_hash(hash) {
-                self.store.touch(entry);
-            }
-        }
-    }
-
-    /// At most `most` hashes, of the entries that would be evicted last, hottest last. [`Shard::note_uses`] with them gives another
-    /// replica about the same order.
-    pub fn recent_uses(&self, most: usize) -> Vec<u64> {
-        self.store.recent_uses(most)
+        let hash = self.hash(key);
+        let found = self.find_live(hash, key);
+        self.count_lookup(self.store.database, found.is_some());
+        self.count_read(hash, found, Executors::One);
+        found.map(|entry| EntryRef::new(&self.store.view(entry)))
     }
 
     /// Takes all entries out of a shard that is dropped, or that a snapshot is about to replace. Index, time and state hash stay, so
@@ -463,12 +447,17 @@ impl Shard {
     }
 
     /// [`Shard::get`] for many keys at once; `each` is called with the position of the key and its entry, in order of `keys`.
+    /// It may return the lookup's [`Purpose`].
     /// While the shard is ahead of its log, a key without a [`Shard::lookup_obstacle`] gets its committed entry.
     ///
     /// Buckets are asked for first, then entries, then the neighbours that a hit will write to, each before those of the keys in
     /// front have been used, so that the cache misses of a batch overlap: from some four keys on this is up to several times
     /// faster than one by one.
-    pub fn get_batch<K: AsRef<[u8]>>(&mut self, keys: &[K], mut each: impl FnMut(usize, Option<EntryRef<'_>>)) {
+    pub fn get_batch<K: AsRef<[u8]>, P: Into<Purpose>>(
+        &mut self,
+        keys: &[K],
+        mut each: impl FnMut(usize, Option<EntryRef<'_>>) -> P,
+    ) {
         for (number, keys) in keys.chunks(HASHED).enumerate() {
             let mut hashes = [0; HASHED];
             let hashes = &mut hashes[..keys.len()];
@@ -484,11 +473,11 @@ impl Shard {
     ///
     /// # Panics
     /// If there are not as many hashes as keys.
-    pub fn get_batch_hashed<K: AsRef<[u8]>>(
+    pub fn get_batch_hashed<K: AsRef<[u8]>, P: Into<Purpose>>(
         &mut self,
         keys: &[K],
         hashes: &[u64],
-        mut each: impl FnMut(usize, Option<EntryRef<'_>>),
+        mut each: impl FnMut(usize, Option<EntryRef<'_>>) -> P,
     ) {
         assert_eq!(keys.len(), hashes.len(), "a hash for each key");
         // Group by group: while one is looked up, of the next the neighbours come, and of the one after that the entries.
@@ -510,12 +499,17 @@ impl Shard {
                 let position = number * GROUP + place;
                 if self.ahead.is_recording() && self.may_have_changed(hash, found) {
                     let (database, key) = (self.store.database, key.as_ref());
-                    if self.get_committed(Name { database, hash, key }, found, |entry| each(position, entry)) {
+                    if self.get_committed(Name { database, hash, key }, found, |entry| {
+                        each(position, entry).into()
+                    }) {
                         continue;
                     }
                 }
                 let live = found.filter(|&entry| !self.has_expired(entry));
-                each(position, self.count_lookup(live));
+                self.count_lookup(self.store.database, live.is_some());
+                if each(position, live.map(|entry| EntryRef::new(&self.store.view(entry)))).into() == Purpose::Use {
+                    self.count_read(hash, live, Executors::One);
+                }
             }
         }
     }
@@ -551,7 +545,8 @@ impl Shard {
     /// Offers entries whose removal makes room for writes that are not applied yet, as `incoming_bytes` by [`Shard::cost`] and as
     /// `incoming_records`. Count everything that has been proposed to the log and not applied; entries offered before and still
     /// there are counted as gone and not offered again. Appends to `victims`, as many as what is to come needs (a long value may need
-    /// more than a log entry holds) or [`Shard::MAX_VICTIMS_PER_CALL`]; nothing when all fits or nothing may be evicted.
+    /// more than a log entry holds) or [`Shard::MAX_VICTIMS_PER_CALL`]; nothing when all fits or nothing may be evicted. Entries that
+    /// have expired come first, and [`Shard::removal_of`] gives the command for each.
     pub fn propose_victims(&mut self, incoming_bytes: u64, incoming_records: u64, victims: &mut Vec<Victim>) {
         self.propose_victims_within((incoming_bytes, incoming_records), usize::MAX, victims);
     }
@@ -570,10 +565,11 @@ impl Shard {
                     return;
                 }
             }
-            let Some((hash, version)) = self.store.give_up() else {
+            let lacks_bytes = self.store.kept().0.saturating_add(incoming_bytes) > self.config.budget_bytes;
+            let Some(victim) = self.next_victim(lacks_bytes) else {
                 return;
             };
-            victims.push(Victim { hash, version });
+            victims.push(victim);
         }
     }
 
@@ -581,7 +577,7 @@ impl Shard {
     /// [`Shard::propose_victims`] does; returns what they may add, counted likewise.
     ///
     /// What they add at most is cheap to add up. Only when that would not fit is each key looked up, so that overwriting what is there evicts
-    /// nothing. Each command comes with its database.
+    /// nothing, and neither does a write whose condition fails. Each command comes with its database.
     #[expect(clippy::needless_pass_by_value, reason = "an iterator is made to be used up")]
     pub fn make_room<'a, 'c: 'a>(
         &mut self,
@@ -609,8 +605,9 @@ impl Shard {
         if !self.over_budget(all.0, all.1) || active(Mutant::BudgetIgnored) {
             return most;
         }
+        let repeated = self.repeated_keys(commands);
         let needs = |shard: &mut Self| {
-            let each = |(database, command)| shard.in_database(database, |shard| shard.needs(command));
+            let each = |(database, command)| shard.in_database(database, |shard| shard.needs_among(command, &repeated));
             commands.clone().map(each).fold((0, 0), add)
         };
         let mut needed = needs(self);
@@ -631,7 +628,7 @@ impl Shard {
                 // They were the oldest until now. Else they would go one after the other, each for the last.
                 let hash = |(database, command)| self.in_database(database, |shard| shard.command_hash(command));
                 let hashes: Vec<u64> = commands.clone().map(hash).collect();
-                (0..PROMOTE_AT).for_each(|_| self.note_uses(&hashes));
+                (0..PROMOTE_AT).for_each(|_| self.touch_all(&hashes));
             }
         }
         needed
@@ -1024,7 +1021,13 @@ impl Shard {
         let found = self.find_for_write(hash, key);
         match (found, self.holds(condition, found)) {
             (_, Err(current)) => Outcome::ConditionFailed { current },
-            (None, Ok(())) => Outcome::NotFound,
+            (None, Ok(())) => {
+                // A larger cache may still have had it.
+                if self.store.curve.is_sampled(hash) {
+                    self.store.curve.delete(hash, 0);
+                }
+                Outcome::NotFound
+            }
             (Some(entry), Ok(())) => {
                 self.remove_entry(hash, entry);
                 Outcome::Applied { version }
@@ -1298,19 +1301,6 @@ impl Shard {
             Ok(())
         } else {
             Err(current)
-        }
-    }
-
-    #[inline]
-    fn count_lookup(&mut self, found: Option<Ref>) -> Option<EntryRef<'_>> {
-        let counters = &mut self.by_database[usize::from(self.store.database % DATABASES)];
-        if let Some(entry) = found {
-            counters.hits += 1;
-            self.store.touch(entry);
-            Some(EntryRef::new(&self.store.view(entry)))
-        } else {
-            counters.misses += 1;
-            None
         }
     }
 }

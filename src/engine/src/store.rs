@@ -5,7 +5,7 @@
 //! and the lists are its two queues. Everything else (index, arena, migration, sweep, snapshots) is shared.
 //!
 //! What was offered for removal stays in its list, at the old end. Pinned entries are in a third list, from which no victim is chosen.
-//! A database with settings has a list of its [own].
+//! A database with settings has lists of its [own].
 //!
 //! Keys are hashed, found and inserted in the selected database ([`Store::database`]). A reference means the same in all of them.
 //!
@@ -13,31 +13,41 @@
 //! its flags name; the offered entries of a list are its oldest; without a snapshot under way all entries have the
 //! store's parity.
 
+mod ages;
 mod coldest;
 mod collections;
 mod dropped;
+mod expired;
 mod flushed;
+mod order;
 mod own;
 mod packing;
 mod recency;
 mod removals;
 mod sweep;
+mod victims;
 
 pub(crate) use coldest::Coldest;
 
+use self::ages::Ages;
 pub(crate) use self::collections::FIELDS_PER_STEP;
 pub use self::dropped::DroppedEntries;
+use self::expired::ExpiredSearch;
 use self::flushed::Flushed;
+pub use self::order::OrderPage;
+use self::order::Walks;
 use self::own::OwnLists;
 use self::removals::Removals;
 use self::sweep::Sweep;
 pub use self::sweep::SweepBudget;
+pub(crate) use self::victims::Shortage;
 use crate::arena::{Cells, NIL, Ref};
 use crate::census::Census;
 use crate::collection::Elements;
 use crate::collection::pages::Text;
 use crate::config::{DATABASES, Policy};
 use crate::cpu;
+use crate::curve::{Curve, Stored};
 use crate::entries::{Entries, View};
 use crate::entry::{self, EXPIRES, Form, Header, MAIN, OFFERED, PARITY, PINNED};
 use crate::ghost::Ghost;
@@ -46,6 +56,7 @@ use crate::index::{Entries as _, Group, Index};
 use crate::list::List;
 use crate::memo::HashMemo;
 use crate::memory::PlainChunk;
+use crate::s3_fifo::MAX_USES;
 use crate::snapshot::{Part, SLICE_BYTES, Shared, Snapshot, SnapshotBusy, SnapshotEntry};
 use crate::version::Version;
 
@@ -55,18 +66,16 @@ const FIRST: usize = 0;
 const SECOND: usize = 1;
 /// The pinned entries.
 const PINS: usize = 2;
-/// The list of database 0, if it has one; the others follow. Their entries are counted with the pinned ones.
+/// The two lists of database 0, if it has its own; the others follow. Their entries are counted with the pinned ones.
 const OWN: usize = 3;
-const LISTS: usize = OWN + DATABASES as usize;
+const LISTS: usize = OWN + 2 * DATABASES as usize;
 /// Where entries are counted that were offered for removal, whichever list they are in.
 const GIVEN_UP: usize = 3;
 
-/// S3-FIFO: the small queue's share of the bytes, as a divisor.
-const SMALL_SHARE: u64 = 10;
-/// S3-FIFO: uses that take an entry from the small queue to the main one.
-pub(crate) const PROMOTE_AT: u8 = 2;
-/// S3-FIFO: how many entries may be passed over in search of a victim before one is taken regardless: the bound of the work.
-const MAX_PASSED_OVER: u32 = 64;
+/// The first of a database's two lists.
+const fn own_queues(database: u8) -> usize {
+    OWN + 2 * database as usize
+}
 
 /// S3-FIFO: while the bytes held differ from what they were when a victim was last chosen by more than this share (as a divisor),
 /// the store is filling up.
@@ -145,6 +154,14 @@ pub(crate) struct Store {
     readmits: bool,
     /// S3-FIFO: bytes in its queues when a victim was last chosen.
     full_bytes: u64,
+    /// S3-FIFO: the fraction of a use that rounding has left over.
+    rounding: u8,
+    ages: Ages,
+    walks: Walks,
+    /// Whether ages or walks have to follow the entries that leave their places.
+    is_tracking: bool,
+    expired: ExpiredSearch,
+    pub(crate) curve: Curve,
     memo: HashMemo,
     /// One for each list that victims are chosen from.
     scouts: [Scout; 2],
@@ -178,6 +195,12 @@ impl Store {
             ghost: Ghost::default(),
             readmits: false,
             full_bytes: 0,
+            rounding: 0,
+            ages: Ages::default(),
+            walks: Walks::default(),
+            is_tracking: false,
+            expired: ExpiredSearch::default(),
+            curve: Curve::default(),
             memo: HashMemo::new(),
             scouts: [Scout::HOME; 2],
             age: Age::default(),
@@ -191,10 +214,18 @@ impl Store {
     /// Changes the policy. All entries that are not pinned move to the first list, those of S3-FIFO's small queue at its old end.
     pub(crate) fn set_policy(&mut self, policy: Policy) {
         self.forget_offers();
-        let [small, mut all, ..] = self.lists;
-        all.append_older(&mut self.entries, small);
-        (self.lists[FIRST], self.lists[SECOND]) = (all, List::EMPTY);
-        (self.kept[FIRST], self.kept[SECOND]) = (all.oldest, NIL);
+        self.walks.clear();
+        self.ages = Ages::default();
+        self.update_tracking();
+        for first in std::iter::once(FIRST).chain((0..DATABASES).map(own_queues)) {
+            let (small, mut all) = (self.lists[first], self.lists[first + 1]);
+            all.append_older(&mut self.entries, small);
+            (self.lists[first], self.lists[first + 1]) = (all, List::EMPTY);
+            (self.kept[first], self.kept[first + 1]) = (all.oldest, NIL);
+        }
+        for [small, main] in self.own.bytes.as_chunks_mut().0 {
+            *small += std::mem::take(main);
+        }
         for counts in [&mut self.bytes, &mut self.records] {
             counts[FIRST] += std::mem::take(&mut counts[SECOND]);
         }
@@ -488,20 +519,13 @@ impl Store {
         version: Version,
         lifetime: Lifetime,
     ) -> Ref {
-        let s3_fifo = self.policy == Policy::S3Fifo;
-        let remembered = s3_fifo && self.ghost.take(hash);
-        // Of what is remembered every second has to prove itself in the small queue again. If all went to the main queue, a loop that
-        // is longer than the cache would push itself out of it.
-        self.readmits ^= remembered;
-        let main = remembered && self.readmits || s3_fifo && self.filling_main();
-        let (list, flags) = match self.policy {
-            _ if lifetime.is_pinned => (PINS, PINNED),
-            Policy::Lru => (FIRST, self.age.generation << entry::STAMP_SHIFT),
-            Policy::S3Fifo if main => (SECOND, MAIN),
-            // To have been remembered counts as a use.
-            Policy::S3Fifo => (FIRST, u8::from(remembered) << entry::USES_SHIFT),
-            Policy::NoEvict => (FIRST, 0),
+        let flags = match self.policy {
+            Policy::Lru => self.age.generation << entry::STAMP_SHIFT,
+            Policy::S3Fifo => self.admit(hash),
+            Policy::NoEvict => 0,
         };
+        // A pinned entry keeps its queue and its uses for when its pin ends.
+        let flags = flags | if lifetime.is_pinned { PINNED } else { 0 };
         let entry = self.entries.create(
             (self.database, key),
             value,
@@ -513,36 +537,71 @@ impl Store {
         self.census.add(self.database, self.entries.header(entry).flags(), cost);
         self.has_held[usize::from(self.database)] = true;
         self.index.insert(self.database, hash, entry, &self.entries);
-        if let Some(own) = self.own_list(entry).filter(|_| list != PINS) {
-            self.entries.header_mut(entry).set_stamp(self.age.generation);
-            self.push_newest(own, entry);
-            self.count_in(entry);
-            self.count_use();
-            return entry;
-        }
-        self.push_newest(list, entry);
-        self.bytes[list] += cost;
-        self.records[list] += 1;
-        if self.policy == Policy::Lru {
-            self.count_use();
+        self.replay_write(hash, entry);
+        if self.own.any != 0 || lifetime.is_pinned {
+            self.enlist_new(entry);
+        } else {
+            let list = usize::from(self.policy == Policy::S3Fifo && flags & MAIN != 0);
+            self.push_newest(list, entry);
+            self.bytes[list] += cost;
+            self.records[list] += 1;
+            if self.policy == Policy::Lru {
+                self.count_use();
+            }
         }
         self.look_ahead();
         entry
+    }
+
+    /// S3-FIFO: the flags of a new entry, which name its queue and count its uses.
+    #[inline]
+    fn admit(&mut self, hash: u64) -> u8 {
+        let remembered = self.ghost.take(hash);
+        // Of what is remembered every second has to prove itself in the small queue again. If all went to the main queue, a loop that
+        // is longer than the cache would push itself out of it.
+        self.readmits ^= remembered;
+        if remembered && self.readmits || self.filling_main() {
+            MAIN
+        } else {
+            // To have been remembered counts as a use.
+            u8::from(remembered) << entry::USES_SHIFT
+        }
     }
 
     /// S3-FIFO: whether a new entry belongs into the main queue because the store is filling up and the small queue has its share.
     /// The paper leaves open what the main queue holds before anything was asked for twice; filled with what comes first, it keeps
     /// a part of a loop that is longer than the cache and its memory, where an endless small queue would keep nothing.
     fn filling_main(&self) -> bool {
-        let kept = self.listed_bytes();
-        kept.abs_diff(self.full_bytes) > self.full_bytes / FILLING_SHARE && self.has_small_share(kept)
+        let is_own = || self.own.any >> self.database & 1 == 1;
+        self.listed_bytes().abs_diff(self.full_bytes) > self.full_bytes / FILLING_SHARE
+            && self.has_small_share(if is_own() { own_queues(self.database) } else { FIRST })
     }
 
-    /// S3-FIFO: whether the small queue has its share of the `kept` bytes, of which the databases' own lists are no part.
+    /// Tells the curve of a write, if it follows that key.
     #[inline]
-    fn has_small_share(&self, kept: u64) -> bool {
-        let apart = if self.own.any == 0 { 0 } else { self.bytes[PINS] };
-        self.bytes[FIRST] * SMALL_SHARE >= kept - apart
+    fn replay_write(&mut self, hash: u64, entry: Ref) {
+        if self.curve.is_sampled(hash)
+            && let Some(stored) = self.stored_for_curve(entry)
+        {
+            self.curve.write(hash, stored);
+        }
+    }
+
+    /// Tells the curve of a read of a key that it follows. The read `is_counted` if this replica has served it.
+    pub(crate) fn replay_hit(&mut self, hash: u64, entry: Ref, is_counted: bool) {
+        if let Some(stored) = self.stored_for_curve(entry) {
+            self.curve.hit(hash, stored, is_counted);
+        }
+    }
+
+    /// `None` for an entry that is never evicted, and so is there at any size.
+    #[cold]
+    fn stored_for_curve(&self, entry: Ref) -> Option<Stored> {
+        (!self.is_pinned(entry) && self.may_evict(entry)).then(|| Stored {
+            database: self.entries.database(entry),
+            cost: self.entries.cost(entry),
+            expires_at_ms: self.entries.expires_at_ms(entry),
+        })
     }
 
     /// Makes room for a snapshot of so many entries of the selected database.
@@ -576,7 +635,7 @@ impl Store {
         self.add_to_census(entry);
         self.has_held[usize::from(from.database)] = true;
         let own = self.own_list(entry);
-        match if own.is_some() { Policy::Lru } else { self.policy } {
+        match self.policy_of(own.is_some()) {
             Policy::S3Fifo => self.entries.header_mut(entry).set(MAIN, level >= LEVELS as u8 / 2),
             // As old as it was: what is used from now on is told from it.
             Policy::Lru => self.entries.header_mut(entry).set_stamp((level + 1) % LEVELS as u8),
@@ -586,7 +645,7 @@ impl Store {
         let list = if from.is_pinned || own == Some(PINS) {
             &mut self.lists[PINS]
         } else {
-            &mut levels[own.map_or(0, |list| 1 + list - OWN)][usize::from(level)]
+            &mut levels[own.map_or(0, |_| 1 + usize::from(from.database))][usize::from(level)]
         };
         list.push_newest(&mut self.entries, entry);
         self.count_in(entry);
@@ -594,15 +653,12 @@ impl Store {
     }
 
     /// Links what was restored: the higher the level, the newer.
-    pub(crate) fn finish_restore(&mut self, [shared, own @ ..]: &Levels) {
-        for (list, levels) in self.lists[OWN..].iter_mut().zip(own) {
-            for older in levels.iter().rev() {
-                list.append_older(&mut self.entries, *older);
+    pub(crate) fn finish_restore(&mut self, levels: &Levels) {
+        for (first, levels) in std::iter::once(FIRST).chain((0..DATABASES).map(own_queues)).zip(levels) {
+            for (level, &older) in levels.iter().enumerate().rev() {
+                let is_main = self.policy == Policy::S3Fifo && level >= LEVELS / 2;
+                self.lists[first + usize::from(is_main)].append_older(&mut self.entries, older);
             }
-        }
-        for (level, &older) in shared.iter().enumerate().rev() {
-            let main = self.policy == Policy::S3Fifo && level >= LEVELS / 2;
-            self.lists[if main { SECOND } else { FIRST }].append_older(&mut self.entries, older);
         }
         self.kept = self.lists.map(|list| list.oldest);
     }
@@ -630,6 +686,11 @@ impl Store {
         if cost != old_cost {
             let account = self.account_of(entry);
             self.bytes[account] = self.bytes[account] - old_cost + cost;
+            if account == PINS
+                && let Some(own) = self.list_of(entry).checked_sub(OWN)
+            {
+                self.own.bytes[own] = self.own.bytes[own] - old_cost + cost;
+            }
             if !has_lifetime {
                 let usage = &mut self.census.usage[usize::from(self.entries.database(entry))];
                 usage.bytes = usage.bytes - old_cost + cost;
@@ -649,7 +710,11 @@ impl Store {
             self.set_pinned(entry, is_pinned);
             self.add_to_census(entry);
         }
-        self.keep(entry);
+        // What takes the place of a pinned entry, such as a loader's placeholder, is new to the policy and has not been used yet.
+        if flags & PINNED == 0 || is_pinned {
+            self.keep(entry);
+        }
+        self.replay_write(hash, entry);
         entry
     }
 
@@ -680,6 +745,7 @@ impl Store {
         self.set_pinned(entry, lifetime.is_pinned);
         self.add_to_census(entry);
         self.keep(entry);
+        self.replay_write(hash, entry);
         entry
     }
 
@@ -707,6 +773,9 @@ impl Store {
         let database = self.entries.database(entry);
         let removed = self.index.remove(database, hash, |found| found == entry, &self.entries);
         assert!(removed.is_some(), "invariant: an entry that is removed is in the index");
+        if self.curve.is_sampled(hash) {
+            self.curve.delete(hash, self.entries.expires_at_ms(entry));
+        }
         self.discard(entry);
     }
 
@@ -743,10 +812,8 @@ impl Store {
     /// Counts an entry as used.
     #[inline]
     pub(crate) fn touch(&mut self, entry: Ref) {
-        if let Some(list) = self.own_list(entry) {
-            return self.touch_own(entry, list);
-        }
         match self.policy {
+            Policy::Lru | Policy::NoEvict if self.is_tracking => self.touch_tracked(entry),
             Policy::Lru => {
                 if self.lists[FIRST].newest == entry {
                     return;
@@ -771,42 +838,13 @@ impl Store {
             }
             Policy::S3Fifo => {
                 let header = self.entries.header(entry);
-                if header.uses() < 3 {
+                if header.uses() < MAX_USES {
                     let header = self.entries.header_mut(entry);
                     header.set_uses(header.uses() + 1);
                 }
             }
             Policy::NoEvict => {}
         }
-    }
-
-    /// Offers the entry for removal that the policy gives up next. Returns what it is called in the log.
-    pub(crate) fn give_up(&mut self) -> Option<(u64, Version)> {
-        let list = match self.policy {
-            Policy::Lru => {
-                self.catch_up(FIRST);
-                Some(FIRST)
-            }
-            Policy::S3Fifo => Some(self.choose_s3_fifo()),
-            Policy::NoEvict => None,
-        };
-        let list = if self.own.any == 0 {
-            list
-        } else {
-            self.choose_list(list)
-        };
-        let list = if self.has_flushed() {
-            self.beyond_flushed(list)
-        } else {
-            list
-        };
-        let entry = self.kept[list?];
-        if entry == NIL {
-            return None;
-        }
-        self.full_bytes = self.listed_bytes();
-        self.offer(entry);
-        Some(self.name(entry))
     }
 
     /// An entry has come, so one will go: asks for the next of those that their lists will give up.
@@ -869,6 +907,9 @@ impl Store {
         header.set(OFFERED, true);
         let header = *header;
         let (list, cost) = (self.list_of(entry), self.entries.cost_by(&header, entry));
+        if self.is_tracking {
+            self.vacate(list, entry, cost);
+        }
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();
         } else {
@@ -891,10 +932,15 @@ impl Store {
 
     /// Takes back all offers. What was offered is what its list gives up next.
     pub(crate) fn forget_offers(&mut self) {
-        for list in 0..LISTS {
+        self.expired.has_offered = false;
+        for list in 0..if self.own.any == 0 { OWN } else { LISTS } {
             let mut offered = self.lists[list].oldest;
             while offered != self.kept[list] {
-                self.bytes[list.min(PINS)] += self.entries.cost(offered);
+                let cost = self.entries.cost(offered);
+                if let Some(own) = list.checked_sub(OWN) {
+                    self.own.bytes[own] += cost;
+                }
+                self.bytes[list.min(PINS)] += cost;
                 self.records[list.min(PINS)] += 1;
                 let header = self.entries.header_mut(offered);
                 header.set(OFFERED, false);
@@ -1029,8 +1075,17 @@ impl Store {
         (image, shared)
     }
 
+    /// The policy that orders the shared lists, or those of a database. A database that evicts where the shard does not uses LRU.
+    fn policy_of(&self, is_own: bool) -> Policy {
+        if is_own && self.policy == Policy::NoEvict {
+            Policy::Lru
+        } else {
+            self.policy
+        }
+    }
+
     fn recency(&self, flags: u8, list: usize) -> u8 {
-        match if list >= OWN { Policy::Lru } else { self.policy } {
+        match self.policy_of(list >= OWN) {
             Policy::S3Fifo => flags >> entry::USES_SHIFT | if flags & MAIN == 0 { 0 } else { 4 },
             Policy::Lru => {
                 let age = self.age.generation.wrapping_sub(flags >> entry::STAMP_SHIFT) % LEVELS as u8;
@@ -1106,6 +1161,10 @@ impl Store {
         }
         self.recall_scout(old);
         self.lists[list].moved(&mut self.entries, old, new);
+        if self.is_tracking {
+            self.ages.replace(list, old, new);
+            self.walks.replace(list, old, new);
+        }
         if self.own.is_moving() || self.own.has_volatile() {
             self.relist(new, list);
         }
@@ -1135,6 +1194,9 @@ impl Store {
         let header = *self.entries.header(entry);
         let account = if header.has(OFFERED) { GIVEN_UP } else { list.min(PINS) };
         let cost = self.entries.cost_by(&header, entry);
+        if self.is_tracking && account != GIVEN_UP {
+            self.vacate(list, entry, cost);
+        }
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();
         }
@@ -1146,31 +1208,14 @@ impl Store {
     }
 
     fn count_in(&mut self, entry: Ref) {
-        let account = self.account_of(entry);
-        self.bytes[account] += self.entries.cost(entry);
-        self.records[account] += 1;
-    }
-
-    /// The list whose oldest entry is the next victim of S3-FIFO (algorithm 1 of the paper): the small queue while that is above its share,
-    /// an entry used twice going to the main queue instead; else the main queue, an entry used at all getting another round.
-    fn choose_s3_fifo(&mut self) -> usize {
-        for passed_over in 0.. {
-            let kept = self.listed_bytes();
-            let from_small = self.has_small_share(kept) || self.kept[SECOND] == NIL;
-            let list = if from_small { FIRST } else { SECOND };
-            self.catch_up(list);
-            let entry = self.kept[list];
-            if entry == NIL || passed_over >= MAX_PASSED_OVER {
-                return list;
-            }
-            let uses = self.entries.header(entry).uses();
-            let spared = if from_small { uses >= PROMOTE_AT } else { uses > 0 };
-            if !spared {
-                return list;
-            }
-            self.spare(entry, if from_small { 0 } else { uses - 1 });
+        let (account, cost) = (self.account_of(entry), self.entries.cost(entry));
+        if account == PINS
+            && let Some(own) = self.list_of(entry).checked_sub(OWN)
+        {
+            self.own.bytes[own] += cost;
         }
-        unreachable!("an entry is taken regardless after so many")
+        self.bytes[account] += cost;
+        self.records[account] += 1;
     }
 
     /// Moves an entry to the front of S3-FIFO's main queue.
@@ -1180,6 +1225,9 @@ impl Store {
         header.set(MAIN, true);
         header.set_uses(uses);
         self.enlist(entry);
+        if self.own.any != 0 {
+            self.advance_ages();
+        }
     }
 
     /// Panics on a broken invariant.
@@ -1236,5 +1284,6 @@ impl Store {
         let counted = (self.flushed.bytes, self.flushed.records);
         assert_eq!(flushed, counted, "flushed entries are miscounted");
         assert_eq!(listed, live, "an entry is in no list");
+        self.check_tracking();
     }
 }

@@ -24,6 +24,7 @@ pub use self::observation::Observation;
 use self::sample::Sample;
 use self::series::Interval;
 use self::topology::{Controller, Node, Onsets, Shard, Topology};
+use crate::hit_curve::HitCurve;
 use crate::quotas;
 
 /// How long samples are kept, and how many at most.
@@ -52,6 +53,7 @@ pub struct Overview {
     findings: Vec<Finding>,
     backup: Value,
     databases: Vec<Value>,
+    hit_curve: Option<HitCurve>,
     /// Oldest first.
     samples: Vec<Sample>,
     /// Newest first.
@@ -86,6 +88,7 @@ struct Document<'a> {
     nodes: &'a [Node],
     shards: &'a [Shard],
     databases: &'a [Value],
+    hit_curve: Option<&'a HitCurve>,
     samples: &'a [Sample],
     events: Vec<&'a Event>,
 }
@@ -126,6 +129,7 @@ impl Monitor {
             topology,
             backup: now.backups.json(),
             databases: listed.collect(),
+            hit_curve: HitCurve::of(&now.survey),
             samples: self.samples.iter().copied().collect(),
             events: self.events.newest_first(),
         };
@@ -172,6 +176,7 @@ impl Overview {
             nodes: &self.topology.nodes,
             shards: &self.topology.shards,
             databases: &self.databases,
+            hit_curve: self.hit_curve.as_ref(),
             samples: &self.samples[self.samples.partition_point(|sample| sample.at_ms <= after_ms)..],
             events: events.collect(),
         }

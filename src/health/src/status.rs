@@ -12,6 +12,7 @@ use crate::capacity;
 use crate::evicted_queues::{self, EvictedQueues};
 use crate::following::Following;
 use crate::formats::Formats;
+use crate::hit_curve::HitCurve;
 use crate::memory::Memory;
 use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, Liveness, NOT_INITIALISED, Survey};
@@ -199,6 +200,7 @@ impl Status {
             "format": self.formats(),
             "zones": self.zones.json(),
             "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
+            "hit_curve": HitCurve::of(&self.survey),
             "broken_links": self.broken_links(),
             "quotas": self.quotas.iter().map(FullQuota::json).collect::<Value>(),
             "evicted_queues": self.evicted_queues.iter().map(EvictedQueues::json).collect::<Value>(),
@@ -335,6 +337,7 @@ impl Status {
         }
         text.extend(self.formats().as_ref().map(Formats::text));
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
+        text.extend(HitCurve::of(&self.survey).as_ref().map(HitCurve::text));
         text.push_str(&self.zones.text());
         text.extend(redundancy::warning(&self.shards).map(|warning| format!("note: {warning}\n")));
         for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {

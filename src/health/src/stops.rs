@@ -7,7 +7,7 @@ use generation_client::{Client, Error};
 use generation_proto::map::Map;
 
 use crate::survey::{self, Group, Health, Survey};
-use crate::{records, warnings};
+use crate::{eviction_orders, records, warnings};
 
 /// The groups of a cluster at one moment.
 #[derive(Debug)]
@@ -62,6 +62,7 @@ impl StopCheck {
         lost.retain(|health| health.leader.is_some());
         reasons.extend(survey::pending(&lost));
         reasons.extend(warnings::needed_relays(&self.survey, &stopped));
+        reasons.extend(eviction_orders::reasons_against(&self.survey, &self.groups, nodes));
         if !reasons.is_empty() {
             reasons.extend(excluded.iter().map(|(node, reason)| format!("node {node}: {reason}")));
         }

@@ -23,7 +23,7 @@ import { card } from "./widgets.js";
  * @property {number[]} [steps] the allowed distances between grid lines
  */
 
-const HEIGHT = 156;
+export const HEIGHT = 156;
 
 /** Samples that are further apart are not joined by a line. */
 const GAP_MS = 60_000;
@@ -39,15 +39,7 @@ export function chart(options, signal) {
   const element = card(options.title, legend, canvas);
   let span = { min: 0, max: 1 };
 
-  // A canvas cannot use the variables of the style sheet, so an element resolves them for the current theme.
-  const probe = h("span", { hidden: true });
-  element.append(probe);
-  const color =
-    (/** @type {string} */ name, opacity = 100) =>
-    () => {
-      probe.style.color = `color-mix(in srgb, var(--${name}) ${opacity}%, transparent)`;
-      return getComputedStyle(probe).color;
-    };
+  const { color, axis } = styles(element);
 
   /** @param {uPlot} source */
   function showLegend({ cursor, data }) {
@@ -60,8 +52,6 @@ export function chart(options, signal) {
     patch(legend, items, at != null && h("span", { class: "at" }, format.clock(at * 1000)));
   }
 
-  const font = `11px ${getComputedStyle(document.body).fontFamily}`;
-  const axis = { font, stroke: color("muted"), ticks: { show: false }, grid: { stroke: color("line"), width: 1 } };
   const plot = new uPlot(
     {
       width: 400,
@@ -99,13 +89,7 @@ export function chart(options, signal) {
     canvas,
   );
 
-  const resizes = new ResizeObserver(() => plot.setSize({ width: canvas.clientWidth, height: HEIGHT }));
-  resizes.observe(canvas);
-  window.addEventListener("themechange", () => plot.redraw(), { signal });
-  signal.addEventListener("abort", () => {
-    resizes.disconnect();
-    plot.destroy();
-  });
+  fit(plot, canvas, signal);
 
   /**
    * @param {{ at_ms: number }[]} samples
@@ -124,6 +108,41 @@ export function chart(options, signal) {
   }
 
   return { element, draw };
+}
+
+/**
+ * The colours and the style of the axes for a plot inside an element.
+ * @param {HTMLElement} element
+ */
+export function styles(element) {
+  // A canvas cannot use the variables of the style sheet, so an element resolves them for the current theme.
+  const probe = h("span", { hidden: true });
+  element.append(probe);
+  const color =
+    (/** @type {string} */ name, opacity = 100) =>
+    () => {
+      probe.style.color = `color-mix(in srgb, var(--${name}) ${opacity}%, transparent)`;
+      return getComputedStyle(probe).color;
+    };
+  const font = `11px ${getComputedStyle(document.body).fontFamily}`;
+  const axis = { font, stroke: color("muted"), ticks: { show: false }, grid: { stroke: color("line"), width: 1 } };
+  return { color, axis };
+}
+
+/**
+ * Keeps a plot as wide as its element and in the current theme, until the signal ends it.
+ * @param {uPlot} plot
+ * @param {HTMLElement} canvas
+ * @param {AbortSignal} signal
+ */
+export function fit(plot, canvas, signal) {
+  const resizes = new ResizeObserver(() => plot.setSize({ width: canvas.clientWidth, height: HEIGHT }));
+  resizes.observe(canvas);
+  window.addEventListener("themechange", () => plot.redraw(), { signal });
+  signal.addEventListener("abort", () => {
+    resizes.disconnect();
+    plot.destroy();
+  });
 }
 
 /**

@@ -110,6 +110,8 @@ interface Overview {
   nodes: ClusterNode[];
   shards: Shard[];
   databases: Database[];
+  /** Without points if there are too few samples. */
+  hit_curve: { points: { memory_percent: number; hit_ratio: number }[]; message: string } | null;
   /** Oldest first. */
   samples: Sample[];
   /** Newest first. */

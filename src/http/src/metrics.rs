@@ -3,6 +3,7 @@
 //! A scrape needs no credentials. So it shows no key, value or client name, and the cores are asked at most once a second. No label has a
 //! value that a client chooses, and none names a shard or a core.
 
+mod curve;
 mod databases;
 mod families;
 mod node;
@@ -79,6 +80,7 @@ impl Scraper {
             .set(&[], is_ready.into());
         node::translate(&stats, &mut lock(&self.totals), &mut out);
         databases::translate(&stats, &mut lock(&self.database_totals), &mut out);
+        curve::translate(&stats, &mut out);
         if let Ok(schedule) = schedule {
             backups(&Schedules::decode(node.id, schedule.reply().body), &mut out);
         }

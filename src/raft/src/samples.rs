@@ -1,9 +1,9 @@
-//! Access samples that a replica sends to the others of its shard. The leader chooses victims by its own recency data. Without samples it
-//! would consider entries cold that are read at followers, and so would its successor those that are read at the leader.
+//! When a replica sends the [samples of its reads](generation_engine::Shard::take_samples) to the others of its shard, and how many. The
+//! leader chooses victims by its own recency data. Without samples it would consider entries cold that are read at followers, and so would
+//! its successor those that are read at the leader.
 //!
 //! # Invariants
-//! - Samples may be lost. A shard sends one message per [`INTERVAL`] to each other replica. It has every access in order if they fit,
-//!   and otherwise every access is equally likely to be in it.
+//! - Samples may be lost. A shard sends one message per [`INTERVAL`] to each other replica.
 //! - The shards of a core share [`PER_CORE`] samples per interval, but each may send [`LEAST`].
 //! - They travel with other traffic, and only after reads: a replica that serves none stores, sends and wakes nothing. They never enter
 //!   the log, and do not affect what a read may return.
@@ -20,49 +20,25 @@ const PER_CORE: usize = 8 << 10;
 /// Time between two messages of a shard. It is a little less than the tick that sends them.
 const INTERVAL: Duration = Duration::from_millis(90);
 
-/// A sample of the accesses to a shard since the last message.
+/// Limits the messages of one shard.
 #[derive(Debug, Default)]
-pub struct AccessSamples {
-    /// Hashes of keys.
-    sample: Vec<u64>,
-    /// How many fewer than [`MOST`] it may have.
-    reduction: usize,
-    /// The number of accesses that were sampled from.
-    seen: u64,
-    told: Option<Instant>,
+pub struct SampleSchedule {
+    sent_at: Option<Instant>,
 }
 
-impl AccessSamples {
-    /// Limits it to its share on a core with so many replicas.
-    pub fn share_with(&mut self, replicas: usize) {
-        self.reduction = MOST - (PER_CORE / replicas.max(1)).clamp(LEAST, MOST);
-    }
-
-    /// Records an access to the key with this hash.
-    #[inline]
-    pub fn note(&mut self, hash: impl FnOnce() -> u64) {
-        self.seen += 1;
-        if self.sample.len() < MOST - self.reduction {
-            return self.sample.push(hash());
-        }
-        // Reservoir sampling (Vitter's algorithm R). Weak randomness is enough: the golden ratio spreads consecutive counts.
-        let fraction = self.seen.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        if let Some(replaced) = self.sample.get_mut((fraction.wrapping_mul(self.seen) >> 32) as usize) {
-            *replaced = hash();
-        }
-    }
-
-    /// Takes the sample if it is due.
-    pub fn take(&mut self, now: Instant) -> Option<Vec<u64>> {
-        let due = self
-            .told
-            .is_none_or(|told| now.saturating_duration_since(told) >= INTERVAL);
-        if self.sample.is_empty() || !due {
+impl SampleSchedule {
+    /// The next message's samples, if one is due on a core with so many replicas. `take` gives them, and is passed the limit of the
+    /// following ones.
+    pub fn due(&mut self, now: Instant, replicas: usize, take: impl FnOnce(usize) -> Vec<u64>) -> Option<Vec<u64>> {
+        if self
+            .sent_at
+            .is_some_and(|at| now.saturating_duration_since(at) < INTERVAL)
+        {
             return None;
         }
-        self.seen = 0;
-        self.told = Some(now);
-        Some(std::mem::take(&mut self.sample))
+        let samples = Some(take((PER_CORE / replicas.max(1)).clamp(LEAST, MOST))).filter(|all| !all.is_empty())?;
+        self.sent_at = Some(now);
+        Some(samples)
     }
 }
 
@@ -72,31 +48,13 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an Instant can be had in no other way")]
-    fn a_sample_is_bounded_and_every_use_may_be_in_it() {
-        const USES: u64 = 10_000;
-        let mut uses = AccessSamples::default();
-        let start = Instant::now();
-        let (mut early, mut told) = (0, 0);
-        for round in 0..100 {
-            let now = start + INTERVAL * round;
-            for hash in 0..USES {
-                uses.note(|| hash);
-            }
-            let sample = uses.take(now).unwrap();
-            assert_eq!(sample.len(), MOST);
-            assert_eq!(uses.take(now), None, "there is nothing new");
-            early += sample.iter().filter(|hash| **hash < USES / 2).count();
-            told += sample.len();
-        }
-        assert!(
-            (told / 3..told * 2 / 3).contains(&early),
-            "{early} of {told} are of the first half"
-        );
-        uses.note(|| 1);
-        assert_eq!(uses.take(start + INTERVAL * 99), None, "it is not time yet");
-        assert_eq!(uses.take(start + INTERVAL * 100), Some(vec![1]));
-        uses.share_with(32);
-        (0..USES).for_each(|hash| uses.note(|| hash));
-        assert_eq!(uses.take(start + INTERVAL * 101).unwrap().len(), PER_CORE / 32);
+    fn messages_are_limited_in_rate_and_length() {
+        let (mut schedule, start) = (SampleSchedule::default(), Instant::now());
+        assert_eq!(schedule.due(start, 1, |_| Vec::new()), None);
+        let mut len_at = |now, replicas| schedule.due(now, replicas, |limit| vec![0; limit]).map(|all| all.len());
+        assert_eq!(len_at(start, 1), Some(MOST));
+        assert_eq!(len_at(start + INTERVAL / 2, 1), None);
+        assert_eq!(len_at(start + INTERVAL, 32), Some(PER_CORE / 32));
+        assert_eq!(len_at(start + 2 * INTERVAL, 1_000), Some(LEAST));
     }
 }

@@ -14,7 +14,9 @@
 //!  8 Confirm       vote
 //!  9 Commit        as Append, without entries, and without an answer
 //! 10 AccessSamples not to a replica, and without an answer: u64 hashes of keys whose entries the sender has served
-//! 105 EvictionOrder not to a replica, and empty. The reply is u64 hashes of keys, hottest last
+//! 105 EvictionOrder not to a replica. u64 0 for the first page, or the number in the last reply. The reply is u64 that number, 0 in the
+//!   last page, and for each entry, hottest first, u64 the hash of its key and u8 its recency. Before format 10 the request is empty,
+//!   and the reply is u64 hashes of keys, hottest last
 //!
 //! join      0  u64  node that has nothing of the shard, or a replica without a vote. This is not to a replica: it may ask anybody
 //!           8  u64  its replica, 0 if it has none
@@ -387,6 +389,24 @@ impl Wire for Uses {
     fn decode(input: &mut Bytes) -> Option<Self> {
         let hashes = std::iter::from_fn(|| take_u64(input));
         Some(Self(hashes.collect()))
+    }
+}
+
+impl Wire for generation_engine::OrderPage {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.next);
+        for &(hash, recency) in &self.entries {
+            out.put_u64_le(hash);
+            out.put_u8(recency);
+        }
+    }
+
+    fn decode(input: &mut Bytes) -> Option<Self> {
+        let (next, mut entries) = (take_u64(input)?, Vec::new());
+        while let Some(hash) = take_u64(input) {
+            entries.push((hash, take_u8(input)?));
+        }
+        Some(Self { next, entries })
     }
 }
 

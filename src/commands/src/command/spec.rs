@@ -57,6 +57,8 @@ impl Flags {
     pub const ANONYMOUS: Self = Self(1 << 8);
     /// After `MULTI` it is executed, and not queued.
     pub const ENDS_BLOCK: Self = Self(1 << 9);
+    /// Its function only describes its key, which does not count as a use.
+    pub(crate) const INSPECTS: Self = Self(1 << 10);
     /// Its arguments may have a password, so `MONITOR` does not show them.
     pub const SECRET: Self = Self(1 << 13);
     /// It came with the feature `ExpiringFields`.

@@ -171,7 +171,7 @@ commands! {
     /// $key [BY pattern] [LIMIT #offset #count] [GET pattern]... [ASC|DESC] [ALPHA]: Sorts a list, a set or a sorted set, and only reads.
     SortRo "sort_ro" -2 Read First Long [SINCE_QUEUES] .runs(|call| sort::sort(call, false));
     /// <ENCODING|REFCOUNT> $key: Describes how a value is stored.
-    Object "object" -2 Read Second Short [] .runs(keys::object);
+    Object "object" -2 Read Second Short [INSPECTS] .runs(keys::object);
     /// #cursor [MATCH pattern] [COUNT #count] [TYPE type]: Returns a page of the database's keys.
     Scan "scan" -2 Server None Long [KEYSPACE] .routed(tips::CURSOR);
     /// pattern: Returns the keys that match a pattern.
@@ -536,7 +536,7 @@ commands! {
     /// : Returns the time.
     Time "time" 1 Constant None Short [];
     /// USAGE $key [SAMPLES #count]: Returns the bytes that a key counts against its budget.
-    Memory "memory" -2 Read Second Short [] .runs(keys::memory);
+    Memory "memory" -2 Read Second Short [INSPECTS] .runs(keys::memory);
     /// [COUNT|LIST|INFO name...|DOCS name...|GETKEYS word...|GETKEYSANDFLAGS word...]: Describes commands.
     Describe "command" -1 Server None Long [IN_BLOCKS];
     /// <GET parameter...|SET parameter value>: Reads or changes settings.

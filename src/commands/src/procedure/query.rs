@@ -13,7 +13,7 @@ use super::program::{Item, Unit, put_command};
 use crate::collections::long_values::write_piece;
 use crate::collections::pace::{Keys, LONG, SLICE_WORK};
 use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
-use crate::command::{Command, Kind};
+use crate::command::{Command, Flags, Kind};
 use crate::parser::Args;
 use crate::value::{Error, ErrorKind, Protocol, Value};
 
@@ -30,6 +30,8 @@ pub struct Answered {
     pub has_more: bool,
     /// What it has cost, in Lua instructions.
     pub work: usize,
+    /// It has only described its key, which does not count as a use.
+    pub is_inspection: bool,
 }
 
 /// Why a query has no reply.
@@ -89,9 +91,10 @@ pub fn answer(
         return Ok(Answered {
             has_more: true,
             work: 0,
+            is_inspection: false,
         });
     }
-    let (next, is_retained, work) = if let Some(limit) = query.item_limit() {
+    let (next, is_retained, work, is_inspection) = if let Some(limit) = query.item_limit() {
         match keys.held(0) {
             Held::Absent => return Err(Unanswered::Absent),
             Held::String(_) => return Err(Unanswered::String),
@@ -102,25 +105,26 @@ pub fn answer(
         if let Some(len) = call.deferred_bytes() {
             return Err(Unanswered::Long(len));
         }
-        (next, limit == u32::MAX, call.work.get())
+        (next, limit == u32::MAX, call.work.get(), false)
     } else {
-        let (next, work) = command(query, keys, setting, body).ok_or(Unanswered::Malformed)?;
-        (next, true, work)
+        let (next, work, is_inspection) = command(query, keys, setting, body).ok_or(Unanswered::Malformed)?;
+        (next, true, work, is_inspection)
     };
     body[..QueryReply::HEAD_LEN].copy_from_slice(&next.unwrap_or(0).to_le_bytes());
     Ok(Answered {
         has_more: next.is_some() && is_retained,
         work,
+        is_inspection,
     })
 }
 
-/// Appends a part of a command's reply. Returns where the next one starts, and the work.
+/// Appends a part of a command's reply. Returns where the next one starts, the work, and whether it is an inspection.
 fn command(
     query: &Query<'_>,
     keys: &mut dyn Keyspace,
     setting: Setting,
     body: &mut Vec<u8>,
-) -> Option<(Option<u64>, usize)> {
+) -> Option<(Option<u64>, usize, bool)> {
     let (mut rest, mut spans) = (query.program, Vec::new());
     let protocol = Protocol::from_code(*rest.split_off_first()?)?;
     let Item::Command(args) = Item::take(&mut rest, &mut spans)? else {
@@ -156,7 +160,11 @@ fn command(
         .encode(protocol, body);
         next = None;
     }
-    Some((next, call.work.get() + args.len() + args.len_bytes() / 16))
+    Some((
+        next,
+        call.work.get() + args.len() + args.len_bytes() / 16,
+        spec.has(Flags::INSPECTS),
+    ))
 }
 
 /// The reply to a command whose arguments name no key but the empty one, which is absent.

@@ -14,10 +14,10 @@ mod tests;
 
 use super::closed_undo::Name;
 use super::undo::{Old, Stamp};
+use super::uses::{Executors, Purpose};
 use super::{EntryRef, Obstacle, Shard};
 use crate::arena::Ref;
 use crate::collection::pages::Text;
-use crate::config::DATABASES;
 use crate::entry::Form;
 use crate::mutants::{Mutant, active};
 
@@ -51,7 +51,7 @@ impl Shard {
         &mut self,
         name: Name<'_>,
         found: Option<Ref>,
-        each: impl FnOnce(Option<EntryRef<'_>>),
+        each: impl FnOnce(Option<EntryRef<'_>>) -> Purpose,
     ) -> bool {
         let entry = match self.committed_if_changed(name, found) {
             None => return false,
@@ -64,18 +64,19 @@ impl Shard {
             }),
         };
         let is_hit = entry.is_some();
-        each(entry);
-        self.count_read(name.database, is_hit, found);
+        let purpose = each(entry);
+        self.count_lookup(name.database, is_hit);
+        if purpose == Purpose::Use {
+            self.count_committed_read(name.hash, is_hit, found, Executors::One);
+        }
         true
     }
 
-    /// Counts a hit or a miss. A hit is a use of the store's entry `found`, which may have replaced the one that was read.
-    pub(super) fn count_read(&mut self, database: u8, is_hit: bool, found: Option<Ref>) {
-        let counters = &mut self.by_database[usize::from(database % DATABASES)];
-        counters.hits += u64::from(is_hit);
-        counters.misses += u64::from(!is_hit);
-        if let Some(entry) = found.filter(|_| is_hit) {
-            self.store.touch(entry);
+    /// Counts a read that may have been answered from the undo logs. A hit is a use of the store's entry `found`, which may have
+    /// replaced the one that was read.
+    pub(super) fn count_committed_read(&mut self, hash: u64, is_hit: bool, found: Option<Ref>, executors: Executors) {
+        if !is_hit || found.is_some() {
+            self.count_read(hash, found.filter(|_| is_hit), executors);
         }
     }
 

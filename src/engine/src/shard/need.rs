@@ -30,14 +30,14 @@ pub struct Need {
 }
 
 impl Shard {
-    /// Whether anything may have to be evicted for writes that add at most so many bytes and entries.
+    /// Whether anything may have to be evicted, or removed after its expiry, for writes that add at most so many bytes and entries.
     #[inline]
     pub fn may_need_room(&self, (bytes, records): (u64, u64)) -> bool {
         let is_crowded = |number: u8| {
             self.store.census().usage[usize::from(number)].bytes + bytes > self.quota(number)
                 && !(self.is_held() && self.is_database_spared(number))
         };
-        self.evicts()
+        (self.evicts() || self.may_reclaim_expired())
             && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.bounded).any(is_crowded)))
     }
 
@@ -58,7 +58,7 @@ impl Shard {
         let mut need = Need::default();
         match (operation.scoped_command(), operation.atomic()) {
             (Some((database, command)), _) => self.in_database(database, |shard| {
-                (need.bytes, need.records) = shard.needs(command);
+                (need.bytes, need.records) = shard.needs_among(command, &[]);
                 need.by_database[usize::from(database)] = need.bytes;
                 need.spared.extend(command.key().map(|key| shard.hash(key)));
             }),
@@ -135,9 +135,9 @@ impl Shard {
             while held + added - (choice.freed.0 - before) > self.quota(number)
                 && choice.goes_on(choice.freed.0 - before < added)
                 && choice.freed.0 - before < added.max(Self::MAX_VICTIM_BYTES_PER_CALL)
-                && let Some((hash, version, _)) = self.store.give_up_in(number, |_| false)
+                && let Some((victim, _)) = self.next_victim_in(number, |_| false)
             {
-                choice.take(self, Victim { hash, version });
+                choice.take(self, victim);
             }
         }
         let (bytes, records) = (self.store.used_bytes() + need.bytes, self.store.len() + need.records);
@@ -145,9 +145,9 @@ impl Shard {
             && choice.goes_on(choice.freed.0 < need.bytes || choice.freed.1 < need.records)
             && (choice.freed.0 < need.bytes || choice.freed.1 < need.records || !self.is_eviction_step(choice.freed.0))
             && !active(Mutant::BudgetIgnored)
-            && let Some((hash, version)) = self.store.give_up()
+            && let Some(victim) = self.next_victim(bytes - choice.freed.0 > most_bytes)
         {
-            choice.take(self, Victim { hash, version });
+            choice.take(self, victim);
         }
         for &entry in &choice.spared {
             self.store.keep(entry);

@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use super::Shard;
 use super::undo::Stamp;
+use super::uses::Executors;
 use crate::arena::Ref;
 use crate::collection::element::Bookmark;
 use crate::collection::pages::{Pages, Text};
@@ -123,15 +124,36 @@ impl Shard {
     /// Looks a key up at `now_ms` or shard time, whichever is later, and counts it as used. One that `is_read` counts as a hit or a miss.
     #[inline]
     pub fn open<'k>(&mut self, (database, key): (u8, &'k [u8]), now_ms: u64, is_read: bool) -> Opened<'k> {
+        let opened = self.look_up((database, key), now_ms);
+        if is_read {
+            self.count_lookup(database, opened.is_live);
+            self.count_use_of(&opened);
+        } else if let Some(entry) = opened.live() {
+            self.store.touch(entry);
+        }
+        opened
+    }
+
+    /// [`Shard::open`] for a read that does not count as a use, unless [`Shard::count_use_of`] follows.
+    #[inline]
+    pub fn inspect<'k>(&mut self, name: (u8, &'k [u8]), now_ms: u64) -> Opened<'k> {
+        let opened = self.look_up(name, now_ms);
+        self.count_lookup(name.0, opened.is_live);
+        opened
+    }
+
+    /// Counts the read of a key as a use.
+    #[inline]
+    pub fn count_use_of(&mut self, opened: &Opened<'_>) {
+        self.count_read(opened.hash, opened.live(), Executors::One);
+    }
+
+    #[inline]
+    fn look_up<'k>(&self, (database, key): (u8, &'k [u8]), now_ms: u64) -> Opened<'k> {
         let hash = self.hash_in(database, key);
         let stored = self.store.find_in(database, hash, key);
         let is_due = |entry| (1..=now_ms).contains(&self.store.expires_at_ms(entry));
         let live = stored.filter(|&entry| !self.has_expired(entry) && !is_due(entry));
-        if is_read {
-            self.in_database(database, |shard| _ = shard.count_lookup(live));
-        } else if let Some(entry) = live {
-            self.store.touch(entry);
-        }
         Opened {
             database,
             key,

@@ -64,24 +64,25 @@ impl Shard {
                 continue;
             }
             let (mut incoming, mut named, fixed) = (0, Vec::new(), self.unevictable_bytes(number));
+            let repeated = self.repeated_keys(commands);
             for command in own() {
-                let (hash, (needed, _)) =
-                    self.in_database(number, |shard| (shard.command_hash(command), shard.needs(command)));
+                let (hash, (needed, _)) = self.in_database(number, |shard| {
+                    (shard.command_hash(command), shard.needs_among(command, &repeated))
+                });
                 named.push(hash);
                 // Everything would be evicted in vain for what can never fit.
                 incoming += if fixed + needed > ceiling { 0 } else { needed };
             }
-            self.note_uses(&named);
+            self.touch_all(&named);
             named.sort_unstable();
             let kept = usage.bytes - self.store.offered_in(number);
             let (mut freed, mut count) = (0, 0);
             while kept - freed + incoming > quota
                 && victims.len() < max_victims
                 && (freed < incoming || (count < Self::MAX_VICTIMS_PER_CALL && freed < Self::MAX_VICTIM_BYTES_PER_CALL))
-                && let Some((hash, version, cost)) =
-                    self.store.give_up_in(number, |hash| named.binary_search(&hash).is_ok())
+                && let Some((victim, cost)) = self.next_victim_in(number, |hash| named.binary_search(&hash).is_ok())
             {
-                victims.push(Victim { hash, version });
+                victims.push(victim);
                 (freed, count) = (freed + cost, count + 1);
             }
             fits &= kept - freed + incoming <= ceiling || freed >= incoming;

@@ -15,6 +15,7 @@ use generation_proto::txn::Abort;
 use self::draft::{Draft, Row, Value};
 use super::rules::{Delta, numbers};
 use super::undo::Stamp;
+use super::uses::Executors;
 use super::{Change, ChangeKind, Prior, Shard, Tell};
 use crate::atomic::effects::Origin;
 use crate::atomic::{Answer, Bounds, Effects, StepOutcome, Txn};
@@ -41,7 +42,7 @@ impl Shard {
         draft.reads_committed = true;
         let (writer, fault) = draft.run(txn.program);
         let (rows, due) = (draft.rows, draft.due);
-        self.note_reads(&rows);
+        self.note_reads(&rows, Executors::One);
         let answer = match fault {
             None => Answer::of_txn(Version::ABSENT, writer),
             Some(abort) => Answer::of_abort(abort, writer),
@@ -61,7 +62,7 @@ impl Shard {
         });
         let (rows, position, copied) = (draft.rows, draft.position, draft.copied);
         self.copied_bytes += copied;
-        self.note_reads(&rows);
+        self.note_reads(&rows, Executors::All);
         match fault {
             None => {
                 let version = self.commit(rows, position, tell);
@@ -103,10 +104,13 @@ impl Shard {
     }
 
     /// Counts the entries that were only read as used.
-    pub(super) fn note_reads(&mut self, rows: &[Row<'_>]) {
+    pub(super) fn note_reads(&mut self, rows: &[Row<'_>], executors: Executors) {
         for row in rows.iter().filter(|row| row.changed.is_absent()) {
             if row.is_read {
-                self.count_read(row.database, row.was_live, row.stored);
+                self.count_lookup(row.database, row.was_live);
+                if row.is_used {
+                    self.count_committed_read(row.hash, row.was_live, row.stored, executors);
+                }
             } else if let Some(entry) = row.stored.filter(|_| row.was_live) {
                 self.store.touch(entry);
             }

@@ -253,6 +253,17 @@ impl Unit {
     #[inline]
     pub fn open<'k>(&mut self, shard: &mut Shard, name: (u8, &'k [u8]), is_read: bool) -> Opened<'k> {
         let opened = shard.open(name, 0, is_read);
+        self.adopt(shard, opened)
+    }
+
+    /// [`Unit::open`] for a read that does not count as a use of the key.
+    pub fn inspect<'k>(&mut self, shard: &mut Shard, name: (u8, &'k [u8])) -> Opened<'k> {
+        let opened = shard.inspect(name, 0);
+        self.adopt(shard, opened)
+    }
+
+    #[inline]
+    fn adopt<'k>(&mut self, shard: &mut Shard, opened: Opened<'k>) -> Opened<'k> {
         self.note_use(shard, opened.hash, opened.stored, opened.is_live);
         if shard.has_expiring_fields() {
             self.met.has_expired |= opened.live().is_some_and(|entry| shard.has_expired_field(entry));

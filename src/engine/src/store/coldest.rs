@@ -1,8 +1,9 @@
 //! What can be told of the age of a store's next victims.
 
-use super::{FIRST, LEVELS, PROMOTE_AT, SECOND, Store};
+use super::{FIRST, LEVELS, SECOND, Store};
 use crate::arena::{NIL, Ref};
 use crate::config::Policy;
+use crate::s3_fifo::PROMOTE_AT;
 use crate::version::Version;
 
 /// The next victims are what one cut takes at most, an eighth of the entries, but no more than [`MAX_EXAMINED`].

@@ -81,6 +81,7 @@ impl Store {
     pub(crate) fn flush(&mut self, version: Version) {
         self.forget_offers();
         self.removals.note_any(self.database, version);
+        self.curve.flush(self.database);
         let (database, flushed) = (self.database, &mut self.flushed);
         if flushed.flushes.is_empty() {
             flushed.level_bytes = self.bytes.iter().sum();

@@ -1,19 +1,18 @@
-//! The eviction lists of databases that have settings. Each is in LRU order, whatever the policy.
+//! The eviction lists of databases that have settings. Under S3-FIFO each has a small and a main queue, and otherwise one list in
+//! LRU order. [Boundaries](super::ages) tell which list has the oldest victim.
 //!
 //! A *volatile* database evicts only entries with an expiry. Its others are listed with the pinned ones, where no victim is looked for.
 //!
 //! When a database gets a list or loses it, or becomes or ceases to be volatile, its entries move page by page, so that no step takes long. An entry's page says whether it has
 //! moved.
 
-use super::{FIRST, GIVEN_UP, LEVELS, MAX_PASSED_OVER, OWN, PINS, SECOND, Store};
+use super::ages::Ages;
+use super::{FIRST, GIVEN_UP, LEVELS, LISTS, OWN, PINS, Store, own_queues};
 use crate::arena::{Cells, NIL, Ref};
 use crate::config::{DATABASES, Policy};
-use crate::entry::{self, EXPIRES, OFFERED, PINNED};
+use crate::entry::{self, EXPIRES, MAIN, OFFERED, PINNED};
 use crate::mutants::{Mutant, active};
-use crate::version::Version;
-
-/// Pages whose entries move before a victim is given up for lack of one.
-const PAGES_PER_SEARCH: usize = 256;
+use crate::s3_fifo::MAX_PASSED_OVER;
 
 /// The distance from a database's bit for having a list to its bit for being volatile.
 const VOLATILE_SHIFT: u8 = DATABASES;
@@ -29,7 +28,9 @@ pub(super) struct OwnLists {
     pub(super) any: u32,
     next_page: u32,
     /// The databases whose entries may be evicted.
-    evictable: u16,
+    pub(super) evictable: u16,
+    /// The cost of the entries in each list that are not offered for removal.
+    pub(super) bytes: [u64; LISTS - OWN],
 }
 
 impl OwnLists {
@@ -71,6 +72,7 @@ impl Store {
         self.own.former = self.own.former & occupied | wanted & !occupied;
         self.own.wanted = wanted;
         self.own.any = wanted | self.own.former;
+        self.update_tracking();
     }
 
     /// The list of an entry's database, if the entry belongs into one unless it is pinned.
@@ -91,7 +93,8 @@ impl Store {
         if self.is_lasting(entry, listed) {
             return Some(PINS);
         }
-        (listed >> database & 1 == 1).then_some(OWN + usize::from(database))
+        let is_main = self.policy == Policy::S3Fifo && self.entries.header(entry).has(MAIN);
+        (listed >> database & 1 == 1).then_some(own_queues(database) + usize::from(is_main))
     }
 
     /// Whether an entry has no expiry, and is of a database that is volatile by these bits.
@@ -109,7 +112,7 @@ impl Store {
             }
             let Some(Cells { page, used, .. }) = self.entries.arena.page_from(self.own.next_page) else {
                 (self.own.former, self.own.any) = (self.own.wanted, self.own.wanted);
-                return;
+                return self.update_tracking();
             };
             let live = used.filter(|entry| entry::is_live(self.entries.arena.cell(*entry)));
             let listed: Vec<_> = live.map(|entry| (entry, self.list_of(entry))).collect();
@@ -128,9 +131,9 @@ impl Store {
         let flags = self.delist_from(entry, from).flags();
         let is_cold = self.recency(flags, from) < LEVELS as u8 / 2;
         let stamp = match self.policy {
-            Policy::Lru => None,
-            _ if from >= PINS => Some(0),
-            _ => Some(self.age.generation),
+            Policy::Lru | Policy::S3Fifo => None,
+            Policy::NoEvict if from >= PINS => Some(0),
+            Policy::NoEvict => Some(self.age.generation),
         };
         let header = self.entries.header_mut(entry);
         header.set(OFFERED, false);
@@ -147,11 +150,25 @@ impl Store {
         }
     }
 
-    /// Counts an entry of a database with a list as used.
+    /// Lists a new entry that is pinned, or whose database may have lists.
     #[inline(never)]
-    pub(super) fn touch_own(&mut self, entry: Ref, list: usize) {
+    pub(super) fn enlist_new(&mut self, entry: Ref) {
+        self.enlist(entry);
+        if self.policy_of(self.own_list(entry).is_some()) == Policy::Lru {
+            self.entries.header_mut(entry).set_stamp(self.age.generation);
+            self.count_use();
+        }
+        if self.own.any != 0 {
+            self.advance_ages();
+        }
+    }
+
+    /// Counts an entry as used under LRU, while ages or walks follow the entries.
+    #[inline(never)]
+    pub(super) fn touch_tracked(&mut self, entry: Ref) {
+        let list = self.list_of(entry);
         let header = self.entries.header_mut(entry);
-        if header.has(OFFERED | PINNED) {
+        if header.has(OFFERED | PINNED) || (list == FIRST && self.policy == Policy::NoEvict) {
             return;
         }
         let is_stale = header.stamp() != self.age.generation;
@@ -160,15 +177,71 @@ impl Store {
         if is_stale {
             self.count_use();
         }
+        if self.own.any != 0 {
+            self.advance_ages();
+        }
     }
 
     pub(super) fn make_newest(&mut self, entry: Ref, list: usize) {
+        if self.is_tracking {
+            self.vacate(list, entry, 0);
+        }
         if self.kept[list] == entry {
             self.kept[list] = self.entries.header(entry).newer.get();
         }
         self.recall_scout(entry);
         self.lists[list].unlink(&mut self.entries, entry);
         self.push_newest(list, entry);
+    }
+
+    /// An entry that is not offered is about to leave its place in a list, which loses `bytes` by that.
+    #[inline(never)]
+    pub(super) fn vacate(&mut self, list: usize, entry: Ref, bytes: u64) {
+        if let Some(own) = list.checked_sub(OWN) {
+            self.own.bytes[own] -= bytes;
+        }
+        let header = self.entries.header(entry);
+        let older = if self.kept[list] == entry {
+            NIL
+        } else {
+            header.older.get()
+        };
+        self.ages.replace(list, entry, older);
+        self.walks.replace(list, entry, header.newer.get());
+    }
+
+    /// Counts the arrival of an entry at the newest end of a list.
+    pub(super) fn advance_ages(&mut self) {
+        let (records, lists, kept) = (self.len(), &self.lists, &self.kept);
+        let newest = |list: usize| {
+            if list == PINS || kept[list] == NIL {
+                NIL
+            } else {
+                lists[list].newest
+            }
+        };
+        self.ages.count_use(records, newest);
+    }
+
+    /// Call it when databases have got or lost their lists, or a walk has begun or ended.
+    pub(super) fn update_tracking(&mut self) {
+        self.is_tracking = self.own.any != 0 || !self.walks.is_empty();
+        if self.own.any == 0 {
+            self.ages = Ages::default();
+        }
+    }
+
+    /// Panics if the lists of databases are miscounted, or a boundary or a walk is at a wrong entry.
+    pub(super) fn check_tracking(&self) {
+        for (list, bytes) in (OWN..).zip(self.own.bytes) {
+            let kept = self.walk(list).filter(|entry| !self.is_offered(*entry));
+            let sum: u64 = kept.map(|entry| self.entries.cost(entry)).sum();
+            assert_eq!(sum, bytes, "a database's list is miscounted");
+        }
+        for (list, entry) in self.ages.boundaries().chain(self.walks.positions()) {
+            let is_kept = self.entries.arena.is_live(entry) && !self.is_offered(entry);
+            assert!(is_kept && self.list_of(entry) == list, "a position has lost its entry");
+        }
     }
 
     /// Whether an entry's database lets it be evicted.
@@ -178,36 +251,13 @@ impl Store {
             || active(Mutant::ProtectedEvicted)
     }
 
-    /// The list whose oldest entry goes next, among `shared` and those of the databases that evict.
-    pub(super) fn choose_list(&mut self, shared: Option<usize>) -> Option<usize> {
-        self.move_entries(1);
-        let shared = shared.filter(|list| self.skip_protected(*list));
-        let age = |list: usize| {
-            // S3-FIFO's small queue turns over quickly by design, so its age says little.
-            let is_small = self.policy == Policy::S3Fifo && list == FIRST && self.kept[SECOND] != NIL;
-            let header = self.entries.header(self.kept[if is_small { SECOND } else { list }]);
-            let recency = (self.policy == Policy::Lru).then(|| self.recency(header.flags(), list));
-            (recency, header.version.get())
-        };
-        let chosen = shared
-            .into_iter()
-            .chain(self.evicting_lists())
-            .min_by_key(|list| age(*list));
-        if chosen.is_none() && self.own.is_moving() {
-            self.move_entries(PAGES_PER_SEARCH);
-            return self.evicting_lists().next();
-        }
-        chosen
-    }
-
     /// The databases' lists that have a victim to give.
     pub(super) fn evicting_lists(&self) -> impl Iterator<Item = usize> {
-        let lists = OWN..OWN + usize::from(DATABASES);
-        lists.filter(|list| self.kept[*list] != NIL && self.may_evict(self.kept[*list]))
+        (OWN..LISTS).filter(|list| self.kept[*list] != NIL && self.may_evict(self.kept[*list]))
     }
 
     /// Passes over the oldest entries of a list that may not be evicted and have not left it yet. Returns whether a victim is next.
-    fn skip_protected(&mut self, list: usize) -> bool {
+    pub(super) fn skip_protected(&mut self, list: usize) -> bool {
         for _ in 0..MAX_PASSED_OVER {
             if self.has_flushed() && !self.pass_over_flushed(list) {
                 return false;
@@ -221,25 +271,13 @@ impl Store {
         false
     }
 
-    /// Offers the oldest entry of a database for removal, unless `is_spared` holds for its hash. Returns its name and its cost.
-    pub(crate) fn give_up_in(&mut self, database: u8, is_spared: impl Fn(u64) -> bool) -> Option<(u64, Version, u64)> {
-        let list = OWN + usize::from(database);
-        self.move_entries(if self.kept[list] == NIL { PAGES_PER_SEARCH } else { 1 });
-        let entry = self.skip_protected(list).then(|| self.kept[list])?;
-        let (hash, version) = self.name(entry);
-        (!is_spared(hash)).then(|| {
-            self.offer(entry);
-            (hash, version, self.entries.cost(entry))
-        })
-    }
-
-    /// The cost of the entries in a database's list that have been offered for removal.
+    /// The cost of the entries in a database's lists that have been offered for removal.
     pub(crate) fn offered_in(&self, database: u8) -> u64 {
         if self.records[GIVEN_UP] == 0 {
             return 0;
         }
-        let list = OWN + usize::from(database);
-        let offered = self.walk(list).take_while(|entry| *entry != self.kept[list]);
+        let lists = own_queues(database)..own_queues(database) + 2;
+        let offered = lists.flat_map(|list| self.walk(list).take_while(move |entry| *entry != self.kept[list]));
         offered.map(|entry| self.entries.cost(entry)).sum()
     }
 

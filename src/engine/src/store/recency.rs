@@ -1,9 +1,10 @@
-//! Exports a store's eviction order as a sequence of uses, which another replica can replay.
+//! Exports a store's eviction order as a sequence of uses, which a replica of a release up to 0.6.0 can replay.
 
-use super::{FIRST, PROMOTE_AT, SECOND, Store};
+use super::{FIRST, SECOND, Store};
 use crate::arena::NIL;
 use crate::config::Policy;
 use crate::index::Entries as _;
+use crate::s3_fifo::PROMOTE_AT;
 
 impl Store {
     /// See [`crate::Shard::recent_uses`].

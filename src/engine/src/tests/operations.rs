@@ -322,10 +322,18 @@ impl Pair {
             Op::Evict { bytes, records, skip } => {
                 let mut victims = Vec::new();
                 self.shard.propose_victims(bytes, records, &mut victims);
+                let is_expired = |victim: &&Victim| matches!(self.shard.removal_of(**victim), Command::Expire { .. });
+                let expired = victims.iter().take_while(is_expired).count();
+                for &victim in &victims[..expired] {
+                    assert!((1..=self.model.time_ms).contains(&self.mark_offered(victim)));
+                }
                 if self.model.policy != Policy::S3Fifo {
                     let expected = self.model.victims(bytes, records);
                     let named: Vec<_> = expected.iter().map(|key| self.name(key)).collect();
-                    assert_eq!(victims, named, "victims are not the least recently used");
+                    assert_eq!(victims[expired..], named, "victims are not the least recently used");
+                }
+                for &victim in &victims[expired..] {
+                    self.mark_offered(victim);
                 }
                 self.remove_offered(&victims, skip, |victim| Command::Evict {
                     hash: victim.hash,
@@ -474,9 +482,6 @@ impl Pair {
     }
 
     fn remove_offered(&mut self, victims: &[Victim], skip: usize, command: impl Fn(Victim) -> Command<'static>) {
-        for &victim in victims {
-            self.mark_offered(victim);
-        }
         for (position, &victim) in victims.iter().enumerate() {
             if position % skip != skip - 1 || skip == 1 {
                 assert!(matches!(self.apply(&command(victim)), Outcome::Applied { .. }));

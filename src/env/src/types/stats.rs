@@ -26,6 +26,8 @@
 //!   `log_term` and `log_leader` (the term and the replica that wrote the last entry of its log),
 //!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
 //!   `generation_raft::replica::Ended`).
+//! - `shard.N.curve.*`, if the replica evicts and was read lately: `reads`, `sampled_reads`, `sampled_keys` and `misses_at_PERCENT` of its
+//!   [miss-ratio curve](generation_engine::MissCurve). They are gauges.
 //! - Only during a split, and then 1: `shard.N.split_copy` (a child that does not serve yet, whose entries are its
 //!   parent's) and `shard.N.pruning` (it still holds entries of the other half).
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
@@ -293,6 +295,17 @@ pub fn encode_shard(number: u16, shard: &Shard, core: u16, state: (u64, u128), o
     for (name, value) in of_shard(shard, core, state) {
         let name = &format!("shard.{number}.{name}");
         Stat { name, value }.encode(out);
+    }
+    if let Some(curve) = shard.miss_curve().filter(|curve| curve.reads > 0) {
+        let counters = [
+            ("curve.reads", curve.reads),
+            ("curve.sampled_reads", curve.sampled_reads),
+            ("curve.sampled_keys", curve.sampled_keys),
+        ];
+        encode_of_shard(number, &counters, out);
+        for (percent, misses) in generation_engine::CURVE_SIZES.into_iter().zip(curve.misses) {
+            encode_of_shard(number, &[(&format!("curve.misses_at_{percent}"), misses)], out);
+        }
     }
     if shard.ownership().following.is_some() {
         encode_of_shard(number, &[("split_copy", 1)], out);

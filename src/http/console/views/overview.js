@@ -4,6 +4,7 @@ import { chart } from "../chart.js";
 import { h, href, patch } from "../dom.js";
 import * as format from "../format.js";
 import { card, choice, icon, prose } from "../widgets.js";
+import { hitCurve } from "./curve.js";
 import { databaseTable } from "./databases.js";
 import { eventList } from "./events.js";
 
@@ -103,6 +104,7 @@ export function overviewView(signal) {
   const [health, figures, periods, events] = [h("div"), h("div", { class: "figures" }), h("div"), h("div")];
   const databases = h("div");
   const charts = CHARTS.map((options) => chart(options, signal));
+  const curve = hitCurve(signal);
   let minutes = "5";
   /** @type {Overview | undefined} */
   let current;
@@ -117,6 +119,7 @@ export function overviewView(signal) {
     patch(figures, figureTiles(current));
     patch(databases, databaseTable(current));
     patch(events, eventList(current, current.events.slice(0, 5)));
+    curve.draw(current);
     // A short history fills the charts, down to one minute.
     const known = current.taken_ms - (current.samples[0]?.at_ms ?? current.taken_ms);
     const from = current.taken_ms - Math.min(Number(minutes) * 60_000, Math.max(known, 60_000));
@@ -134,7 +137,7 @@ export function overviewView(signal) {
       h(
         "div",
         { class: "charts" },
-        charts.map(({ element }) => element),
+        [...charts, curve].map(({ element }) => element),
       ),
       databases,
       card("Recent events", h("a", { href: href("events") }, "All events"), events),

@@ -39,6 +39,7 @@ const FILES: &[(&str, &[u8])] = embed![
     "vendor/uPlot.min.css",
     "views.css",
     "views/collection.js",
+    "views/curve.js",
     "views/database.js",
     "views/databases.js",
     "views/diagnostics.js",

@@ -139,7 +139,7 @@ impl PeerHandler {
             // Dropping the answer refuses the request.
             _ if !is_here => {}
             Some(Kind::Confirm) => answer.reply(self.shards.confirm(shard, payload)),
-            Some(Kind::EvictionOrder) => answer.reply(self.shards.eviction_order(shard)),
+            Some(Kind::EvictionOrder) => answer.reply(self.shards.eviction_order(shard, &payload)),
             Some(Kind::Backfill) => answer.reply(self.retained_changes(shard, &payload)),
             Some(Kind::Standing) => answer.reply(self.shards.standing(shard, payload)),
             Some(Kind::Audit) => answer.reply(self.shards.report(shard, payload)),

@@ -248,8 +248,8 @@ impl Entry<'_> {
         }
         let mut victims = std::mem::take(&mut self.evictions.victims);
         self.evictions.count += victims.len();
-        let has_room = victims.drain(..).all(|Victim { hash, version }| {
-            let command = Command::Evict { hash, version };
+        let has_room = victims.drain(..).all(|victim| {
+            let command = self.shard().removal_of(victim);
             if active(Mutant::EvictionUnlogged) {
                 self.shard().apply(&command);
                 return true;

@@ -67,7 +67,7 @@ use self::withheld::Withheld;
 use generation_env::types::origin::Origin;
 use generation_env::types::time::{Reading, ShardClock, earlier};
 pub(crate) use generation_raft::replica::Replica;
-use generation_raft::samples::AccessSamples;
+use generation_raft::samples::SampleSchedule;
 use generation_raft::shards::Space;
 use generation_raft::shards::throttle::{self, Gate};
 use generation_raft::types::ReplicaId;
@@ -127,8 +127,8 @@ pub(crate) struct Group {
     pub(crate) index_offset: u64,
     /// Whether it is in the list of groups with waiting requests.
     pub(crate) is_occupied: bool,
-    /// Access samples of the reads served here.
-    pub(crate) samples: AccessSamples,
+    /// When samples of the reads served here are sent.
+    samples: SampleSchedule,
     /// The load served as the leader.
     pub(crate) meter: Meter,
 }
@@ -167,7 +167,7 @@ impl Group {
             clock: ShardClock::default(),
             index_offset: 0,
             is_occupied: false,
-            samples: AccessSamples::default(),
+            samples: SampleSchedule::default(),
             meter: Meter::default(),
         }
     }
@@ -356,8 +356,14 @@ impl Group {
 
     /// Sends the access samples to the other replicas, on a core that has so many. Call it periodically.
     pub(crate) fn send_samples(&mut self, now: Instant, replicas: usize) {
-        self.samples.share_with(replicas);
-        if let Some(hashes) = self.samples.take(now) {
+        let Some(replica) = self.replica() else { return };
+        let take = |limit| {
+            let limit = if replica.alone().is_some() { 0 } else { limit };
+            replica
+                .machine()
+                .with(|machine| machine.shard_mut().take_samples(limit))
+        };
+        if let Some(hashes) = self.samples.due(now, replicas, take) {
             self.notify_replicas(Kind::AccessSamples, &wire::message(&wire::Uses(hashes)));
         }
     }

@@ -311,7 +311,10 @@ impl LocalShards {
                 continue;
             }
             let now_ms = member.time(reading).now_ms;
-            member.with(|shard| shard.reclaim(now_ms));
+            member.with(|shard| {
+                shard.reclaim(now_ms);
+                shard.update_usage(now_ms);
+            });
             if let Some(group) = member.group_mut() {
                 group.measure(now);
                 group.adjust(now, reading);

@@ -49,7 +49,8 @@ impl Upkeep {
             .shards
             .follow_peers(agreed.format, &context.leadership.fitness().impaired);
         if agreed.supports(Feature::EvictionOrders) {
-            context.shards.fetch_eviction_orders();
+            let is_paged = agreed.supports(Feature::PagedEvictionOrders);
+            context.shards.fetch_eviction_orders(is_paged);
         }
         if let Some(round) = self.auditor.due(now) {
             // In the first round the other nodes have not announced their files yet.

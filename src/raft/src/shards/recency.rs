@@ -1,15 +1,17 @@
 //! Keeps the eviction order of a shard's replicas alike, so that a new leader spares the same entries as the old one.
 //!
-//! Replicas send each other [samples](crate::samples) of their reads. One that has just started has missed those, and fetches the
-//! hot end of another's order once it has caught up.
+//! Replicas send each other [samples](crate::samples) of their reads. One that has just started has missed those, and fetches
+//! another's whole order once it has caught up.
 //!
 //! # Invariants
 //! - Hints may be lost. They never enter the log, wake no group, and do not affect what a read may return.
-//! - A core fetches one order at a time, of at most [`MAX_ORDER`] hashes, and replays it in slices.
+//! - A core fetches one order at a time, in pages of [`PAGE_ENTRIES`]. A replica that lacks its own order hands none over.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_engine::OrderPage;
+use generation_engine::machine::Machine;
 use generation_peers::Kind;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
@@ -17,15 +19,18 @@ use super::Shards;
 use crate::replica::Replica;
 use crate::runtime::{CoreInstant, Runtime};
 use crate::samples;
-use crate::wire::{self, Uses};
+use crate::wire::{self, Uses, Wire};
 
-/// Hashes in one fetched order.
-const MAX_ORDER: usize = 32 << 10;
+/// Entries in one page of an order.
+const PAGE_ENTRIES: usize = 2 << 10;
 
-/// The pause after each slice of an order.
+/// The hashes that are handed over before format 10.
+const HOT_END: usize = 32 << 10;
+
+/// The pause after each page or slice of an order.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Timeout of the request for an order.
+/// Timeout of the request for a page.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often an order is asked for.
@@ -40,12 +45,15 @@ impl Shards {
     }
 
     /// Answers a replica that asks for this one's eviction order.
-    pub fn eviction_order(&self, shard: u16) -> Bytes {
-        let order = self.replica(shard).map(|replica| {
-            let machine = replica.machine();
-            Uses(machine.with(|machine| machine.shard().recent_uses(MAX_ORDER)))
-        });
-        wire::reply(order.as_ref())
+    pub fn eviction_order(&self, shard: u16, request: &[u8]) -> Bytes {
+        let replica = self.replica(shard);
+        let Ok(next) = request.try_into().map(u64::from_le_bytes) else {
+            let hot_end = |machine: &mut Machine| Uses(machine.shard().recent_uses(HOT_END));
+            return wire::reply(replica.map(|replica| replica.machine().with(hot_end)).as_ref());
+        };
+        let export = |machine: &mut Machine| machine.shard_mut().export_order(next, PAGE_ENTRIES);
+        let replica = replica.filter(|_| !self.lacks_eviction_order(shard));
+        wire::reply(replica.and_then(|replica| replica.machine().with(export)).as_ref())
     }
 
     /// Whether a shard's replica has yet to fetch its eviction order.
@@ -53,8 +61,9 @@ impl Shards {
         self.0.unordered.borrow().contains_key(&shard)
     }
 
-    /// Has the replicas that have started and caught up fetch their eviction order. Call it periodically.
-    pub fn fetch_eviction_orders(&self) {
+    /// Has the replicas that have started and caught up fetch their eviction order. Call it periodically. `is_paged`: the
+    /// cluster's format lets them fetch all of it.
+    pub fn fetch_eviction_orders(&self, is_paged: bool) {
         if self.0.unordered.borrow().is_empty() || self.0.is_fetching_order.replace(true) {
             return;
         }
@@ -67,7 +76,7 @@ impl Shards {
                     continue;
                 }
                 let has_failed = match replica {
-                    Some(replica) => shards.fetch_order(shard, &replica).await.is_none(),
+                    Some(replica) => shards.fetch_order(shard, &replica, is_paged).await.is_none(),
                     None => false,
                 };
                 let mut unordered = shards.0.unordered.borrow_mut();
@@ -79,8 +88,8 @@ impl Shards {
         });
     }
 
-    /// Asks the leader, or another replica if this one leads already. `None`: it did not answer.
-    async fn fetch_order(&self, shard: u16, replica: &Replica) -> Option<()> {
+    /// Asks the leader, and then the other replicas. `None`: none has handed its order over.
+    async fn fetch_order(&self, shard: u16, replica: &Replica, is_paged: bool) -> Option<()> {
         let (members, own) = (replica.members(), replica.config().id);
         if members.all.len() < 2 || replica.machine().sizes().data_bytes == 0 {
             return Some(());
@@ -88,15 +97,53 @@ impl Shards {
         let (transport, leader) = (&self.0.transport, replica.leader()?.replica);
         let others = members.all.iter();
         let others = others.filter(|(id, place)| **id != own && transport.is_alive(place.node));
-        let (_, place) = others.max_by_key(|(id, _)| **id == leader)?;
-        let deadline = (CoreInstant::now() + TIMEOUT).get();
-        let reply = transport.call(place.node, shard, Kind::EvictionOrder.code(), Bytes::new(), deadline);
-        let Uses(hashes) = wire::read_reply(reply.await.ok()?).ok()??;
-        for slice in hashes[..hashes.len().min(MAX_ORDER)].chunks(samples::MOST) {
+        let mut others: Vec<_> = others.map(|(id, place)| (*id != leader, place.node)).collect();
+        others.sort_unstable();
+        if !is_paged {
+            return self.fetch_hot_end(shard, replica, others.first()?.1).await;
+        }
+        for (_, node) in others {
+            if self.fetch_pages(shard, replica, node).await.is_some() {
+                return Some(());
+            }
+        }
+        None
+    }
+
+    async fn fetch_pages(&self, shard: u16, replica: &Replica, node: u64) -> Option<()> {
+        let mut next = 0_u64;
+        loop {
+            let mut page: OrderPage = self.ask_for_order(shard, node, &next.to_le_bytes()).await?;
+            page.entries.truncate(PAGE_ENTRIES);
+            let import = |machine: &mut Machine| machine.shard_mut().import_order(&page, next == 0);
+            if replica.has_ended() || !replica.machine().with(import) {
+                return None;
+            }
+            next = page.next;
+            if next == 0 {
+                return Some(());
+            }
+            Runtime::sleep(PAUSE).await;
+        }
+    }
+
+    /// The hand-over of releases up to 0.6.0.
+    async fn fetch_hot_end(&self, shard: u16, replica: &Replica, node: u64) -> Option<()> {
+        let Uses(hashes) = self.ask_for_order(shard, node, &[]).await?;
+        for slice in hashes[..hashes.len().min(HOT_END)].chunks(samples::MOST) {
             note_uses(replica, slice);
             Runtime::sleep(PAUSE).await;
         }
         Some(())
+    }
+
+    async fn ask_for_order<T: Wire>(&self, shard: u16, node: u64, request: &[u8]) -> Option<T> {
+        let (deadline, request) = ((CoreInstant::now() + TIMEOUT).get(), Bytes::copy_from_slice(request));
+        let reply = self
+            .0
+            .transport
+            .call(node, shard, Kind::EvictionOrder.code(), request, deadline);
+        wire::read_reply(reply.await.ok()?).ok()?
     }
 }
 

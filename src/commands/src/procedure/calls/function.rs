@@ -87,6 +87,11 @@ impl Function {
         }
     }
 
+    #[inline]
+    fn inspects(self) -> bool {
+        self.command.is_some_and(|command| command.spec().has(Flags::INSPECTS))
+    }
+
     fn name(self) -> &'static str {
         self.command.map_or("", |command| command.spec().name)
     }
@@ -132,7 +137,7 @@ impl Calls<'_> {
         let setting = self.context.setting(self.database, self.draw_seed());
         if let Some(budget) = function.budget(args) {
             let (mut ended, mut edits) = (None, self.asks.wants_events.then(Edits::default));
-            self.with_keys(keys, edits.as_mut(), &mut |keys| {
+            let mut run = |keys: &mut dyn Keyspace| {
                 let mut call = Call::new(
                     Keys::Whole(keys),
                     (function.name(), args),
@@ -140,7 +145,11 @@ impl Calls<'_> {
                     budget,
                 );
                 ended = Some(function.run(&mut call));
-            })?;
+            };
+            match *keys {
+                [(database, key, _)] if function.inspects() => self.draft.inspect_key(database, key, &mut run)?,
+                _ => self.with_keys(keys, edits.as_mut(), &mut run)?,
+            }
             match ended.ok_or_else(Halt::malformed)? {
                 ended
                     if ended

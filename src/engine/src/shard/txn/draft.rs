@@ -128,6 +128,8 @@ pub(in crate::shard) struct Row<'a> {
     pub(in crate::shard) was_live: bool,
     /// A get has named it.
     pub(in crate::shard) is_read: bool,
+    /// Something other than an inspection has named it. That is a get which returns no value and has no condition.
+    pub(in crate::shard) is_used: bool,
     pub(in crate::shard) entry: Option<Entry<'a>>,
     /// The version of its last write; absent if there was none.
     pub(in crate::shard) changed: Version,
@@ -334,7 +336,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         step: &Step<'a>,
         show: impl FnOnce(Option<&[u8]>),
     ) -> Result<StepResult<'static>, StepOutcome> {
-        let mut at = self.row(step.key);
+        let mut at = self.find_row(step.key);
+        self.rows[at].is_used |= step.returns_value || step.writes() || !matches!(step.condition, Test::Always);
         let previous = self.rows[at].version();
         let returned = if step.returns_value { self.len(at) } else { 0 };
         self.copy(returned, 0)?;
@@ -565,6 +568,13 @@ impl<'s, 'a> Draft<'s, 'a> {
 
     /// The row of a key, which is looked up on first use.
     fn row(&mut self, key: &'a [u8]) -> usize {
+        let at = self.find_row(key);
+        self.rows[at].is_used = true;
+        at
+    }
+
+    /// [`Draft::row`] that does not count as a use.
+    fn find_row(&mut self, key: &'a [u8]) -> usize {
         let (shard, database) = (self.shard, self.database);
         let hash = shard.hash_in(database, key);
         let is_it = |at: &usize| {
@@ -603,6 +613,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             stored,
             was_live,
             is_read: false,
+            is_used: false,
             entry,
             changed: Version::ABSENT,
         });

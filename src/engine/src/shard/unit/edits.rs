@@ -13,6 +13,7 @@ use crate::config::MAX_VALUE_BYTES;
 use crate::shard::opened::{Contents, Edited, Held, Opened};
 use crate::shard::txn::draft::{Draft, Patched, Row, Value};
 use crate::shard::undo::{Old, Stamp};
+use crate::shard::uses::Executors;
 use crate::shard::{Shard, view_digest};
 use crate::store::Lifetime;
 use crate::version::Version;
@@ -70,7 +71,7 @@ impl Unit {
         for row in &rows {
             self.note_use(shard, row.hash, row.stored, row.was_live);
         }
-        shard.note_reads(&rows);
+        shard.note_reads(&rows, Executors::One);
         if !takes_effect {
             return Ok(());
         }

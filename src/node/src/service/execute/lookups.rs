@@ -11,7 +11,7 @@
 
 use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Cursor, EntryRef, Shard, Text, Version};
+use generation_engine::{Cursor, EntryRef, Purpose, Shard, Text, Version};
 use generation_env::types::databases::is_elsewhere;
 use generation_env::types::origin::Origin;
 use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
@@ -105,17 +105,24 @@ impl Executor<'_> {
                 None => (Status::NotFound, Version::ABSENT, 0, Text::EMPTY),
             };
             if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
-                return late.push((place, version));
+                late.push((place, version));
+                return Purpose::Inspection;
             }
             let description;
+            let mut purpose = Purpose::Use;
             let value = match entry {
                 Some(entry) if is_inspection(reader.origin) => {
                     description = inspected(&entry, time.to_wall(expires_at_ms)).to_body();
+                    purpose = Purpose::Inspection;
                     Text::Flat(&description)
                 }
-                _ if value.len() > longest => return replies.too_long(shard, reader.origin, value.len()),
+                _ if value.len() > longest => {
+                    replies.too_long(shard, reader.origin, value.len());
+                    return purpose;
+                }
                 Some(entry) if entry.is_collection => {
-                    return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
+                    replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
+                    return purpose;
                 }
                 _ => value,
             };
@@ -149,6 +156,7 @@ impl Executor<'_> {
             } else {
                 deferred.push(reader.place);
             }
+            purpose
         };
         let mut first = 0;
         for run in readers.chunk_by(|a, b| a.database == b.database) {

@@ -33,10 +33,7 @@ impl Executor<'_> {
         let (database, resumed) = (reader.database, Version::from(query.resume.version));
         let now_ms = self.time.now_ms;
         let mut opened: Vec<_> = if resumed.is_absent() {
-            query
-                .keys()
-                .map(|key| state.open((database, key), now_ms, true))
-                .collect()
+            query.keys().map(|key| state.inspect((database, key), now_ms)).collect()
         } else {
             Vec::from_iter(state.reopen((database, query.key()), resumed, now_ms))
         };
@@ -63,7 +60,11 @@ impl Executor<'_> {
         let mut keys = Keys::new(state, &mut opened, self.lengths(), self.time).at(field_time);
         let setting = keys.setting(self.time.now_ms ^ self.stats.reads.rotate_left(41));
         let mut reply = std::mem::take(&mut self.scratch.query);
-        match generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply) {
+        let answered = generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply);
+        if resumed.is_absent() && !answered.is_ok_and(|answered| answered.is_inspection) {
+            opened.iter().for_each(|key| state.count_use_of(key));
+        }
+        match answered {
             Ok(answered) => {
                 self.count_returned(3 * reply.len() + BYTES_PER_WORK * answered.work);
                 self.observer

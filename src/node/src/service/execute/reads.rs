@@ -28,7 +28,6 @@ use generation_proto::request::Scan;
 use generation_proto::{Consistency, ReplyOptions, Status};
 use generation_raft::replica::ReadError;
 use generation_raft::runtime::current;
-use generation_raft::samples::AccessSamples;
 
 use super::Executor;
 use super::lookups::Freshness;
@@ -124,14 +123,10 @@ impl Executor<'_> {
             && replica.machine().with(|machine| {
                 let state = machine.shard();
                 let is_settled = state.is_settled();
-                let are_final = lookups().all(|(key, reader)| {
+                lookups().all(|(key, reader)| {
                     (self.databases.admits((shard, state), reader.database, key) || active(Mutant::LeaseKeptInSplit))
                         && (is_settled || state.lookup_obstacle(reader.database, key).is_none())
-                });
-                for (key, reader) in lookups().take_while(|_| are_final) {
-                    group.samples.note(|| state.hash_in(reader.database, key));
-                }
-                are_final
+                })
             });
         if are_final {
             return self.look_up_at_once(shard, (group, replica), batch);
@@ -319,8 +314,8 @@ impl Executor<'_> {
         let is_cut_off = matches!(freshness, Freshness::Unconfirmed(_))
             || (reads.iter().any(is_stale) && group.is_cut_off(&replica));
         let mut left = replica.machine().with(|machine| {
-            let (how, samples) = ((leads, is_cut_off, freshness), Some(&mut group.samples));
-            let look_up = |state: &mut Shard| self.look_up((shard, state), reads, how, samples);
+            let how = (leads, is_cut_off, freshness);
+            let look_up = |state: &mut Shard| self.look_up((shard, state), reads, how);
             match bypass {
                 None => look_up(machine.shard_mut()),
                 Some(bypass) => bypass.read(machine.shard_mut(), look_up),
@@ -404,7 +399,6 @@ impl Executor<'_> {
         (shard, state): (u16, &mut Shard),
         mut reads: Vec<Read>,
         (leads, is_cut_off, freshness): (bool, bool, Freshness),
-        samples: Option<&mut AccessSamples>,
     ) -> Left {
         let (deferred, mut left, mut expired) =
             (std::mem::take(&mut self.scratch.deferred), Left::default(), Vec::new());
@@ -453,11 +447,6 @@ impl Executor<'_> {
         for (place, version) in self.scratch.expired.drain(..) {
             let hash = state.hash_in(readers[place].database, keys[place]);
             expired.push((readers[place].place, Some((hash, version))));
-        }
-        if let Some(samples) = samples {
-            for (key, reader) in keys.iter().zip(&readers) {
-                samples.note(|| state.hash_in(reader.database, key));
-            }
         }
         readers.clear();
         (self.scratch.keys, self.scratch.readers) = (recycle(keys, |_| &[][..]), readers);

@@ -84,12 +84,7 @@ impl Executor<'_> {
             let is_free = |read: &mut Read| obstacle(standalone.shard(), read).or(least).is_none();
             let free = reads.extract_if(.., is_free).collect();
             waiting.append(&mut reads);
-            let left = self.look_up(
-                (shard, standalone.shard_mut()),
-                free,
-                (true, false, Freshness::Newest),
-                None,
-            );
+            let left = self.look_up((shard, standalone.shard_mut()), free, (true, false, Freshness::Newest));
             waiting.extend(left.unserved);
             if left.is_page_late || !left.expired.is_empty() {
                 standalone.propose_expiry((now, self.time.now_ms), left.expired.iter().map(|(_, entry)| *entry));

@@ -346,6 +346,16 @@ impl Draft for ProcedureDraft<'_, '_> {
         Ok(())
     }
 
+    fn inspect_key(&mut self, database: u8, key: &[u8], run: &mut dyn FnMut(&mut dyn Keyspace)) -> Result<(), String> {
+        let (limits, time) = (self.lengths, self.time);
+        let (unit, shard) = self.admit((database, Some(key)), |caller| {
+            caller.check_key(database, key, KeyAccess::Read)
+        })?;
+        let mut opened = unit.inspect(shard, (database, key));
+        Keys::new(shard, std::slice::from_mut(&mut opened), limits, time).edit(unit, run);
+        Ok(())
+    }
+
     fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
         let Listing { database, prefix, page } = listing;
         // A follower also lists a sharded database, shard by shard.

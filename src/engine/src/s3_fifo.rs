@@ -1,0 +1,77 @@
+//! The rules by which S3-FIFO keeps or evicts the oldest entry of a queue. The store and its [simulations](crate::curve) share them.
+
+/// The small queue's share of the bytes, as a divisor.
+const SMALL_SHARE: u64 = 10;
+
+/// The uses that take an entry of average size from the small queue to the main one.
+pub(crate) const PROMOTE_AT: u8 = 2;
+
+/// The most uses that an entry counts.
+pub(crate) const MAX_USES: u8 = 3;
+
+/// How many entries may be passed over in search of a victim before one is taken regardless.
+pub(crate) const MAX_PASSED_OVER: u32 = 64;
+
+/// The weight of an entry of average size.
+const UNIT: u64 = 256;
+
+/// Whether a small queue of so many bytes has its share of both queues.
+#[inline]
+pub(crate) const fn has_small_share(small_bytes: u64, all_bytes: u64) -> bool {
+    small_bytes * SMALL_SHARE >= all_bytes
+}
+
+/// An entry's cost relative to the average. A large entry must earn its room with more uses than a small one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Weight(u64);
+
+impl Weight {
+    /// The weight of every entry where their number is the limit, and not their bytes.
+    pub(crate) const EQUAL: Self = Self(UNIT);
+
+    /// The weight of an entry among `records` entries of `bytes` in all. It is between an eighth and [`MAX_USES`].
+    #[inline]
+    pub(crate) fn new(cost: u64, bytes: u64, records: u64) -> Self {
+        let weight = cost.saturating_mul(records * UNIT) / bytes.max(1);
+        Self(weight.clamp(UNIT / 8, UNIT * u64::from(MAX_USES)))
+    }
+
+    /// The uses with which the oldest entry of a queue goes to the front of the main queue, or `None` if it is evicted.
+    ///
+    /// An entry leaves the small queue if its uses and a half reach 1.75 times its weight, or if its count is full. A round of the
+    /// main queue costs as many uses as its weight. `rounding` accumulates the fractions, so that this holds on average.
+    #[inline]
+    pub(crate) fn spare(self, is_main: bool, uses: u8, rounding: &mut u8) -> Option<u8> {
+        if !is_main {
+            return ((4 * u64::from(uses) + 2) * UNIT >= 7 * self.0 || uses == MAX_USES).then_some(0);
+        }
+        let price = self.0 + u64::from(*rounding);
+        *rounding = (price % UNIT) as u8;
+        uses.checked_sub((price / UNIT) as u8)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn larger_entries_need_more_uses() {
+        let needed =
+            |cost| (0..=MAX_USES).find(|uses| Weight::new(cost, 1_000, 10).spare(false, *uses, &mut 0).is_some());
+        assert_eq!(
+            [10, 50, 100, 180, 9_000].map(needed),
+            [0, 1, PROMOTE_AT, 3, 3].map(Some)
+        );
+        let spared = |cost, uses| {
+            let (weight, mut rounding) = (Weight::new(cost, 1_000, 10), 0);
+            (0..100)
+                .filter(|_| weight.spare(true, uses, &mut rounding).is_some())
+                .count()
+        };
+        assert_eq!(
+            [spared(25, 0), spared(100, 0), spared(100, 1), spared(150, 1)],
+            [75, 0, 100, 50]
+        );
+    }
+}

@@ -1,0 +1,105 @@
+//! Offers an entry only when a write needs its room, and then the right one: an expired entry before any live one.
+
+#[cfg(test)]
+mod tests;
+
+use super::Shard;
+use crate::command::{Command, Condition, Victim};
+use crate::store::Shortage;
+use crate::version::Version;
+
+impl Shard {
+    /// Whether entries that have expired may make room. The removal of a locked one would have to wait, so none does beside a lock.
+    #[inline]
+    pub(super) fn may_reclaim_expired(&self) -> bool {
+        self.store.may_have_expired(self.time_ms) && !self.has_lock() && !self.is_held()
+    }
+
+    /// Offers the next victim of the whole shard, which `lacks_bytes` or only has too many entries.
+    #[inline]
+    pub(super) fn next_victim(&mut self, lacks_bytes: bool) -> Option<Victim> {
+        if self.may_reclaim_expired()
+            && let Some((hash, version, _)) = self.store.give_up_expired(self.time_ms, !self.rules.followed)
+        {
+            return Some(Victim { hash, version });
+        }
+        let shortage = if lacks_bytes {
+            Shortage::Bytes
+        } else {
+            Shortage::Records
+        };
+        let (hash, version) = self.store.give_up(shortage)?;
+        Some(Victim { hash, version })
+    }
+
+    /// Offers the next victim of a database, unless that is live and `is_spared` holds for its hash. Also returns its cost.
+    pub(super) fn next_victim_in(&mut self, database: u8, is_spared: impl Fn(u64) -> bool) -> Option<(Victim, u64)> {
+        let expired = self.may_reclaim_expired().then(|| {
+            self.store
+                .give_up_expired(self.time_ms, 1 << database & !self.rules.followed)
+        });
+        let (hash, version, cost) = expired
+            .flatten()
+            .or_else(|| self.store.give_up_in(database, is_spared))?;
+        Some((Victim { hash, version }, cost))
+    }
+
+    /// The command that removes a victim which was offered to make room: its expiry if its time has come, and otherwise its eviction.
+    #[inline]
+    pub fn removal_of(&self, Victim { hash, version }: Victim) -> Command<'static> {
+        let has_expired = |entry| self.has_expired(entry);
+        if self.store.has_offered_expired() && self.store.find_version(hash, version).is_some_and(has_expired) {
+            Command::Expire { hash, version }
+        } else {
+            Command::Evict { hash, version }
+        }
+    }
+
+    /// The sorted hashes of the keys that several commands name, if any command is a conditional put.
+    pub(super) fn repeated_keys<'a, 'c: 'a>(
+        &self,
+        commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
+    ) -> Vec<u64> {
+        if !commands.clone().any(|(_, command)| conditional_put(command).is_some()) {
+            return Vec::new();
+        }
+        let hashes = commands
+            .clone()
+            .map(|(database, command)| self.locate(database, command).1);
+        let mut hashes: Vec<u64> = hashes.collect();
+        hashes.sort_unstable();
+        let repeated = hashes.chunk_by(|a, b| a == b).filter(|run| run.len() > 1);
+        repeated.map(|run| run[0]).collect()
+    }
+
+    /// [`Shard::needs`], but nothing for a put whose condition fails. Another command may yet change that for the `repeated` keys.
+    #[inline]
+    pub(super) fn needs_among(&self, command: &Command<'_>, repeated: &[u64]) -> (u64, u64) {
+        match conditional_put(command) {
+            Some((key, condition)) if self.is_refused(key, condition, repeated) => (0, 0),
+            _ => self.needs(command),
+        }
+    }
+
+    fn is_refused(&self, key: &[u8], condition: Condition, repeated: &[u64]) -> bool {
+        let hash = self.hash(key);
+        let found = self.find_live(hash, key);
+        // An entry that is offered may be gone by then, or may stay.
+        let may_go = found.is_some_and(|entry| self.store.is_offered(entry));
+        let wants_absence = matches!(condition, Condition::IfAbsent | Condition::IfVersion(Version::ABSENT));
+        self.holds(condition, found).is_err() && !(may_go && wants_absence) && repeated.binary_search(&hash).is_err()
+    }
+}
+
+/// The key and the condition of a put that has one.
+#[inline]
+const fn conditional_put<'c>(command: &Command<'c>) -> Option<(&'c [u8], Condition)> {
+    match *command {
+        Command::Put {
+            key,
+            condition: condition @ (Condition::IfAbsent | Condition::IfVersion(_)),
+            ..
+        } => Some((key, condition)),
+        _ => None,
+    }
+}

@@ -1,0 +1,170 @@
+//! Chooses the list whose oldest entry is evicted next.
+//!
+//! Where databases have lists of their [own](super::own), the choice is the one that a single set of lists would make: S3-FIFO compares
+//! the sums of all small and all main queues, and among lists of one kind the one with the oldest entry gives the victim.
+
+use super::{FIRST, OWN, PINS, SECOND, Store, own_queues};
+use crate::arena::NIL;
+use crate::config::Policy;
+use crate::entry::MAIN;
+use crate::s3_fifo::{self, MAX_PASSED_OVER, Weight};
+use crate::version::Version;
+
+/// Pages whose entries move before a victim is given up for lack of one.
+const PAGES_PER_SEARCH: usize = 256;
+
+/// What a victim is needed for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shortage {
+    Bytes,
+    /// Only the number of entries is too high, so their sizes do not matter.
+    Records,
+}
+
+/// The lists in a mask.
+fn lists_in(mask: u64) -> impl Iterator<Item = usize> {
+    let masks = std::iter::successors(Some(mask), |mask| Some(mask & mask.wrapping_sub(1)));
+    masks
+        .take_while(|mask| *mask != 0)
+        .map(|mask| mask.trailing_zeros() as usize)
+}
+
+impl Store {
+    /// Offers the entry for removal that the policy gives up next. Returns what it is called in the log.
+    pub(crate) fn give_up(&mut self, shortage: Shortage) -> Option<(u64, Version)> {
+        let list = match self.policy {
+            _ if self.own.any != 0 => self.choose_governed(None, shortage),
+            Policy::Lru => {
+                self.catch_up(FIRST);
+                Some(FIRST)
+            }
+            Policy::S3Fifo => Some(self.choose_s3_fifo(shortage)),
+            Policy::NoEvict => None,
+        };
+        let list = if self.has_flushed() {
+            self.beyond_flushed(list)
+        } else {
+            list
+        };
+        let entry = self.kept[list?];
+        if entry == NIL {
+            return None;
+        }
+        self.full_bytes = self.listed_bytes();
+        self.offer(entry);
+        Some(self.name(entry))
+    }
+
+    /// Offers the next victim of a database for removal, unless `is_spared` holds for its hash. Returns its name and its cost.
+    pub(crate) fn give_up_in(&mut self, database: u8, is_spared: impl Fn(u64) -> bool) -> Option<(u64, Version, u64)> {
+        let list = self.choose_governed(Some(database), Shortage::Bytes)?;
+        let entry = self.kept[list];
+        let (hash, version) = self.name(entry);
+        (!is_spared(hash)).then(|| {
+            self.full_bytes = self.listed_bytes();
+            self.offer(entry);
+            (hash, version, self.entries.cost(entry))
+        })
+    }
+
+    /// The queue whose oldest entry is the next victim of S3-FIFO (algorithm 1 of the paper): the small queue while that is above its
+    /// share, and otherwise the main queue.
+    fn choose_s3_fifo(&mut self, shortage: Shortage) -> usize {
+        for passed_over in 0.. {
+            let from_small = self.has_small_share(FIRST) || self.kept[SECOND] == NIL;
+            let list = if from_small { FIRST } else { SECOND };
+            self.catch_up(list);
+            if self.kept[list] == NIL || passed_over >= MAX_PASSED_OVER || !self.pass_over(list, shortage) {
+                return list;
+            }
+        }
+        unreachable!("an entry is taken regardless after so many")
+    }
+
+    /// S3-FIFO: gives the oldest entry of a queue another round if it has earned one. Returns whether it has.
+    #[inline]
+    fn pass_over(&mut self, list: usize, shortage: Shortage) -> bool {
+        let entry = self.kept[list];
+        let weight = match shortage {
+            Shortage::Bytes => {
+                let records = self.records[FIRST] + self.records[SECOND] + self.records[PINS];
+                Weight::new(self.entries.cost(entry), self.listed_bytes(), records)
+            }
+            Shortage::Records => Weight::EQUAL,
+        };
+        let header = self.entries.header(entry);
+        let uses = weight.spare(header.has(MAIN), header.uses(), &mut self.rounding);
+        uses.map(|uses| self.spare(entry, uses)).is_some()
+    }
+
+    /// The list of the next victim of one database, or of all that evict.
+    #[inline(never)]
+    fn choose_governed(&mut self, database: Option<u8>, shortage: Shortage) -> Option<usize> {
+        let firsts = database.map_or_else(|| self.evicting_queues(), |database| 1 << own_queues(database));
+        self.move_entries(1);
+        let mut chosen = self.choose_among(firsts, shortage);
+        if chosen.is_none() && self.own.is_moving() {
+            self.move_entries(PAGES_PER_SEARCH);
+            chosen = self.choose_among(firsts, shortage);
+        }
+        chosen
+    }
+
+    /// `firsts` has a bit for each list to choose from. Under S3-FIFO those are small queues, and the main queues follow them.
+    fn choose_among(&mut self, firsts: u64, shortage: Shortage) -> Option<usize> {
+        for passed_over in 0.. {
+            let bytes = |mask| lists_in(mask).map(|list| self.queue_bytes(list)).sum::<u64>();
+            let (small_bytes, main_bytes) = (bytes(firsts), bytes(firsts << 1));
+            let [preferred, other] = if s3_fifo::has_small_share(small_bytes, small_bytes + main_bytes) {
+                [firsts, firsts << 1]
+            } else {
+                [firsts << 1, firsts]
+            };
+            let list = self.oldest_among(preferred).or_else(|| self.oldest_among(other))?;
+            if list < PINS {
+                self.catch_up(list);
+            }
+            if self.policy != Policy::S3Fifo || passed_over >= MAX_PASSED_OVER || !self.pass_over(list, shortage) {
+                return Some(list);
+            }
+        }
+        unreachable!("an entry is taken regardless after so many")
+    }
+
+    /// The list, among those in a mask, whose next victim is the oldest.
+    fn oldest_among(&mut self, mask: u64) -> Option<usize> {
+        let with_victims = lists_in(mask).filter(|list| self.skip_protected(*list));
+        let with_victims = with_victims.fold(0, |mask, list| mask | 1 << list);
+        lists_in(with_victims).min_by_key(|&list| {
+            // Lists that were just filled from a snapshot or from each other have the same boundaries.
+            let header = self.entries.header(self.kept[list]);
+            let recency = (self.policy != Policy::S3Fifo).then(|| self.recency(header.flags(), list));
+            (self.ages.oldest_tick(list), recency, header.version.get())
+        })
+    }
+
+    /// The first list of the shared ones and of each database, if victims are chosen from it, a bit for each.
+    pub(super) fn evicting_queues(&self) -> u64 {
+        let databases = u64::from(self.own.any) & u64::from(self.own.evictable);
+        let own = lists_in(databases).fold(0, |mask, database| mask | 1 << (OWN + 2 * database));
+        own | u64::from(self.policy != Policy::NoEvict) << FIRST
+    }
+
+    /// The cost of the entries in a list that are not offered for removal.
+    #[inline]
+    pub(super) fn queue_bytes(&self, list: usize) -> u64 {
+        match list.checked_sub(OWN) {
+            Some(own) => self.own.bytes[own],
+            None => self.bytes[list],
+        }
+    }
+
+    /// S3-FIFO: whether a small queue has its share of itself and its main queue.
+    #[inline]
+    pub(super) fn has_small_share(&self, small: usize) -> bool {
+        s3_fifo::has_small_share(
+            self.queue_bytes(small),
+            self.queue_bytes(small) + self.queue_bytes(small + 1),
+        )
+    }
+}
