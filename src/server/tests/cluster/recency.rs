@@ -1,4 +1,4 @@
-//! The entries that are in use survive a change of leader.
+//! The entries that are in use stay, however they are read and whichever replica leads, and `status` says what more memory would hit.
 
 use std::time::Duration;
 
@@ -55,6 +55,134 @@ fn survivors(cluster: &Cluster, hot: &[String]) -> usize {
     })
 }
 
+fn wait_for_order(cluster: &Cluster, node: usize) {
+    wait_until("the eviction order to be fetched", || {
+        let stats = with_client(cluster, async |client| client.stats_of(node as u64).await);
+        stats.is_ok_and(|stats| stats.get("shard.0.recency_pending") == Some(0))
+    });
+}
+
+fn redis(cluster: &Cluster, node: usize) -> redis::Connection {
+    let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(node)));
+    client.unwrap().get_connection().unwrap()
+}
+
+/// Runs a command for each key, in which `KEY` stands for that. `in_block` puts each into a block of its own.
+fn for_each(connection: &mut redis::Connection, keys: &[String], command: &str, in_block: bool) {
+    for some in keys.chunks(if in_block { 1 } else { 500 }) {
+        let mut pipeline = redis::pipe();
+        if in_block {
+            pipeline.atomic();
+        }
+        for key in some {
+            let words = command.split(' ').map(|word| if word == "KEY" { key } else { word });
+            pipeline.add_command(redis::Cmd::new()).arg(words.collect::<Vec<_>>());
+        }
+        pipeline.exec(connection).unwrap();
+    }
+}
+
+fn kept(connection: &mut redis::Connection, keys: &[String]) -> usize {
+    redis::cmd("EXISTS").arg(keys).query(connection).unwrap()
+}
+
+#[test]
+fn commands_that_only_describe_a_key_do_not_keep_it() {
+    let mut cluster = Cluster::start(&["--nodes", "1", "--shards", "1", "--max-records", "100"]);
+    let connection = &mut redis(&cluster, 1);
+    let inspections = [
+        "TYPE KEY",
+        "PTTL KEY",
+        "EXISTS KEY",
+        "MEMORY USAGE KEY",
+        "OBJECT ENCODING KEY",
+    ];
+    let uses = ["TOUCH KEY", "GET KEY", "GETBIT KEY 0"];
+    for (command, in_block) in inspections.iter().chain(&uses).flat_map(|it| [(it, false), (it, true)]) {
+        redis::cmd("FLUSHALL").exec(connection).unwrap();
+        let (oldest, newer) = (keys("oldest", 10), keys("newer", 140));
+        for_each(connection, &[&oldest, &newer[..90]].concat(), "SET KEY v", false);
+        for_each(connection, &oldest, command, in_block);
+        for_each(connection, &newer[90..], "SET KEY v", false);
+        let wanted = if uses.contains(command) { oldest.len() } else { 0 };
+        assert_eq!(kept(connection, &oldest), wanted, "{command}, in a block: {in_block}");
+    }
+    let mut touch = |keys: &[&str]| redis::cmd("TOUCH").arg(keys).query::<usize>(connection).unwrap();
+    assert_eq!([touch(&["absent"]), touch(&["oldest-1"])], [0, 1]);
+    assert_eq!(touch(&["oldest-1", "absent", "oldest-2"]), 2);
+    cluster.stop();
+}
+
+#[test]
+fn hashes_that_are_read_in_any_way_survive_a_failover() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1", "--max-records", "2000"]);
+    cluster.wait_until_alike(3);
+    let first = cluster.leader(0);
+    let (connection, follower) = (&mut redis(&cluster, first), &mut redis(&cluster, first % 3 + 1));
+    let hot = keys("hot", 150);
+    for_each(connection, &hot, "HSET KEY field value", false);
+    for_each(connection, &keys("cold", 1_800), "SET KEY v", false);
+    for _ in 0..6 {
+        for_each(connection, &hot[..50], "HGET KEY field", false);
+        for_each(follower, &hot[50..100], "HGET KEY field", false);
+        for_each(
+            connection,
+            &hot[100..],
+            "EVAL return(redis.call('HLEN',KEYS[1])) 1 KEY",
+            false,
+        );
+        std::thread::sleep(Duration::from_millis(150));
+    }
+    cluster.wait_until_alike(3);
+    cluster.kill(&[first]);
+    wait_until("another leader", || cluster.leader(0) != first);
+    let connection = &mut redis(&cluster, cluster.leader(0));
+    for_each(connection, &keys("new", 800), "SET KEY v", false);
+    assert_eq!(kept(connection, &hot), hot.len());
+    cluster.restart_well(first);
+    cluster.stop();
+}
+
+#[test]
+fn a_restarted_replica_gets_the_whole_order() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1", "--max-records", "44000"]);
+    cluster.wait_until_alike(3);
+    let (hot, cold) = (keys("hot", 40_000), keys("cold", 4_000));
+    // Only the leader knows of all these reads, since samples are limited.
+    let first = cluster.leader(0);
+    with_client(&cluster, async |client| {
+        fill(client, &[&hot[..], &cold].concat()).await;
+        for some in hot.chunks(1_000) {
+            assert!(client.multi_get(some).await.iter().all(Result::is_ok));
+        }
+    });
+    for node in [first % 3 + 1, (first + 1) % 3 + 1, first] {
+        cluster.restart_well(node);
+        wait_for_order(&cluster, node);
+    }
+    assert_eq!(survivors(&cluster, &hot[..1_000]), 1_000);
+    cluster.stop();
+}
+
+#[test]
+fn status_says_what_half_and_twice_the_memory_would_hit() {
+    let mut cluster = Cluster::start(&["--nodes", "1", "--shards", "1", "--max-records", "10000"]);
+    assert!(cluster.status()["hit_curve"].is_null());
+    // A loop that is longer than the cache never hits under LRU, and one in twice the memory hits from its second pass on.
+    let all = keys("key", 15_000);
+    with_client(&cluster, async |client| {
+        for some in all.chunks(500).cycle().take(10 * 30) {
+            let results = client.multi_get(some).await;
+            assert!(results.iter().all(|read| read.as_ref().unwrap().value().is_none()));
+            fill(client, some).await;
+        }
+    });
+    let curve = cluster.status()["hit_curve"].take();
+    let ratio = |point: usize| curve["points"][point]["hit_ratio"].as_f64().unwrap();
+    assert!(ratio(1) < 0.02 && ratio(2) < 0.02 && ratio(3) > 0.7, "{curve}");
+    cluster.stop();
+}
+
 #[test]
 fn entries_in_use_survive_a_failover_and_the_return_of_a_restarted_leader() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1", "--max-records", "2000"]);
@@ -72,10 +200,7 @@ fn entries_in_use_survive_a_failover_and_the_return_of_a_restarted_leader() {
     let hot = prepare(&cluster, "b");
     for node in 1..=3 {
         cluster.restart_well(node);
-        wait_until("the eviction order to be fetched", || {
-            let stats = with_client(&cluster, async |client| client.stats_of(node as u64).await);
-            stats.is_ok_and(|stats| stats.get("shard.0.recency_pending") == Some(0))
-        });
+        wait_for_order(&cluster, node);
     }
     assert_eq!(survivors(&cluster, &hot), hot.len());
     cluster.stop();
