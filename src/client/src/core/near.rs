@@ -17,6 +17,8 @@
 //!   request, however often the key is read.
 //! - Linearizable reads are never served from the cache.
 //! - A shard's entries are not used while the shard is not watched, and are discarded if changes were missed.
+//! - Hits that no node sees would let the cluster evict the hottest keys. So a hit of an entry that was last read from a node a second
+//!   ago or more is repeated there in the background, for at most one in 64 hits.
 //! - Keys and values stay within the byte limit; the least recently read entries are evicted first.
 //!
 //! The caller provides the clock and the watch, and sends misses to the cluster.
@@ -37,6 +39,13 @@ pub const SHARE_LIMIT: Duration = Duration::from_secs(1);
 
 /// A reply counts as received at most this long after its read began, because its caller may have been paused.
 const MAX_TRANSIT: Duration = Duration::from_millis(100);
+
+/// The least time between two reads that report the hits of one entry to the cluster.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The hits that allow one such read, and the most hits that are saved up for them.
+const HITS_PER_REPORT: u32 = 64;
+const MAX_SAVED_HITS: u32 = 16 * HITS_PER_REPORT;
 
 /// The counters and gauges of a near cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -105,6 +114,8 @@ struct Kept {
     meta: Meta,
     /// When it was read from a node.
     at: Duration,
+    /// When a node was last asked for it.
+    reported_at: Duration,
     /// When its reply was the newest state.
     fresh: Option<Duration>,
 }
@@ -122,7 +133,8 @@ struct Reads {
 /// The result of [`NearCache::look_up`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lookup {
-    /// The reply. A [`Load`] asks the caller to read the key in the background, which renews its shard before the bound runs out.
+    /// The reply. A [`Load`] asks the caller to read the key in the background, which renews its shard before the bound runs out,
+    /// or shows the cluster that the key is in use.
     Hit(GetReply, Option<Load>),
     /// This read of the key is in flight. Pass its reply to [`NearCache::share`].
     InFlight(Load),
@@ -162,6 +174,8 @@ pub struct NearCache {
     loading: HashMap<Bytes, Reads>,
     shards: Vec<Shard>,
     clock: u64,
+    /// The hits that have not paid for a report yet.
+    saved_hits: u32,
     metrics: NearMetrics,
 }
 
@@ -175,6 +189,7 @@ impl NearCache {
             loading: HashMap::new(),
             shards: vec![Shard::default(); shards.into()],
             clock: 0,
+            saved_hits: 0,
             metrics: NearMetrics::default(),
         }
     }
@@ -208,8 +223,13 @@ impl NearCache {
         if consistency == Consistency::Linearizable {
             return Lookup::Miss(None);
         }
-        if let Some(reply) = self.find(shard, key, consistency, now) {
-            return Lookup::Hit(reply, self.renew(shard, key, consistency, now));
+        if let Some((reply, reported_at)) = self.serve(shard, key, consistency, now) {
+            self.saved_hits = MAX_SAVED_HITS.min(self.saved_hits + 1);
+            let mut load = self.renew(shard, key, consistency, now);
+            if load.is_none() && reported_at + REPORT_INTERVAL <= now {
+                load = self.report(shard, key, consistency, now);
+            }
+            return Lookup::Hit(reply, load);
         }
         let limit = match consistency {
             Consistency::Stale { max_age_ms } => SHARE_LIMIT.min(Duration::from_millis(max_age_ms.into())),
@@ -249,6 +269,17 @@ impl NearCache {
 
     /// Serves a read from the cache, if that is possible. It begins no load, and counts no miss.
     pub fn find(&mut self, shard: u16, key: &[u8], consistency: Consistency, now: Duration) -> Option<GetReply> {
+        self.serve(shard, key, consistency, now).map(|(reply, _)| reply)
+    }
+
+    /// [`NearCache::find`], which also returns when a node was last asked for the key.
+    fn serve(
+        &mut self,
+        shard: u16,
+        key: &[u8],
+        consistency: Consistency,
+        now: Duration,
+    ) -> Option<(GetReply, Duration)> {
         let known = *self.live(shard)?;
         let kept = self.kept.get_mut(key).filter(|kept| kept.shard == shard)?;
         let server_time_ms = kept.meta.server_time_ms + now.saturating_sub(kept.at).as_millis() as u64;
@@ -267,10 +298,8 @@ impl NearCache {
         let key = self.recency.remove(&std::mem::replace(&mut kept.stamp, self.clock));
         self.recency.extend(key.map(|key| (self.clock, key)));
         self.metrics.hits += 1;
-        Some(GetReply {
-            entry: kept.entry.clone(),
-            meta,
-        })
+        let entry = kept.entry.clone();
+        Some((GetReply { entry, meta }, kept.reported_at))
     }
 
     fn live(&self, shard: u16) -> Option<&Shard> {
@@ -287,6 +316,13 @@ impl NearCache {
         if known.asked + half > now {
             return None;
         }
+        self.begin(shard, key, consistency, now)
+    }
+
+    /// Begins a read of a key that has just hit, to show the cluster that it is in use, if enough hits allow that.
+    fn report(&mut self, shard: u16, key: &[u8], consistency: Consistency, now: Duration) -> Option<Load> {
+        self.saved_hits = self.saved_hits.checked_sub(HITS_PER_REPORT)?;
+        self.kept.get_mut(key)?.reported_at = now;
         self.begin(shard, key, consistency, now)
     }
 
@@ -383,6 +419,7 @@ impl NearCache {
                 entry: reply.entry.clone(),
                 meta: reply.meta,
                 at: now.min(load.begun + MAX_TRANSIT),
+                reported_at: load.begun,
                 fresh: load.fresh(reply),
             },
         );

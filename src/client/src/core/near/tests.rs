@@ -219,3 +219,25 @@ fn nothing_is_served_past_its_time() {
     cache.loaded(read, b"k", Some(&expiring), ms(5_000));
     assert_eq!(value(&mut cache, lenient, 5_001), None);
 }
+
+#[test]
+fn keys_that_only_hit_are_read_at_a_node_now_and_then() {
+    let (mut cache, mut reports) = (cache(100_000), [0; 10]);
+    let level = Consistency::Stale { max_age_ms: 3_600_000 };
+    for key in 0..10 {
+        let first = load(&mut cache, &[key], 0);
+        cache.loaded(first, &[key], Some(&reply(5, "value", 0)), ms(0));
+    }
+    let mut hit = |key: u8, now| match cache.look_up(0, &[key], level, ms(now)) {
+        Lookup::Hit(_, load) => load.map(|load| cache.loaded(load, &[key], Some(&reply(5, "value", 0)), ms(now))),
+        other => panic!("{other:?}"),
+    };
+    for now in 0..5_500 {
+        for key in 0..10 {
+            reports[usize::from(key)] += usize::from(hit(key, now).is_some());
+        }
+    }
+    assert_eq!(reports, [5; 10], "each key is reported once a second");
+    let rare_hits = (10..6_410).filter_map(|second| hit(0, second * 1_000));
+    assert!((100..=116).contains(&rare_hits.count()), "one in 64 is reported");
+}
