@@ -60,6 +60,8 @@ export function hitCurve(signal) {
     canvas.setAttribute("aria-label", `Chart: ${curve?.message ?? idle.textContent}`);
     const doublings = points.map((point) => Math.log2(point.memory_percent / 100));
     plot.setData([doublings, points.map((point) => point.hit_ratio)]);
+    // The scales are fixed, so new data alone would not renew the labels of the budget.
+    plot.redraw(false, true);
   }
 
   return { element, draw };
