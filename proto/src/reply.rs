@@ -278,6 +278,9 @@ struct HelloReplyHead {
     server_len: U16,
 }
 
+/// The bit in the optional byte of flags behind the names that marks a cache.
+const HELLO_OF_CACHE: u8 = 1;
+
 impl<'a> HelloReply<'a> {
     /// Appends the body.
     ///
@@ -299,6 +302,21 @@ impl<'a> HelloReply<'a> {
         out.extend_from_slice(head.as_bytes());
         out.extend_from_slice(self.cluster.as_bytes());
         out.extend_from_slice(self.server.as_bytes());
+    }
+
+    /// Appends the body of a node whose cluster is a cache, in which any entry may be lost.
+    ///
+    /// # Panics
+    /// As [`HelloReply::encode`].
+    pub fn encode_of_cache(&self, out: &mut BytesMut) {
+        self.encode(out);
+        out.extend_from_slice(&[HELLO_OF_CACHE]);
+    }
+
+    /// Whether `body`, which this was decoded from, says that the cluster is a cache.
+    pub fn is_of_cache(&self, body: &[u8]) -> bool {
+        let flags = body.get(size_of::<HelloReplyHead>() + self.cluster.len() + self.server.len());
+        flags.is_some_and(|flags| flags & HELLO_OF_CACHE != 0)
     }
 
     /// Reads the body. Fields that a later minor version appended are skipped.

@@ -94,6 +94,11 @@ pub trait Directory: 'static {
 
     /// See [`Disk::available_bytes`].
     fn available_bytes(&self) -> io::Result<u64>;
+
+    /// See [`Disk::is_volatile`].
+    fn is_volatile(&self) -> bool {
+        false
+    }
 }
 
 /// A core's directory, or one [below](Disk::below) it. A handle: clones are the same directory.
@@ -157,6 +162,11 @@ impl Disk {
         self.directory.available_bytes()
     }
 
+    /// Whether its files are in the process's memory.
+    pub fn is_volatile(&self) -> bool {
+        self.directory.is_volatile()
+    }
+
     fn at<'a>(&'a self, path: &'a str) -> Cow<'a, str> {
         match self.root.as_deref() {
             None => path.into(),
@@ -190,6 +200,9 @@ pub trait OpenFile: 'static {
     /// Reads `len` bytes, fewer only where the file ends. Any offset and length will do. The disk may begin before the
     /// future is polled.
     fn read_at(&self, offset: u64, len: usize) -> Reading<'_>;
+
+    /// Says that nobody will read the bytes before `offset` again. A file in memory frees them.
+    fn release_before(&self, _offset: u64) {}
 
     /// Writes all of `bytes`. Offset and length are multiples of [`BLOCK_BYTES`].
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;

@@ -5,6 +5,7 @@
 pub mod access;
 pub mod bridge;
 pub mod by_shard;
+pub mod cache;
 pub mod clocks;
 pub mod config;
 pub mod databases;

@@ -53,7 +53,10 @@ impl StopCheck {
             .filter(is_leaderless)
             .map(|health| (health.group, "no leader".to_owned()));
         let mut lost = self.groups.clone();
-        lost.retain(|health| 2 * health.left_without(&stopped) <= health.voters);
+        // A node of a cache moves its only copies to the others before it stops.
+        let can_evacuate = self.survey.is_cache() && self.survey.nodes().any(|node| !stopped.contains(&node));
+        let moves = |health: &Health| can_evacuate && health.group != Group::Controller && health.voters == 1;
+        lost.retain(|health| 2 * health.left_without(&stopped) <= health.voters && !moves(health));
         let mut reasons = survey::summarise(leaderless.chain(lost.iter().map(|health| {
             let (left, voters) = (health.left_without(&stopped), health.voters);
             let text = format!("{left} of {voters} voting replicas would be left, which is no majority");
@@ -106,6 +109,16 @@ mod tests {
         StopCheck {
             survey: Survey::of_nodes(counters),
             groups: vec![shard],
+        }
+    }
+
+    #[test]
+    fn the_only_copy_of_a_cache_may_stop_while_another_node_can_take_it() {
+        for is_cache in [false, true] {
+            let mut check = check("node.cache", is_cache.into());
+            (check.groups[0].voters, check.groups[0].members) = (1, [(1, Member::Voter)].into());
+            assert_eq!(check.reasons_against(&[1]).is_empty(), is_cache);
+            assert!(!check.reasons_against(&[1, 2, 3]).is_empty());
         }
     }
 

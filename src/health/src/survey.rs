@@ -475,13 +475,31 @@ impl Survey {
             if missing.iter().any(|node| self.liveness(*node) == Liveness::Unknown) {
                 problems.push(ASK_THE_OTHERS.to_owned());
             }
-            problems.push(majority_remedy(groups).to_owned());
+            problems.push(self.majority_remedy(groups).to_owned());
         }
         problems
     }
 
+    /// Whether the nodes that answered are part of a cache.
+    #[must_use]
+    pub fn is_cache(&self) -> bool {
+        self.nodes().any(|node| self.get(node, "node.cache") == Some(1))
+    }
+
+    /// What to do about the groups without a majority.
+    pub(crate) fn majority_remedy<'a>(&self, groups: impl IntoIterator<Item = &'a Health>) -> &'static str {
+        if self.is_cache() {
+            "a cache recreates its lost shards by itself while its controller has a majority: if this lasts, start the nodes that are down"
+        } else {
+            majority_remedy(groups)
+        }
+    }
+
     /// What an acknowledged write has survived, as the nodes that answered say. One that is not replicated does not say it.
     pub(crate) fn durability(&self) -> &'static str {
+        if self.is_cache() {
+            return "cache";
+        }
         let told = self
             .nodes()
             .map(|node| self.get(node, "node.durability_sync") == Some(1));
@@ -495,7 +513,7 @@ impl Survey {
 }
 
 /// What to do about the groups without a majority. Recovery loses data, so it is named only if too few replicas run.
-pub(crate) fn majority_remedy<'a>(groups: impl IntoIterator<Item = &'a Health>) -> &'static str {
+fn majority_remedy<'a>(groups: impl IntoIterator<Item = &'a Health>) -> &'static str {
     let enough_run = |health: &Health| {
         let cut_off = health.members.values().filter(|member| **member == Member::CutOff);
         2 * (health.available() + cut_off.count()) > health.voters

@@ -186,7 +186,7 @@ impl DataDirectory {
         let Some(text) = read(&path)? else {
             return self.keep(&path, asked.name());
         };
-        let known = [Durability::Sync, Durability::Memory];
+        let known = [Durability::Sync, Durability::Memory, Durability::Cache];
         match known.into_iter().find(|durability| durability.name() == text) {
             Some(made) if made == asked => Ok(()),
             Some(made) => {

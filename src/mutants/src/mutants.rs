@@ -358,6 +358,16 @@ mutants! {
     SurvivorChosenByLength = "survivor-chosen-by-length",
     /// A surviving replica is discarded before the shard has restarted from the chosen one.
     SurvivorDiscardedEarly = "survivor-discarded-early",
+    /// A node of a cache serves on after its lease from the controller has ended.
+    CacheServesUnleased = "cache-serves-unleased",
+    /// A lost shard of a cache starts on its new node before the old node's lease has ended.
+    SuccessorUnfenced = "successor-unfenced",
+    /// A node of a cache that returns keeps and serves its replica of a shard that was recreated meanwhile.
+    LostShardKept = "lost-shard-kept",
+    /// A lost shard of a cache starts at the same version every time.
+    CacheVersionsRestart = "cache-versions-restart",
+    /// A node of a cache stops without moving its shards to other nodes.
+    StopUnevacuated = "stop-unevacuated",
     /// A node enforces an access policy only once its disk has stored it.
     PolicyAwaitsDisk = "policy-awaits-disk",
     /// A node that could not store its records trusts its stored access policy after a restart.

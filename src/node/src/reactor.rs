@@ -9,6 +9,7 @@
 //! - Every stage is bounded. What it leaves over makes the next turn follow without a park.
 
 mod control;
+mod evacuation;
 mod peer_handler;
 mod socket;
 mod startup;
@@ -25,6 +26,7 @@ use generation_proto::close_code;
 use generation_redis::procedure::Runner;
 
 use self::control::Control;
+use self::evacuation::Evacuation;
 use self::socket::Socket;
 pub use self::startup::StartError;
 use generation_env::types::config::{CoreConfig, NodeLimits};
@@ -134,6 +136,7 @@ pub struct Core {
     messages: Vec<(CoreId, MeshMessage)>,
     stop: Stop,
     tasks: Tasks,
+    is_cache: bool,
 }
 
 impl Core {
@@ -217,8 +220,9 @@ impl Core {
             tick_interval: config.node_limits.sweep_interval,
             next_tick: env.now() + config.node_limits.sweep_interval,
             messages: Vec::new(),
-            stop: Stop::new(config.node_limits.drain, env.cores()),
+            stop: Stop::new(config, env.cores()),
             tasks,
+            is_cache: config.is_cache(),
             env,
         };
         if let Some(control) = &core.control {
@@ -286,6 +290,10 @@ impl Core {
         let mut more = self.execute(&mut moment);
         // Leaders append those entries, and queue them for their followers.
         self.tasks.step();
+        if self.is_cache {
+            // A group of one that has no disk to wait for has applied them already.
+            self.service.answer_applied(moment);
+        }
         more |= self.reply(moment.now);
         if self.tasks.has_writes() {
             // The followers write while this core does.
@@ -348,6 +356,7 @@ impl Core {
                 }
                 Some(MeshMessage::Peer(liveness)) => self.peers.liveness(now, &mut self.socket.driver, liveness),
                 Some(MeshMessage::Drained) => self.stop.core_drained(),
+                Some(MeshMessage::Evacuated) => self.stop.evacuation.iter_mut().for_each(Evacuation::core_done),
                 Some(MeshMessage::Broadcast(mail)) => {
                     if let Some(redis) = &mut self.redis {
                         redis.receive(&mut self.service, core, mail);
@@ -480,6 +489,9 @@ impl Core {
             .peers
             .flush(now, clock.system_ms, &mut self.socket.driver, |liveness| {
                 self.service.broadcast(|| MeshMessage::Peer(liveness));
+                if let Some(control) = &mut self.control {
+                    control.note_liveness(liveness);
+                }
             });
         while let Some((node, addr)) = self.peers.next_probe() {
             let (env, peers, wake) = (self.env.clone(), self.peers.clone(), self.tasks.turn_waker());

@@ -556,6 +556,14 @@ impl Service {
             .collect(&moment, self.replies.channels_mut(), &self.clients);
     }
 
+    /// Answers the writes that were applied since [`Service::turn`].
+    pub(crate) fn answer_applied(&mut self, moment: Moment) {
+        if self.shards.has_ready() {
+            self.resume(moment);
+            self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
+        }
+    }
+
     #[cold]
     fn enforce_limits(&mut self, moment: Moment) {
         let cx = &mut throttle::Context {

@@ -83,7 +83,10 @@ impl SnapshotCopy {
     }
 
     async fn open(newest: Option<snapshot::SnapshotFile>) -> io::Result<Option<Self>> {
-        let Some(newest) = newest else { return Ok(None) };
+        // The state itself changes cores, so a live snapshot has nothing to add.
+        let Some(newest) = newest.filter(|newest| newest.live.is_none()) else {
+            return Ok(None);
+        };
         Ok(Some(Self {
             file: Outgoing::open(&newest).await?,
             id: newest.id,

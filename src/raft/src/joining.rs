@@ -30,6 +30,7 @@
 //! - A shard that has lost its majority for good restarts ([`seeding`]) when the records say so and on the disk they name, unless another
 //!   node says that it already has. Older replicas are discarded, except the one that the shard restarts from, and not before that has
 //!   succeeded. Replica ids say [how often that was](recoveries_of), and no id of another recovery is accepted.
+//! - In a cache, the founder first waits until the lost group can no longer serve.
 //!
 //! Not here: where replicas should be (`types::view`).
 
@@ -380,6 +381,7 @@ impl Shards {
         }
         let first = machine.next_replica_id - 1;
         let recoveries = recoveries_of(first);
+        let is_fenced = placed.is_predecessor_fenced(recoveries);
         let answers = self.ask(placement, shard, none_since(recoveries)).await;
         let admitted = answers.iter().find_map(|(_, answer)| match answer {
             // Who answers may not have heard yet that the shard was created anew, or this node may not.
@@ -394,6 +396,8 @@ impl Shards {
         let blank = answers.iter().all(|(_, answer)| is_blank(answer)) || active(Mutant::FormedUnasked);
         // A survivor that has lost its replica meanwhile must not replace those of the other survivors by an empty one.
         let may_form = placement.forms(shard) && !placement.is_restoring(shard);
+        // The records may have changed while the others were asked.
+        let may_form = may_form && is_fenced && (!placement.is_cache() || placement.recoveries(shard) == recoveries);
         let (id, beginning) = match admitted {
             Some(id) => (id, Beginning::Join),
             None if blank && !self.is_marked(shard, recoveries) && may_form => (first, Beginning::Form),
@@ -411,11 +415,12 @@ impl Shards {
         // A founder that cannot acknowledge writes alone has nothing to lose before it admits another node, and is marked then.
         let forms = beginning == Beginning::Form;
         let is_marked_later = forms && placement.needs_peers(shard);
-        if placement.durability == Durability::Memory && !is_marked_later {
+        if placement.durability != Durability::Sync && !is_marked_later {
             // It is lost with the node's next restart.
             self.mark(shard, id).await.map_err(failed)?;
         }
-        if forms && recoveries > 0 {
+        // A cache may be the successor of one that has lost all its records, so its first versions follow the clock too.
+        if forms && (recoveries > 0 || placement.is_cache()) {
             self.recreate(placement, machine, placed.discarded_index.get()).await;
             return Ok(());
         }
@@ -697,7 +702,9 @@ fn has_caught_up(replica: &Replica, id: ReplicaId) -> bool {
 impl Placed {
     /// Whether a replica is of a group that was given up: the shard was created anew since.
     fn is_given_up(&self, shard: u16, replica: &Replica) -> bool {
-        recoveries_of(replica.config().id) < self.placement.recoveries(shard) && !active(Mutant::CloneReused)
+        recoveries_of(replica.config().id) < self.placement.recoveries(shard)
+            && !active(Mutant::CloneReused)
+            && !active(Mutant::LostShardKept)
     }
 
     /// Whether there is a replica with a vote where there is to be one, and none where there is to be none.

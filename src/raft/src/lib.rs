@@ -32,6 +32,7 @@ pub mod testing;
 mod tests;
 pub mod transport;
 pub mod types;
+mod volatile;
 mod voter_removal;
 pub mod wire;
 

@@ -23,6 +23,7 @@ mod cost;
 mod elided;
 mod executed;
 mod image;
+mod live;
 pub(crate) mod memory;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -247,7 +248,7 @@ impl StateMachine {
             spare: Spare::default(),
             meter: Meter::default(),
         };
-        Ok(Self(Rc::new(Shared {
+        let shared = Rc::new(Shared {
             ambient,
             disk,
             config,
@@ -258,7 +259,12 @@ impl StateMachine {
             elided: elided::Reader::default(),
             may_have_interrupted: Cell::new(true),
             state: RefCell::new(state),
-        })))
+        });
+        // The log of a state that was carried here may be purged already.
+        if shared.disk.is_volatile() && shared.state.borrow().applied.is_some() {
+            live::take(&shared);
+        }
+        Ok(Self(shared))
     }
 
     /// Works with the state. Applying commands here would make this replica differ from the others.
@@ -868,6 +874,9 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let shared = &self.0;
+        if shared.disk.is_volatile() {
+            return Ok(as_snapshot(live::take(shared)));
+        }
         // One at a time: who comes second waits and takes what there is then, if that is enough.
         let asked = shared.state.borrow().applied;
         while shared.state.borrow().building {
@@ -1016,7 +1025,11 @@ impl RaftStateMachine<Types> for StateMachine {
             pass(failpoints::SNAPSHOT_LOADED);
         }
         // Before the state is its own: a replica that is stopped here and goes on on another core has none that only the other's disk knows.
-        shared.keep(snapshot).await;
+        if shared.disk.is_volatile() {
+            live::advance(shared, snapshot.meta);
+        } else {
+            shared.keep(snapshot).await;
+        }
         pass(failpoints::SNAPSHOT_KEPT);
         if let Some(loaded) = loaded {
             let mut state = shared.state.borrow_mut();

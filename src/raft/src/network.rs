@@ -423,12 +423,15 @@ impl Target {
             if next.is_some() {
                 bytes = file.read(offset, self.route.flight_bytes()).await.map_err(failed)?;
             }
+            if snapshot.live.is_some() && file.term() > Some(vote.leader_id.term) {
+                return Err(failed(std::io::Error::other("the state is of a later leader")));
+            }
             if next.is_some() && bytes.is_empty() {
                 Runtime::sleep(INSTALL_POLL).await;
             }
             let chunks = Chunks {
                 vote,
-                snapshot: snapshot.id,
+                snapshot: file.id(),
                 offset,
                 bytes,
             };

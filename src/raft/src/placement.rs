@@ -5,13 +5,17 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
+use generation_engine::mutants::{Mutant, active};
 use generation_env::disk::Disk;
+use generation_env::types::cache::fence;
 use generation_env::types::config::{Durability, Timing};
 use generation_env::types::view::{View, Views};
+use generation_placement::cluster::cache;
 
 use super::machine::MachineConfig;
-use super::runtime::CoreInstant;
+use super::runtime::{CoreInstant, current};
 
 /// Holds a marker directory for each shard that this node has had a replica of: `SHARD`, or `SHARD.RECOVERIES` after a recovery.
 pub const MARKS: &str = "joined";
@@ -75,7 +79,18 @@ impl Placement {
 
     /// Whether this node bootstraps the shard's group if there is none.
     pub(crate) fn forms(&self, shard: u16) -> bool {
-        self.views.with(|view| view.founder(shard) == Some(self.node))
+        self.views.with(|view| view.founder(shard) == Some(self.node)) && !self.is_unregistered()
+    }
+
+    /// Whether these are the shards of a cache.
+    pub(crate) fn is_cache(&self) -> bool {
+        self.durability == Durability::Cache
+    }
+
+    /// Whether the records of a cache name an earlier process of this node, which may have formed the groups that they ask for.
+    fn is_unregistered(&self) -> bool {
+        let recorded = || self.views.with(|view| view.members.get(&self.node)?.directory);
+        self.is_cache() && self.views.cache().map(|member| member.process) != recorded()
     }
 }
 
@@ -101,6 +116,8 @@ pub(crate) struct Placed {
     pub(crate) is_superseded: Cell<bool>,
     /// The node that proved that, if it was since the start.
     pub(crate) witness: Cell<Option<u64>>,
+    /// In a cache: the newest recovery that this node is to form, and the time since boot at which it learned of that.
+    founding: Cell<Option<(u16, Duration)>>,
 }
 
 impl Placed {
@@ -109,6 +126,7 @@ impl Placed {
             was_recorded: placement.version(machine.shard as u16) > 0,
             is_superseded: Cell::new(is_superseded),
             witness: Cell::new(None),
+            founding: Cell::new(None),
             placement,
             machine,
             busy: Cell::new(false),
@@ -117,6 +135,20 @@ impl Placed {
             discarded_index: Cell::new(0),
             is_seeding: Cell::new(false),
         }
+    }
+
+    /// Whether the groups from before recovery number `recoveries` have stopped serving. In a cache that takes the
+    /// [fence](generation_env::types::cache) from the first call on.
+    pub(crate) fn is_predecessor_fenced(&self, recoveries: u16) -> bool {
+        let lease = self.placement.views.with(|view| cache::lease(view.cluster.as_ref()?));
+        let Some(lease) = lease.filter(|_| self.placement.is_cache() && recoveries > 0) else {
+            return true;
+        };
+        let now = current().since_boot();
+        let known = self.founding.get().filter(|(of, _)| *of == recoveries);
+        let since = known.map_or(now, |(_, since)| since);
+        self.founding.set(Some((recoveries, since)));
+        now >= since + fence(lease) || active(Mutant::SuccessorUnfenced)
     }
 
     /// Whether a task is adding or removing the local replica.

@@ -55,6 +55,7 @@ use super::runtime::{Ambient, CoreInstant, Runtime, spawn};
 use super::snapshot::{self, Pacing};
 use super::transport::Transport;
 use super::types::{Place, ReplicaId};
+use super::volatile::VolatileDirectory;
 use super::wire;
 pub use generation_env::types::config::Durability;
 use generation_env::types::ids::CoreId;
@@ -245,7 +246,7 @@ async fn account_for_snapshots(disk: &Disk, durability: Durability) -> Result<bo
     // A replica that keeps nothing leaves a mark before it writes a snapshot.
     let has_run = match durability {
         Durability::Sync => has_segments(disk).await?,
-        Durability::Memory => !marks(disk).await?.is_empty(),
+        Durability::Memory | Durability::Cache => !marks(disk).await?.is_empty(),
     };
     if !has_run && let Some(file) = quarantine::snapshots(disk, None).await?.into_iter().next() {
         return Err(ShardsError::Unaccounted { file });
@@ -262,13 +263,17 @@ impl Shards {
         config: ShardsConfig,
     ) -> Result<Self, ShardsError> {
         let cores = config.journal.identity.cores;
+        let disk = match config.durability {
+            Durability::Sync | Durability::Memory => disk,
+            Durability::Cache => Disk::new(VolatileDirectory::default()),
+        };
         let marks = marks(&disk).await?;
         account_for_snapshots(&disk, config.durability).await?;
         let journal = match config.durability {
             Durability::Sync => {
                 Journal::open_counting(Rc::clone(&ambient), disk.clone(), config.journal, &config.progress).await?
             }
-            Durability::Memory => {
+            Durability::Memory | Durability::Cache => {
                 snapshot::remove_all(&disk).await?;
                 Journal::memory(Rc::clone(&ambient), config.journal)
             }

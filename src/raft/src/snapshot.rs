@@ -16,6 +16,10 @@
 //! `snapshots/SHARD-INDEX-ID.snapshot`, in hexadecimal but for the shard; `.new` behind it until it is complete and durable. What a
 //! leader sends is `SHARD-incoming-ID.new` until then, and `SHARD-interrupted-ID.new` where the node has started again meanwhile.
 //!
+//! # Live snapshots
+//! A replica of a cache keeps no file. Its snapshot is *live*: it only names the entry up to which the log may be purged, and costs
+//! nothing to take. Each reader gets an image of the state as it is when the reading begins, which is at that entry or a later one.
+//!
 //! # What holds
 //! - A name without `.new` is a complete, synced snapshot.
 //! - Only what is newer takes the place of a sound snapshot, and the old one is removed when the new one is durable.
@@ -60,6 +64,17 @@ pub struct SnapshotFile {
     pub(crate) meta: SnapshotMeta,
     /// Why it is not to be read any more, if it is not. Clones share it.
     pub(crate) damage: Rc<OnceCell<String>>,
+    /// The source of a live snapshot, which has no file.
+    pub(crate) live: Option<Rc<dyn LiveSource>>,
+}
+
+/// The state behind a live snapshot.
+pub(crate) trait LiveSource: std::fmt::Debug {
+    /// The approximate length of an image.
+    fn len_bytes(&self) -> u64;
+
+    /// Starts to write an image with this id to `file`, in the background. The file is left incomplete if that fails.
+    fn write_to(&self, id: u128, file: File);
 }
 
 impl Clone for SnapshotFile {
@@ -70,6 +85,7 @@ impl Clone for SnapshotFile {
             id: self.id,
             meta: self.meta.clone(),
             damage: Rc::clone(&self.damage),
+            live: self.live.clone(),
         }
     }
 }
@@ -164,6 +180,7 @@ pub(crate) async fn find(disk: &Disk, cluster: u128, shard: u32) -> io::Result<O
         id,
         meta,
         damage: Rc::default(),
+        live: None,
     }))
 }
 

@@ -207,6 +207,8 @@ impl Shards {
         let own = replica.config().id;
         let change = match self.trimmed(shard, &members, &members.voters) {
             Some(stay) if !stay.contains(&own) => return,
+            // The replica that is about to leave may be the only one with the eviction order.
+            Some(_) if placed.placement.is_cache() && self.lacks_eviction_order(shard) => return,
             Some(stay) => ChangeMembers::ReplaceAllVoters(stay),
             None => {
                 let strays = members

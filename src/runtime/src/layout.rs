@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use generation_host::config::{Config, ConfigError, EXPECTED_NODES, fitting_shards};
+use generation_host::config::{Config, ConfigError, EXPECTED_NODES};
 use generation_host::directory::{self, DataDirectory, DirectoryError};
 use generation_node::RECORDS_FILE;
 use generation_node::host::{Layout, Restarter};
@@ -152,19 +152,13 @@ impl Restart {
 
 impl Restarter for Restart {
     fn shards_for(&self, sizing: &Sizing) -> Result<u16, String> {
-        let memory = &self.config.memory;
         let nodes = if sizing.nodes == 0 {
             EXPECTED_NODES
         } else {
             sizing.nodes
         };
         let shards = match (self.config.shards, sizing.shards) {
-            (0, 0) => fitting_shards(
-                nodes,
-                self.cores,
-                self.config.budget_bytes(self.cores),
-                memory.max_records,
-            ),
+            (0, 0) => self.config.shards_for(nodes, self.cores),
             (0, shards) | (shards, 0) => shards,
             (configured, wanted) if configured == wanted => wanted,
             (configured, wanted) => {

@@ -635,6 +635,7 @@ fn core_config(
             durability: match config.durability {
                 config::Durability::Sync => Durability::Sync,
                 config::Durability::Memory => Durability::Memory,
+                config::Durability::Cache => Durability::Cache,
             },
             segment_bytes: journal.segment_bytes,
             segments: journal.segments,
@@ -689,7 +690,7 @@ fn core_config(
         peers: PeersConfig {
             nodes: other_nodes(config, node),
             crypto: Some(ClientCrypto::new(Arc::new(dialling)).map_err(|error| crypto(&error))?),
-            directory: start.directory,
+            directory: cache_identity(config, node).unwrap_or(start.directory),
             // 0 would say that it is not known.
             incarnation: word(&incarnation) | 1,
             limits: PeerLimits::default(),
@@ -708,6 +709,12 @@ fn core_config(
     })
 }
 
+/// What a node of a cache shows its peers in place of its data directory's identity.
+fn cache_identity(config: &Config, node: u64) -> Option<u128> {
+    let cluster = config.cluster.id.filter(|_| config.is_cache())?;
+    Some(generation_node::cache::peer_identity(cluster, node))
+}
+
 /// The limit of the process on this machine.
 fn memory_bound(config: &Config, cores: u16) -> generation_node::MemoryBound {
     generation_node::MemoryBound {
@@ -719,6 +726,7 @@ fn memory_bound(config: &Config, cores: u16) -> generation_node::MemoryBound {
 fn node_limits(config: &Config, cores: u16) -> NodeLimits {
     NodeLimits {
         drain: config.limits.drain,
+        evacuation: config.limits.evacuation,
         max_long_len: config.limits.max_long_len(),
         script_time: config.limits.script_time,
         script_slice: config.limits.script_slice,

@@ -37,6 +37,9 @@ pub struct Header {
     /// Whether all keys of database 0 are in one slot.
     #[serde(default)]
     pub unsharded: bool,
+    /// Whether the cluster is a cache.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cache: bool,
 }
 
 impl Header {
@@ -49,6 +52,7 @@ impl Header {
             seed: seed.to_string(),
             pressure: false,
             unsharded: false,
+            cache: false,
         }
     }
 }

@@ -54,6 +54,11 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
     match mutant {
         Mutant::RecordUncompared => WAVERING,
         Mutant::GivenReplicaKept => MOVING,
+        Mutant::CacheServesUnleased
+        | Mutant::SuccessorUnfenced
+        | Mutant::LostShardKept
+        | Mutant::CacheVersionsRestart => &["cache-faults"],
+        Mutant::StopUnevacuated => &["cache-planned"],
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
         Mutant::GapAcknowledged | Mutant::ReadJoinsRound => &["cluster-reordered"],
         Mutant::ForwardedTwice => &["forwarded-doubts"],

@@ -223,6 +223,18 @@ pub(crate) fn is_whole(sim: &Sim, plan: &Plan) -> bool {
     })
 }
 
+/// Whether the controller can lose any one node's directory: it has at least three voters, all of which run.
+pub(crate) fn is_controller_whole(sim: &Sim, plan: &Plan) -> bool {
+    let replicas: Vec<_> = (0..plan.nodes).filter_map(|node| sim.controller(node)).collect();
+    let voting = replicas.iter().filter(|replica| replica.votes_for_good());
+    let running: BTreeSet<u64> = voting.map(|replica| replica.config().id).collect();
+    let mut leaders = replicas
+        .iter()
+        .filter(|replica| replica.leads())
+        .map(|leader| leader.members());
+    running.len() >= 3 && leaders.any(|members| members.voters == running && !members.changing)
+}
+
 /// Whether a node has replicas of shards of which no other node has any, or was given an id for one: it is forming their groups, and nothing
 /// was acknowledged there. None of the others is down, so nobody has what does not show. Who has an id knows that there was a group,
 /// and not whether anything was acknowledged in it: that waits for an operator.

@@ -104,6 +104,15 @@ fn catch_panic(work: impl FnOnce()) -> Result<(), String> {
     outcome.map_err(|_| said.unwrap_or_default())
 }
 
+fn header_of(scenario: &Scenario, seed: u64, plan: &Plan) -> Header {
+    Header {
+        pressure: plan.removals == Removals::Untold,
+        unsharded: plan.workload.is_unsharded,
+        cache: plan.is_cache(),
+        ..Header::new(scenario.name, seed)
+    }
+}
+
 /// Runs a seed.
 pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     let mut dice = Dice::new(seed);
@@ -115,9 +124,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     if let Some(gossip) = &plan.gossip {
         sim.gossip(gossip.clone());
     }
-    let mut header = Header::new(scenario.name, seed);
-    header.pressure = plan.removals == Removals::Untold;
-    header.unsharded = plan.workload.is_unsharded;
+    let header = header_of(scenario, seed, &plan);
     let workload_seed = dice.roll();
     let mut course = Course::new(&plan, omission);
     let work = plan.workload.clone();
@@ -466,7 +473,14 @@ impl<'a> Course<'a> {
                 IncidentKind::Lose(node, _) => !self.keeps_nothing() && observer::is_alone(sim, self.plan, node),
                 _ => false,
             };
-            if begins && is_deadly && !is_alone && !observer::is_whole(sim, self.plan) {
+            let can_spare = || {
+                if self.plan.is_cache() {
+                    observer::is_controller_whole(sim, self.plan)
+                } else {
+                    is_alone || observer::is_whole(sim, self.plan)
+                }
+            };
+            if begins && is_deadly && !can_spare() {
                 self.spared.insert(number);
             }
             if self.spared.contains(&number) {

@@ -2,6 +2,7 @@
 
 mod broken_links;
 mod budgets;
+mod cache;
 mod cluster;
 mod databases;
 mod discovery;
@@ -24,6 +25,8 @@ mod transactions;
 
 use std::fmt;
 use std::time::Duration;
+
+use generation_node::Durability;
 
 use crate::administrator::Order;
 use crate::dice::Dice;
@@ -133,6 +136,8 @@ pub const SCENARIOS: &[Scenario] = &[
     leases::SPLITS,
     leases::UPGRADE,
     overload::OVERLOAD,
+    cache::FAULTS,
+    cache::PLANNED,
 ];
 
 impl Scenario {
@@ -184,6 +189,14 @@ pub struct Plan {
     pub severed: Option<(Host, Host)>,
     /// When nothing is done any more.
     pub calm: Duration,
+}
+
+impl Plan {
+    /// Whether its cluster is a cache.
+    pub(crate) fn is_cache(&self) -> bool {
+        let replication = self.setup.replication.as_ref();
+        replication.is_some_and(|replication| replication.durability == Durability::Cache)
+    }
 }
 
 /// Something done to the cluster, and undone.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_engine::ShardConfig;
 use generation_node::access::AccessConfig;
+use generation_node::cache::peer_identity;
 use generation_node::env::{CoreId, Environment as _};
 use generation_node::gossip::{Fact, Place, Update};
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
@@ -22,7 +23,8 @@ use generation_node::raft::replica::ReplicaError;
 use generation_node::raft::shards::Shards;
 use generation_node::view::CONTROLLER;
 use generation_node::{
-    CoreConfig, Membership, NodeLimits, Policy, RedisConfig, RedisListener, Relocator, Replication, StartError, format,
+    CoreConfig, Durability, Membership, NodeLimits, Policy, RedisConfig, RedisListener, Relocator, Replication,
+    StartError, format,
 };
 use generation_proto::{ALPN_CLIENT, ALPN_PEER};
 
@@ -414,7 +416,10 @@ impl Sim {
             peers: PeersConfig {
                 nodes: others.collect(),
                 crypto: (setup.nodes > 0).then(|| self.authority.node(&uri, ALPN_PEER)),
-                directory: u128::from(id) << 64 | u128::from(self.renewals.get(&node).copied().unwrap_or(0)),
+                directory: match &setup.replication {
+                    Some(cache) if cache.durability == Durability::Cache => peer_identity(cache.cluster, id),
+                    _ => u128::from(id) << 64 | u128::from(self.renewals.get(&node).copied().unwrap_or(0)),
+                },
                 incarnation: u64::from(incarnation),
                 limits: setup.peer_limits.clone(),
                 addresses: None,

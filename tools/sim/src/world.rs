@@ -294,6 +294,8 @@ impl World {
             MeshMessage::Requests(requests) => (2, requests.len()),
             MeshMessage::Replies(replies) => (3, replies.bytes.len()),
             MeshMessage::Drained => (4, 0),
+            MeshMessage::Evacuated => (70, 0),
+            MeshMessage::Leased(_) => (71, 0),
             MeshMessage::Peer(liveness) => (5, liveness.node as usize),
             MeshMessage::Shards(views) => (6, views.len()),
             MeshMessage::Cluster(cluster) => (8, cluster.epoch() as usize),

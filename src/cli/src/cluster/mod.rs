@@ -23,7 +23,7 @@ use generation_client::{Client, ClientConfig};
 use generation_engine::format::{self, Feature};
 use generation_engine::settings::Key;
 use generation_host::config::EXPECTED_NODES;
-use generation_placement::cluster::preflight;
+use generation_placement::cluster::{cache, preflight};
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
 use generation_proto::map::Map;
 use serde_json::json;
@@ -82,7 +82,7 @@ enum Command {
     Status(Status),
     /// Check whether every shard would keep its majority without a node.
     CanStop(CanStop),
-    /// Transfer all leadership away from a node before maintenance. Its replicas stay.
+    /// Transfer all leadership away from a node before maintenance. Its replicas stay, except in a cache with one copy.
     Drain(OfNode),
     /// Allow a drained node to lead shards again.
     Resume(OfNode),
@@ -118,12 +118,12 @@ struct Init {
     /// `generation setup --as-redis` this is the default.
     #[arg(long)]
     as_redis: bool,
-    /// Replicas per shard, once there are enough nodes: 1, 3 or 5.
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    replication_factor: u8,
-    /// How long a node must be down before its replicas are rebuilt on other nodes.
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = positive_duration)]
-    replace_after: Duration,
+    /// Replicas per shard, once there are enough nodes: 1, 3 or 5 [default: 3, or 1 in a cache]
+    #[arg(long, value_name = "N")]
+    replication_factor: Option<u8>,
+    /// How long a node must be down before its replicas are rebuilt on other nodes [default: 2m, or 1s in a cache]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    replace_after: Option<Duration>,
     /// Bootstrap on the first of the client configuration's seeds, and add all the others.
     #[arg(long)]
     join_seeds: bool,
@@ -347,6 +347,10 @@ impl Init {
             epoch: sizing::first_epoch(&client).await,
         };
         let (info, config) = (describe(&client).await?, self.connection.config()?);
+        let is_cache = is_cache(&client, info.node).await?;
+        if is_cache && preset.as_redis {
+            return Err(Failure::usage(format!("--as-redis: {}", cache::MUST_EVICT)));
+        }
         let client = if preset.as_redis && self.nodes.is_none() && self.shards.is_none() {
             let by_cores = Sizing {
                 nodes: 0,
@@ -372,9 +376,12 @@ impl Init {
         } else {
             sizing::apply(client, &config, &info, sizing).await?
         };
+        let usual = default_founding(is_cache);
         let founding = Founding {
-            replication_factor: self.replication_factor,
-            replace_after_ms: self.replace_after.as_millis() as u64,
+            replication_factor: self.replication_factor.unwrap_or(usual.replication_factor),
+            replace_after_ms: self
+                .replace_after
+                .map_or(usual.replace_after_ms, |time| time.as_millis() as u64),
         };
         found(&client, &founding).await?;
         Ok(client)
@@ -436,6 +443,20 @@ impl Init {
             }
         }
     }
+}
+
+/// What a new cluster is given unless options say otherwise.
+pub(crate) const fn default_founding(is_cache: bool) -> Founding {
+    Founding {
+        replication_factor: if is_cache { 1 } else { 3 },
+        replace_after_ms: if is_cache { cache::REPLACE_AFTER_MS } else { 120_000 },
+    }
+}
+
+/// Whether a node is configured as part of a cache.
+async fn is_cache(client: &Client, node: u64) -> Result<bool, Failure> {
+    let counters = client.stats_of(node).await?.stats;
+    Ok(counters.iter().any(|(name, _)| name == "node.cache"))
 }
 
 /// Has the node that `client` is connected to found a cluster.
@@ -539,6 +560,18 @@ pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<
     let member = member(client, info.node).await?;
     let (_, records) = show::records_of(client, [member].into_iter()).await?;
     check_format(&records, &newcomer, node).await?;
+    let joins_cache = cache::lease(&records).is_some();
+    if is_cache(&newcomer, node).await? != joins_cache {
+        let (is, remedy) = if joins_cache {
+            ("is", "set")
+        } else {
+            ("is not", "remove")
+        };
+        let message = format!(
+            "the cluster {is} a cache: {remedy} `durability = \"cache\"` on node {node}, and restart it with an empty data directory"
+        );
+        return Err(Failure::new(Exit::Rejected, message));
+    }
     // A node of another cluster is left as it is; the controller refuses it below.
     let is_ours = records.config().is_some_and(|config| config.id == info.cluster_id);
     let newcomer = match sizing::of_cluster(&records).filter(|_| is_ours) {

@@ -209,10 +209,13 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
          [memory]\n\
          budget = {budget}\n",
         shards = founding.shards,
-        durability = args.durability.name(),
+        durability = args.durability().name(),
         id = plan.id,
         budget = args.memory.as_u64(),
     );
+    if args.as_cache {
+        text += "policy = \"s3-fifo\"\n";
+    }
     if let Some(records) = args.max_records {
         let _ = writeln!(text, "max_records = {records}");
     }

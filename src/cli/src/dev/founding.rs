@@ -111,7 +111,6 @@ impl Founding {
         let &Args {
             nodes,
             cores,
-            durability,
             zones,
             as_redis,
             ..
@@ -122,7 +121,7 @@ impl Founding {
             nodes,
             cores,
             shards: args.shards.unwrap_or_else(|| args.fitting_shards()),
-            durability,
+            durability: args.durability(),
             replication_factor: args.replication_factor(),
             zones,
             as_redis,
@@ -130,6 +129,11 @@ impl Founding {
             ports,
             was_ready: false,
         }
+    }
+
+    /// Whether the cluster is a cache.
+    pub(super) fn is_cache(&self) -> bool {
+        self.durability == Durability::Cache
     }
 
     /// Notes that every node serves.
@@ -167,6 +171,13 @@ impl Founding {
                 data = data.display(),
             )));
         }
+        if args.as_cache {
+            return Err(Failure::usage(format!(
+                "{data} holds a cluster created without --as-cache; start it without, choose another directory with --data, or delete \
+                 {data} and all its data",
+                data = data.display(),
+            )));
+        }
         let number = |number: u16| number.to_string();
         let options = [
             ("--nodes", number(self.nodes), number(args.nodes)),
@@ -179,7 +190,7 @@ impl Founding {
             (
                 "--durability",
                 self.durability.name().to_owned(),
-                args.durability.name().to_owned(),
+                args.durability().name().to_owned(),
             ),
         ];
         let first = self.ports.first().copied().unwrap_or(0);

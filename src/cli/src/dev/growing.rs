@@ -21,9 +21,6 @@ const SPREAD: Duration = Duration::from_secs(10);
 /// How long it may take until a cluster of the first release accepts settings.
 const UPGRADED: Duration = Duration::from_secs(5);
 
-/// How long a dead node is waited for before its replicas are made elsewhere.
-const REPLACE_AFTER_MS: u64 = 120_000;
-
 /// Has the nodes at `addrs` be one cluster, the first of them founding it if none belongs to one, and waits until each shard has its
 /// leader and its replicas. A cluster that exists is given `settings`; a new one takes them from its first node's file.
 pub(super) fn grow(
@@ -53,7 +50,7 @@ pub(super) fn grow(
             let first = connect(of(&config, &addrs[0])).await?;
             let founding = Founding {
                 replication_factor: kept.replication_factor,
-                replace_after_ms: REPLACE_AFTER_MS,
+                ..cluster::default_founding(kept.is_cache())
             };
             found(&first, &founding).await?;
             first

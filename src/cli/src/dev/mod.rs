@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use generation_engine::settings::Key;
-use generation_host::config::{Durability, EXPECTED_NODES, Log, fitting_shards};
+use generation_host::config::{CACHE_SHARDS_PER_CORE, Durability, EXPECTED_NODES, Log, fitting_shards};
 use generation_host::directory::DataDirectory;
 use generation_host::logging;
 use generation_host::preflight;
@@ -44,6 +44,9 @@ const CLUSTER: &str = "dev";
 /// How long a node may take to stop before it is killed: as long as it gives itself, and some more.
 const STOP: Duration = Duration::from_millis(3_500);
 
+/// The default of `limits.evacuation`.
+const EVACUATION: Duration = Duration::from_mins(1);
+
 /// Options of `generation dev`.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -52,11 +55,12 @@ const STOP: Duration = Duration::from_millis(3_500);
     generation dev                                   # one node, port 7400, runs until Ctrl-C\n  \
     generation dev --as-redis                        # in place of a Redis server; prints the URL\n  \
     generation dev --nodes 3                         # three nodes, tolerates one failure\n  \
+    generation dev --nodes 3 --as-cache              # a cache: one copy, no disk, heals by itself\n  \
     generation dev --cores 2 --memory 1GiB --json    # prints one JSON line when ready\n  \
     generation kv put greeting hello                 # in another terminal, in the same directory\n  \
     generation dev restart-node 1                    # in another terminal: restart node 1\n  \
     generation dev add-node                          # in another terminal: add a node\n\n\
-    Data is stored in the data directory and survives restarts; with --durability memory it is lost when \
+    Data is stored in the data directory and survives restarts; with --durability memory or --as-cache it is lost when \
     `generation dev` exits. An existing directory must be started with the same nodes, shards and durability it \
     was created with."
 )]
@@ -67,6 +71,10 @@ pub struct Args {
     /// node. Without it, the databases are sharded caches.
     #[arg(long)]
     as_redis: bool,
+    /// Be a cache, for data that can be loaded again: one copy of each entry and none on a disk. A failure may turn an entry into a
+    /// miss, and the cluster heals by itself. `cluster config set replication 3` keeps three copies.
+    #[arg(long, conflicts_with_all = ["as_redis", "durability"])]
+    as_cache: bool,
     /// Number of nodes. Each shard has up to three replicas, or five with five nodes, and tolerates the failure of a
     /// minority of them.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_of_nodes)]
@@ -137,6 +145,14 @@ impl Args {
         ]
     }
 
+    const fn durability(&self) -> Durability {
+        if self.as_cache {
+            Durability::Cache
+        } else {
+            self.durability
+        }
+    }
+
     /// Whether there is one node, which keeps nothing: no cluster at all.
     fn is_alone(&self) -> bool {
         self.nodes == 1 && self.durability == Durability::Memory
@@ -144,7 +160,11 @@ impl Args {
 
     /// How many replicas each shard is to have, once there are nodes enough.
     fn replication_factor(&self) -> u8 {
-        if self.nodes == 5 { 5 } else { 3 }
+        if self.nodes == 5 && !self.as_cache {
+            5
+        } else {
+            crate::cluster::default_founding(self.as_cache).replication_factor
+        }
     }
 
     /// The default shard count. A single node that nodes can be added to is sized for three.
@@ -154,7 +174,10 @@ impl Args {
         }
         let may_grow = self.nodes == 1 && !self.is_alone();
         let nodes = if may_grow { EXPECTED_NODES } else { self.nodes };
-        fitting_shards(nodes, self.cores, self.memory.as_u64(), self.max_records)
+        let cores = self
+            .cores
+            .saturating_mul(if self.as_cache { CACHE_SHARDS_PER_CORE } else { 1 });
+        fitting_shards(nodes, cores, self.memory.as_u64(), self.max_records)
     }
 }
 
@@ -395,7 +418,8 @@ impl Supervisor<'_> {
         };
         if let Some(running) = self.nodes[place].1.take() {
             running.stop();
-            running.wait(STOP);
+            // A node of a cache moves its shards away first.
+            running.wait(if self.args.as_cache { STOP + EVACUATION } else { STOP });
         }
         let started = self.start(&[place]).and_then(|()| self.take_in(place));
         match started {
@@ -529,7 +553,7 @@ fn announcement(
     };
     let addresses: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
     let (cores, memory) = (args.cores, args.memory.display().iec());
-    let durability = args.durability.name();
+    let durability = args.durability().name();
     let redis: Vec<String> = running
         .iter()
         .filter_map(|node| Some(node.redis?.to_string()))
@@ -563,6 +587,7 @@ fn announcement(
                 "This directory was created with --as-redis, and its databases keep their settings. For a sharded cache, choose another \
                  with --data.\nThe application's URL: {url}"
             ),
+            None if args.as_cache => "This is a cache: a failure may turn an entry into a miss.".to_owned(),
             None => "By default the databases are sharded caches, which evict. For queues, or in place of a Redis server, use --as-redis."
                 .to_owned(),
         },

@@ -76,11 +76,17 @@ pub(super) struct Application<'a> {
     pub(super) certificate: Option<ListenerCertificate>,
     /// `None` without a Redis listener.
     endpoint: Option<Endpoint>,
+    is_cache: bool,
 }
 
 impl<'a> Application<'a> {
     /// `ca` has the certificate of earlier nodes, if they have one. `first` is the listener of the first node.
-    pub(super) fn new(options: &'a Options, ca: &Path, first: Option<&Endpoint>) -> Result<Self, Failure> {
+    pub(super) fn new(
+        options: &'a Options,
+        ca: &Path,
+        first: Option<&Endpoint>,
+        is_cache: bool,
+    ) -> Result<Self, Failure> {
         let password = match &options.password_file {
             Some(path) => Some(Password::read(path)?),
             None => options.as_redis.then(Password::new).transpose()?,
@@ -101,6 +107,7 @@ impl<'a> Application<'a> {
             password,
             certificate: certificate.transpose()?,
             endpoint,
+            is_cache,
         })
     }
 
@@ -129,7 +136,7 @@ impl<'a> Application<'a> {
     }
 
     fn url_with(&self, endpoint: &Endpoint, password: &str) -> String {
-        let database = u8::from(!self.options.as_redis);
+        let database = u8::from(!self.options.as_redis && !self.is_cache);
         format!("{}/{database}", endpoint.url(&format!(":{password}@")))
     }
 
@@ -151,8 +158,8 @@ impl<'a> Application<'a> {
         })
     }
 
-    /// The last step of a new cluster, which ends with the URL. `quota` is that of a database for queues.
-    pub(super) fn last_step(&self, out: &Path, node_count: usize, quota: &str) -> String {
+    /// The last step of a new cluster, which ends with the URL. `quota` is that of a database for queues, which a cache does not have.
+    pub(super) fn last_step(&self, out: &Path, node_count: usize, quota: Option<&str>) -> String {
         let (Some(endpoint), Some(url)) = (&self.endpoint, self.shown_url()) else {
             return String::new();
         };
@@ -161,11 +168,14 @@ impl<'a> Application<'a> {
         if self.options.as_redis {
             text += "\n3. Give the application its new URL.\n\n";
         } else {
-            let _ = writeln!(
-                text,
-                "\n3. Prepare a database for queues. The others are sharded caches, which --as-redis would change.\n\n   \
-                 generation database set 1 --unsharded --policy no-evict --quota {quota}"
-            );
+            let _ = match quota {
+                Some(quota) => writeln!(
+                    text,
+                    "\n3. Prepare a database for queues. The others are sharded caches, which --as-redis would change.\n\n   \
+                     generation database set 1 --unsharded --policy no-evict --quota {quota}"
+                ),
+                None => writeln!(text, "\n3. Connect Redis clients, if there are any.\n"),
+            };
             if self.password.is_none() {
                 text += "   generation access token create app --role client\n";
             }

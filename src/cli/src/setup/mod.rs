@@ -42,6 +42,8 @@ const RECORD: &str = "ca/cluster.toml";
 
 const CA_DAYS: u32 = 3650;
 
+const TWO_NODES_OF_CACHE: &str = "a cache of two nodes stops serving when the one with its controller fails; add a third node to survive any failure";
+
 /// Most gossip seeds in a node's configuration.
 const MAX_SEEDS: usize = 8;
 
@@ -51,7 +53,7 @@ const MAX_SEEDS: usize = 8;
     generation setup --cluster prod --memory-limit 8GiB db1.example db2.example db3.example\n  \
     generation setup --cluster prod --as-redis --load-balancer redis.example db1 db2 db3\n  \
     generation setup --cluster prod --add db4.example\n  \
-    generation setup --cluster cache --set durability=memory --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n\n\
+    generation setup --cluster cache --as-cache --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n\n\
     No host is contacted. The command prints how to copy the directories and start the cluster. Keep the output \
     directory private: its ca/ subdirectory can sign certificates, and is needed to add nodes and to renew.")]
 #[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
@@ -68,6 +70,10 @@ pub struct Args {
     /// Add the nodes to the cluster in the output directory, with the next ids and the same settings.
     #[arg(long)]
     add: bool,
+    /// Make a cache, for data that can be loaded again: one copy of each entry and none on a disk. A failure may turn an entry into a
+    /// miss, and the cluster heals by itself. `cluster init --replication-factor 3` keeps three copies.
+    #[arg(long, conflicts_with_all = ["add", "as_redis"])]
+    as_cache: bool,
     /// The most memory that each node takes. The budget for entries follows from it.
     #[arg(long, value_name = "SIZE", value_parser = crate::serve::size)]
     memory_limit: Option<ByteSize>,
@@ -134,6 +140,7 @@ struct Node<'a> {
     sentinel: Option<Host>,
     role: Option<Host>,
     memory: memory::Sizes,
+    is_cache: bool,
 }
 
 /// Runs `generation setup`.
@@ -153,7 +160,12 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             path.display()
         )));
     }
-    let application = Application::new(&args.application, &out.join("ca"), nodes[0].redis.as_ref())?;
+    let application = Application::new(
+        &args.application,
+        &out.join("ca"),
+        nodes[0].redis.as_ref(),
+        nodes[0].is_cache,
+    )?;
     let own_certificate: Vec<_> = application
         .certificate
         .iter()
@@ -199,7 +211,14 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         nodes[0].memory.warning(),
         application.warning(&record.load_balancers),
         args.hosts.iter().find_map(Host::warning),
-        (record.nodes.len() == 2).then(|| TWO_REPLICAS.to_owned()),
+        (record.nodes.len() == 2).then(|| {
+            if nodes[0].is_cache {
+                TWO_NODES_OF_CACHE
+            } else {
+                TWO_REPLICAS
+            }
+            .to_owned()
+        }),
     ];
     for warning in warnings.into_iter().flatten() {
         eprintln!("warning: {warning}");
@@ -234,7 +253,11 @@ impl Args {
         let limit = self
             .memory_limit
             .map(|size| format!("memory.limit={}", exact_size(size)));
-        let implied = limit.into_iter().chain(memory).chain(self.application.settings());
+        let cache = self
+            .as_cache
+            .then(|| ["durability=cache", "memory.policy=s3-fifo"].map(str::to_owned));
+        let cache = cache.into_iter().flatten();
+        let implied = cache.chain(limit).chain(memory).chain(self.application.settings());
         implied.chain(self.settings.iter().cloned())
     }
 }
@@ -443,6 +466,7 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
             sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
             role: config.redis.role_listen.map(|listen| host.at(listen.port())),
             memory,
+            is_cache: config.is_cache(),
         });
     }
     Ok(nodes)
@@ -535,11 +559,8 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], application: &Application<'_>, is_
     };
     if !is_addition {
         // With its workers' reserve it fills the budget.
-        text += &application.last_step(
-            out,
-            nodes.len(),
-            &exact_size(ByteSize(nodes[0].memory.least_budget() / 4)),
-        );
+        let quota = (!nodes[0].is_cache).then(|| exact_size(ByteSize(nodes[0].memory.least_budget() / 4)));
+        text += &application.last_step(out, nodes.len(), quota.as_deref());
     }
     text
 }

@@ -204,7 +204,9 @@ impl Lock {
     }
 
     fn check(&self) -> Result<(), Rejected> {
-        let message = if !TTLS.contains(&self.ttl) {
+        let message = if self.client.inner.pool.is_cache() {
+            "a cache may lose a lock while it is held: take locks in a cluster that is not a cache"
+        } else if !TTLS.contains(&self.ttl) {
             "a lock's time to live must be from 100 ms to 24 hours"
         } else if self.owner.len() > MAX_OWNER_LEN {
             "a lock's owner has at most 4096 bytes"

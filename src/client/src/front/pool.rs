@@ -9,6 +9,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -78,6 +79,8 @@ pub(crate) struct Pool {
     pub(super) closed: Signal,
     /// What the node that was connected to last accepts, and its longest frame: the nodes of a cluster have the same.
     limits: Mutex<(Limits, usize)>,
+    /// Whether the node that was connected to last is part of a cache.
+    is_cache: AtomicBool,
 }
 
 #[derive(Default)]
@@ -183,6 +186,7 @@ impl Pool {
             sockets: Arc::default(),
             closed: Signal::default(),
             limits: Mutex::new((Limits::default(), Limits::default().max_frame_len())),
+            is_cache: AtomicBool::new(false),
         }
     }
 
@@ -580,6 +584,11 @@ impl Pool {
         Ok(connection)
     }
 
+    /// Whether the cluster is a cache, in which any entry may be lost.
+    pub(super) fn is_cache(&self) -> bool {
+        self.is_cache.load(Ordering::Relaxed)
+    }
+
     fn read_hello(&self, peer: &str, frame: &generation_proto::Frame) -> Result<Peer, ConnectError> {
         let handshake = |reason: String| ConnectError::Handshake {
             peer: peer.to_owned(),
@@ -613,6 +622,7 @@ impl Pool {
                 found: hello.cluster.to_owned(),
             });
         }
+        self.is_cache.store(hello.is_of_cache(reply.body), Ordering::Relaxed);
         let limits = Limits {
             max_key_len: (hello.max_key_len as usize).min(generation_proto::limits::MAX_KEY_LEN),
             max_value_len: (hello.max_value_len as usize).min(generation_proto::limits::MAX_VALUE_LEN),

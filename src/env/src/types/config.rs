@@ -89,6 +89,8 @@ pub struct NodeLimits {
     pub patience: Duration,
     /// How long a shutdown waits for pending requests, and then again for their replies to be acknowledged.
     pub drain: Duration,
+    /// How long a shutdown first waits for the node's shards to move away, in a cache with one copy.
+    pub evacuation: Duration,
     /// Interval between steps of the expiry sweep.
     pub sweep_interval: Duration,
     /// Steps in one full sweep of a shard.
@@ -164,6 +166,7 @@ impl Default for NodeLimits {
             retry_after: Duration::from_millis(10),
             patience: Duration::from_secs(10),
             drain: Duration::from_millis(750),
+            evacuation: Duration::from_mins(1),
             sweep_interval: Duration::from_millis(100),
             sweep_steps: 100,
             max_long_len: 0,
@@ -191,6 +194,8 @@ pub enum Durability {
     Sync,
     /// It is in the memory of a majority. A node that restarts is empty and rejoins as a new replica.
     Memory,
+    /// Like `Memory`, in a cluster that is declared a cache: no entry is written to a disk, and a lost shard is recreated empty.
+    Cache,
 }
 
 /// Raft timeouts.
@@ -347,6 +352,23 @@ pub struct CoreConfig {
     pub bridge: Option<Arc<dyn Bridge>>,
     /// Forwards the requests of native clients too, instead of answering `Moved`. The simulator tests forwarding this way.
     pub forward_native: bool,
+}
+
+impl CoreConfig {
+    /// Whether the node is configured as part of a cache.
+    pub fn is_cache(&self) -> bool {
+        let replication = self.replication.as_ref();
+        replication.is_some_and(|replication| replication.durability == Durability::Cache)
+    }
+
+    /// The identity of what holds the node's replicas, for its record: the data directory, or in a cache this process.
+    pub fn holder(&self) -> u128 {
+        if self.is_cache() {
+            u128::from(self.peers.incarnation) << 64 | u128::from(self.node)
+        } else {
+            self.peers.directory
+        }
+    }
 }
 
 impl std::fmt::Debug for CoreConfig {

@@ -37,6 +37,10 @@ pub enum MeshMessage {
     Spent(std::sync::Arc<str>, Spent),
     /// The sender is stopping, and has no more requests in flight to the receiver.
     Drained,
+    /// The sender is stopping, and no longer waits for its shards to move to other nodes.
+    Evacuated,
+    /// From core 0: the end of the node's lease in a cache, in time since boot.
+    Leased(std::time::Duration),
     /// From core 0: the liveness of another node.
     Peer(PeerLiveness),
     /// Changes of the sender's shards.

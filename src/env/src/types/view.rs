@@ -10,14 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use generation_engine::format::{self, Feature};
 use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
-use generation_placement::cluster::records::{Cause, NodeState, RecordKey, Recovery};
+use generation_placement::cluster::records::{Cause, Config, NodeState, RecordKey, Recovery};
 use generation_placement::cluster::splits::{Cut, Pending, Splits};
 use generation_placement::cluster::{Cluster, leaders};
 
+use crate::types::cache::{self, CacheMember};
 use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
 use crate::types::ids::home;
@@ -159,6 +161,7 @@ impl View {
             cluster: Some(Arc::clone(cluster)),
             ..Self::default()
         };
+        let is_cache = cluster.config().is_some_and(Config::is_cache);
         for shard in cluster.shards() {
             let place = usize::from(shard.number);
             if view.targets.len() <= place {
@@ -168,7 +171,8 @@ impl View {
             if !matches!(shard.cause, Cause::Founded | Cause::Recovered | Cause::Restored) {
                 view.moved.insert(shard.number);
             }
-            if shard.is_forming() || shard.is_restoring() {
+            // A cache may lose the writes that only the founder has.
+            if (shard.is_forming() || shard.is_restoring()) && !is_cache {
                 view.forming.insert(shard.number);
             }
         }
@@ -274,12 +278,14 @@ impl View {
 
     /// All nodes except `node`, in the transport's form.
     pub fn others(&self, node: u64) -> Vec<PeerNode> {
+        let config = self.cluster.as_ref().and_then(|cluster| cluster.config());
+        let cache = config.filter(|config| config.is_cache());
         let others = self.members.iter().filter(|(id, _)| **id != node);
         let others = others.map(|(id, member)| PeerNode {
             id: *id,
             addr: member.addr,
             cores: member.cores,
-            directory: member.directory,
+            directory: cache.map_or(member.directory, |config| Some(cache::peer_identity(config.id, *id))),
         });
         others.collect()
     }
@@ -361,6 +367,8 @@ struct Known {
     cores: RefCell<BTreeMap<(u64, u16), CoreId>>,
     /// The wall clock at the core's last turn, in Unix milliseconds.
     unix_ms: Cell<Option<u64>>,
+    /// Set on a node of a cache.
+    cache: Cell<Option<CacheMember>>,
 }
 
 impl Views {
@@ -370,6 +378,7 @@ impl Views {
             view: RefCell::new(Arc::new(view)),
             cores: RefCell::default(),
             unix_ms: Cell::new(None),
+            cache: Cell::new(None),
         }))
     }
 
@@ -395,6 +404,27 @@ impl Views {
             self.0.view.replace(view);
         }
         newer
+    }
+
+    /// Declares that this node is part of a cache, as `process`. It has no lease yet.
+    pub fn join_cache(&self, process: u128) {
+        let leased_until = Duration::ZERO;
+        self.0.cache.set(Some(CacheMember { process, leased_until }));
+    }
+
+    /// This core's state as part of a cache, if it is.
+    #[inline]
+    pub fn cache(&self) -> Option<CacheMember> {
+        self.0.cache.get()
+    }
+
+    /// Extends the lease of a cache's node. The current view must know every recreation that the lease requires.
+    pub fn extend_lease(&self, until: Duration) {
+        let extended = |member: CacheMember| CacheMember {
+            leased_until: member.leased_until.max(until),
+            ..member
+        };
+        self.0.cache.update(|member| member.map(extended));
     }
 
     /// The wall clock at the core's last turn, which dates a recovery. `None` before the first turn.

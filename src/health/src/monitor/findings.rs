@@ -79,7 +79,7 @@ impl Finding {
 
 pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, quotas: Vec<FullQuota>) -> Vec<Finding> {
     let mut findings = of_nodes(topology, &now.survey);
-    findings.extend(of_shards(topology));
+    findings.extend(of_shards(topology, &now.survey));
     if let Some(controller) = topology
         .controller
         .as_ref()
@@ -200,7 +200,7 @@ fn of_nodes(topology: &Topology, survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-fn of_shards(topology: &Topology) -> Vec<Finding> {
+fn of_shards(topology: &Topology, survey: &Survey) -> Vec<Finding> {
     type Explain = fn(&[Health]) -> Vec<String>;
     let finding = |level, what: &str, remedy, explain: Explain, applies: fn(&Shard) -> bool| {
         let shards: Vec<&Shard> = topology.shards.iter().filter(|shard| applies(shard)).collect();
@@ -219,7 +219,7 @@ fn of_shards(topology: &Topology) -> Vec<Finding> {
         finding(
             Level::Critical,
             "unavailable",
-            survey::majority_remedy(topology.shards.iter().map(|shard| &shard.health)),
+            survey.majority_remedy(topology.shards.iter().map(|shard| &shard.health)),
             survey::without_majority,
             |shard| !shard.health.has_majority(),
         ),

@@ -71,6 +71,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "script_slice",
             "idle_timeout",
             "drain",
+            "evacuation",
         ],
     ),
     ("network", &["socket_buffer"]),

@@ -20,6 +20,8 @@ pub enum Durability {
     Sync,
     /// It is in the memory of a majority.
     Memory,
+    /// The same, in a cluster that is a cache: a shard that is lost starts again empty.
+    Cache,
 }
 
 impl Durability {
@@ -28,6 +30,7 @@ impl Durability {
         match self {
             Self::Sync => "sync",
             Self::Memory => "memory",
+            Self::Cache => "cache",
         }
     }
 }
@@ -364,7 +367,7 @@ impl Config {
         let size = share.segment_bytes * share.segments as u64 * u64::from(cores);
         let size = self.journal.size.map_or(size, |size| size.as_u64());
         let advised = budget.saturating_mul(ADVISED_PER_BUDGET);
-        if self.durability == Durability::Memory || size >= advised {
+        if self.durability != Durability::Sync || size >= advised {
             return None;
         }
         let iec = |bytes| ByteSize::b(bytes).display().iec();

@@ -239,7 +239,7 @@ impl Config {
     fn log_bytes(&self, cores: u16) -> u64 {
         // Without a disk, only a snapshot of the data shortens the log: a longer log needs fewer.
         let by_data = match self.durability {
-            Durability::Sync => 0,
+            Durability::Sync | Durability::Cache => 0,
             Durability::Memory => self.budget_per_core(cores) / 2,
         };
         let default = by_data.max(32 * MIB + 4 * self.limits.max_value.as_u64());

@@ -6,6 +6,7 @@
 mod access;
 mod address;
 mod backup;
+mod cache;
 mod check;
 mod cluster;
 mod databases;
@@ -37,7 +38,7 @@ pub use databases::Database;
 pub use gossip::{Gossip, GossipSettings, gossip_port};
 pub use http::Http;
 pub use monitoring::Monitoring;
-pub use shards::{EXPECTED_NODES, fitting_shards};
+pub use shards::{CACHE_SHARDS_PER_CORE, EXPECTED_NODES, fitting_shards};
 pub use sources::Sources;
 
 /// Where a node's certificates are.
@@ -206,6 +207,9 @@ pub struct Limits {
     /// How long a stop waits.
     #[serde(deserialize_with = "duration")]
     pub drain: Duration,
+    /// How long a stop first waits for the node's shards to move away, in a cache with one copy.
+    #[serde(deserialize_with = "duration")]
+    pub evacuation: Duration,
 }
 
 /// `[network]`.
@@ -334,6 +338,7 @@ impl Default for Limits {
             buffers: None,
             idle_timeout: Duration::from_secs(30),
             drain: Duration::from_secs(1),
+            evacuation: Duration::from_mins(1),
         }
     }
 }
@@ -484,7 +489,7 @@ impl Config {
                 ),
             );
         }
-        self.cluster.validate()?;
+        self.cluster.validate().and_then(|()| self.validate_cache())?;
         self.validate_gossip()?;
         self.http.validate()?;
         self.redis.validate()?;

@@ -10,6 +10,9 @@ use super::{Config, Durability, MIN_SHARD_BYTES};
 /// The cluster size that is assumed unless another is given.
 pub const EXPECTED_NODES: u16 = 3;
 
+/// The shards of each core of a cache. With two, the shards of a node that stops are shared by two others, and a new node gets some.
+pub const CACHE_SHARDS_PER_CORE: u16 = 2;
+
 /// The count of a static cluster. Its nodes cannot learn the count from each other, so it must not depend on the release or the machine.
 const STATIC_SHARDS: u16 = 16;
 
@@ -47,7 +50,17 @@ impl Config {
         }
         let may_grow = self.durability == Durability::Sync || self.cluster.is_managed();
         let nodes = if may_grow { EXPECTED_NODES } else { 1 };
-        fitting_shards(nodes, cores, self.budget_bytes(cores), self.memory.max_records)
+        self.shards_for(nodes, cores)
+    }
+
+    /// The shard count for `nodes` nodes like this one, which has `cores` cores.
+    pub fn shards_for(&self, nodes: u16, cores: u16) -> u16 {
+        let cores_to_fill = if self.is_cache() {
+            cores.saturating_mul(CACHE_SHARDS_PER_CORE)
+        } else {
+            cores
+        };
+        fitting_shards(nodes, cores_to_fill, self.budget_bytes(cores), self.memory.max_records)
     }
 }
 

@@ -202,6 +202,7 @@ function figureTiles({ nodes, shards, samples, durability, backup }) {
       : "fully replicated";
   const backupNote = backup?.last_good ? `backup ${format.duration(backup.last_good.age_ms)} ago` : "no backup yet";
   const syncNote = durability === "sync" ? "writes are on disk" : "not all writes on disk";
+  const durabilityNote = durability === "cache" ? "a failure may lose entries" : backup ? backupNote : syncNote;
   return [
     tile(
       "Nodes up",
@@ -228,7 +229,7 @@ function figureTiles({ nodes, shards, samples, durability, backup }) {
       format.bytes(sum("used_bytes")),
       `${format.percent(sum("used_bytes") / (sum("budget_bytes") || 1))} of ${format.bytes(sum("budget_bytes"))}`,
     ),
-    tile("Durability", format.capital(durability), backup ? backupNote : syncNote),
+    tile("Durability", format.capital(durability), durabilityNote),
   ];
 }
 

@@ -2,7 +2,7 @@
 //! the other cores and the service.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use std::time::Instant;
 use generation_engine::mutants::{Mutant, active};
 use generation_env::types::config::CoreConfig;
 use generation_env::types::gossip::LeaderHint;
-use generation_env::types::mesh::{Agreed, MeshMessage};
+use generation_env::types::mesh::{Agreed, MeshMessage, PeerLiveness};
 use generation_env::types::time::{Reading, Verdict};
 use generation_env::types::view::View;
 use generation_env::{CoreId, Env};
@@ -51,6 +51,8 @@ pub(super) struct Control {
     /// The newest records, while they are being persisted.
     persisting: Rc<RefCell<Option<Arc<Cluster>>>>,
     hints: Vec<(LeaderHint, PeerId)>,
+    /// What core 0 has learned of its peers while it rejoined a cache, before the other cores knew of them.
+    early_liveness: BTreeMap<u64, PeerLiveness>,
     /// Core 0 knows that this core's journal has failed.
     has_reported_failure: bool,
 }
@@ -76,6 +78,7 @@ impl Control {
             broadcast_version: 0,
             persisting: Rc::default(),
             hints: Vec::new(),
+            early_liveness: BTreeMap::new(),
             has_reported_failure: false,
         }
     }
@@ -106,8 +109,22 @@ impl Control {
         }
     }
 
-    /// Applies the controller's newer records, and sends them to the other cores.
+    /// Applies the controller's newer records and the node's lease, and sends them to the other cores.
     pub(super) fn poll_controller(&mut self, service: &mut Service) {
+        self.poll_records(service);
+        let leasing = self
+            .context
+            .controller
+            .as_ref()
+            .and_then(|controller| controller.leasing.as_ref());
+        // The other cores get the lease behind the records that it requires.
+        if let Some(until) = leasing.and_then(|leasing| leasing.take()) {
+            service.broadcast(|| MeshMessage::Leased(until));
+            self.context.views.extend_lease(until);
+        }
+    }
+
+    fn poll_records(&mut self, service: &mut Service) {
         let controller = self.context.controller.as_ref();
         if controller.is_some_and(|controller| controller.rollback.take_replaced()) {
             self.broadcast_version = 0;
@@ -117,7 +134,17 @@ impl Control {
         };
         self.broadcast_version = cluster.version();
         service.broadcast(|| MeshMessage::Cluster(Arc::clone(&cluster)));
+        for liveness in std::mem::take(&mut self.early_liveness).into_values() {
+            service.broadcast(|| MeshMessage::Peer(liveness));
+        }
         self.set_cluster(service, &cluster);
+    }
+
+    /// Notes a change of a peer's liveness that the other cores were sent. They ignore it until they have records.
+    pub(super) fn note_liveness(&mut self, liveness: PeerLiveness) {
+        if self.broadcast_version == 0 && self.config.is_cache() {
+            self.early_liveness.insert(liveness.node, liveness);
+        }
     }
 
     /// Handles a message of another core. Returns new settings, which the caller applies.
@@ -133,6 +160,7 @@ impl Control {
                 self.set_cluster(service, &cluster);
                 self.persist(cluster);
             }
+            MeshMessage::Leased(until) => context.views.extend_lease(until),
             MeshMessage::Policy(cluster) => service.set_policy(&cluster),
             MeshMessage::Disk(state) => self.yielding.set_disk(from, state),
             MeshMessage::Fitness(fitness) => context.leadership.set_fitness(*fitness),

@@ -18,7 +18,7 @@ use generation_raft::shards::Shards;
 
 use super::yielding::SharedAssessor;
 use crate::cluster::agreement::Agreement;
-use crate::cluster::controller::Controller;
+use crate::cluster::controller::{Controller, Leasing};
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::cluster::splitter::Splitter;
@@ -107,6 +107,16 @@ impl PeerHandler {
             // A request without a version is part of the comparison that `may_inform` waits for.
             Some(Kind::Records | Kind::Admin) if !payload.is_empty() && !controller.rollback.may_inform(from) => {}
             Some(Kind::Records) => answer.reply(controller.group.records_above(&payload)),
+            Some(Kind::Admin) if Leasing::is_request(&payload) => {
+                let Some(leasing) = controller.leasing.clone() else {
+                    return;
+                };
+                controller.group.shards.spawn(async move {
+                    if let Some(grant) = leasing.grant().await {
+                        answer.reply(grant);
+                    }
+                });
+            }
             Some(Kind::Admin) => {
                 let asked = Rc::clone(&controller);
                 controller

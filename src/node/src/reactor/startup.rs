@@ -127,6 +127,9 @@ pub(super) async fn open_groups(
     env.fill_random(&mut id);
     let (cluster, view) = known(env, config, replication, peers).await?;
     let views = Views::new(view);
+    if config.is_cache() {
+        views.join_cache(config.holder());
+    }
     let transport = Transport::new(peers.clone(), views.clone());
     let shards_config = shards_config(config, replication, u128::from_le_bytes(id), (core, cores));
     if let Some(root) = env.node_disk() {
@@ -193,7 +196,7 @@ pub(super) async fn open_groups(
     let made_with = (config.clone(), replication.clone());
     let parts = splitter::Parts {
         cores: (core, cores),
-        directory: config.peers.directory,
+        directory: config.holder(),
         shards: shards.clone(),
         transport: transport.clone(),
         placement,

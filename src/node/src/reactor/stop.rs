@@ -5,16 +5,19 @@
 //!            leaderships     requests     clients are closed, and acknowledge
 //!            move            are refused  their last replies
 //! ```
+//! In a cache, an [evacuation](super::evacuation) comes first.
 
 use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_env::CoreId;
+use generation_env::types::config::CoreConfig;
 use generation_env::types::mesh::MeshMessage;
 use generation_proto::close_code;
 use generation_quic::Driver;
 
 use super::control::Control;
+use super::evacuation::Evacuation;
 use crate::frontend::redis::farewell::Farewell;
 use crate::service::Service;
 
@@ -54,14 +57,17 @@ pub(super) struct Stop {
     is_drained: bool,
     /// Other cores that have yet to say so.
     undrained_cores: CoreId,
+    /// Set in a cache, until it is over.
+    pub(super) evacuation: Option<Evacuation>,
     pub(super) farewell: Farewell,
 }
 
 impl Stop {
-    pub(super) fn new(timeout: Duration, cores: CoreId) -> Self {
+    pub(super) fn new(config: &CoreConfig, cores: CoreId) -> Self {
         Self {
             phase: Phase::Serving,
-            timeout,
+            timeout: config.node_limits.drain,
+            evacuation: Evacuation::of(config, cores),
             is_drained: false,
             undrained_cores: cores - 1,
             farewell: Farewell::default(),
@@ -101,6 +107,12 @@ impl Stop {
         control: Option<&Control>,
         driver: &mut Driver,
     ) {
+        if let (Some(evacuation), Some(control)) = (&mut self.evacuation, control) {
+            if !evacuation.advance(now, service, control.context()) {
+                return;
+            }
+            self.evacuation = None;
+        }
         let deadline = now + self.timeout;
         if !self.refuses() {
             if control.is_some_and(|control| !self.hand_over(now, || control.hand_over(service, now))) {

@@ -28,6 +28,9 @@ use crate::cluster::databases::KnownDatabases;
 use crate::shard::local::LocalShards;
 use crate::shard::relocator::RelocationError;
 
+/// Why a cache refuses snapshots and backups.
+const NO_COPIES: &str = "a cache writes no entry to a disk, so it has no snapshots or backups: keep data that must last in a cluster that is not a cache";
+
 /// Requests that may be pending on a core. More are answered `Busy`.
 const MAX_PENDING: usize = 64;
 
@@ -151,6 +154,9 @@ impl Admin {
 
     /// Starts a snapshot of the local replica. The shard's group delivers the reply.
     pub(super) fn take_snapshot(shards: &mut LocalShards, replies: &mut Replies, origin: Origin, shard: u16) {
+        if is_cache(shards) {
+            return replies.fail(shard, origin, Status::InvalidArgument, NO_COPIES);
+        }
         let Some(group) = shards.member_mut(shard).group_mut() else {
             let message = "this node stores nothing on disk and has no snapshots; snapshots require replication or durability \"sync\"";
             return replies.fail(shard, origin, Status::InvalidArgument, message);
@@ -182,4 +188,8 @@ impl Admin {
     pub(super) fn is_idle(&self) -> bool {
         self.pending == 0
     }
+}
+
+fn is_cache(shards: &LocalShards) -> bool {
+    shards.context().is_some_and(|context| context.views.cache().is_some())
 }

@@ -92,6 +92,7 @@ pub(super) struct Admission {
     cores: CoreId,
     cluster: String,
     software: String,
+    is_cache: bool,
 }
 
 impl Admission {
@@ -102,6 +103,7 @@ impl Admission {
             cores,
             cluster: config.cluster.clone(),
             software: config.software.clone(),
+            is_cache: config.is_cache(),
         }
     }
 
@@ -249,7 +251,11 @@ impl Admission {
             server: &self.software,
         };
         let mut body = BytesMut::new();
-        reply.encode(&mut body);
+        if self.is_cache {
+            reply.encode_of_cache(&mut body);
+        } else {
+            reply.encode(&mut body);
+        }
         if hello.major == MAJOR {
             tracing::debug!(client = hello.name, minor = hello.minor, "hello");
             cx.clients.greet(client, hello.minor);

@@ -184,6 +184,10 @@ impl Counters {
                 if let Some(cap) = context.agreement.max_format {
                     stats::encode_of_node("max_format", cap.into(), out);
                 }
+                if context.views.cache().is_some() {
+                    stats::encode_of_node("cache", 1, out);
+                    stats::encode_of_node("cache_fenced", context.has_lost_lease().into(), out);
+                }
                 stats::encode_of_node("differing_settings", context.agreement.differing(), out);
             }
         }

@@ -13,6 +13,7 @@
 //! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` mean that nothing was proposed.
 //! - A replica that has ended redirects requests to the others, if there are any. One that leaves answers all waiting requests: proposals are
 //!   in doubt, and the rest is redirected.
+//! - In a cache, a replica takes no request while it is [fenced](GroupContext::is_fenced).
 //! - A linearizable read waits for a `ReadIndex` round that begins after it arrived, unless the leader's lease covers it. A weaker read
 //!   is served as soon as the local state is fresh enough.
 //!
@@ -177,6 +178,12 @@ impl Group {
         self.context.shards.replica(self.shard)
     }
 
+    /// Whether the replica of a cache must not serve.
+    #[inline]
+    pub(crate) fn is_fenced(&self, replica: &Replica) -> bool {
+        self.context.is_fenced(replica)
+    }
+
     /// Makes the replica wake the reactor when its leader changes.
     pub(crate) fn watch(&mut self) {
         let Some(replica) = self.replica() else { return };
@@ -237,6 +244,9 @@ impl Group {
         let Some(replica) = self.replica() else {
             return Err(self.not_here(now));
         };
+        if self.is_fenced(&replica) {
+            return Err(self.redirector.fenced());
+        }
         if !replica.leads() {
             return Err(self.not_leading(now, &replica));
         }

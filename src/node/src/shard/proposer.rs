@@ -551,7 +551,8 @@ impl<K> Proposer<K> {
             return None;
         }
         // A batch with another behind it is full, and gains nothing by waiting.
-        if self.writer.backlog().len() > 1 || self.is_behind() {
+        // Nor does a cache's group of one, whose entries cost no message and no sync.
+        if self.writer.backlog().len() > 1 || self.is_behind() || replica.is_only_copy_in_cache() {
             if !self.has_room_in_flight(replica) {
                 return None;
             }

@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use generation_env::CoreId;
+use generation_env::types::config::Durability;
 use generation_env::types::failpoints;
 use generation_env::types::mesh::{MeshMessage, Relocation};
 use generation_peers::Kind;
@@ -268,6 +269,10 @@ impl Relocator {
             taken.map_err(|error| stays(&error))?;
             let copied = self.copy_snapshot(&replica, shard, to).await?;
             self.leave(shard, &replica).await?;
+            if self.parts.placement.durability == Durability::Cache && replica.machine().is_emptied() {
+                // The other core would have no file to load the state from.
+                return Err(RelocationError::Busy);
+            }
             Ok(copied)
         };
         let copied = match prepared.await {
@@ -362,7 +367,10 @@ impl Relocator {
             // A newer snapshot was taken or received meanwhile, and the log is or will be purged up to it.
             copied = self.copy_snapshot(replica, shard, to).await?;
         }
-        debug_assert!(log.purged_index() <= copied, "what the log lacks is in the snapshot");
+        debug_assert!(
+            log.purged_index() <= copied || self.parts.placement.durability == Durability::Cache,
+            "what the log lacks is in the snapshot, or in a cache in the state"
+        );
         loop {
             let rest = log.rest();
             self.ask(to, shard, Step::Log(Box::new(log))).await?;

@@ -4,9 +4,10 @@
 //! Its value is their text.
 
 use generation_engine::DATABASES;
-use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Setting, WorkerKeys};
+use generation_engine::databases::{self, Database, Databases, KeyPatterns, KeyRole, Retention, Setting, WorkerKeys};
 use generation_engine::format::Feature;
 
+use super::cache;
 use super::growth::{Wanted, quotas};
 use super::records::RECORD_VERSION;
 use super::splits::Splits;
@@ -120,6 +121,13 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
         Setting::parse(name, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
     if matches!(setting, Setting::Followed(_)) && !config.supports(Feature::FollowedDatabases) {
         return Err(NO_FOLLOWING.to_owned());
+    }
+    let protects = matches!(
+        setting,
+        Setting::Retention(Retention::NoEvict | Retention::Volatile) | Setting::Followed(true)
+    );
+    if protects && config.is_cache() {
+        return Err(cache::MUST_EVICT.to_owned());
     }
     if setting.format() > config.format {
         return Err(format!(

@@ -44,6 +44,8 @@ pub struct NodeSeen {
     pub records: u64,
     /// Whether it has been behind on the records for seconds without progress, as happens when its disk is full.
     pub records_stalled: bool,
+    /// Whether it is shutting down. This is observed only in a cache.
+    pub is_stopping: bool,
 }
 
 /// Whether a live node can write to its disk.
@@ -101,9 +103,14 @@ impl Observed {
         self.nodes.get(&node).is_some_and(|seen| seen.alive && !seen.has_failed)
     }
 
+    /// Whether a node of a cache is shutting down.
+    pub(super) fn is_stopping(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|seen| seen.alive && seen.is_stopping)
+    }
+
     /// Whether a node answers, and can store another replica.
     pub fn can_store(&self, node: u64) -> bool {
-        self.is_whole(node) && self.storage(node) == Storage::Working
+        self.is_whole(node) && self.storage(node) == Storage::Working && !self.is_stopping(node)
     }
 
     /// The state of a node's disk.

@@ -23,6 +23,8 @@
 //! - **Leaders follow load one exchange a node at a time**, within what is fair by numbers, and only where it brings more than noise could: see
 //!   [`next_level`] for what counts as a change.
 //!
+//! The lost shards of a [cache] are recreated empty, by other rules than these.
+//!
 //! A dead node is never declared gone: it may come back, and then holds what targets say. Only an operator has a node leave.
 //!
 //! Not here: carrying targets out (the shards' leaders), observing, storing.
@@ -38,12 +40,13 @@ use std::fmt;
 use change::{Budget, Change, Group};
 use rules::Rules;
 
+use super::cache;
 use super::leaders::{eased, spread};
 use super::load::{next_level, rate_of};
 use super::memory;
 use super::observed::{GroupSeen, Observed};
 use super::placement::controller_size;
-use super::preflight::form_again;
+use super::preflight::{form_again, heal};
 #[cfg(doc)]
 use super::records::Config;
 use super::records::{Cause, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard};
@@ -179,6 +182,13 @@ pub fn plan(cluster: &Cluster, seen: &Observed) -> Plan {
         );
         return plan;
     }
+    if config.is_cache() {
+        plan.steps = heal(cluster, seen);
+        if !plan.steps.is_empty() {
+            // All else is planned with the shards' new places.
+            return plan;
+        }
+    }
     if let Some(step) = memory::record(cluster, seen) {
         // Placement goes by the budgets, so they come first.
         plan.steps.push(step);
@@ -187,10 +197,11 @@ pub fn plan(cluster: &Cluster, seen: &Observed) -> Plan {
     let staying = cluster.nodes().filter(|node| node.state.keeps_replicas()).count();
     let mut budget = Budget::new(config);
 
-    let rules = Rules::new(cluster, seen, config, controller_size(staying));
+    let rules = Rules::new(cluster, seen, config, controller_size(staying), BTreeSet::new());
     plan.controller(&rules, &mut budget);
 
-    let mut rules = Rules::new(cluster, seen, config, usize::from(config.replication));
+    let evacuating = cache::evacuating(cluster, seen);
+    let mut rules = Rules::new(cluster, seen, config, usize::from(config.replication), evacuating);
     plan.shards(&mut rules, budget);
     plan.partings(&rules);
     plan.notes(&rules);

@@ -13,20 +13,20 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub(super) use recovery::form_again;
 pub use recovery::{LOST_AFTER_MS, recover, recover_from};
+pub(super) use recovery::{form_again, heal};
 pub use removal::{Removal, removal};
 pub use settings::{SETTINGS, Setting, node_budget_setting, set_config};
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::memory;
 use super::observed::Observed;
 use super::placement::Layout;
 use super::records::{Config, Node, NodeState, Record, RecordError};
 use super::step::Step;
 use super::view::Cluster;
+use super::{cache, memory};
 
 /// Why something is not done, and what to do instead. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -294,6 +294,14 @@ pub enum Refusal {
         /// The shard.
         shard: u16,
     },
+    /// A cache is asked to recover a shard.
+    #[error(
+        "a cache recreates its lost shards by itself, and always empty: `generation cluster status` shows what it is waiting for"
+    )]
+    CacheHeals,
+    /// A cache is asked not to evict.
+    #[error("{}", cache::MUST_EVICT)]
+    CacheEvicts,
     /// The record cannot be written.
     #[error(transparent)]
     Record(#[from] RecordError),
@@ -340,7 +348,7 @@ fn set_state(cluster: &Cluster, node: &Node, state: NodeState, text: String) -> 
     Ok(vec![Step::new(cluster, &Record::Node(next), text)?])
 }
 
-/// Has a node lead nothing, and keep what it holds: before maintenance.
+/// Has a node lead nothing, and keep what it holds: before maintenance. In a cache with one copy, its shards move to other nodes.
 pub fn drain(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Vec<Step>, Refusal> {
     let drained = member(cluster, node)?;
     match drained.state {
@@ -356,7 +364,7 @@ pub fn drain(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Vec<Step>,
     let held = cluster.shards().filter(|shard| shard.targets.contains(&node));
     let only_here = held.filter(|shard| !shard.targets.iter().any(|target| others.contains(target)));
     let shards: Vec<u16> = only_here.map(|shard| shard.number).collect();
-    if !shards.is_empty() {
+    if !shards.is_empty() && !cache::has_one_copy(cluster) {
         return Err(Refusal::OnlyLeader { node, shards });
     }
     set_state(cluster, drained, NodeState::Draining, format!("draining node {node}"))
@@ -456,6 +464,7 @@ pub struct Membership<'a> {
 /// Lets a node in, for the first time or after a restart. Its state stays what the cluster wants of it.
 ///
 /// One that comes with another directory while nobody hears of the one that is known has lost its disk: its replicas are made anew.
+/// A node of a cache does so at every start.
 pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node) -> Result<Vec<Step>, Refusal> {
     let config = config(cluster)?;
     if of.name != config.name || of.id != config.id {
@@ -471,7 +480,8 @@ pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node)
     }
     let known = cluster.node(node.id);
     let lost = known.filter(|known| {
-        known.directory != node.directory && known.state != NodeState::Gone && !seen.is_alive(known.id)
+        let has_ended = config.is_cache() || !seen.is_alive(known.id);
+        known.directory != node.directory && known.state != NodeState::Gone && has_ended
     });
     if let (Some(known), None) = (known, lost) {
         check_return(known, node)?;
@@ -509,6 +519,7 @@ pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node)
         return Ok(Vec::new());
     }
     let how = match (known, lost) {
+        (_, Some(_)) if config.is_cache() => "rejoins empty",
         (_, Some(_)) => "rejoins with a new directory",
         (Some(_), None) => "rejoins",
         (None, None) => "joins",

@@ -14,7 +14,8 @@
 //!              u16 moves_total,
 //!              u8 format, settings (`generation_engine::settings`): left out at the end of a record of format 1 without settings,
 //!              from format 7 on, u8 1 and text keyspace_events, or u8 0: left out at the end of a record that has none,
-//!              from format 9 on, u8 1 if leases are on by default, or u8 0: left out at the end of a record
+//!              from format 9 on, u8 1 if leases are on by default, or u8 0: left out at the end of a record,
+//!              from format 10 on, u8 1 and u32 lease_ms for a cache, or u8 0: left out at the end of a record
 //! controller   u8 version, u8 cause, ids targets
 //! node/ID      u8 version, u8 state, u8 4 | 6, IPv4 (4 bytes) | IPv6 (16 bytes), u16 port, text zone, u16 cores,
 //!              u128 directory, u64 generation
@@ -120,6 +121,9 @@ pub struct Config {
     pub keyspace_events: Option<String>,
     /// Whether databases that evict use leases by default: the cluster was created with [`Feature::Leases`].
     pub has_default_leases: bool,
+    /// Set if the cluster is a [cache](super::cache): for how long a node may serve after the controller has confirmed its records, in
+    /// milliseconds. It never changes.
+    pub cache_lease_ms: Option<u32>,
     /// Additions of later releases.
     pub later: Later,
 }
@@ -128,6 +132,11 @@ impl Config {
     /// Whether the cluster's format has `feature`.
     pub const fn supports(&self, feature: Feature) -> bool {
         format::supports(self.format, feature)
+    }
+
+    /// Whether the cluster is a [cache](super::cache).
+    pub const fn is_cache(&self) -> bool {
+        self.cache_lease_ms.is_some()
     }
 
     /// A cluster with the default limits: two minutes, two replicas on their way a node, sixteen altogether.
@@ -144,6 +153,7 @@ impl Config {
             settings: Settings::default(),
             keyspace_events: None,
             has_default_leases: false,
+            cache_lease_ms: None,
             later: Later::default(),
         }
     }
@@ -163,7 +173,7 @@ impl Config {
             out.push(self.format);
             self.settings.encode(&mut out);
         }
-        let has_more = self.has_default_leases || !self.later.0.is_empty();
+        let has_more = self.has_default_leases || self.is_cache() || !self.later.0.is_empty();
         if let Some(flags) = &self.keyspace_events {
             out.push(1);
             put_text(&mut out, "keyspace_events", flags)?;
@@ -172,6 +182,12 @@ impl Config {
         }
         if self.supports(Feature::Leases) && has_more {
             out.push(self.has_default_leases.into());
+        }
+        if let Some(lease_ms) = self.cache_lease_ms {
+            out.push(1);
+            out.extend(lease_ms.to_le_bytes());
+        } else if self.supports(Feature::CacheClusters) && !self.later.0.is_empty() {
+            out.push(0);
         }
         put_later(&mut out, &self.later)?;
         Ok(out)
@@ -208,6 +224,13 @@ impl Config {
                     _ => return wrong("default_leases", "are neither on nor followed by anything"),
                 };
             }
+            if config.supports(Feature::CacheClusters) && fields.rest.remaining() > 0 {
+                config.cache_lease_ms = match fields.need("cache", Reader::u8)? {
+                    0 if fields.rest.remaining() > 0 => None,
+                    1 => Some(fields.need("cache", Reader::u32)?),
+                    _ => return wrong("cache", "is neither set nor followed by anything"),
+                };
+            }
             config.later = fields.later()?;
             if !config.is_extended() {
                 return wrong("settings", "are present but empty");
@@ -237,6 +260,9 @@ impl Config {
         }
         if self.has_default_leases && !self.supports(Feature::Leases) {
             return wrong("default_leases", "need format 9");
+        }
+        if self.is_cache() && !self.supports(Feature::CacheClusters) {
+            return wrong("cache", "needs format 10");
         }
         if self.moves_per_node == 0 {
             return wrong("moves_per_node", "must be at least 1, or no replica could move");
@@ -416,7 +442,7 @@ pub enum Cause {
     Surplus,
     /// Nodes held unequal shares.
     Balance,
-    /// A majority of its replicas was lost, and an operator had it created anew.
+    /// A majority of its replicas was lost, and an operator, or in a cache the planner, had it created anew.
     Recovered,
     /// The shard or the whole cluster was recovered from one survivor, whose replica the group restarts from.
     Restored,

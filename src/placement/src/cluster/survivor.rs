@@ -14,7 +14,7 @@ use generation_engine::Version;
 
 use super::observed::Observed;
 use super::preflight::LOST_AFTER_MS;
-use super::records::{Cause, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard, key_of};
+use super::records::{Cause, Config, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard, key_of};
 use super::view::{ApplyError, Cluster};
 
 /// Entries of the old controller's log that the survivor may have missed. The map's epoch is an index of that log.
@@ -110,6 +110,12 @@ pub fn recover(cluster: &Cluster, survivor: u64, known_index: u64) -> Result<Clu
         };
         records.push(Record::Node(Node { state, ..node.clone() }));
     }
+    // The survivor of a cache may have values that were replaced since.
+    let cause = if cluster.config().is_some_and(Config::is_cache) {
+        Cause::Recovered
+    } else {
+        Cause::Restored
+    };
     for shard in cluster.shards() {
         let times = shard.recovery.map_or(0, |recovery| recovery.times);
         let raised = times
@@ -121,7 +127,7 @@ pub fn recover(cluster: &Cluster, survivor: u64, known_index: u64) -> Result<Clu
                 times,
                 founder: own.directory,
             }),
-            cause: Cause::Restored,
+            cause,
             home: Some(survivor),
             later: shard.later.clone(),
             ..Shard::new(shard.number, epoch, [survivor])

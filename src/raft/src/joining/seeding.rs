@@ -47,7 +47,14 @@ const CHILD_INDEX: u64 = 1 << 10;
 impl Shards {
     /// Restarts a shard's group empty. `known_index` is the highest index of the lost group that this node has seen.
     pub(super) async fn recreate(&self, placement: &Placement, config: &MachineConfig, known_index: u64) {
-        let index = recovery_index(placement, known_index).await;
+        let index = if !placement.is_cache() {
+            recovery_index(placement, known_index).await
+        } else if active(Mutant::CacheVersionsRestart) {
+            CHILD_INDEX
+        } else {
+            // Without the margin above the known index, which would outrun the clock if a shard were lost again and again.
+            recovery_index(placement, 0).await.max(known_index + 1)
+        };
         let mut state = empty(config);
         adopt_slots(&mut state, placement, config);
         self.seed(placement, config, state, index).await;

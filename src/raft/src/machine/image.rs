@@ -8,7 +8,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::snapshot_file::payload::{encode_entry, encode_state};
 use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 use generation_engine::{LongImage, Progress};
-use generation_env::disk::Open;
+use generation_env::disk::{File, Open};
 use generation_env::types::failpoints;
 
 use super::Shared;
@@ -71,6 +71,7 @@ pub(super) async fn write(shared: &Rc<Shared>, image: &Image) -> io::Result<Opti
         id,
         meta: image.meta.clone(),
         damage: Rc::default(),
+        live: None,
     }))
 }
 
@@ -78,6 +79,11 @@ pub(super) async fn write(shared: &Rc<Shared>, image: &Image) -> io::Result<Opti
 async fn file(shared: &Rc<Shared>, image: &Image, id: u128, path: &str) -> io::Result<bool> {
     shared.remove_interrupted().await?;
     let file = shared.disk().open(path, Open::CreateNew).await?;
+    fill(shared, image, id, file).await
+}
+
+/// Writes the image to an empty file. Returns `false` if the state was replaced meanwhile.
+pub(super) async fn fill(shared: &Rc<Shared>, image: &Image, id: u128, file: File) -> io::Result<bool> {
     let header = SnapshotHeader {
         cluster: shared.config().cluster,
         shard: shared.config().shard,

@@ -92,12 +92,25 @@ impl Replica {
     /// Purges what the snapshot covers, but nothing behind `held`.
     pub(crate) async fn purge(&self, held: Option<u64>) {
         let retention = &self.0.retention;
+        let held = held.into_iter().chain(self.slowest_follower_of_cache()).min();
         let up_to = retention.snapshot.get().map(|index| index.min(held.unwrap_or(index)));
         if let Some(index) = up_to.filter(|_| up_to > retention.requested.get()) {
             retention.requested.set(up_to);
             // It fails only if the replica has stopped, which `has_ended` reports.
             let _ = self.0.raft.trigger().purge_log(index).await;
         }
+    }
+
+    /// The index up to which all live followers have the log, if this replica leads a shard of a cache and has room to keep the rest. A
+    /// live snapshot is at the newest entry, so it would cut off followers that are only a moment behind.
+    fn slowest_follower_of_cache(&self) -> Option<u64> {
+        if !self.machine().disk().is_volatile() || !self.leads() || self.machine().hurries() {
+            return None;
+        }
+        let (members, matched) = (self.members(), self.matched());
+        let followers = members.all.iter();
+        let live = followers.filter(|(id, place)| **id != self.0.config.id && self.0.transport.is_alive(place.node));
+        live.map(|(id, _)| matched.get(id).copied().unwrap_or(0)).min()
     }
 
     /// The lowest index behind which the log is kept for a reader.

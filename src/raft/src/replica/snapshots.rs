@@ -1,6 +1,7 @@
 //! Taking a snapshot on request, and installing one from the leader.
 
 use std::io;
+use std::rc::Rc;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
@@ -9,7 +10,7 @@ use openraft_rt::AsyncRuntime as _;
 use super::Replica;
 use super::snapshot_receiver::Action;
 use crate::runtime::Runtime;
-use crate::snapshot::{Expected, Incoming};
+use crate::snapshot::{Expected, Incoming, SnapshotFile};
 use crate::types::{LogId, Vote};
 use crate::wire::{Chunks, ChunksReply};
 
@@ -128,6 +129,16 @@ impl Replica {
                 return None;
             }
         };
+        let (disk, path) = (file.disk.clone(), Rc::clone(&file.path));
+        let vote = self.install_file(file, vote).await;
+        if disk.is_volatile() {
+            // A cache keeps no file. It is gone already if the replica was removed.
+            let _ = disk.remove(&path).await;
+        }
+        vote
+    }
+
+    async fn install_file(&self, file: SnapshotFile, vote: Vote) -> Option<Vote> {
         if self.is_contradicted(vote, file.meta.last_log_id) {
             return None;
         }

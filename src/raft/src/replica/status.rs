@@ -187,6 +187,11 @@ impl Replica {
             .get(&metrics.membership_config, &metrics.committed_membership_config)
     }
 
+    /// Whether it is the only member of a cache's group, and so commits an entry as soon as it has appended it.
+    pub fn is_only_copy_in_cache(&self) -> bool {
+        self.0.machine.disk().is_volatile() && self.members().all.len() == 1
+    }
+
     /// The log index of the effective membership.
     pub(crate) fn membership_index(&self) -> u64 {
         let metrics = self.0.metrics.borrow_watched();

@@ -155,6 +155,11 @@ impl Reclaimer {
                 release(shards, *shard, replica);
             }
         }
+        if shards.0.disk.is_volatile() {
+            for (shard, replica) in replicas {
+                drop_unread_log(shards, *shard, replica).await;
+            }
+        }
         journal.trim_memory();
         let (fill, bytes) = (journal.memory_fill(0), journal.memory_bytes());
         let has_changed = std::mem::replace(&mut self.last_bytes, bytes) != bytes;
@@ -204,6 +209,15 @@ impl Reclaimer {
         let (_, shard, replica) = candidates.max_by(|a, b| a.0.total_cmp(&b.0))?;
         self.unpurged.remove(&shard);
         Some(replica)
+    }
+}
+
+/// Purges the applied entries of a cache's group of one, which no follower will ask for.
+async fn drop_unread_log(shards: &Shards, shard: u16, replica: &Replica) {
+    let machine = replica.machine();
+    let has_applied_more = machine.applied().map(|applied| applied.index) > machine.snapshot_index();
+    if has_applied_more && replica.is_only_copy_in_cache() && shards.0.splitting.borrow().followed != Some(shard) {
+        replica.snapshot().await;
     }
 }
 

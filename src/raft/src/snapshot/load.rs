@@ -63,6 +63,7 @@ pub(crate) async fn load_counting(
         let taken = reader.chunk(chunk);
         let contents = taken.map_err(|fault| damaged(&format!("{fault} at offset {offset}")))?;
         take(config, &mut parts, contents, eager)?;
+        file.release_before(offset);
         pace.rest().await;
     }
     let summary = reader

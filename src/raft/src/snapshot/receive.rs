@@ -165,6 +165,7 @@ impl Incoming {
             id: summary.id,
             meta,
             damage: Rc::default(),
+            live: None,
         })
     }
 }

@@ -1,14 +1,16 @@
 //! Reading a snapshot in order to send it. Every chunk is checked first: what the disk has spoilt never leaves.
 
 use std::io;
+use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::snapshot_file::{ChunkKind, Decoder};
 use generation_env::disk::File;
 
-use super::{SnapshotFile, damaged, read_chunk};
+use super::{LiveSource, SnapshotFile, damaged, read_chunk};
 use crate::catch_up::Transfer;
-use crate::runtime::yield_now;
+use crate::runtime::{current, yield_now};
+use crate::volatile::pipe;
 
 /// A snapshot on its way out.
 pub struct Outgoing {
@@ -19,20 +21,55 @@ pub struct Outgoing {
     /// The bytes checked so far.
     offset: u64,
     complete: bool,
+    /// Set for a live snapshot.
+    stream: Option<Stream>,
+}
+
+/// The image of a live snapshot, which can be read only once.
+struct Stream {
+    id: u128,
+    /// Until the first read: the state, and the file that it is to write.
+    unstarted: Option<(Rc<dyn LiveSource>, File)>,
+    /// The last read with its offset, for a reader that asks again.
+    last: Option<(u64, Bytes)>,
 }
 
 impl Outgoing {
     /// Begins to read. After an error here or in [`Outgoing::read`] the snapshot is marked as damaged, and another has to be taken.
     pub async fn open(snapshot: &SnapshotFile) -> io::Result<Self> {
-        let file = snapshot.open().await.inspect_err(|error| snapshot.spoilt(error))?;
+        let (file, len_bytes, stream) = if let Some(source) = &snapshot.live {
+            let (mut id, (writer, reader)) = ([0; 16], pipe());
+            current().fill_random(&mut id);
+            let stream = Stream {
+                id: u128::from_le_bytes(id),
+                unstarted: Some((Rc::clone(source), writer)),
+                last: None,
+            };
+            (reader, source.len_bytes(), Some(stream))
+        } else {
+            let file = snapshot.open().await.inspect_err(|error| snapshot.spoilt(error))?;
+            let len_bytes = file.len().await.inspect_err(|error| snapshot.spoilt(error))?;
+            (file, len_bytes, None)
+        };
         Ok(Self {
             snapshot: snapshot.clone(),
-            len_bytes: file.len().await.inspect_err(|error| snapshot.spoilt(error))?,
+            len_bytes,
             file,
             decoder: Decoder::new(),
             offset: 0,
             complete: false,
+            stream,
         })
+    }
+
+    /// The id of the image that is read.
+    pub(crate) fn id(&self) -> u128 {
+        self.stream.as_ref().map_or(self.snapshot.id, |stream| stream.id)
+    }
+
+    /// The term of the image's last entry, once reading has begun.
+    pub(crate) fn term(&self) -> Option<u64> {
+        Some(self.decoder.header()?.last_log_id?.term)
     }
 
     /// The progress of a receiver that has so many bytes.
@@ -47,6 +84,16 @@ impl Outgoing {
     /// Whole chunks from `offset` on, `least_bytes` of them unless the snapshot ends before; nothing from its end on. What lies in
     /// front of `offset` is read and checked too, where that has not happened yet.
     pub async fn read(&mut self, offset: u64, least_bytes: usize) -> io::Result<Bytes> {
+        if let Some(stream) = &mut self.stream {
+            if let Some((source, writer)) = stream.unstarted.take() {
+                source.write_to(stream.id, writer);
+            }
+            match &stream.last {
+                Some((last, bytes)) if *last == offset => return Ok(bytes.clone()),
+                _ if offset < self.offset => return Err(io::Error::other("a live snapshot cannot be read again")),
+                _ => {}
+            }
+        }
         if offset < self.offset {
             self.decoder = Decoder::new();
             (self.offset, self.complete) = (0, false);
@@ -54,7 +101,12 @@ impl Outgoing {
         let mut bytes = BytesMut::new();
         while bytes.len() < least_bytes && !self.complete {
             let begin = self.offset;
-            let chunk = self.next().await.inspect_err(|error| self.snapshot.spoilt(error))?;
+            let chunk = self.next().await;
+            let chunk = chunk.inspect_err(|error| {
+                if self.stream.is_none() {
+                    self.snapshot.spoilt(error);
+                }
+            })?;
             if begin >= offset {
                 bytes.extend_from_slice(&chunk);
             } else {
@@ -62,7 +114,12 @@ impl Outgoing {
                 yield_now().await;
             }
         }
-        Ok(bytes.freeze())
+        let bytes = bytes.freeze();
+        if let Some(stream) = &mut self.stream {
+            stream.last = Some((offset, bytes.clone()));
+            self.file.release_before(self.offset);
+        }
+        Ok(bytes)
     }
 
     async fn next(&mut self) -> io::Result<Vec<u8>> {

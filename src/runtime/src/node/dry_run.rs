@@ -60,6 +60,7 @@ impl Prepared {
         let durability = match config.durability {
             config::Durability::Sync => Durability::Sync,
             config::Durability::Memory => Durability::Memory,
+            config::Durability::Cache => Durability::Cache,
         };
         let identity = |core, cores, shards| Identity {
             cluster,

@@ -137,7 +137,8 @@ pub(super) fn run(
         let _ = done.send(node.join());
     });
     ending.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
-    let patience = config.limits.drain * 3 + GRACE;
+    let evacuation = config.is_cache().then_some(config.limits.evacuation);
+    let patience = evacuation.unwrap_or_default() + config.limits.drain * 3 + GRACE;
     match wait(&joined, &happened, patience) {
         Some(result) => result.map(|()| Exit::Ok).map_err(|error| failure(&error)),
         None => Err(Failure::new(

@@ -10,6 +10,7 @@ mod applications;
 mod atomic;
 mod backups;
 mod budgets;
+mod cache;
 mod carrying;
 mod clients;
 mod commands;

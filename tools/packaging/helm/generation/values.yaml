@@ -5,6 +5,11 @@ nodes: 3
 # Stand in for a Redis server: a new cluster's databases are unsharded and do not evict, and `redis.enabled` is on. For the application's
 # password, give `generation setup` the flag --as-redis too.
 asRedis: false
+# Be a cache: no entry on a disk, and lost shards start again empty. It cannot change after the installation. The volumes hold only the
+# cluster's records, and 1Gi is their default size.
+asCache: false
+# Copies of each shard in a new cluster: 1, 3 or 5. 0: three, or one in a cache.
+replicationFactor: 0
 
 image:
   # Built from tools/packaging/docker/Dockerfile.
@@ -28,6 +33,8 @@ storage:
   size: ""
   # Empty: the default class.
   className: ""
+  # Only with `asCache`: use no volumes. If a majority of the controller's pods is deleted at once, the cache must be installed again.
+  ephemeral: false
 
 # Any key of the node's configuration, by its section and name.
 config: {}

@@ -6,6 +6,7 @@
 mod atomicity;
 mod bank;
 mod bounded_stale;
+mod cache;
 mod cursors;
 mod durability;
 mod exactly_once;
@@ -134,6 +135,10 @@ pub const PROPERTIES: &[Property] = &[
     Property {
         name: "resurrection",
         check: resurrection::check,
+    },
+    Property {
+        name: "cache",
+        check: cache::check,
     },
     Property {
         name: "expiry",

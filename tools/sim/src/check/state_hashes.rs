@@ -22,7 +22,13 @@ pub(super) fn check(history: &History, report: &mut Report) {
         else {
             continue;
         };
-        let place = (*shard, resets.era(*shard, *epoch), *index);
+        // A cache recreates a shard without a reset, in a new epoch. Its empty replicas then differ from the earlier empty ones.
+        let era = if history.header.cache {
+            *epoch
+        } else {
+            resets.era(*shard, *epoch)
+        };
+        let place = (*shard, era, *index);
         let (first, by) = *states.entry(place).or_insert((hash, *node));
         if by != *node {
             report.judged();

@@ -2,6 +2,7 @@
 
 mod access;
 mod administration;
+mod cache;
 mod cores;
 mod disks;
 mod load;

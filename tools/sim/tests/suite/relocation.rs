@@ -133,7 +133,7 @@ fn a_shard_is_where_it_was_moved_to_after_a_restart_too() {
         let (core, same) = match durability {
             Durability::Sync => (1, true),
             // It has kept nothing, and another replica comes to where shards begin.
-            Durability::Memory => (0, false),
+            Durability::Memory | Durability::Cache => (0, false),
         };
         eventually(&mut sim, |sim| {
             let counters = call(sim, ops, Operation::Stats);

@@ -79,6 +79,7 @@ fn every_property_is_held_against_something() {
         "redis-single",
         "cluster-slow-follower",
         "splits-ambushes",
+        "cache-planned",
     ] {
         for seed in 1..4 {
             let run = run(Scenario::of_name(scenario).unwrap(), seed, &Omission::default());

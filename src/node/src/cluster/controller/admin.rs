@@ -47,7 +47,7 @@ pub(crate) enum Question {
 }
 
 impl Question {
-    /// Its code between nodes. The codes below 128 are the cluster's verbs.
+    /// Its code between nodes. The codes below 128 are the cluster's verbs, and 131 asks for a [lease](super::leasing).
     const fn code(self) -> u8 {
         match self {
             Self::Cluster(verb) => verb.code(),
@@ -146,21 +146,12 @@ impl Admin {
                 .into_iter()
                 .filter(|node| *node != own && self.group.peers.is_alive(*node));
             for node in others {
-                let mut payload = BytesMut::with_capacity(ASK_HEAD + body.len());
-                payload.put_u8(question.code());
-                payload.put_u64_le(known);
-                payload.extend_from_slice(body);
-                let to = PeerId { node, core: 0 };
-                let call = self
-                    .group
-                    .peers
-                    .call(to, CONTROLLER, Kind::Admin.code(), payload.freeze(), until.get());
-                let reply = call.await;
+                let reply = self.ask_member(node, (question, body), known, until).await;
                 *is_in_doubt |= matches!(
                     reply,
                     Err(PeerError::Timeout { maybe_received: true } | PeerError::Lost { maybe_received: true })
                 );
-                if let Some(answer) = reply.ok().as_ref().and_then(read_answer) {
+                if let Some(answer) = reply.ok().flatten() {
                     match answer {
                         Err((Status::Moved, _)) => {}
                         Err((Status::ConditionFailed, newest)) => known = newest.parse().unwrap_or(known),
@@ -174,6 +165,24 @@ impl Admin {
             }
             Runtime::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Sends a request to one member of the controller. `known` is the version of the records that it is based on. The answer is `None`
+    /// if it is malformed.
+    pub(super) async fn ask_member(
+        &self,
+        node: u64,
+        (question, body): (Question, &[u8]),
+        known: u64,
+        until: CoreInstant,
+    ) -> Result<Option<Answer>, PeerError> {
+        let mut payload = BytesMut::with_capacity(ASK_HEAD + body.len());
+        payload.put_u8(question.code());
+        payload.put_u64_le(known);
+        payload.extend_from_slice(body);
+        let (peers, to) = (&self.group.peers, PeerId { node, core: 0 });
+        let call = peers.call(to, CONTROLLER, Kind::Admin.code(), payload.freeze(), until.get());
+        call.await.map(|reply| read_answer(&reply))
     }
 
     /// Answers a request that another node has forwarded.

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::Settings;
 use generation_placement::cluster::records::{Config, Node, REPLICATION_FACTORS, Record, key_of};
@@ -59,6 +60,13 @@ impl Founder {
                 config.name
             )));
         }
+        if self.group.own.cache_lease.is_some()
+            && !format::supports(self.group.agreement.announced_format(), Feature::CacheClusters)
+        {
+            return Err(refused(
+                "a cache needs format 10: raise or remove `cluster.max_format`, and restart the node",
+            ));
+        }
         // Only a node that was standalone has its directory's identity as its cluster id.
         if self.group.own.info.cluster_id == self.group.own.info.directory {
             return self.bootstrap_from_replicas(founding).await;
@@ -97,6 +105,7 @@ impl Founder {
             format: self.group.agreement.announced_format(),
             settings,
             has_default_leases: self.group.agreement.would_create_with_leases(),
+            cache_lease_ms: self.group.own.cache_lease.map(|lease| lease.as_millis() as u32),
             ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
         };
         let node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
@@ -122,6 +131,11 @@ impl Founder {
                 "the cluster has {} shards, but this node is configured for {}; set `shards = {}`",
                 config.shards, info.shards, config.shards
             )));
+        }
+        if config.is_cache() != self.group.own.cache_lease.is_some() {
+            return Err(refused(
+                "`durability = \"cache\"` must be set on all nodes of a cache, and on no node of another cluster",
+            ));
         }
         match records.node(info.node) {
             None => return Err(refused(format!("node {} is not a member of the cluster", info.node))),

@@ -13,6 +13,7 @@ use generation_engine::machine::{Machine, Reply};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Command, Condition, Outcome as Applied, Policy, ShardConfig, Version};
 use generation_env::CoreId;
+use generation_env::types::cache;
 use generation_env::types::config::{CoreConfig, Replication};
 use generation_env::types::view::{CONTROLLER, View, Views};
 use generation_peers::Peers;
@@ -68,6 +69,8 @@ pub(super) struct LocalNode {
     pub(super) limit_bytes: u64,
     /// The largest budget that its `memory.limit` allows.
     pub(super) ceiling_bytes: Option<u64>,
+    /// If it is configured for a cache: the lease of one that it bootstraps.
+    pub(super) cache_lease: Option<Duration>,
 }
 
 impl LocalNode {
@@ -75,7 +78,7 @@ impl LocalNode {
         Self {
             info: NodeInfo {
                 node: config.node,
-                directory: config.peers.directory,
+                directory: config.holder(),
                 cluster_id: replication.cluster,
                 cluster: config.cluster.clone(),
                 records: 0,
@@ -90,6 +93,7 @@ impl LocalNode {
             // The budget is split over all shards, wherever they are: a node that has them all is full when each of them is.
             limit_bytes: config.shard.most_bytes().saturating_mul(config.shards.into()),
             ceiling_bytes: config.node_limits.memory_bound.budget_ceiling_bytes(),
+            cache_lease: config.is_cache().then(|| cache::lease_for(&replication.timing)),
         }
     }
 }

@@ -24,6 +24,7 @@
 //! | [`Planner`] | the changes that the leader decides on, or is asked for | `settings`, `databases` |
 //! | [`Founder`] | bootstrap, join and recovery | |
 //! | [`Admin`] | requests of administrators and nodes | `access`, `sizing`, `addresses`, `refusal` |
+//! | [`Leasing`] | the leases under which the nodes of a cache serve | `rejoining` |
 //!
 //! Not here: what to change (`generation_placement::cluster`), and moving replicas to where the records put them (`raft::joining`).
 
@@ -35,6 +36,7 @@ mod enforcement;
 mod founding;
 mod gossiping;
 mod group;
+mod leasing;
 mod memory;
 pub(crate) mod persisted;
 mod planning;
@@ -42,6 +44,7 @@ mod pulling;
 mod quotas;
 mod records;
 mod refusal;
+mod rejoining;
 pub(crate) mod report;
 mod reporting;
 mod retry;
@@ -70,6 +73,7 @@ pub(crate) use self::admin::Question;
 use self::enforcement::Enforcement;
 use self::founding::Founder;
 use self::group::{LocalNode, RecordGroup, shards_config};
+pub(crate) use self::leasing::Leasing;
 use self::planning::Planner;
 use self::pulling::Puller;
 use self::records::RecordStore;
@@ -115,6 +119,8 @@ pub(crate) struct Controller {
     pub(crate) survey: Rc<Survey>,
     pub(crate) admin: Admin,
     pub(crate) rollback: Rc<Rollback>,
+    /// Set in a cache.
+    pub(crate) leasing: Option<Rc<Leasing>>,
     puller: Rc<Puller>,
     planner: Rc<Planner>,
     splitting: Rc<Splitting>,
@@ -225,6 +231,13 @@ impl Controller {
             .settle(placement, controller.group.machine(config.epoch))
             .await?;
         controller.rollback.watch();
+        if config.is_cache() && controller.group.records.version() == 0 && controller.group.replica().is_none() {
+            let rejoining = Rc::clone(&controller);
+            controller
+                .group
+                .shards
+                .spawn(async move { Box::pin(rejoining.rejoin()).await });
+        }
         let running = Rc::clone(&controller);
         controller.group.shards.spawn(async move { running.run().await });
         Ok(controller)
@@ -253,12 +266,18 @@ impl Controller {
                 resizer: Resizer::new(config, has_replicas),
             },
             rollback: Rc::new(Rollback::new(group.clone(), puller.clone())),
+            leasing: config.is_cache().then(|| Leasing::start(group.clone())),
             group,
             survey,
             puller,
             planner,
             splitting,
-            own_record: Retry::after(now),
+            // The lost shards of a cache wait for it.
+            own_record: if config.is_cache() {
+                Retry::default()
+            } else {
+                Retry::after(now)
+            },
             names: Names::new(config.peers.addresses.clone()),
             enforcement: Enforcement::default(),
         }
@@ -328,13 +347,15 @@ impl Controller {
         });
     }
 
-    /// Asks the leader, in the background, to correct this node's record if its address, cores or zone have changed.
+    /// Asks the leader, in the background, to correct this node's record if its address, cores or zone have changed, or in a
+    /// cache its process.
     fn update_own_record(self: &Rc<Self>, now: Instant) {
         let info = self.group.describe();
         let is_known = {
             let cluster = self.group.records.get();
             let Some(known) = cluster.node(info.node) else { return };
-            known.addr == info.addr && known.cores == info.cores && known.zone == info.zone
+            let is_registered = known.directory == info.directory || self.leasing.is_none();
+            known.addr == info.addr && known.cores == info.cores && known.zone == info.zone && is_registered
         };
         if is_known || !self.own_record.begin(now) {
             return;

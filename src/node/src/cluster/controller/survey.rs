@@ -1,6 +1,6 @@
 //! What this node knows of the cluster's state, from reports, gossip and the failure detector, and what it tells the others.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,6 +39,7 @@ pub(crate) struct Survey {
     policy: PolicyState,
     pub(super) budgets: BudgetGate,
     fitness: RefCell<Fitness>,
+    is_stopping: Cell<bool>,
     /// Live nodes that cannot write to their disks, and whether that is only for lack of space.
     unwritable: Stalls<u64, bool>,
     /// Shards without a live leader, with their epochs.
@@ -64,6 +65,7 @@ impl Survey {
             silence: Silence::default(),
             policy: PolicyState::new(now),
             fitness: RefCell::default(),
+            is_stopping: Cell::new(false),
             unwritable: Stalls::default(),
             leaderless: Stalls::default(),
             outdated: Stalls::default(),
@@ -85,6 +87,11 @@ impl Survey {
     /// Records that the journal of one of this node's cores has failed.
     pub(crate) fn note_failure(&self) {
         self.reporter.has_failed.set(true);
+    }
+
+    /// Records that this node is shutting down.
+    pub(crate) fn note_stop(&self) {
+        self.is_stopping.set(true);
     }
 
     /// Stores another node's report.
@@ -207,12 +214,17 @@ impl Survey {
         let own = self.group.own.info.node;
         let own_report = self.own_report();
         let wrong = self.fitness.borrow().clocks.wrong.clone();
+        let is_stopping = |node| {
+            let is_cache = self.group.own.cache_lease.is_some();
+            is_cache && (self.fitness.borrow().stopping.contains(&node) || node == own && self.is_stopping.get())
+        };
         let mut seen = Observed::default();
         for node in cluster.nodes() {
             let node_seen = NodeSeen {
                 alive: node.id == own || self.group.peers.is_alive(node.id),
                 dead_for_ms: self.silence.duration(node.id, now).as_millis() as u64,
                 clock_ok: !wrong.contains(&node.id),
+                is_stopping: is_stopping(node.id),
                 ..NodeSeen::default()
             };
             seen.nodes.insert(node.id, node_seen);

@@ -65,6 +65,9 @@ impl Backups {
         request: Backup,
     ) -> Option<Operation<'static>> {
         match request {
+            Backup::Describe { .. } | Backup::Read { .. } if super::is_cache(cx.shards) => {
+                cx.replies.refuse(cx.origin, Status::InvalidArgument, super::NO_COPIES);
+            }
             Backup::Describe { shard } => describe(cx, shard),
             Backup::Read {
                 shard,

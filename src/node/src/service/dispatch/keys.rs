@@ -31,6 +31,12 @@ impl Dispatcher<'_, '_> {
             self.replies.refuse(origin, status, OLD_FORMAT);
             return false;
         }
+        if context.is_some_and(|context| context.views.cache().is_some()) {
+            let message = "a cache may lose its record of an idempotency key, and would then repeat the write: send the request without \
+                one, or to a cluster that is not a cache";
+            self.reject(origin, Status::InvalidArgument, message);
+            return false;
+        }
         if !is_claim && request.options.session.is_none() {
             let message = "a write with the option `idempotency` needs the option `session`";
             self.reject(origin, Status::InvalidArgument, message);

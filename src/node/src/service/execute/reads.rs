@@ -57,7 +57,8 @@ impl Executor<'_> {
     /// Serves the reads of a batch that need no confirmation, and queues the others in the group.
     pub(super) fn start_reads(&mut self, shard: u16, group: &mut Group, batch: &mut Batch<'_>) {
         let now = self.moment.now;
-        let replica = group.replica();
+        // The reads of a fenced replica are refused one by one, below.
+        let replica = group.replica().filter(|replica| !group.is_fenced(replica));
         let is_settled = |replica: &group::Replica| replica.machine().with(|machine| machine.shard().is_settled());
         if let Some(replica) = replica
             .as_ref()

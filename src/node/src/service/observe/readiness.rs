@@ -90,7 +90,8 @@ impl Readiness {
         if !replica.votes_for_good() {
             return Some(Reason::Joining);
         }
-        if !replica.has_quorum(|node| context.transport.is_alive(node)) {
+        let is_fenced = shard != CONTROLLER && context.is_fenced(&replica);
+        if is_fenced || !replica.has_quorum(|node| context.transport.is_alive(node)) {
             return Some(Reason::NoMajority);
         }
         let (id, probe) = self.probes.entry(shard).or_default();

@@ -5,10 +5,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use generation_engine::mutants::{Mutant, active};
+use generation_env::types::cache::CacheMember;
 use generation_env::types::view::Views;
 use generation_raft::history::Histories;
+use generation_raft::replica::Replica;
+use generation_raft::runtime::current;
 use generation_raft::shards::Shards;
 use generation_raft::transport::Transport;
+use generation_raft::types::recoveries_of;
 
 use super::ready::ReadySet;
 use crate::cluster::agreement::Agreement;
@@ -53,6 +58,23 @@ pub(crate) struct GroupContext {
 }
 
 impl GroupContext {
+    /// Whether this node is part of a cache, and its [lease](generation_env::types::cache) has ended. Ask after the requests have arrived.
+    #[inline]
+    pub(crate) fn has_lost_lease(&self) -> bool {
+        let has_ended = |member: CacheMember| current().since_boot() >= member.leased_until;
+        self.views.cache().is_some_and(has_ended) && !active(Mutant::CacheServesUnleased)
+    }
+
+    /// Whether a replica of a cache must not serve, because its shard may have been recreated on another node.
+    #[inline]
+    pub(crate) fn is_fenced(&self, replica: &Replica) -> bool {
+        let is_superseded = || {
+            let (config, view) = (replica.config(), self.views.get());
+            recoveries_of(config.id) < view.recoveries(config.machine.shard as u16) && !active(Mutant::LostShardKept)
+        };
+        self.views.cache().is_some() && (self.has_lost_lease() || is_superseded())
+    }
+
     /// The core of `node` that has `shard`, or 0 if that is unknown.
     pub(super) fn core_of(&self, node: u64, shard: u16) -> u16 {
         if node == self.node {

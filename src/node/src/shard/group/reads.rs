@@ -39,6 +39,9 @@ impl Group {
         let Some(replica) = self.replica() else {
             return Readiness::Never(read.origin, self.not_here(now));
         };
+        if self.is_fenced(&replica) {
+            return Readiness::Never(read.origin, self.redirector.fenced());
+        }
         if !replica.is_sound() {
             return Readiness::Never(read.origin, self.redirector.to_other_replicas(&replica));
         }

@@ -90,6 +90,9 @@ impl Redirector {
         if let Some(moved) = self.hinted() {
             return Refused::Moved(moved);
         }
+        if self.is_lost_in_cache() {
+            return Refused::NoQuorum;
+        }
         let elsewhere = self
             .context
             .views
@@ -103,6 +106,20 @@ impl Redirector {
             });
         }
         self.leaderless(now)
+    }
+
+    /// The refusal for a replica of a cache that is fenced: a redirect if the shard is known to be led elsewhere.
+    pub(super) fn fenced(&self) -> Refused {
+        self.hinted().map_or(Refused::NoQuorum, Refused::Moved)
+    }
+
+    /// Whether this is a cache, and the shard is known to be lost: its nodes are down, or its successor waits for the fence.
+    fn is_lost_in_cache(&self) -> bool {
+        let (context, view) = (&self.context, self.context.views.get());
+        let record = view.cluster.as_ref().and_then(|cluster| cluster.shard(self.shard));
+        let is_down = |node: &u64| *node != context.node && !context.transport.is_alive(*node);
+        context.views.cache().is_some()
+            && record.is_some_and(|record| record.is_forming() || record.targets.iter().all(is_down))
     }
 
     /// The refusal while no leader is known.

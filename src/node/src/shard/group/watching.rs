@@ -33,6 +33,7 @@ impl Group {
             (replica.has_stalled(now) && !active(Mutant::StalledWatchKept))
                 || self.is_cut_off(&replica)
                 || !replica.is_sound()
+                || self.is_fenced(&replica)
                 || replica.ownership().following.is_some()
         };
         self.replica().is_some_and(is_uninformed) && !active(Mutant::IsolatedWatchKept)

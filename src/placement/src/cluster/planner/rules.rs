@@ -1,6 +1,7 @@
 //! What a group needs, and which change of its targets serves it.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 
 use generation_engine::mutants::{Mutant, active};
 
@@ -42,15 +43,23 @@ pub(super) struct Rules<'a> {
     pub(super) size: usize,
     /// Shards on the nodes that are to hold replicas, and are not lost.
     pub(super) layout: Layout<'a>,
+    /// Members that must give up their replicas.
+    evacuating: BTreeSet<u64>,
     successors: OnceCell<Successors>,
 }
 
 impl<'a> Rules<'a> {
-    pub(super) fn new(cluster: &'a Cluster, seen: &'a Observed, config: &'a Config, size: usize) -> Self {
+    pub(super) fn new(
+        cluster: &'a Cluster,
+        seen: &'a Observed,
+        config: &'a Config,
+        size: usize,
+        evacuating: BTreeSet<u64>,
+    ) -> Self {
         let is_lost = |node: u64| is_lost(seen, config, node);
         let members = cluster
             .nodes()
-            .filter(|node| node.state.keeps_replicas() && !is_lost(node.id));
+            .filter(|node| node.state.keeps_replicas() && !is_lost(node.id) && !evacuating.contains(&node.id));
         let mut layout = Layout::new(members, size).weighted_by_memory(cluster);
         for shard in cluster.shards() {
             layout.set(shard.number, &shard.targets);
@@ -61,6 +70,7 @@ impl<'a> Rules<'a> {
             config,
             size,
             layout,
+            evacuating,
             successors: OnceCell::new(),
         }
     }
@@ -80,6 +90,9 @@ impl<'a> Rules<'a> {
         let why = match change.cause {
             Cause::FillUp => format!("{} of {} replicas", group.targets.len(), self.size),
             Cause::Dead => change.parting.map(|node| self.loss(node)).unwrap_or_default(),
+            Cause::Leaving if change.parting.is_some_and(|node| self.evacuating.contains(&node)) => {
+                "it is stopping or drained".to_owned()
+            }
             Cause::Leaving => "it is being decommissioned".to_owned(),
             Cause::Zones => "too many replicas were in one zone".to_owned(),
             Cause::Surplus => format!("{} replicas, target is {}", group.targets.len(), self.size),
@@ -123,9 +136,9 @@ impl<'a> Rules<'a> {
             || matches!(self.seen.storage(id), Storage::Full { for_ms } if for_ms >= self.config.replace_after_ms)
     }
 
-    /// Whether records want a node to hold nothing.
+    /// Whether a node is to hold nothing.
     fn is_leaving(&self, id: u64) -> bool {
-        self.node(id).is_none_or(|node| !node.state.keeps_replicas())
+        self.node(id).is_none_or(|node| !node.state.keeps_replicas()) || self.evacuating.contains(&id)
     }
 
     /// Whether a node can be given replicas.

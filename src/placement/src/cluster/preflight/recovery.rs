@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::{Refusal, config};
-use crate::cluster::leaders;
 use crate::cluster::observed::Observed;
 use crate::cluster::records::{Cause, Node, NodeState, Record, Recovery, Shard};
 use crate::cluster::step::Step;
 use crate::cluster::view::Cluster;
+use crate::cluster::{cache, leaders};
 
 /// For how long nobody must have led a shard before it can be lost, in milliseconds: many times what an election takes.
 pub const LOST_AFTER_MS: u64 = 10_000;
@@ -40,7 +40,9 @@ pub fn recover_from(
     sources: &[(u16, Option<u64>)],
     skips: bool,
 ) -> Result<Vec<Step>, Refusal> {
-    config(cluster)?;
+    if config(cluster)?.is_cache() {
+        return Err(Refusal::CacheHeals);
+    }
     let (count, sources) = (
         cluster.shard_count(),
         sources.iter().copied().collect::<BTreeMap<_, _>>(),
@@ -87,6 +89,17 @@ pub(in crate::cluster) fn form_again(cluster: &Cluster, seen: &Observed, shard: 
     founders
         .recreate(shard, "its founder failed before the first write")
         .ok()
+}
+
+/// Recreates the [lost](cache::loss) shards of a cache.
+pub(in crate::cluster) fn heal(cluster: &Cluster, seen: &Observed) -> Vec<Step> {
+    let mut founders = None;
+    let recreate = |shard| {
+        let reason = cache::loss(cluster, seen, shard)?;
+        let founders = founders.get_or_insert_with(|| Founders::new(cluster, seen));
+        founders.recreate(shard, reason).ok()
+    };
+    cluster.shards().filter_map(recreate).collect()
 }
 
 /// Chooses the nodes that form the groups of recreated shards.
@@ -140,7 +153,10 @@ impl<'a> Founders<'a> {
     fn restart(&self, shard: &Shard, founder: &Node, cause: Cause, text: String) -> Result<Step, Refusal> {
         let (cluster, number) = (self.cluster, shard.number);
         // A target that cannot join would keep the group from ever being complete.
-        let stays = |node: &u64| self.seen.is_whole(*node) && keeps_replicas(cluster, *node);
+        let stays = |node: &u64| {
+            let has_other_copy = cache::has_one_copy(cluster) && *node != founder.id;
+            self.seen.is_whole(*node) && keeps_replicas(cluster, *node) && !has_other_copy
+        };
         let mut targets: Vec<u64> = shard.targets.iter().copied().filter(stays).collect();
         if !targets.contains(&founder.id) {
             targets.push(founder.id);

@@ -197,6 +197,9 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         }
         Setting::Shared(key) => next.settings = now.settings.with(key, key.parse(value, now.shards).map_err(refuse)?),
     }
+    if now.is_cache() && next.settings.get(Key::Policy) == Key::Policy.parse("no-evict", now.shards).ok() {
+        return Err(Refusal::CacheEvicts);
+    }
     let mut steps = Vec::new();
     if setting == Setting::Shared(Key::Budget) && memory::is_recorded(cluster) {
         let bytes = next.settings.get(Key::Budget).unwrap_or(0) * u64::from(next.shards);

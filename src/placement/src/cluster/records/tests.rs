@@ -51,6 +51,7 @@ pub(in crate::cluster) fn record() -> impl Strategy<Value = Record> {
             settings: Settings::decode(&settings),
             keyspace_events: None,
             has_default_leases: false,
+            cache_lease_ms: None,
             later,
         },
     );

@@ -31,6 +31,11 @@ app.kubernetes.io/component: node
   "tls.ca" "/etc/generation/certs/ca.pem" "gossip.key_file" "/etc/generation/certs/gossip.keys"
   "gossip.seeds" (list (printf "%s:17400" (include "generation.domain" .)))
   "http.listen" (printf "%s:7400" $any) "http.metrics_listen" (printf "%s:9400" $any) "http.metrics_tls" false }}
+{{- if .Values.asCache }}
+{{- if .Values.asRedis }}{{ fail "asCache and asRedis exclude each other" }}{{ end }}
+{{- $_ := set $own "durability" "cache" }}{{ $_ := set $own "memory.policy" "s3-fifo" }}
+{{- else if .Values.storage.ephemeral }}{{ fail "storage.ephemeral needs asCache" }}
+{{- end }}
 {{- if (.Values.redis).enabled }}{{ $_ := set $own "redis.listen" (printf "%s:6379" $any) }}{{ end }}
 {{- if (.Values.redis).cluster }}
 {{- if not .Values.redis.enabled }}{{ fail "redis.cluster needs redis.enabled" }}{{ end }}
@@ -73,6 +78,7 @@ not an empty list, and the size is the one that releases of earlier charts have.
 */}}
 {{- define "generation.storageSize" -}}
 {{- $size := .Values.storage.size }}
+{{- if and .Values.asCache (not $size) }}{{ $size = "1Gi" }}{{ end }}
 {{- if not $size }}
 {{- $size = "10Gi" }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
@@ -94,7 +100,7 @@ The reservation outlasts the node's shutdown. Earlier images cannot reserve, and
 {{- define "generation.preStop" -}}
 until=$(($(date +%s) + {{ include "generation.stopWait" . }})) failures=0
 id=$(cat "/etc/generation/certs/node-$NODE_ID.id" 2>/dev/null || echo "$NODE_ID")
-reserve=$(generation cluster can-stop --help | grep -q -e --reserve && echo --reserve=2m)
+reserve=$(generation cluster can-stop --help | grep -q -e --reserve && echo --reserve={{ if .Values.asCache }}3m{{ else }}2m{{ end }})
 while [ "$(date +%s)" -lt $until ] && [ $failures -lt 5 ]; do
   generation cluster can-stop "$id" $reserve --config /dev/stdin <<END
 cluster = {{ .Values.cluster | default .Release.Name | quote }}

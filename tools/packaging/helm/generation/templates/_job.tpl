@@ -20,7 +20,7 @@ template:
     containers:
       - name: init
         {{- include "generation.container" . | nindent 8 }}
-        args: [cluster, init, --join-seeds, --wait, 10m{{ if .Values.asRedis }}, --as-redis{{ end }}]
+        args: [cluster, init, --join-seeds, --wait, 10m{{ if .Values.asRedis }}, --as-redis{{ end }}{{ with .Values.replicationFactor }}, --replication-factor={{ int . }}{{ end }}]
         env:
           - {name: GENERATION_CONFIG, value: /etc/generation/config/client.toml}
         resources: {{ (.Values.job).resources | default dict | toJson }}

@@ -22,7 +22,7 @@ spec:
       annotations: {{ merge $own (.Values.podAnnotations | default dict) $defaults | toJson }}
     spec:
       {{- include "generation.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add (include "generation.stopWait" .) 60 }}
+      terminationGracePeriodSeconds: {{ add (include "generation.stopWait" .) 60 (.Values.asCache | default false | ternary 60 0) }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -133,6 +133,10 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+  {{- if .Values.storage.ephemeral }}
+        - name: data
+          emptyDir: {}
+  {{- else }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -143,3 +147,4 @@ spec:
         {{- end }}
         resources:
           requests: {storage: {{ include "generation.storageSize" . | quote }}}
+  {{- end }}

@@ -190,6 +190,7 @@ impl World {
                 alive: *life == Life::Alive,
                 dead_for_ms,
                 clock_ok: !self.astray.contains(id),
+                is_stopping: false,
                 has_failed: false,
                 storage: crate::cluster::Storage::Working,
                 used_bytes: self.used(*id),

@@ -1,0 +1,64 @@
+//! The keys that `durability = "cache"` needs or rules out.
+
+use std::time::Duration;
+
+use generation_env::types::cache::MUST_EVICT;
+
+use super::{Config, ConfigError, Durability, Policy, wrong};
+
+impl Config {
+    /// Whether the node is part of a cache.
+    pub fn is_cache(&self) -> bool {
+        self.durability == Durability::Cache
+    }
+
+    pub(super) fn validate_cache(&self) -> Result<(), ConfigError> {
+        if self.limits.evacuation > Duration::from_hours(24) {
+            return wrong("limits.evacuation", "must be at most \"24h\"");
+        }
+        if !self.is_cache() {
+            return Ok(());
+        }
+        if !self.cluster.is_managed() {
+            return wrong(
+                "durability",
+                "a cache needs a controller: set `cluster.id` without `cluster.nodes`, or for a standalone node use \"memory\"",
+            );
+        }
+        if self.memory.policy == Policy::NoEvict {
+            return wrong("memory.policy", MUST_EVICT);
+        }
+        if self.backup.destination.is_some() {
+            return wrong(
+                "backup.destination",
+                "a cache has no backups: remove it, or keep the data in a cluster that is not a cache",
+            );
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn what_needs_lasting_data_is_refused() {
+        let validate = |rest: &str| {
+            let text = format!("listen = \"127.0.0.1:7400\"\ndurability = \"cache\"\n{rest}");
+            Config::parse(Path::new("node.toml"), &text).unwrap().validate()
+        };
+        let managed = "cluster.id = \"000102030405060708090a0b0c0d0e0f\"";
+        validate(managed).unwrap();
+        assert!(validate("").unwrap_err().to_string().contains("needs a controller"));
+        for (line, reason) in [
+            ("memory.policy = \"no-evict\"", MUST_EVICT),
+            ("backup.destination = \"/backups\"", "no backups"),
+        ] {
+            let error = validate(&format!("{managed}\n{line}")).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! How a node of a cache that has started with an empty directory returns to its cluster, without an administrator.
+//!
+//! ```text
+//! a member dials it ─▶ fetch that member's records ─▶ take the cluster's shard count ─▶ register with the controller ─▶ adopt the records
+//! ```
+//!
+//! # Invariants
+//! - Only a node that the records list is dialled, so this adds no node to a cluster, and brings back none that was removed.
+//! - The node adopts only records that name its present process. They were written after its start, so it never serves under an older
+//!   access policy than it has enforced before.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use generation_env::types::peers::PeerNode;
+use generation_env::types::view::View;
+use generation_placement::cluster::Cluster;
+use generation_proto::cluster::{Sizing, Verb};
+use generation_raft::runtime::{CoreInstant, Runtime};
+use openraft_rt::{AsyncRuntime as _, Instant as _};
+
+use super::{Controller, PEER_TIMEOUT, Question, TICK_INTERVAL};
+
+impl Controller {
+    /// Runs until the node has records, from its cluster or from an administrator.
+    pub(super) async fn rejoin(&self) {
+        let group = &self.group;
+        let (mut peers, mut last_error) = (Vec::<PeerNode>::new(), String::new());
+        group.peers.note_strangers(true);
+        while self.awaits_records() {
+            if let Some(stranger) = group.peers.take_stranger() {
+                peers.retain(|peer| peer.id != stranger.id);
+                peers.push(stranger);
+                group.peers.set_nodes(&peers);
+            }
+            if let Some(records) = self.newest_records(&peers).await.filter(|_| self.awaits_records()) {
+                peers = View::of(&records).others(group.own.info.node);
+                group.peers.set_nodes(&peers);
+                match self.register(&records).await {
+                    Err(error) if error != last_error => {
+                        tracing::warn!(error, "cannot rejoin the cache yet; retrying");
+                        last_error = error;
+                    }
+                    _ => {}
+                }
+            }
+            Runtime::sleep(TICK_INTERVAL).await;
+        }
+        group.peers.note_strangers(false);
+    }
+
+    fn awaits_records(&self) -> bool {
+        self.group.records.version() == 0 && !self.group.shards.journal().is_stopped()
+    }
+
+    /// The newest records of a few live peers, if they are of this node's cache.
+    async fn newest_records(&self, peers: &[PeerNode]) -> Option<Arc<Cluster>> {
+        /// Each node soon has the newest records, so asking more would gain little.
+        const MOST_ASKED: usize = 5;
+        let info = &self.group.own.info;
+        let is_own = |records: &Cluster| {
+            let config = records.config();
+            config.is_some_and(|config| config.is_cache() && config.id == info.cluster_id)
+                && records.node(info.node).is_some()
+        };
+        let (mut newest, mut asked) = (None::<Cluster>, 0);
+        for peer in peers.iter().filter(|peer| self.group.peers.is_alive(peer.id)) {
+            if let Some(records) = self.puller.fetch_records(peer.id).await.filter(is_own) {
+                newest = newest.into_iter().chain([records]).max_by_key(Cluster::version);
+                asked += 1;
+            }
+            if asked == MOST_ASKED {
+                break;
+            }
+        }
+        newest.map(Arc::new)
+    }
+
+    /// Takes the next step towards membership that `records` call for.
+    async fn register(&self, records: &Cluster) -> Result<(), String> {
+        let (info, message) = (self.group.describe(), |(_, message)| message);
+        self.admin.resizer.check().map_err(message)?;
+        if let Some((config, first)) = records.config().zip(records.shard(0)) {
+            let sizing = Sizing {
+                nodes: 0,
+                shards: config.shards,
+                epoch: first
+                    .epoch
+                    .saturating_sub(first.recovery.map_or(0, |recovery| recovery.times.into())),
+            };
+            self.admin.resizer.resize(sizing, false).map_err(message)?;
+        }
+        if self.admin.resizer.check().is_err() {
+            // It begins again after its restart.
+            return Ok(());
+        }
+        if records
+            .node(info.node)
+            .is_some_and(|node| node.directory == info.directory)
+        {
+            self.admin.founder.adopt(&records.encode()).await.map_err(message)?;
+            tracing::info!(cluster = info.cluster, "rejoined the cache with an empty directory");
+            return Ok(());
+        }
+        let mut body = BytesMut::new();
+        info.encode(&mut body);
+        let members = records
+            .controller()
+            .into_iter()
+            .flat_map(|controller| &controller.targets);
+        for &node in members.filter(|node| **node != info.node && self.group.peers.is_alive(**node)) {
+            let (join, deadline) = (Question::Cluster(Verb::Join), CoreInstant::now() + PEER_TIMEOUT);
+            match self
+                .admin
+                .ask_member(node, (join, &body), records.version(), deadline)
+                .await
+            {
+                Ok(Some(Ok(_))) => return Ok(()),
+                Ok(Some(Err((generation_proto::Status::InvalidArgument, message)))) => return Err(message),
+                _ => {}
+            }
+        }
+        Err(
+            "the controller has no leader: a majority of its members must be up, with their data directories"
+                .to_owned(),
+        )
+    }
+}

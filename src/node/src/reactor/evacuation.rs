@@ -1,0 +1,84 @@
+//! The first phase of a stop in a cache with one copy: the node serves on until its shards have moved to other nodes.
+//!
+//! The node announces its stop, and the planner moves the shards. All cores wait for each other, because each serves clients of every
+//! shard, and core 0 renews the lease. A core gives up when no other node can take a shard, when the lease has ended, and after
+//! [`NodeLimits::evacuation`](generation_env::types::config::NodeLimits::evacuation).
+
+use std::time::{Duration, Instant};
+
+use generation_engine::mutants::{Mutant, active};
+use generation_env::CoreId;
+use generation_env::types::config::CoreConfig;
+use generation_env::types::mesh::MeshMessage;
+use generation_placement::cluster::cache;
+
+use crate::service::Service;
+use crate::shard::group::GroupContext;
+
+/// The least wait, in which the planner learns of the stop and this node of the replicas that it was given before that.
+const NOTICE: Duration = Duration::from_millis(600);
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Evacuation {
+    timeout: Duration,
+    started_at: Option<Instant>,
+    is_done_here: bool,
+    /// Other cores that still wait.
+    waiting_cores: CoreId,
+}
+
+impl Evacuation {
+    /// `None` outside a cache.
+    pub(super) fn of(config: &CoreConfig, cores: CoreId) -> Option<Self> {
+        (config.is_cache() && !active(Mutant::StopUnevacuated)).then_some(Self {
+            timeout: config.node_limits.evacuation,
+            started_at: None,
+            is_done_here: false,
+            waiting_cores: cores - 1,
+        })
+    }
+
+    /// Another core waits no longer.
+    pub(super) const fn core_done(&mut self) {
+        self.waiting_cores = self.waiting_cores.saturating_sub(1);
+    }
+
+    /// Advances it, and returns whether it is over on all cores.
+    pub(super) fn advance(&mut self, now: Instant, service: &mut Service, context: &GroupContext) -> bool {
+        let elapsed = now.saturating_duration_since(*self.started_at.get_or_insert(now));
+        if let Some(controller) = &context.controller {
+            controller.survey.note_stop();
+        }
+        let is_late = elapsed >= self.timeout;
+        if !self.is_done_here && (is_late || !can_move(context) || elapsed >= NOTICE && is_empty(context)) {
+            if is_late {
+                let shards = context.shards.here();
+                tracing::warn!(
+                    ?shards,
+                    "`limits.evacuation` has passed: the entries of these shards are lost"
+                );
+            }
+            self.is_done_here = true;
+            service.broadcast(|| MeshMessage::Evacuated);
+        }
+        is_late || self.is_done_here && self.waiting_cores == 0
+    }
+}
+
+/// Whether the shards have one copy, the controller works, and another node can take them.
+fn can_move(context: &GroupContext) -> bool {
+    let (view, fitness) = (context.views.get(), context.leadership.fitness());
+    let mut others = view
+        .members
+        .iter()
+        .filter(|(node, member)| **node != context.node && member.may_lead);
+    view.cluster.as_deref().is_some_and(cache::has_one_copy)
+        && !context.has_lost_lease()
+        && others.any(|(node, _)| context.transport.is_alive(*node) && !fitness.stopping.contains(node))
+}
+
+fn is_empty(context: &GroupContext) -> bool {
+    let is_target = |targets: &Vec<u64>| targets.contains(&context.node);
+    context.shards.count() == 0 && !context.views.with(|view| view.targets.iter().any(is_target))
+}

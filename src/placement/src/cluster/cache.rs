@@ -1,0 +1,226 @@
+//! The rules of a cluster that is declared a cache: when a shard counts as lost, which nodes give up their shards, and what is refused.
+//!
+//! In a cache, [`Node::directory`](super::records::Node::directory) names a node's *process*, because a replica ends with it. So a
+//! node's record changes at every start.
+//!
+//! The planner recreates a lost shard empty, and never from a surviving replica, which may have values that were replaced since. A
+//! wrong verdict costs entries but is safe: the new group does not start until the old one has been fenced by its nodes' leases.
+//!
+//! Not here: the leases (`generation_env::types::cache`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::observed::{Observed, Storage};
+use super::records::{Config, NodeState, RecordKey, Shard};
+use super::view::Cluster;
+
+/// The default of [`Config::replace_after_ms`] in a cache.
+pub const REPLACE_AFTER_MS: u64 = 1_000;
+
+/// Why a cache refuses a policy that protects entries from eviction.
+pub const MUST_EVICT: &str = "a cache may lose any entry, so it cannot protect entries from eviction: keep such data in a cluster that is not a cache";
+
+/// The length of a node's lease, if the cluster is a cache.
+pub fn lease(cluster: &Cluster) -> Option<Duration> {
+    Some(Duration::from_millis(cluster.config()?.cache_lease_ms?.into()))
+}
+
+/// Whether the cluster is a cache with one copy of each shard, so that a node must move its shards away before it stops.
+pub fn has_one_copy(cluster: &Cluster) -> bool {
+    cluster
+        .config()
+        .is_some_and(|config| config.is_cache() && config.replication == 1)
+}
+
+/// How often shards were recreated, in all. Of two copies of the records, one with as high a count knows every recreation of the other.
+pub fn recoveries(cluster: &Cluster) -> u64 {
+    let recoveries = cluster.shards().filter_map(|shard| shard.recovery);
+    recoveries.map(|recovery| u64::from(recovery.times)).sum()
+}
+
+/// The nodes that stay members but must give up their shards: those that are drained or stopping, if there is one copy and some other
+/// node can take it.
+pub(super) fn evacuating(cluster: &Cluster, seen: &Observed) -> BTreeSet<u64> {
+    if !has_one_copy(cluster) || seen.fit(cluster).is_empty() {
+        return BTreeSet::new();
+    }
+    let nodes = cluster
+        .nodes()
+        .filter(|node| node.state == NodeState::Draining || seen.is_stopping(node.id));
+    nodes.map(|node| node.id).collect()
+}
+
+/// Why a shard is to be recreated now, if it is.
+pub(super) fn loss(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<&'static str> {
+    let config = cluster.config()?;
+    let lease_ms = u64::from(config.cache_lease_ms?);
+    if let Some((leader, report)) = seen.report(seen.shards.get(&shard.number)) {
+        // The node repeats the last report of a core that is stuck, and that core cannot send its only copy anywhere.
+        let patience_ms = config.replace_after_ms.saturating_add(5 * lease_ms);
+        let is_stuck = matches!(seen.storage(leader), Storage::Broken { for_ms } if for_ms >= patience_ms);
+        return (is_stuck && report.voters.len() == 1).then_some("its only node does not work");
+    }
+    let has_majority = |counts: &dyn Fn(u64) -> bool| {
+        2 * shard.targets.iter().filter(|node| counts(**node)).count() > shard.targets.len()
+    };
+    if !has_majority(&|node| !is_dead(config, seen, node)) {
+        return Some("its nodes are down");
+    }
+    if !has_majority(&|node| seen.is_alive(node)) {
+        return None;
+    }
+    let leaderless_ms = *seen.leaderless_ms.get(&shard.number)?;
+    if let Some(recovery) = shard.recovery.filter(|_| shard.is_forming()) {
+        let founder = cluster.nodes().find(|node| node.directory == recovery.founder);
+        let has_failed = founder.is_none_or(|node| is_dead(config, seen, node.id));
+        // The founder first waits for the old leases to end.
+        return (has_failed || leaderless_ms >= 3 * lease_ms).then_some("its founder has failed");
+    }
+    if leaderless_ms >= lease_ms / 4 && has_restarted(cluster, seen, shard) {
+        return Some("its node has restarted");
+    }
+    (leaderless_ms >= 2 * lease_ms).then_some("it elects no leader")
+}
+
+fn is_dead(config: &Config, seen: &Observed, node: u64) -> bool {
+    let seen = seen.nodes.get(&node);
+    seen.is_some_and(|seen| !seen.alive && seen.dead_for_ms >= config.replace_after_ms)
+}
+
+/// Whether a shard's only node has registered anew since the shard was placed, and has reported since.
+fn has_restarted(cluster: &Cluster, seen: &Observed, shard: &Shard) -> bool {
+    let [node] = shard.targets[..] else { return false };
+    let registered = cluster.version_of(RecordKey::Node(node));
+    registered > cluster.version_of(RecordKey::Shard(shard.number))
+        && seen.nodes.get(&node).is_some_and(|seen| seen.records >= registered)
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_engine::format;
+
+    use super::*;
+    use crate::cluster::observed::{GroupSeen, NodeSeen};
+    use crate::cluster::planner::plan;
+    use crate::cluster::records::{Cause, Node, Record, key_of};
+    use crate::cluster::{databases, memory, placement, preflight};
+
+    fn put(cluster: &mut Cluster, record: &Record) {
+        let version = cluster.version() + 1;
+        let value = record.encode().unwrap();
+        cluster.apply(&key_of(record.key()), &value, version).unwrap();
+    }
+
+    fn node(id: u64, process: u128) -> Node {
+        Node::new(id, ([10, 0, 0, id as u8], 7400).into(), "", 1, process)
+    }
+
+    /// Three nodes with one copy of three shards, all of which are led.
+    fn settled(cache_lease_ms: Option<u32>) -> (Cluster, Observed) {
+        let config = Config {
+            format: format::CACHES,
+            replace_after_ms: REPLACE_AFTER_MS,
+            cache_lease_ms,
+            ..Config::new("c", 1, 3, 1)
+        };
+        let (mut cluster, mut seen) = (Cluster::new(), Observed::default());
+        for record in placement::found(&config, &[1, 2, 3].map(|id| node(id, id.into())), 1).unwrap() {
+            put(&mut cluster, &record);
+        }
+        let well = NodeSeen {
+            alive: true,
+            clock_ok: true,
+            records: u64::MAX,
+            file_budget_bytes: 1 << 30,
+            ..NodeSeen::default()
+        };
+        seen.nodes = (1..=3).map(|id| (id, well.clone())).collect();
+        let (budgets, version) = (memory::record(&cluster, &seen).unwrap(), cluster.version() + 1);
+        cluster.apply(&budgets.key, &budgets.value, version).unwrap();
+        for shard in cluster.shards() {
+            let group = GroupSeen {
+                leader: Some(shard.targets[0]),
+                voters: shard.targets.iter().copied().collect(),
+                ..GroupSeen::default()
+            };
+            seen.shards.insert(shard.number, group);
+        }
+        (cluster, seen)
+    }
+
+    /// The record that the planner gives shard 0 next.
+    fn next(cluster: &Cluster, seen: &Observed) -> Option<Shard> {
+        let mut steps = plan(cluster, seen).steps.into_iter();
+        let step = steps.find(|step| step.key == key_of(RecordKey::Shard(0)))?;
+        Some(Shard::decode(0, &step.value).unwrap())
+    }
+
+    #[test]
+    fn the_mode_is_part_of_the_record_from_format_10_on() {
+        let config = settled(Some(2_000)).0.config().unwrap().clone();
+        assert_eq!(Config::decode(&config.encode().unwrap()), Ok(config.clone()));
+        let format = format::LEASES;
+        assert!(Config { format, ..config }.encode().is_err());
+    }
+
+    #[test]
+    fn only_a_cache_recreates_the_shard_of_a_dead_node() {
+        for (lease, dead_for_ms, is_recreated) in [
+            (Some(2_000), 999, false),
+            (Some(2_000), 1_000, true),
+            (None, 60_000, false),
+        ] {
+            let (cluster, mut seen) = settled(lease);
+            let owner = cluster.shard(0).unwrap().targets[0];
+            let dead = NodeSeen {
+                dead_for_ms,
+                ..NodeSeen::default()
+            };
+            seen.nodes.insert(owner, dead);
+            seen.leaderless_ms.insert(0, 60_000);
+            let next = next(&cluster, &seen);
+            assert_eq!(next.is_some(), is_recreated);
+            assert!(next.is_none_or(|next| next.is_forming() && next.epoch == 2 && !next.targets.contains(&owner)));
+        }
+    }
+
+    #[test]
+    fn a_restart_shortens_the_wait_for_a_leader() {
+        let (mut cluster, mut seen) = settled(Some(2_000));
+        seen.shards.remove(&0);
+        seen.leaderless_ms.insert(0, 500);
+        assert_eq!(next(&cluster, &seen), None);
+        let owner = cluster.shard(0).unwrap().targets[0];
+        put(&mut cluster, &Record::Node(node(owner, 77)));
+        let next = next(&cluster, &seen).unwrap();
+        assert_eq!((next.recovery.unwrap().founder, next.targets), (77, vec![owner]));
+    }
+
+    #[test]
+    fn a_node_that_stops_gives_up_its_shards_unless_all_do() {
+        let (cluster, mut seen) = settled(Some(2_000));
+        let owner = cluster.shard(0).unwrap().targets[0];
+        seen.nodes.get_mut(&owner).unwrap().is_stopping = true;
+        let moved = next(&cluster, &seen).unwrap();
+        assert!(moved.cause == Cause::Leaving && moved.epoch == 1 && !moved.targets.contains(&owner));
+        seen.nodes.values_mut().for_each(|node| node.is_stopping = true);
+        assert_eq!(next(&cluster, &seen), None);
+    }
+
+    #[test]
+    fn a_cache_refuses_to_protect_entries_from_eviction() {
+        for (lease, is_refused) in [(Some(2_000), true), (None, false)] {
+            let (cluster, _) = settled(lease);
+            assert_eq!(
+                preflight::set_config(&cluster, "policy", "no-evict").is_err(),
+                is_refused
+            );
+            for policy in ["no-evict", "volatile"] {
+                assert_eq!(databases::set(&cluster, 1, ("policy", policy), 1).is_err(), is_refused);
+            }
+            assert!(preflight::set_config(&cluster, "policy", "lru").is_ok());
+            assert!(databases::set(&cluster, 1, ("policy", "evict"), 1).is_ok());
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! Clusters that are caches: they heal without an administrator, keep their entries through planned work, and tell clients of a loss.
+
+use std::fs;
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use generation_client::cache::Utf8;
+use generation_client::{Client, ClientConfig, WatchEvent};
+use generation_testkit::{Process, scratch_directory};
+use redis::{Commands as _, PushKind};
+use rustix::process::Signal;
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use crate::commands::{eventually, hosts, serve};
+use crate::load::{block_on, connect};
+use crate::processes::{Cluster, PATIENCE, wait_until};
+use crate::site::Site;
+
+const KEYS: usize = 200;
+const HOUR: Duration = Duration::from_hours(1);
+
+/// Three nodes from `setup --as-cache`.
+struct Cache {
+    /// Dropped before their directory.
+    nodes: Vec<Process>,
+    site: Site,
+}
+
+impl Cache {
+    fn start(init_options: &str) -> Self {
+        let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
+        site.run(&format!(
+            "setup --cluster prod --as-cache --no-redis --memory 64MiB --set data_dir=data --set cores=2 --set shards=6 --set pin=false \
+             --set journal.segment=4MiB --set limits.max_value=16KiB --set cluster.heartbeat=200ms {}",
+            hosts::<3>().join(" ")
+        ));
+        let nodes = (1..=3).map(|id| serve(&site, id)).collect();
+        site.run(&format!(
+            "cluster init --join-seeds --wait 2m --timeout 1m {init_options}"
+        ));
+        Self { nodes, site }
+    }
+
+    fn node(&mut self, id: u64) -> &mut Process {
+        &mut self.nodes[id as usize - 1]
+    }
+
+    fn start_again(&mut self, id: u64) {
+        *self.node(id) = serve(&self.site, id);
+    }
+
+    fn wipe(&self, id: u64) {
+        fs::remove_dir_all(self.site.path(&format!("prod/node-{id}/data"))).unwrap();
+    }
+
+    /// Waits until each node leads a shard, and the cluster can spare any of them.
+    fn settle(&self) {
+        wait_until("a shard on each node", || {
+            let output = self.site.output("status --json");
+            let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let shards = || status["shards"].as_array().into_iter().flatten();
+            (1..=3).all(|node| shards().any(|shard| shard["leader"] == node))
+        });
+        eventually(&self.site, "cluster rebalance --wait 1m --timeout 1m");
+        (1..=3).for_each(|id| eventually(&self.site, &format!("cluster can-stop {id} --wait 1m")));
+    }
+
+    /// Writes every key, and returns the versions.
+    fn write_all(&self, value: &str) -> Vec<u64> {
+        self.for_each_key(async |client, key| Some(client.put(key, value).await.ok()?.version()))
+    }
+
+    /// How many keys have `value`. All others must be missing.
+    fn count(&self, value: &str) -> usize {
+        let found = self.for_each_key(async |client, key| Some(client.get(key).await.ok()?.into_value()));
+        found
+            .iter()
+            .flatten()
+            .inspect(|found| assert_eq!(*found, value))
+            .count()
+    }
+
+    fn for_each_key<T>(&self, attempt: impl AsyncFn(&Client, &str) -> Option<T>) -> Vec<T> {
+        block_on(async {
+            let client = connect(&self.site.path("prod/client/client.toml")).await;
+            let mut results = Vec::new();
+            for key in (0..KEYS).map(|number| format!("key-{number}")) {
+                results.push(until(async || attempt(&client, &key).await).await);
+            }
+            results
+        })
+    }
+}
+
+async fn until<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let trying = async {
+        loop {
+            match attempt().await {
+                Some(result) => return result,
+                None => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, trying).await.expect("waited in vain")
+}
+
+fn holds(directory: &Path, text: &[u8]) -> bool {
+    fs::read_dir(directory).unwrap().any(|entry| {
+        let path = entry.unwrap().path();
+        let bytes = fs::read(&path).unwrap_or_default();
+        path.is_dir() && holds(&path, text) || bytes.windows(text.len()).any(|part| part == text)
+    })
+}
+
+#[test]
+fn one_copy_serves_again_after_a_restart_and_without_a_lost_node() {
+    let mut cache = Cache::start("");
+    cache.settle();
+    assert!(cache.site.run("status").contains("durability cache"));
+    let first = cache.write_all("first");
+
+    cache.node(3).kill();
+    cache.start_again(3);
+    assert!((1..KEYS).contains(&cache.count("first")));
+    let second = cache.write_all("second");
+    assert!(first.iter().zip(&second).all(|(first, second)| first < second));
+
+    cache.settle();
+    cache.node(1).kill();
+    assert!((1..KEYS).contains(&cache.count("second")));
+    let third = cache.write_all("third");
+    assert!(second.iter().zip(&third).all(|(second, third)| second < third));
+    assert_eq!(cache.count("third"), KEYS);
+}
+
+#[test]
+fn a_node_of_three_copies_rejoins_without_its_directory_and_under_the_same_access_policy() {
+    let mut cache = Cache::start("--replication-factor 3");
+    cache.settle();
+    cache.write_all("kept");
+    fs::create_dir(cache.site.path("thief")).unwrap();
+    for file in ["client.toml", "ca.pem", "admin.pem", "admin.key"] {
+        let [from, to] = ["prod/admin", "thief"].map(|holder| cache.site.path(&format!("{holder}/{file}")));
+        fs::copy(from, to).unwrap();
+    }
+    cache.site.run("certs renew prod/admin/admin.pem --new-key");
+    cache
+        .site
+        .run("access revoke --certificate thief/admin.pem --timeout 1m");
+    let is_admitted = |site: &Site| site.output("kv get key-1 --config thief/client.toml").status.success();
+    wait_until("the revocation", || !is_admitted(&cache.site));
+
+    // In the end no directory has seen the revocation itself.
+    for id in 1..=3 {
+        cache.node(id).kill();
+        cache.wipe(id);
+        cache.start_again(id);
+        assert!(!is_admitted(&cache.site));
+        cache.settle();
+    }
+    assert!(!is_admitted(&cache.site));
+    assert_eq!(cache.count("kept"), KEYS);
+
+    (1..=3).for_each(|id| cache.node(id).kill());
+    (1..=3).for_each(|id| cache.start_again(id));
+    assert_eq!(cache.count("kept"), 0);
+    assert!(!is_admitted(&cache.site));
+}
+
+#[test]
+fn a_rolling_restart_keeps_the_entries_and_writes_none_to_a_disk() {
+    const VALUE: &str = "a value that no file may hold";
+    let mut cache = Cache::start("");
+    cache.settle();
+    cache.write_all(VALUE);
+    for id in 1..=3 {
+        cache.node(id).stop(Signal::TERM);
+        assert!(!holds(&cache.site.path("prod"), VALUE.as_bytes()));
+        cache.start_again(id);
+        cache.settle();
+    }
+    assert_eq!(cache.count(VALUE), KEYS);
+}
+
+#[test]
+fn what_needs_lasting_data_is_refused_with_the_reason() {
+    let cluster = Cluster::start(&["--as-cache", "--shards", "1"]);
+    assert_eq!(cluster.status()["durability"], "cache");
+    for (line, reason) in [
+        ("database set 1 --policy no-evict", "a cache may lose any entry"),
+        ("lock job -- true", "a cache may lose a lock"),
+        ("backup create backups", "a cache writes no entry"),
+        ("cluster recover-shard 0", "a cache"),
+    ] {
+        let mut command = cluster.command();
+        let command = command.env("GENERATION_CONFIG", cluster.config()).args(line.split(' '));
+        let output = command.output().unwrap();
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !output.status.success() && message.contains(reason),
+            "{line}: {message}"
+        );
+    }
+}
+
+#[test]
+fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
+    let cluster = Cluster::start(&["--as-cache", "--nodes", "3", "--shards", "1"]);
+    let owner = cluster.leader(0);
+    let other = owner % 3 + 1;
+    wait_until("a controller that can spare the owner", || {
+        let mut command = cluster.command();
+        command.env("GENERATION_CONFIG", cluster.config());
+        command
+            .args(["cluster", "can-stop", &owner.to_string()])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    });
+    let url = format!("redis://:{}@{}/?protocol=resp3", cluster.token(), cluster.redis(other));
+    let mut tracking = redis::Client::open(url).unwrap().get_connection().unwrap();
+    let (pushed, pushes) = mpsc::channel();
+    tracking.set_push_sender(pushed);
+    block_on(async {
+        let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
+        let client = builder
+            .timeout(PATIENCE)
+            .near_cache("near", 1 << 20)
+            .connect()
+            .await
+            .unwrap();
+        client.put("near", "old").await.unwrap();
+        until(async || {
+            let requests = client.metrics().requests;
+            assert!(client.get("near").stale(HOUR).await.unwrap().is_found());
+            (client.metrics().requests == requests).then_some(())
+        })
+        .await;
+        redis::cmd("CLIENT")
+            .arg(&["TRACKING", "ON"])
+            .exec(&mut tracking)
+            .unwrap();
+        assert_eq!(tracking.get::<_, String>("near").unwrap(), "old");
+        let mut watch = client.watch("near").start().await.unwrap();
+
+        let typed = client.cache::<Utf8>("typed:").lease(HOUR).load_timeout(HOUR);
+        let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), oneshot::channel());
+        let loader = || async {
+            started.send(()).unwrap();
+            may_finish.await.map(|()| "loaded before the loss".to_owned())
+        };
+        let loading = typed.clone();
+        let load = tokio::spawn(async move { loading.get_or_load("key", loader).await });
+        has_started.await.unwrap();
+
+        cluster.kill(&[owner]);
+        let event = tokio::time::timeout(PATIENCE, watch.try_next()).await.unwrap();
+        assert_eq!(event.unwrap(), Some(WatchEvent::Compacted { shard: 0 }));
+        until(async || (!client.get("near").stale(HOUR).await.ok()?.is_found()).then_some(())).await;
+        // An invalidation of its key may have been lost with the shard.
+        finish.send(()).unwrap();
+        load.await.unwrap().unwrap();
+        assert_eq!(typed.get("key").await.unwrap(), None);
+    });
+    wait_until("the invalidation", || {
+        redis::cmd("PING").exec(&mut tracking).unwrap();
+        pushes.try_iter().any(|push| push.kind == PushKind::Invalidate)
+    });
+}
