@@ -15,7 +15,7 @@ use crate::keyspace::Keyspace;
 use crate::probe::lost;
 use crate::report::{Measured, Report};
 use crate::script::Script;
-use crate::timeline::under_load;
+use crate::timeline::{Observed, under_load};
 
 /// Keys expire so long after the script's duration, in case the run is killed before it deletes them.
 const EXPIRY_MARGIN: Duration = Duration::from_hours(1);
@@ -57,7 +57,11 @@ fn measure(script: Script, hosts: &Hosts, keyspace: &Keyspace, stop: &AtomicBool
     let environment = Environment::capture();
     let before = observe::leaders(&keyspace.config)?;
     let spin = !hosts.share_cpus(0, 0, script.load.threads);
-    let (mut probes, load) = under_load(&script, hosts, keyspace, spin, stop, |_| ())?;
+    let Observed {
+        mut probes,
+        load,
+        cache_aside,
+    } = under_load(&script, hosts, keyspace, spin, stop, |_| ())?;
     let missing = block_on(lost(keyspace, &mut probes))?;
     let is_certain = missing == 0 || !observe::may_have_evicted(&keyspace.config)?;
     let after = observe::leaders(&keyspace.config)?;
@@ -75,6 +79,7 @@ fn measure(script: Script, hosts: &Hosts, keyspace: &Keyspace, stop: &AtomicBool
         settling: None,
         gossip_bytes: [].into(),
         load,
+        cache_aside,
     }))
 }
 

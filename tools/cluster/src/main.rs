@@ -3,7 +3,7 @@
 //! ```text
 //! scenario, scale, attach ─┬─▶ cluster, events ─▶ nodes ─┬─▶ hosts ─┬─▶ machine (in this process)
 //!           │              ├─▶ generators ───────────────┘          └─▶ ssh ─▶ worker ─▶ machine
-//!           ▼              └─▶ probe, observe: clients in this process
+//!           ▼              └─▶ probe, aside, observe: clients in this process
 //! report: text, JSON, page
 //! ```
 //!
@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod aside;
 mod attach;
 mod cleanup;
 mod cluster;

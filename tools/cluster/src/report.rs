@@ -9,6 +9,7 @@ use generation_bench::result::{RunResult, ThresholdResult};
 use generation_bench::system::Environment;
 use serde::Serialize;
 
+use crate::aside::Traffic;
 use crate::cluster::Startup;
 use crate::events::Happened;
 use crate::hosts::HostReport;
@@ -85,6 +86,9 @@ pub(crate) struct Report {
     pub(crate) gossip_bytes: BTreeMap<u64, u64>,
     /// The load.
     pub(crate) load: Option<RunResult>,
+    /// The cache-aside traffic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cache_aside: Option<Traffic>,
     /// The script's thresholds, and whether they were met.
     pub(crate) thresholds: Vec<ThresholdResult>,
 }
@@ -104,6 +108,7 @@ pub(crate) struct Measured {
     pub(crate) settling: Option<Settling>,
     pub(crate) gossip_bytes: BTreeMap<u64, u64>,
     pub(crate) load: Option<RunResult>,
+    pub(crate) cache_aside: Option<Traffic>,
 }
 
 impl From<Measured> for Report {
@@ -137,6 +142,7 @@ impl From<Measured> for Report {
             settling: measured.settling,
             gossip_bytes: measured.gossip_bytes,
             load: measured.load,
+            cache_aside: measured.cache_aside,
         }
     }
 }
@@ -446,9 +452,11 @@ impl Report {
                 shards.collect(),
             ),
         ];
+        let labels: Vec<_> = self.events.iter().map(|event| (event.at_s, &*event.text)).collect();
         HostReport::section(&self.hosts)
             .into_iter()
             .chain(sections)
+            .chain(self.cache_aside.iter().map(|traffic| traffic.section(&labels)))
             .filter(|section| !section.rows.is_empty())
             .collect()
     }
@@ -490,6 +498,9 @@ impl Outcome for Report {
                 .filter(|lost| *lost > 0)
                 .map(|lost| format!("{lost} acknowledged writes were lost")),
         );
+        if let stale @ 1.. = self.cache_aside.as_ref().map_or(0, |traffic| traffic.stale_reads) {
+            reasons.push(format!("{stale} reads returned a value that had been invalidated"));
+        }
         for host in &self.hosts {
             reasons.extend(
                 host.failure

@@ -17,7 +17,7 @@ use crate::probe::lost;
 use crate::report::{Measured, Report, Settling};
 use crate::script::Script;
 use crate::threads::sleep;
-use crate::timeline::under_load;
+use crate::timeline::{Observed, under_load};
 
 pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &AtomicBool) -> Result<Report, LoadError> {
     let environment = Environment::capture();
@@ -27,7 +27,11 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
     let before = observe::leaders(cluster.client())?;
     let spin = !cluster.shares_cpus(1);
     let mut events = Vec::new();
-    let (mut probes, load) = under_load(script, hosts, &cluster.keyspace, spin, stop, |timeline| {
+    let Observed {
+        mut probes,
+        load,
+        cache_aside,
+    } = under_load(script, hosts, &cluster.keyspace, spin, stop, |timeline| {
         events = Player::new(&cluster, timeline).play();
     })?;
     let settling = match settle(&cluster) {
@@ -57,6 +61,7 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
         settling,
         gossip_bytes,
         load,
+        cache_aside,
     }))
 }
 

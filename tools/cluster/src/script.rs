@@ -79,6 +79,9 @@ pub(crate) struct Script {
     pub(crate) load: Load,
     /// The probes.
     pub(crate) probe: Probe,
+    /// An application that uses the cluster as its cache.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cache_aside: Option<CacheAside>,
     /// What happens.
     #[serde(rename = "event")]
     pub(crate) events: Vec<Event>,
@@ -230,6 +233,62 @@ impl Load {
             value_size: SizeDistribution::Fixed { bytes: self.value },
             ..WorkloadSpec::default()
         }
+    }
+}
+
+/// Cache-aside traffic.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct CacheAside {
+    /// Operations a second.
+    pub(crate) rate: u32,
+    /// Changes of the source among a hundred operations. The others are reads.
+    changes: u32,
+    /// Keys.
+    keys: u64,
+    /// How often each key is asked for.
+    #[serde(with = "distribution")]
+    distribution: KeyDistribution,
+    /// Bytes of a value.
+    pub(crate) value: u16,
+}
+
+impl Default for CacheAside {
+    fn default() -> Self {
+        Self {
+            rate: 2_000,
+            changes: 2,
+            keys: 5_000,
+            distribution: KeyDistribution::Uniform,
+            value: 100,
+        }
+    }
+}
+
+impl CacheAside {
+    /// Its operations. A write stands for a change.
+    pub(crate) fn workload(&self) -> WorkloadSpec {
+        let load = Load {
+            reads: 100 - self.changes,
+            keys: self.keys,
+            distribution: self.distribution.clone(),
+            ..Load::default()
+        };
+        load.workload()
+    }
+
+    fn validate(&self, script: &Script) -> Result<(), ScriptError> {
+        if script.scale.is_some() {
+            return wrong(
+                "cache_aside",
+                "a scaling test has only the load; remove this table".into(),
+            );
+        }
+        if self.changes > 100 {
+            return wrong("cache_aside.changes", "is a percentage and must be at most 100".into());
+        }
+        within("cache_aside.rate", self.rate.into(), 100_000)?;
+        within("cache_aside.keys", self.keys, 10_000_000)
     }
 }
 
@@ -440,6 +499,7 @@ impl Default for Script {
             cluster: Cluster::default(),
             load: Load::default(),
             probe: Probe::default(),
+            cache_aside: None,
             events: Vec::new(),
             scale: None,
         }
@@ -620,6 +680,9 @@ impl Script {
         if let Some(scale) = &self.scale {
             scale.validate(self, max_nodes)?;
         }
+        if let Some(cache_aside) = &self.cache_aside {
+            cache_aside.validate(self)?;
+        }
         if !(1.0..=f64::from(MAX_RATE)).contains(&self.load.rate) && self.load.rate != 0.0 {
             return wrong("load.rate", format!("must be 0, or 1 to {MAX_RATE}"));
         }
@@ -774,6 +837,7 @@ mod tests {
             Some(Scale::default())
         );
         parse(include_str!("../failover.toml")).unwrap();
+        parse(include_str!("../cache.toml")).unwrap();
     }
 
     #[test]

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use generation_bench::engine::RunSettings;
 use generation_bench::result::{Event, RunResult};
 use generation_cluster_load::LoadError;
+use generation_cluster_load::client::block_on;
 
+use crate::aside::{self, Traffic};
 use crate::fill;
 use crate::generators::{self, Generators};
 use crate::hosts::Hosts;
@@ -51,6 +53,13 @@ impl Timeline<'_> {
     }
 }
 
+/// What the clients of a run saw.
+pub(crate) struct Observed {
+    pub(crate) probes: Vec<ShardProbes>,
+    pub(crate) load: Option<RunResult>,
+    pub(crate) cache_aside: Option<Traffic>,
+}
+
 /// Runs `events` under load, which ends when they and the script's time are over. With `spin`, generators poll without pause.
 pub(crate) fn under_load(
     script: &Script,
@@ -59,7 +68,7 @@ pub(crate) fn under_load(
     spin: bool,
     stop: &AtomicBool,
     events: impl FnOnce(&Timeline<'_>),
-) -> Result<(Vec<ShardProbes>, Option<RunResult>), LoadError> {
+) -> Result<Observed, LoadError> {
     if script.load.fill {
         fill::write(keyspace, &script.load, stop)?;
     }
@@ -77,7 +86,10 @@ pub(crate) fn under_load(
     };
     let writers = Prober::start(keyspace.clone(), script.probe.clone(), timeline.began)?;
     let over = AtomicBool::new(false);
-    let (probes, load) = std::thread::scope(|scope| {
+    let (began, timeout) = (timeline.began, script.probe.timeout);
+    let application = |settings| block_on(aside::run(keyspace, settings, timeout, began, &over));
+    let (probes, load, traffic) = std::thread::scope(|scope| {
+        let traffic = scope.spawn(|| script.cache_aside.as_ref().map(application).transpose());
         let load = scope.spawn(|| generators.map(|generators| generators.run(&over)).transpose());
         events(&timeline);
         timeline.wait_until(script.duration);
@@ -85,6 +97,7 @@ pub(crate) fn under_load(
         (
             writers.finish(),
             load.join().expect("invariant: generators return their errors"),
+            traffic.join().expect("invariant: the application returns its errors"),
         )
     });
     let load = match load {
@@ -97,5 +110,9 @@ pub(crate) fn under_load(
         events: timeline.labels.into_inner(),
         ..load
     });
-    Ok((probes?, load))
+    Ok(Observed {
+        probes: probes?,
+        load,
+        cache_aside: traffic?,
+    })
 }

@@ -331,6 +331,28 @@ fn a_closed_output_is_no_failure() {
 }
 
 #[test]
+fn a_cache_heals_by_itself_and_serves_no_stale_value() {
+    let script = r#"
+        duration = "25s"
+        require = []
+        event = [{ at = "4s", kill = [2] }, { at = "10s", start = "stopped" }, { at = "15s", rolling_restart = "1s" }, { at = "20s", add = 1 }]
+        cluster = { nodes = 3, shards = 4, replicas = 1, replace_after = "1s", durability = "cache", policy = "s3-fifo" }
+        load = { rate = 10, connections = 1 }
+        probe = { interval = "100ms", timeout = "3s" }
+        cache_aside = { rate = 300, keys = 50, changes = 5 }
+    "#;
+    let (text, report, page) = judge(script, true);
+    let traffic = &report["cache_aside"];
+    assert!(traffic["invalidations"].as_u64().unwrap() > 0, "{traffic}");
+    let seconds = traffic["by_second"].as_array().unwrap();
+    let sum = |count: &str| seconds.iter().map(|reads| reads[count].as_u64().unwrap()).sum::<u64>();
+    assert!(sum("hits") > sum("misses") && sum("misses") > 0, "{traffic}");
+    for shown in [text, page] {
+        assert!(shown.contains("0 stale reads") && shown.contains('█'), "{shown}");
+    }
+}
+
+#[test]
 fn no_event_is_injected_into_an_attached_cluster() {
     let output = run(
         Path::new(env!("CARGO_MANIFEST_DIR")),

@@ -20,8 +20,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// How long a node may take to serve.
 const START: Duration = Duration::from_mins(1);
-/// How long a node may take to stop by itself.
-const STOP: Duration = Duration::from_secs(5);
+/// How long a node may take to stop by itself. That of a cache first moves its shards away, for up to a minute.
+const STOP: Duration = Duration::from_secs(70);
 /// How often an end is looked for.
 const STEP: Duration = Duration::from_millis(5);
 
