@@ -595,6 +595,14 @@ fn other_nodes(config: &Config, node: u64) -> Vec<PeerNode> {
     others.collect()
 }
 
+const fn durability(config: &Config) -> Durability {
+    match config.durability {
+        config::Durability::Sync => Durability::Sync,
+        config::Durability::Memory => Durability::Memory,
+        config::Durability::Cache => Durability::Cache,
+    }
+}
+
 fn core_config(
     config: &Config,
     certificates: &Arc<Certificates>,
@@ -632,11 +640,7 @@ fn core_config(
         replication: start.journal.map(|journal| Replication {
             // A node that is alone is a cluster by itself.
             cluster: config.cluster.id.unwrap_or(start.directory),
-            durability: match config.durability {
-                config::Durability::Sync => Durability::Sync,
-                config::Durability::Memory => Durability::Memory,
-                config::Durability::Cache => Durability::Cache,
-            },
+            durability: durability(config),
             segment_bytes: journal.segment_bytes,
             segments: journal.segments,
             snapshot_bytes: journal.snapshot_bytes,

@@ -231,7 +231,7 @@ pub(crate) fn is_controller_whole(sim: &Sim, plan: &Plan) -> bool {
     let mut leaders = replicas
         .iter()
         .filter(|replica| replica.leads())
-        .map(|leader| leader.members());
+        .map(generation_node::raft::replica::Replica::members);
     running.len() >= 3 && leaders.any(|members| members.voters == running && !members.changing)
 }
 

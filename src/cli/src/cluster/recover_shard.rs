@@ -131,7 +131,8 @@ impl RecoverShard {
 
     /// Refuses a named shard that does not exist or has a leader, as the controller would.
     fn check_named(&self, view: &View) -> Result<(), Failure> {
-        let (count, leaderless) = (view.records().shard_count(), Vec::from_iter(view.leaderless()));
+        let count = view.records().shard_count();
+        let leaderless: Vec<u16> = view.leaderless().collect();
         let message = match self.shards.iter().find(|shard| !leaderless.contains(shard)) {
             None => return Ok(()),
             Some(shard) if *shard >= count => {

@@ -528,6 +528,11 @@ impl Config {
                 format!("must be at least the number of shards, {}", self.shards),
             );
         }
+        self.validate_ranges()
+    }
+
+    /// Checks the settings of connections and sessions, whose ranges depend on no other setting.
+    fn validate_ranges(&self) -> Result<(), ConfigError> {
         if self.limits.connections_per_core == 0 {
             return wrong("limits.connections_per_core", "must be at least 1");
         }

@@ -84,7 +84,7 @@ impl Cache {
     }
 
     fn for_each_key<T>(&self, attempt: impl AsyncFn(&Client, &str) -> Option<T>) -> Vec<T> {
-        block_on(async {
+        block_on(async move {
             let client = connect(&self.site.path("prod/client/client.toml")).await;
             let mut results = Vec::new();
             for key in (0..KEYS).map(|number| format!("key-{number}")) {
@@ -223,8 +223,8 @@ fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
     });
     let url = format!("redis://:{}@{}/?protocol=resp3", cluster.token(), cluster.redis(other));
     let mut tracking = redis::Client::open(url).unwrap().get_connection().unwrap();
-    let (pushed, pushes) = mpsc::channel();
-    tracking.set_push_sender(pushed);
+    let (sender, pushes) = mpsc::channel();
+    tracking.set_push_sender(sender);
     block_on(async {
         let builder = Client::builder().config(ClientConfig::load(cluster.config()).unwrap());
         let client = builder

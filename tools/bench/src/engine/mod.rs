@@ -390,7 +390,9 @@ mod tests {
                 timeline.close(index, &Distribution::default(), &counters);
             }
             let intervals = timeline.finish(measured_s).into_iter();
-            Vec::from_iter(intervals.map(|interval| (interval.length_s, interval.rate_per_s)))
+            intervals
+                .map(|interval| (interval.length_s, interval.rate_per_s))
+                .collect::<Vec<_>>()
         };
         assert_eq!(intervals(1.25, [1_000, 250]), [(1.0, 1_000.0), (0.25, 1_000.0)]);
         assert_eq!(intervals(1.001, [1_000, 64]), [(1.0, 1_000.0), (1.0, 64.0)]);

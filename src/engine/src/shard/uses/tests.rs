@@ -58,9 +58,9 @@ fn the_whole_order_is_handed_over_in_pages_while_entries_are_used_and_written() 
             let page = cache.shard.export_order(0, usize::MAX).unwrap();
             page.entries.into_iter().map(|(hash, _)| hash).collect()
         };
-        let (sent, received) = (hashes(&mut sender), hashes(&mut receiver));
+        let (sent, taken) = (hashes(&mut sender), hashes(&mut receiver));
         assert!(
-            pages >= 60 && sent.len() == 6_000 && sent == received,
+            pages >= 60 && sent.len() == 6_000 && sent == taken,
             "{policy:?}, {quota}"
         );
     }

@@ -62,7 +62,9 @@ impl Executor<'_> {
         let mut reply = std::mem::take(&mut self.scratch.query);
         let answered = generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply);
         if resumed.is_absent() && !answered.is_ok_and(|answered| answered.is_inspection) {
-            opened.iter().for_each(|key| state.count_use_of(key));
+            for key in opened.iter() {
+                state.count_use_of(key);
+            }
         }
         match answered {
             Ok(answered) => {

@@ -345,7 +345,8 @@ fn the_capacity_is_what_fits_on_the_fullest_node_under_the_rule_of_zones() {
 #[test]
 fn the_largest_count_is_advised_for_more_cores_than_there_can_be_shards() {
     let mut world = world(3, 3, "lru");
-    for node in Vec::from_iter(world.cluster.nodes().cloned()) {
+    let nodes: Vec<Node> = world.cluster.nodes().cloned().collect();
+    for node in nodes {
         let larger = Record::Node(Node { cores: 2_000, ..node });
         let step = Step::new(&world.cluster, &larger, String::new()).unwrap();
         apply(&mut world, &step);
