@@ -49,8 +49,10 @@ fn the_estimates_are_close_to_real_runs_at_half_and_twice_the_size() {
         assert!(curve.sampled_keys <= MAX_KEYS as u64 && curve.sampled_reads < READS / 16);
         for (estimate, entries) in [(curve.misses[1], ENTRIES / 2), (curve.misses[3], ENTRIES * 2)] {
             let (real, _) = replay(policy, entries, trace);
-            println!("{name}, {policy:?}, {entries} entries: {estimate} estimated, {real} real, from {misses}");
-            assert!(estimate.abs_diff(real) < READS / 100, "{name}, {policy:?}, {entries}");
+            assert!(
+                estimate.abs_diff(real) < READS / 100,
+                "{name}, {policy:?}, {entries} entries: {estimate} estimated, {real} real"
+            );
         }
     }
 }
