@@ -315,6 +315,9 @@ fn run(
     let work = ground
         .clients()
         .spawn(move || workload::run(&config, &directed, agents_seed));
+    while direction.is(Phase::Connect) && !work.is_finished() {
+        std::thread::sleep(Duration::from_millis(10));
+    }
     let mut tally = Tally::default();
     let mut events = Vec::new();
     let mut left = ground.incidents();

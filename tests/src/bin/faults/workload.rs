@@ -46,7 +46,9 @@ const PAGE: u32 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Phase {
-    /// Read and write.
+    /// Connect. No fault may begin yet, because a client that reaches no node at its start gives up.
+    Connect,
+    /// Read and write. Clients enter it by themselves.
     Work,
     /// Read everything once more, and stop.
     Audit,
@@ -66,11 +68,10 @@ pub(crate) struct Direction {
 }
 
 impl Direction {
-    /// It begins with work.
     pub(crate) fn new(starts: Vec<Arc<AtomicU32>>, shards: u16) -> Self {
         Self {
             moments: Moments::new(),
-            phase: AtomicU8::new(Phase::Work as u8),
+            phase: AtomicU8::new(Phase::Connect as u8),
             starts,
             shards,
         }
@@ -81,7 +82,7 @@ impl Direction {
         self.phase.store(phase as u8, Ordering::SeqCst);
     }
 
-    fn is(&self, phase: Phase) -> bool {
+    pub(crate) fn is(&self, phase: Phase) -> bool {
         self.phase.load(Ordering::SeqCst) == phase as u8
     }
 }
@@ -118,6 +119,7 @@ pub(crate) fn run(config: &Path, direction: &Direction, seed: u64) -> Result<Vec
             });
         }
         let onlooker = connect(config, ANSWER).await?;
+        direction.enter(Phase::Work);
         let work = async {
             futures_util::future::join_all(agents.into_iter().map(Agent::work)).await;
             tokio::time::sleep(CALM).await;
