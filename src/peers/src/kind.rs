@@ -94,7 +94,7 @@ kinds! {
     Broadcast = 98,
     /// Notices and reports of memory budgets, between cores 0.
     Budgets = 100,
-    /// A replica asks for the hot end of another's eviction order.
+    /// A replica asks for a page of another's eviction order, or below format 10 for its hot end.
     EvictionOrder = 105,
     /// A step of a split.
     Split = 114,
