@@ -17,7 +17,27 @@ static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 /// assert_eq!(slot_of(b"{user1000}.following"), slot_of(b"{user1000}.followers"));
 /// ```
 pub fn slot_of(key: &[u8]) -> u16 {
-    CRC16.checksum(hash_tag(key)) % SLOTS
+    if key.len() < size_of::<u64>()
+        && let Some(crc) = checksum_unless_tagged(key)
+    {
+        return crc % SLOTS;
+    }
+    checksum_of_tag(key) % SLOTS
+}
+
+/// One pass over a key that is too short to be read in words. `None`: it has a `{`.
+#[inline]
+fn checksum_unless_tagged(key: &[u8]) -> Option<u16> {
+    let table = &CRC16.table()[0];
+    key.iter().try_fold(0_u16, |crc, &byte| {
+        (byte != b'{').then(|| table[usize::from((crc >> 8) as u8 ^ byte)] ^ (crc << 8))
+    })
+}
+
+/// It is not inlined, so that a short key does not pay for the registers that it saves.
+#[inline(never)]
+fn checksum_of_tag(key: &[u8]) -> u16 {
+    CRC16.checksum(hash_tag(key))
 }
 
 /// The part of `key` that decides its slot.
@@ -69,6 +89,15 @@ mod tests {
         assert_eq!(hash_tag(b"foo{bar}{zap}"), b"bar");
         assert_eq!(hash_tag(b"foo{bar"), b"foo{bar");
         assert_eq!(hash_tag(b"{}"), b"{}");
+    }
+
+    #[test]
+    fn short_keys_have_the_slots_of_the_general_method() {
+        for key in [&b"\xff\0key:12345"[..], b"a{b}cdefg", b"{}{abcdef"] {
+            for len in 0..key.len() {
+                assert_eq!(slot_of(&key[..len]), checksum_of_tag(&key[..len]) % SLOTS);
+            }
+        }
     }
 
     #[test]

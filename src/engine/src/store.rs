@@ -160,6 +160,8 @@ pub(crate) struct Store {
     walks: Walks,
     /// Whether ages or walks have to follow the entries that leave their places.
     is_tracking: bool,
+    /// The databases, a bit for each, whose entries cannot take the short way of a use under LRU.
+    tracked: u16,
     expired: ExpiredSearch,
     pub(crate) curve: Curve,
     memo: HashMemo,
@@ -199,6 +201,7 @@ impl Store {
             ages: Ages::default(),
             walks: Walks::default(),
             is_tracking: false,
+            tracked: 0,
             expired: ExpiredSearch::default(),
             curve: Curve::default(),
             memo: HashMemo::new(),
@@ -813,7 +816,11 @@ impl Store {
     #[inline]
     pub(crate) fn touch(&mut self, entry: Ref) {
         match self.policy {
-            Policy::Lru | Policy::NoEvict if self.is_tracking => self.touch_tracked(entry),
+            Policy::Lru | Policy::NoEvict
+                if self.tracked != 0 && self.tracked >> self.entries.database(entry) & 1 == 1 =>
+            {
+                self.touch_tracked(entry);
+            }
             Policy::Lru => {
                 if self.lists[FIRST].newest == entry {
                     return;
@@ -1225,7 +1232,7 @@ impl Store {
         header.set(MAIN, true);
         header.set_uses(uses);
         self.enlist(entry);
-        if self.own.any != 0 {
+        if self.own.needs_ages() {
             self.advance_ages();
         }
     }

@@ -45,6 +45,12 @@ impl OwnLists {
         self.wanted != self.former
     }
 
+    /// Whether a database with a list evicts, so that its victims have to be compared with those of other lists.
+    #[inline]
+    pub(super) const fn needs_ages(&self) -> bool {
+        self.any as u16 & self.evictable != 0
+    }
+
     /// Whether the list of some entry depends on its expiry.
     #[inline]
     pub(super) const fn has_volatile(&self) -> bool {
@@ -59,7 +65,7 @@ impl Store {
         let wanted = both(listed, volatile);
         self.own.evictable = evictable;
         if wanted == self.own.wanted {
-            return;
+            return self.update_tracking();
         }
         self.forget_offers();
         let occupied = self.census.occupied() | self.flushed.databases();
@@ -158,7 +164,7 @@ impl Store {
             self.entries.header_mut(entry).set_stamp(self.age.generation);
             self.count_use();
         }
-        if self.own.any != 0 {
+        if self.own.needs_ages() {
             self.advance_ages();
         }
     }
@@ -177,7 +183,7 @@ impl Store {
         if is_stale {
             self.count_use();
         }
-        if self.own.any != 0 {
+        if self.own.needs_ages() {
             self.advance_ages();
         }
     }
@@ -223,10 +229,12 @@ impl Store {
         self.ages.count_use(records, newest);
     }
 
-    /// Call it when databases have got or lost their lists, or a walk has begun or ended.
+    /// Call it when databases have got or lost their lists or the right to evict, or a walk has begun or ended.
     pub(super) fn update_tracking(&mut self) {
         self.is_tracking = self.own.any != 0 || !self.walks.is_empty();
-        if self.own.any == 0 {
+        let follows_all = self.own.needs_ages() || !self.walks.is_empty();
+        self.tracked = if follows_all { u16::MAX } else { self.own.any as u16 };
+        if !self.own.needs_ages() {
             self.ages = Ages::default();
         }
     }

@@ -62,7 +62,7 @@ impl Executor<'_> {
         let mut reply = std::mem::take(&mut self.scratch.query);
         let answered = generation_redis::procedure::answer(&query, &mut keys, setting, &mut reply);
         if resumed.is_absent() && !answered.is_ok_and(|answered| answered.is_inspection) {
-            for key in opened.iter() {
+            for key in &opened {
                 state.count_use_of(key);
             }
         }
