@@ -18,38 +18,54 @@ struct Write {
     core_delay: Duration,
 }
 
-/// The last writes, oldest first.
+/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct WriteTimes(VecDeque<Write>);
+pub(super) struct WriteTimes {
+    /// Oldest first.
+    writes: VecDeque<Write>,
+    /// Their median, until they change. An idle core asks for it ten times a second.
+    median: Option<Duration>,
+}
 
 impl WriteTimes {
     pub(super) fn record(&mut self, ended: Instant, took: Duration) {
-        if self.0.len() == KEPT {
-            self.0.pop_front();
+        if self.writes.len() == KEPT {
+            self.writes.pop_front();
         }
-        self.0.push_back(Write {
+        self.writes.push_back(Write {
             ended,
             took,
             core_delay: Duration::ZERO,
         });
+        self.median = None;
     }
 
     /// The median of the recent writes, less the time for which a busy core may have delayed them; zero if there were too few.
     ///
     /// A write keeps the longest `core_delay` that it was given, because it is remembered for longer than the core stays busy.
     pub(super) fn median(&mut self, now: Instant, core_delay: Duration) -> Duration {
-        for write in &mut self.0 {
-            write.core_delay = write.core_delay.max(core_delay);
+        while self.writes.front().is_some_and(|write| now >= write.ended + KEPT_FOR) {
+            self.writes.pop_front();
+            self.median = None;
         }
-        let recent = self.0.iter().filter(|write| now < write.ended + KEPT_FOR);
-        let mut times: Vec<Duration> = recent
-            .map(|write| write.took.saturating_sub(write.core_delay))
-            .collect();
-        if times.len() < MIN_WRITES {
-            return Duration::ZERO;
+        if !core_delay.is_zero() {
+            for write in &mut self.writes {
+                write.core_delay = write.core_delay.max(core_delay);
+            }
+            self.median = None;
         }
-        times.sort_unstable();
-        times[(times.len() - 1) / 2]
+        *self.median.get_or_insert_with(|| {
+            if self.writes.len() < MIN_WRITES {
+                return Duration::ZERO;
+            }
+            let times = self
+                .writes
+                .iter()
+                .map(|write| write.took.saturating_sub(write.core_delay));
+            let mut times: Vec<Duration> = times.collect();
+            times.sort_unstable();
+            times[(times.len() - 1) / 2]
+        })
     }
 }
 
