@@ -191,7 +191,6 @@ pub(crate) struct Service {
     packer: packing::Packer,
     map: ShardMap,
     watches: Watches,
-    old_versions: retained::OldVersions,
     admin: Admin,
     counters: Counters,
     observer: Observer,
@@ -501,7 +500,6 @@ impl Service {
             packer: packing::Packer::default(),
             sweeper: Sweeper::new(config.node_limits.sweep_steps),
             map: ShardMap::new(config, cores, is_managed, peers.clone()),
-            old_versions: retained::OldVersions::new(config.node_limits.old_version_bytes),
             watches: Watches::new(config.shards, &config.node_limits, histories),
             admin: Admin::new(config, Rc::clone(&databases)),
             counters: Counters::new(config, core, peers.clone(), Rc::clone(&databases)),
@@ -842,7 +840,7 @@ impl Service {
         self.shards.vacate();
         self.admin.tick(&mut self.shards, now);
         let attended = self.shards.tick(now, reading);
-        self.old_versions.enforce(&mut self.shards, &attended);
+        retained::enforce(&mut self.shards, &attended, self.node_limits.old_version_bytes);
         self.tick_affinity(now);
         self.observer.tick(now, &mut self.shards);
         self.packer

@@ -13,9 +13,6 @@ use crate::version::Version;
 const MAX_RETAINED: usize = 256;
 const RETAINED_MS: u64 = 60_000;
 
-/// A version that has not been read for this many milliseconds is idle: its reader may have gone.
-const IDLE_MS: u64 = 2_000;
-
 /// Blocks that one call of [`Shard::reclaim`] frees, and about how many nodes it compares.
 const FREED_PER_CALL: usize = 64;
 const COMPARED_PER_CALL: usize = 16 << 10;
@@ -28,8 +25,6 @@ pub(super) struct Retained {
     value: Value,
     readers: usize,
     used_ms: u64,
-    /// As [`Shard::reclaim`] has last found.
-    is_idle: bool,
     /// The cost of what it did not share with the key's entry when that had the version `compared`.
     held_bytes: u64,
     compared: Version,
@@ -63,7 +58,6 @@ impl Shard {
                 value,
                 readers: 1,
                 used_ms: now_ms,
-                is_idle: false,
                 held_bytes: key.len() as u64,
                 compared: version,
             });
@@ -94,7 +88,6 @@ impl Shard {
         self.readers.retained.sort_by_key(|known| known.compared);
         let mut work = 0;
         for known in &mut self.readers.retained {
-            known.is_idle = known.used_ms + IDLE_MS <= now_ms;
             let hash = self.store.hash_in(known.database, &known.key);
             let entry = self.store.find_in(known.database, hash, &known.key);
             let version = entry.map_or(Version::ABSENT, |entry| self.store.view(entry).version);
@@ -135,19 +128,6 @@ impl Shard {
     /// The memory that only retained versions hold, as [`Shard::reclaim`] has last measured it.
     pub fn retained_bytes(&self) -> u64 {
         self.readers.retained.iter().map(|known| known.held_bytes).sum()
-    }
-
-    /// The part of [`Shard::retained_bytes`] that belongs to versions which have not been read lately.
-    pub fn idle_retained_bytes(&self) -> u64 {
-        let idle = self.readers.retained.iter().filter(|known| known.is_idle);
-        idle.map(|known| known.held_bytes).sum()
-    }
-
-    /// Drops the largest of those versions.
-    pub fn drop_idle_version(&mut self) {
-        let idle = self.readers.retained.iter().filter(|known| known.is_idle);
-        let chosen = idle.max_by_key(|known| known.held_bytes).map(|known| known.version);
-        self.drop_retained(|known| Some(known.version) == chosen);
     }
 
     /// Drops one retained version. Among those that hold at least their share of the memory, it is the one that was used least recently.

@@ -79,9 +79,8 @@ impl Service {
         }
         let history_bytes = history_limit(&room, history, caps.watch_history_bytes);
         self.watches.histories().set_limit(history_bytes);
-        self.old_versions
-            .follow_pool(&room, 8 * MIB + value, caps.old_version_bytes);
-        // Waiters are small or absent nearly always, and are not counted between ticks.
+        // These two are small or absent nearly always, and are not counted between ticks.
+        self.node_limits.old_version_bytes = room.tolerates(0, 8 * MIB + value, caps.old_version_bytes);
         self.node_limits.waiter_bytes = room.tolerates(0, 4 * MIB, caps.waiter_bytes);
         self.node_limits.key_bytes = match room.lasting_bytes {
             0 => caps.key_bytes.min(MIB as u64),

@@ -408,25 +408,3 @@ fn deleted_strings_are_freed_as_fast_as_a_short_log_makes_new_ones() {
         }
     }
 }
-
-#[test]
-fn an_old_version_is_idle_only_while_nobody_reads_it() {
-    const LEN: usize = 1 << 20;
-    let mut pair = Pair::new();
-    for retained_ms in [1_000, 2_500] {
-        pair.short(true, &[(0, Edit::Write(LEN, 1))]);
-        pair.commit();
-        pair.follower.shard_mut().retain(0, KEYS[0], retained_ms);
-        pair.short(true, &[(0, Edit::Delete)]);
-        pair.commit();
-    }
-    let shard = pair.follower.shard_mut();
-    let held = |shard: &Shard| [shard.retained_bytes(), shard.idle_retained_bytes()].map(|bytes| bytes / LEN as u64);
-    shard.reclaim(2_999);
-    assert_eq!(held(shard), [2, 0]);
-    shard.reclaim(3_000);
-    assert_eq!(held(shard), [2, 1]);
-    shard.drop_idle_version();
-    shard.drop_idle_version();
-    assert_eq!(held(shard), [1, 0]);
-}
