@@ -182,7 +182,7 @@ pub struct TargetArgs {
     /// Write in a session (generation-client), or with idempotency keys (HTTP)
     #[arg(long)]
     pub exactly_once: bool,
-    /// Server address; one per member of an etcd cluster [default: the server's standard port on localhost]
+    /// Server address; one per member of an etcd cluster, or per memcached server that shares the keys [default: the server's standard port on localhost]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub addr: Vec<String>,
     /// The client configuration that `generation dev` writes
@@ -558,7 +558,7 @@ pub struct CompareArgs {
     /// Scenario to run
     #[arg(long, default_value = "single")]
     pub scenario: Scenario,
-    /// Servers to compare with; the scenario `single` runs each with and without TLS [default: depends on the scenario]
+    /// Servers to compare with; the scenarios `single` and `cache` run each with and without TLS [default: depends on the scenario]
     #[arg(long, value_delimiter = ',')]
     pub peers: Vec<Kind>,
     /// Rows to measure, such as get:50x64,put:1x1 (operation:connections x pipeline depth)
@@ -573,7 +573,7 @@ pub struct CompareArgs {
     /// Warm-up seconds of each run
     #[arg(long, value_name = "S", default_value_t = 0.3)]
     pub warmup: f64,
-    /// Operations per second in an open loop [default: snapshot 10,000, failover 2,000; single and replicated: a closed loop]
+    /// Operations per second in an open loop [default: snapshot 10,000, failover 2,000; single, replicated and cache: a closed loop]
     #[arg(long, value_name = "N")]
     pub rate: Option<f64>,
     /// Operation mix for the snapshot scenario
@@ -608,7 +608,7 @@ pub struct CompareArgs {
         conflicts_with = "without_generation"
     )]
     pub variant: Vec<String>,
-    /// Durability of Generation [default: memory, like Redis and memcached; sync for
+    /// Durability of Generation [default: memory, like Redis and memcached; cache for that scenario; sync for
     /// snapshot, replicated, failover and restart]
     #[arg(long, value_name = "LEVEL")]
     pub durability: Option<Durability>,
@@ -650,6 +650,8 @@ pub enum Scenario {
     Footprint,
     /// Three nodes: reads and writes confirmed by a majority (Redis: by one node)
     Replicated,
+    /// Three nodes with one copy of each entry: --as-cache, a Valkey Cluster without replicas, and three memcached servers
+    Cache,
     /// Tail latency during a snapshot
     Snapshot,
     /// Availability when a node is killed, and whether acknowledged writes survive
@@ -664,6 +666,7 @@ impl Scenario {
         match self {
             Self::Single | Self::Footprint => vec![Kind::Redis, Kind::Memcached],
             Self::Replicated | Self::Failover => vec![Kind::Etcd, Kind::GenerationMemory, Kind::Redis],
+            Self::Cache => vec![Kind::Valkey, Kind::Memcached],
             Self::Snapshot => vec![Kind::Redis],
             Self::Restart => Vec::new(),
         }
@@ -673,6 +676,7 @@ impl Scenario {
     pub const fn default_durability(self) -> Durability {
         match self {
             Self::Single | Self::Footprint => Durability::Memory,
+            Self::Cache => Durability::Cache,
             // Without files there is nothing to take a snapshot to.
             Self::Snapshot | Self::Replicated | Self::Failover | Self::Restart => Durability::Sync,
         }
@@ -681,7 +685,7 @@ impl Scenario {
     /// Nodes of each server.
     pub const fn nodes(self) -> usize {
         match self {
-            Self::Replicated | Self::Failover => 3,
+            Self::Replicated | Self::Cache | Self::Failover => 3,
             Self::Single | Self::Footprint | Self::Snapshot | Self::Restart => 1,
         }
     }
@@ -689,7 +693,7 @@ impl Scenario {
     /// Measured seconds of a run if none are given.
     pub const fn default_seconds(self) -> f64 {
         match self {
-            Self::Single | Self::Footprint | Self::Replicated | Self::Restart => 3.0,
+            Self::Single | Self::Footprint | Self::Replicated | Self::Cache | Self::Restart => 3.0,
             Self::Snapshot | Self::Failover => 30.0,
         }
     }

@@ -109,6 +109,23 @@ impl std::fmt::Display for Row {
 }
 
 impl Row {
+    /// The rows of the scenario `cache`: a few clients with batches, many that each wait for their reply, and a lone writer.
+    pub const CACHE: [Self; 5] = [
+        Self::new(Class::Get, 8, 32),
+        Self::new(Class::Put, 8, 32),
+        Self::new(Class::Get, 50, 1),
+        Self::new(Class::Put, 50, 1),
+        Self::new(Class::Put, 1, 1),
+    ];
+
+    const fn new(class: Class, connections: usize, depth: u32) -> Self {
+        Self {
+            class,
+            connections,
+            depth,
+        }
+    }
+
     /// The rows of the scenario `replicated`: many clients that each wait for their reply, and writes in batches.
     pub const REPLICATED: [Self; 4] = [
         Self {

@@ -9,7 +9,7 @@ use crate::target::Connector;
 use crate::target::etcd::EtcdConnector;
 use crate::target::generation::GenerationConnector;
 use crate::target::http::HttpConnector;
-use crate::target::memcached::MemcachedConnector;
+use crate::target::memcached::{MemcachedConnector, MemcachedShards};
 use crate::target::native::NativeConnector;
 use crate::target::options::{ClientOptions, ReadLevel};
 use crate::target::resp::{RespConnector, RespOptions};
@@ -208,6 +208,7 @@ impl Endpoint {
                 waits_for_replica: args.wait_for_replica,
                 rate_limit: args.rate_limit,
             }),
+            TargetKind::Memcached if addrs.len() > 1 => Box::new(MemcachedShards { addrs, tls }),
             TargetKind::Memcached => Box::new(MemcachedConnector { addr, tls }),
             TargetKind::GenerationClient => Box::new(NativeConnector { config, options }),
             TargetKind::Generation => Box::new(GenerationConnector { config, database }),

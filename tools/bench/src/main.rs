@@ -557,7 +557,7 @@ fn peers(args: &CompareArgs) -> Result<Vec<Kind>, BenchError> {
     let mut kinds: Vec<Kind> = Vec::new();
     for kind in named
         .iter()
-        .flat_map(|kind| kind.variants(args.scenario == Scenario::Single))
+        .flat_map(|kind| kind.variants(matches!(args.scenario, Scenario::Single | Scenario::Cache)))
     {
         if !kinds.contains(&kind) {
             kinds.push(kind);
@@ -636,6 +636,7 @@ fn start(args: &CompareArgs, kind: Option<Kind>, cpus: &[usize]) -> Result<Serve
     };
     Ok(match kind.durability() {
         Some(durability) => start_generation(args, kind.name(), durability, "", cpus)?,
+        None if args.scenario == Scenario::Cache => Server::start_unreplicated(kind, cpus, args.memory)?,
         None if args.scenario.nodes() > 1 => Server::start_replicated(kind, cpus, files)?,
         None => Server::start(kind, cpus, args.memory, files)?,
     })
@@ -661,7 +662,7 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         Scenario::Snapshot | Scenario::Failover | Scenario::Restart
     ) {
         if !args.variant.is_empty() {
-            let message = "--variant needs the scenario single, footprint or replicated";
+            let message = "--variant needs the scenario single, footprint, replicated or cache";
             return Err(BenchError::Settings(message.to_owned()));
         }
         return act_all(args, &workload, &kinds, stop);
@@ -672,6 +673,7 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         Scenario::Footprint => Vec::new(),
         _ if !args.rows.is_empty() => args.rows.clone(),
         Scenario::Replicated => Row::REPLICATED.to_vec(),
+        Scenario::Cache => Row::CACHE.to_vec(),
         _ => Row::SINGLE.to_vec(),
     };
     let rounds = args.rounds.max(1);

@@ -24,6 +24,8 @@ pub enum Durability {
     Sync,
     /// Acknowledge a write once a majority has it in memory
     Memory,
+    /// Be a cache (`--as-cache`): acknowledge a write once its only replica has it in memory
+    Cache,
 }
 
 impl Durability {
@@ -32,6 +34,7 @@ impl Durability {
         match self {
             Self::Sync => "sync",
             Self::Memory => "memory",
+            Self::Cache => "cache",
         }
     }
 }
@@ -363,6 +366,7 @@ fn durability_arguments(settings: &DevSettings, name: &str) -> Result<Vec<&'stat
         return Ok(Vec::new());
     };
     match (Features::of(&settings.program)?.durability, durability) {
+        (_, Durability::Cache) => Ok(vec!["--as-cache"]),
         (true, _) => Ok(vec!["--durability", durability.name()]),
         (false, Durability::Memory) => Ok(Vec::new()),
         (false, Durability::Sync) => Err(PeerError::Unable {
@@ -386,6 +390,7 @@ fn durability_in_words(program: &Path, config: &Path, directory: &Path) -> Strin
         .and_then(|output| serde_json::from_slice::<serde_json::Value>(&output.stdout).ok());
     match status.as_ref().and_then(|status| status["durability"].as_str()) {
         Some("memory") => "memory".to_owned(),
+        Some("cache") => "cache: memory of one node, without replicas".to_owned(),
         Some(level) => format!("{level}: {}", medium(directory)),
         None => "not told by its status".to_owned(),
     }

@@ -34,7 +34,8 @@ impl Server {
             }
         }
         let cores = directories.len().div_ceil(self.nodes.len().max(1)) as u64;
-        (bytes > 0).then_some(Journals {
+        // A cache has only the journal of its controller.
+        (cores > 0).then_some(Journals {
             bytes,
             segments_of_node_bytes: segment_bytes * cores,
         })

@@ -13,6 +13,7 @@ mod install;
 mod journals;
 mod ports;
 mod redis;
+mod unreplicated;
 
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
@@ -549,7 +550,7 @@ impl Server {
                 database: 0,
                 config: config.clone(),
             })),
-            Control::Redis | Control::Memcached => Err(self.unable("is a single node and cannot fail over")),
+            Control::Redis | Control::Memcached => Err(self.unable("has no replicas and cannot fail over")),
         }
     }
 

@@ -106,17 +106,21 @@ fn is_replicating(node: SocketAddr) -> bool {
 }
 
 pub(super) fn arguments(command: &mut Command, directory: &Path, port: u16, certificates: Option<&Certificates>) {
-    let port = port.to_string();
     command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
     command.args(["--daemonize", "no"]).arg("--dir").arg(directory);
     if let Some(certificates) = certificates {
-        command.args(["--port", "0", "--tls-port", &port, "--tls-auth-clients", "no"]);
-        command.arg("--tls-cert-file").arg(&certificates.certificate);
-        command.arg("--tls-key-file").arg(&certificates.key);
-        command.arg("--tls-ca-cert-file").arg(&certificates.ca);
+        command.args(["--port", "0"]);
+        tls_arguments(command, port, certificates);
     } else {
-        command.args(["--port", &port]);
+        command.args(["--port", &port.to_string()]);
     }
+}
+
+pub(super) fn tls_arguments(command: &mut Command, port: u16, certificates: &Certificates) {
+    command.args(["--tls-port", &port.to_string(), "--tls-auth-clients", "no"]);
+    command.arg("--tls-cert-file").arg(&certificates.certificate);
+    command.arg("--tls-key-file").arg(&certificates.key);
+    command.arg("--tls-ca-cert-file").arg(&certificates.ca);
 }
 
 /// As many threads for sockets as there are CPUs, reading too: what Redis has for more than one.

@@ -3,9 +3,12 @@
 //! Meta commands instead of `get`: older servers send one packet for each pipelined `get`, which would
 //! measure their packets and not their cache. The protocol is protocol.txt in memcached's source.
 
+use std::time::Duration;
+
 use super::stream::{Expected, StreamProtocol, StreamTarget};
 use super::tls::{TlsFiles, client_config};
-use super::{Connector, Failure, Outcome, Request, Target, TargetError, resolve};
+use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve, try_requests};
+use crate::workload::WorkloadSpec;
 
 /// The meta text protocol.
 #[derive(Debug, Default)]
@@ -119,17 +122,92 @@ impl Connector for MemcachedConnector {
     }
 
     fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
-        let addrs = vec![resolve(&self.addr)?; connections];
-        let tls = match &self.tls {
-            Some(files) => Some((client_config(files)?, files.server_name.clone())),
-            None => None,
-        };
-        Ok(Box::new(StreamTarget::connect(
-            &self.name(),
-            &addrs,
-            tls.as_ref(),
-            Meta,
-        )?))
+        let addrs = std::slice::from_ref(&self.addr);
+        Ok(Box::new(open(&self.name(), addrs, self.tls.as_ref(), connections)?))
+    }
+}
+
+/// Opens one stream to each server for each connection, in the order of the connections.
+fn open(
+    name: &str,
+    servers: &[String],
+    tls: Option<&TlsFiles>,
+    connections: usize,
+) -> Result<StreamTarget<Meta>, TargetError> {
+    let servers: Vec<_> = servers.iter().map(|addr| resolve(addr)).collect::<Result<_, _>>()?;
+    let tls = match tls {
+        Some(files) => Some((client_config(files)?, files.server_name.clone())),
+        None => None,
+    };
+    StreamTarget::connect(name, &servers.repeat(connections), tls.as_ref(), Meta)
+}
+
+/// Several servers, among which the client divides the keys by their slots.
+#[derive(Clone, Debug)]
+pub struct MemcachedShards {
+    /// `host:port` of each.
+    pub addrs: Vec<String>,
+    /// Files for TLS, if it is to be used.
+    pub tls: Option<TlsFiles>,
+}
+
+/// The key by which a request goes to one of several servers, or else the name of its operation.
+fn key_of<'r>(request: &Request<'r>) -> Result<&'r [u8], &'static str> {
+    match *request {
+        Request::Get { key, .. }
+        | Request::Put { key, .. }
+        | Request::PutIfVersion { key, .. }
+        | Request::Incr { key } => Ok(key),
+        Request::Command(_) => Err(super::COMMANDS),
+        Request::Transaction { .. } => Err("transaction with a comparison"),
+        Request::MultiGet { .. } => Err("multi-get across servers"),
+    }
+}
+
+impl Connector for MemcachedShards {
+    fn name(&self) -> String {
+        let tls = if self.tls.is_some() { "-tls" } else { "" };
+        format!("memcached{tls}-{}", self.addrs.len())
+    }
+
+    fn check(&self, spec: &WorkloadSpec) -> Result<(), TargetError> {
+        try_requests(&self.name(), spec, |request| key_of(request).map(drop))
+    }
+
+    fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
+        Ok(Box::new(ShardedTarget {
+            streams: open(&self.name(), &self.addrs, self.tls.as_ref(), connections)?,
+            servers: self.addrs.len(),
+        }))
+    }
+}
+
+struct ShardedTarget {
+    streams: StreamTarget<Meta>,
+    servers: usize,
+}
+
+impl Target for ShardedTarget {
+    fn connections(&self) -> usize {
+        self.streams.connections() / self.servers
+    }
+
+    fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
+        let key = key_of(request).map_err(|operation| TargetError::Unsupported {
+            name: "memcached".to_owned(),
+            operation,
+        })?;
+        let server = usize::from(generation_proto::slot::slot_of(key)) % self.servers;
+        self.streams
+            .submit_on(connection * self.servers + server, connection, token, request)
+    }
+
+    fn flush(&mut self) -> Result<(), TargetError> {
+        self.streams.flush()
+    }
+
+    fn poll(&mut self, wait: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
+        self.streams.poll(wait, completions)
     }
 }
 

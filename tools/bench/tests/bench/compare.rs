@@ -59,3 +59,22 @@ fn a_variant_runs_in_the_same_rounds_and_the_warm_up_is_left_out() {
         }
     }
 }
+
+#[test]
+fn the_scenario_cache_measures_three_nodes_with_one_copy() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let json = directory.path().join("report.json");
+    let options = "compare --scenario cache --peers generation-memory --rows get:1x1,put:1x1 --rounds 1 --seconds 0.2 --keys 500 --memory 64";
+    let mut command = Command::new(env!("CARGO_BIN_EXE_generation-bench"));
+    command.args(options.split(' ')).arg("--files").arg(directory.path());
+    let output = command.arg("--json").arg(&json).output().unwrap();
+    let Ok(Report::Comparison { comparison, .. }) = Report::read(&json) else {
+        panic!("{output:?}")
+    };
+    assert_eq!((&comparison.error, comparison.rows.len()), (&None, 2));
+    assert_eq!(comparison.servers, ["generation-3", "generation-memory-3"]);
+    assert!(comparison.environment.durability["generation-3"].starts_with("cache"));
+    for run in comparison.rows.iter().flat_map(|row| row.baseline_runs()) {
+        assert_eq!((run.sent, run.misses), (run.completed + run.failed(), 0));
+    }
+}
