@@ -64,9 +64,9 @@ fn run(trace: &[u32], entries: usize, policy: Policy, count: u16, borrows: bool)
     let mut shards: Vec<(Shard, Gauge)> = (0..count).map(|_| (Shard::new(config), Gauge::default())).collect();
     let table = SlotTable::new(&Map::even_ranges(count), count.into()).expect("invariant: even ranges cover all slots");
     let topology = Topology {
-        copy: None,
         nodes: [(1, bytes)].into(),
         shards: vec![vec![1]; count.into()],
+        ..Topology::default()
     };
     let (mut ledger, mut hits) = (Ledger::default(), 0_u64);
     for (look, accesses) in (1..).zip(trace.chunks(entries.div_ceil(LOOKS_PER_CAPACITY))) {

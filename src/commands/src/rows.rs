@@ -4,7 +4,7 @@ use bytes::Bytes;
 use generation_proto::Limits;
 
 use crate::rope::Insert;
-use crate::value::{Error, PAGE, Protocol, Value, out_of_memory, put_length};
+use crate::value::{Error, PAGE, Protocol, Value, put_length};
 
 /// The memory for a command's reply, and for each sequence of elements that it keeps, unless two of the longest values need more.
 pub(crate) const ROOM_BYTES: usize = 128 << 20;
@@ -48,7 +48,7 @@ pub(crate) fn check_copies(len_bytes: usize, free_bytes: usize) -> Result<(), Er
         let reason = format!(
             "the command needs more than the {free_bytes} bytes that the node has free, and has changed nothing: try again, take less at a time, or raise `memory.limit`"
         );
-        return Err(out_of_memory(&reason).into());
+        return Err(Error::lacks_memory(&reason));
     }
     Ok(())
 }

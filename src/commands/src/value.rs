@@ -53,6 +53,8 @@ pub enum ErrorKind {
     NeedsPieces,
     /// A read takes more than one slice, and may succeed on a fiber.
     NeedsSlices,
+    /// The node has too little free memory, and may have more later.
+    LacksMemory,
 }
 
 /// The error for a command that would give the empty key a value.
@@ -123,6 +125,11 @@ impl Error {
 
     pub(crate) fn key_too_long(limit: usize) -> Self {
         Self::from(format!("ERR a key may have {limit} bytes")).of_kind(ErrorKind::TooLong)
+    }
+
+    /// The error for a command that needs more memory than the node has free.
+    pub(crate) fn lacks_memory(reason: &str) -> Self {
+        Self::from(out_of_memory(reason)).of_kind(ErrorKind::LacksMemory)
     }
 
     /// The error for a reply above `limit` bytes.

@@ -528,7 +528,7 @@ impl Core {
         let room = self.service.read_pool(pool, caps, held, now);
         self.connections.follow_pool(context!(self, now), &room, caps);
         if let Some(redis) = &mut self.redis {
-            redis.follow_pool(&room);
+            redis.follow_pool(&room, pool);
         }
     }
 

@@ -27,7 +27,7 @@ use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::{Context, Each, Plan, Shape, error_of, on_empty_key};
 use crate::script::Commands;
-use crate::value::{Error, ErrorKind, PAGE, Protocol, Value, out_of_memory, shown};
+use crate::value::{Error, ErrorKind, PAGE, Protocol, Value, shown};
 
 /// What a step counts as, in Lua instructions, and the bytes that count as one.
 const STEP_WORK: usize = 100;
@@ -251,7 +251,7 @@ impl Calls<'_> {
         let reason = format!(
             "the block has changed nothing: its reply exceeded {len} bytes, and the node has {free_bytes} free. Split it, or raise `memory.limit`"
         );
-        Err(out_of_memory(&reason).into())
+        Err(Halt::Failed(Error::lacks_memory(&reason)))
     }
 
     fn log(&mut self) -> Log<'_> {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use crate::rope::{Insert, PIECE_BYTES, Rope};
 use crate::rows::LEAST_ROOM_BYTES;
-use crate::value::{Error, out_of_memory};
+use crate::value::Error;
 
 const ROOM_BYTES: usize = 256 << 20;
 
@@ -246,7 +246,7 @@ pub fn check_memory(len_bytes: usize, needed_bytes: usize, free_bytes: usize) ->
     let reason = format!(
         "a command of {len_bytes} bytes needs {needed_bytes} bytes of memory, and the node has {free_bytes} free: raise `memory.limit`"
     );
-    Err(out_of_memory(&reason).into())
+    Err(Error::lacks_memory(&reason))
 }
 
 /// The error for a long command or reply that finds no room because of others.

@@ -36,7 +36,7 @@ use crate::script::{
     Clock, Digest, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
     ScriptCache, ScriptOwner, Tenure,
 };
-use crate::value::{Error, Protocol, Value, put_length};
+use crate::value::{Error, ErrorKind, Protocol, Value, put_length};
 
 /// Procedures of one core that may be under way at once. Each has an interpreter, so one slow script holds up no other shard's.
 const LANES: usize = 2;
@@ -84,6 +84,8 @@ pub struct Runner {
     budget_bytes: u64,
     format: u8,
     free_bytes: usize,
+    /// A command has lacked free memory.
+    is_short: bool,
     /// The work between commands after which a procedure pauses.
     slice_work: usize,
 }
@@ -186,6 +188,7 @@ impl Runner {
             budget_bytes: u64::MAX,
             format: generation_proto::format::NEWEST,
             free_bytes: usize::MAX,
+            is_short: false,
             slice_work: SLICE_WORK,
         }
     }
@@ -210,6 +213,19 @@ impl Runner {
     pub fn set_free_bytes(&mut self, free_bytes: usize) {
         self.parcels.borrow_mut().set_free_bytes(free_bytes);
         self.free_bytes = self.parcels.borrow().free_bytes();
+    }
+
+    /// Whether a command has been refused for lack of free memory since the last call.
+    pub const fn take_shortage(&mut self) -> bool {
+        std::mem::replace(&mut self.is_short, false)
+    }
+
+    /// Notes a shortage of free memory, if that is why a command has failed.
+    #[inline]
+    fn note_failure(&mut self, value: &Value<'_>) {
+        if matches!(value, Value::Error(error) if error.is(ErrorKind::LacksMemory)) {
+            self.is_short = true;
+        }
     }
 
     /// A runner that stops no unit for its work or its time. Its caller does that between slices.
@@ -362,6 +378,7 @@ impl Runner {
                 return Some(unit);
             }
             Err(error) => {
+                self.is_short |= error.is(ErrorKind::LacksMemory);
                 // An empty unit always fits.
                 let _ = draft.keep();
                 run.finished = run.cut(Some(&error.0));
@@ -728,6 +745,9 @@ impl<'a> Slice<'a> {
                 }
             }
         };
+        if let Some(value) = &value {
+            self.runner.note_failure(value);
+        }
         let has_ended = unit.add(value, self.program.protocol);
         unit.items.start = unit.items.end - rest.len();
         if spans.capacity() <= 256 {
@@ -823,6 +843,7 @@ impl<'a> Slice<'a> {
     }
 
     fn answer(&mut self, value: &Value<'_>) -> Result<bool, Halt> {
+        self.runner.note_failure(value);
         let mut reply = Vec::new();
         value.encode(self.program.protocol, &mut reply);
         self.end(UnitResult::Reply(&reply), reply.len())

@@ -2,13 +2,15 @@
 
 mod claims;
 mod limit;
+mod loan;
 mod pool;
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-pub use self::claims::{Claim, Claims, Holding, StartingCore};
+pub use self::claims::{Claim, Claims, Holding, SnapshotLoad, StartingCore};
 pub use self::limit::{Footprint, MemoryBound};
+pub use self::loan::Lender;
 pub use self::pool::{Holdings, MemoryProbe, Pool, PoolSignals, Room};
 
 /// The sum of the [`Charge`]s on it. Clones are the same gauge.

@@ -79,6 +79,7 @@ impl Config {
             budget_bytes: self.budget_bytes(cores),
             configured_bytes: self.memory.limit.map(|limit| limit.as_u64()),
             machine_bytes: None,
+            lends: self.is_cache() && self.memory.limit.is_some() && self.memory.budget.is_none(),
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! The allocation rule is in `generation_placement::budget`, and the protocol is driven by `service::budgets`.
 
+mod loans;
 pub(crate) mod message;
 
 use std::cell::{Cell, RefCell};
@@ -9,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_placement::budget::Ledger;
+
+use self::loans::Loans;
 
 /// Messages that wait for the service. More are dropped; their senders repeat them.
 const MAX_MAIL: usize = 4_096;
@@ -60,6 +63,7 @@ pub(crate) struct SharedBudgets {
     pub(crate) open: RefCell<Option<OpenLedger>>,
     /// This node's budget in bytes, as the coordinator last announced it.
     pub(crate) announced_bytes: Cell<Option<u64>>,
+    pub(crate) loans: Loans,
     mail: RefCell<Vec<(u64, Bytes)>>,
 }
 

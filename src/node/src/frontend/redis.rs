@@ -29,7 +29,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_env::tcp::{Event, SocketId, Tcp};
 use generation_env::types::config::{CoreConfig, Durability};
 use generation_env::types::identity::Credentials;
-use generation_env::types::memory::Room;
+use generation_env::types::memory::{Pool, Room};
 use generation_env::types::mesh::{BroadcastMail, ConnectionMail};
 use generation_env::types::origin::ChannelRef;
 use generation_env::types::view::View;
@@ -276,15 +276,19 @@ impl RedisFrontend {
         self.gateway.borrow().buffered_bytes()
     }
 
-    /// Follows a reading of the pool.
-    pub(crate) fn follow_pool(&mut self, room: &Room) {
+    /// Follows a reading of the pool, and tells the pool if a command has lacked memory.
+    pub(crate) fn follow_pool(&mut self, room: &Room, pool: &mut Pool) {
         let (mut gateway, permits) = (self.gateway.borrow_mut(), &mut self.peers.permits);
         let held = gateway.buffered_bytes();
         gateway.follow_pool(Memory {
             admitted_bytes: room.admits(held, 0, usize::MAX),
             tolerated_bytes: room.tolerates(held, 0, usize::MAX),
             node_free_bytes: room.node_bytes,
+            node_possible_bytes: room.possible_bytes,
         });
+        if gateway.take_shortage() {
+            pool.note_shortage();
+        }
         permits.set_limit(room.seats(
             permits.used(),
             CONNECTION_BYTES,

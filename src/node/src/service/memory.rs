@@ -59,7 +59,7 @@ impl Service {
         let passing = frontend_bytes + self.replies.buffered_bytes() + logs + copies + history;
         let budget_bytes = self.shards.node_budget();
         let mut room = pool.read(now, budget_bytes, || {
-            caps.claims.set_budget(budget_bytes);
+            caps.claims.set_budget(self.shards.budget_with_loan());
             let members = self.shards.members_mut().iter_mut();
             let stats = members.filter_map(|member| member.with(|shard| shard.stats()));
             Holdings {
@@ -90,6 +90,9 @@ impl Service {
         self.replies.follow_pool(&room, caps);
         self.watches.follow_pool(&room, caps);
         self.procedures.follow_pool(&room);
+        if self.procedures.runner().take_shortage() {
+            pool.note_shortage();
+        }
         if let Some(forwarder) = &mut self.forwarder {
             forwarder.follow_pool(&room);
         }
@@ -108,6 +111,7 @@ mod tests {
             tolerated_bytes: (free_mib + 22) << 20,
             lasting_bytes: 0,
             node_bytes: 2 * usize::try_from(free_mib << 20).unwrap_or(0),
+            possible_bytes: 0,
         }
     }
 

@@ -156,6 +156,13 @@ impl LocalShards {
             .unwrap_or_else(|| agreement.file_budget())
     }
 
+    /// [`Self::node_budget`] with the free memory that the node of a cache lends to its entries.
+    pub(crate) fn budget_with_loan(&self) -> u64 {
+        let in_cache = self.context.as_ref().filter(|context| context.views.cache().is_some());
+        let announced = in_cache.and_then(|context| context.agreement.budgets.announced_bytes.get());
+        self.node_budget().max(announced.unwrap_or(0))
+    }
+
     /// The `memory_budget` setting divided by the number of shards, for a shard whose budget is `own_bytes`.
     pub(crate) fn even_share(&self, own_bytes: u64) -> u64 {
         let Some(context) = &self.context else {

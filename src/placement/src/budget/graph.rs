@@ -16,6 +16,8 @@ pub struct Topology {
     pub shards: Vec<Vec<u64>>,
     /// A shard that is being split, and the nodes of its child. Until the split is published, the child has the parent's budget.
     pub copy: Option<(u16, Vec<u64>)>,
+    /// By shard, for those that are being recreated: the budget in bytes with which it starts, without an order.
+    pub starting: BTreeMap<u16, u64>,
 }
 
 /// A [`Topology`] with nodes numbered from 0 in the order of their ids. Holders without a budget are left out.

@@ -234,7 +234,10 @@ impl Ledger {
             Some(account) if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() => {
                 Demand::Reported(account.expected())
             }
-            _ => Demand::Frozen(account.map_or(0, Account::ceiling)),
+            _ => {
+                let starting = topology.starting.get(&(shard as u16)).copied();
+                Demand::Frozen(account.map(Account::ceiling).max(starting).unwrap_or(0))
+            }
         };
         let demands: Vec<Demand> = accounts.iter().copied().enumerate().map(demand).collect();
         let tier = |(shard, demand): (usize, &Demand)| Tiers::new(*demand, graph.even_share(shard));
@@ -317,7 +320,10 @@ impl Plan<'_> {
 
     fn orders(&self, number: u64, now_ms: u64) -> Vec<(u64, Order)> {
         let graph = &self.graph;
-        let ceiling = |shard: usize| self.accounts[shard].map_or(0, Account::ceiling);
+        let ceiling = |shard: usize| match self.demands[shard] {
+            Demand::Reported(_) => self.accounts[shard].map_or(0, Account::ceiling),
+            Demand::Frozen(bytes) => bytes,
+        };
         let budget = |shard: usize| {
             self.usage(shard)
                 .map_or_else(|| ceiling(shard), |usage| usage.budget_bytes)

@@ -1,5 +1,7 @@
 //! The ledger against leaders that are slow, lose messages and change, and the whole loop over real shards.
 
+use std::collections::BTreeMap;
+
 use generation_engine::{Command, Condition, Policy, Shard, ShardConfig, Victim, cost};
 use proptest::prelude::*;
 
@@ -9,6 +11,7 @@ const MIB: u64 = 1 << 20;
 
 fn one_node(bytes: u64, shards: usize) -> Topology {
     Topology {
+        starting: BTreeMap::new(),
         copy: None,
         nodes: [(1, bytes)].into(),
         shards: vec![vec![1]; shards],
@@ -118,6 +121,7 @@ fn under_no_evict_writes_wait_for_the_last_tenth_of_a_node() {
 #[test]
 fn twice_the_nodes_give_twice_the_budget_and_a_small_node_limits_only_its_own_shards() {
     let mut topology = Topology {
+        starting: BTreeMap::new(),
         copy: None,
         nodes: (1..=6).map(|node| (node, 8 * MIB)).collect(),
         shards: (0..8)
@@ -207,6 +211,7 @@ fn a_shard_that_answers_first_does_not_evict_for_one_that_is_slow() {
 #[test]
 fn a_replica_is_admitted_only_after_room_was_made() {
     let topology = Topology {
+        starting: BTreeMap::new(),
         copy: None,
         nodes: [(1, 4 * MIB), (2, 4 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
@@ -219,12 +224,24 @@ fn a_replica_is_admitted_only_after_room_was_made() {
     assert!(cluster.shards.iter().all(|usage| usage.used_bytes == MIB));
 }
 
+#[test]
+fn room_is_made_for_a_recreated_shard_before_it_has_a_leader() {
+    let topology = Topology {
+        starting: [(1, MIB / 4)].into(),
+        ..one_node(48 * MIB, 2)
+    };
+    let mut cluster = Obedient::new(topology, vec![idle(48 * MIB, 48 * MIB)]);
+    cluster.settle();
+    assert_eq!(cluster.budgets(), [48 * MIB - MIB / 4]);
+}
+
 /// Shard 1 is on node 2 all the same: it is leaving that node, or has the copy for its split there.
 #[test]
 fn nothing_is_admitted_to_any_node_before_every_shard_has_reported() {
     for copy in [None, Some((1, vec![2]))] {
         let members = if copy.is_some() { vec![3] } else { vec![2, 3] };
         let topology = Topology {
+            starting: BTreeMap::new(),
             copy,
             nodes: [1, 2, 3].map(|node| (node, 4 * MIB)).into(),
             shards: vec![vec![1], vec![3]],
@@ -262,6 +279,7 @@ fn nothing_is_lent_beside_a_shard_that_has_never_reported() {
 #[test]
 fn a_new_coordinator_lends_nothing_on_a_node_that_a_silent_shard_may_be_leaving() {
     let topology = Topology {
+        starting: BTreeMap::new(),
         copy: None,
         nodes: [(1, 16 * MIB), (2, 16 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
@@ -301,7 +319,7 @@ proptest! {
     ) {
         let count = capacities.len() as u64;
         let holders = |set: &u8| (0..5).filter(|bit| set >> bit & 1 == 1).map(|bit| bit % count).collect();
-        let topology = Topology { copy: None, nodes: (0..).zip(capacities).collect(), shards: placement.iter().map(holders).collect() };
+        let topology = Topology { nodes: (0..).zip(capacities).collect(), shards: placement.iter().map(holders).collect(), ..Topology::default() };
         let graph = Graph::new(&topology);
         let mut shards: Vec<Slow> = (0..placement.len())
             .map(|shard| Slow { committed: graph.even_share(shard), ..Slow::default() })

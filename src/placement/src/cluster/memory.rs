@@ -18,7 +18,7 @@ use super::observed::Observed;
 use super::records::{NodeState, RECORD_VERSION};
 use super::step::Step;
 use super::view::Cluster;
-use crate::budget::Topology;
+use crate::budget::{MIN_SHARE, Topology};
 
 /// The key of the record.
 pub const KEY: &[u8] = b"memory";
@@ -79,6 +79,11 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
         copy: super::splits::Splits::of(cluster)
             .unpublished(cluster)
             .map(|pending| (pending.parent, pending.targets.clone())),
+        starting: cluster
+            .shards()
+            .filter(|shard| shard.is_forming())
+            .filter_map(|shard| Some((shard.number, starting_budget(cluster, &shard.targets)?)))
+            .collect(),
     };
     let is_complete = topology
         .shards
@@ -86,6 +91,12 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
         .flatten()
         .all(|node| topology.nodes.contains_key(node));
     (is_recorded(cluster) && is_complete).then_some(topology)
+}
+
+/// The budget with which a shard starts that is recreated on these nodes: the minimum share.
+fn starting_budget(cluster: &Cluster, nodes: &[u64]) -> Option<u64> {
+    let largest = nodes.iter().filter_map(|node| budget_of(cluster, *node)).max()?;
+    Some((largest / u64::from(cluster.config()?.shards.max(1))).div_ceil(MIN_SHARE))
 }
 
 /// Whether the cluster's policy is known to evict.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::machine::Machine;
 use generation_engine::{DroppedEntries, Progress};
-use generation_env::types::memory::{Claim, Claims, Holding, StartingCore};
+use generation_env::types::memory::{Claim, Claims, Holding, SnapshotLoad, StartingCore};
 use openraft_rt::AsyncRuntime as _;
 
 use crate::runtime::{Runtime, current, yield_now};
@@ -142,7 +142,10 @@ impl Reservation {
     /// Keeps the claim from following the state, which a snapshot replaces, until the result is dropped.
     pub(super) fn begin_loading(&self) -> Loading<'_> {
         self.is_loading.set(true);
-        Loading(self)
+        Loading {
+            reservation: self,
+            _load: self.core.node.begin_load(),
+        }
     }
 
     /// Gives up the claim of a state that has moved to another core.
@@ -174,18 +177,21 @@ impl Reservation {
 }
 
 /// See [`Reservation::begin_loading`].
-pub(super) struct Loading<'a>(&'a Reservation);
+pub(super) struct Loading<'a> {
+    reservation: &'a Reservation,
+    _load: SnapshotLoad,
+}
 
 impl Loading<'_> {
     /// Claims the snapshot's memory, and waits until the node has room for it.
     pub(super) async fn reserve(&self, holding: Holding) {
-        self.0.claim.borrow_mut().reserve(holding);
-        self.0.wait().await;
+        self.reservation.claim.borrow_mut().reserve(holding);
+        self.reservation.wait().await;
     }
 }
 
 impl Drop for Loading<'_> {
     fn drop(&mut self) {
-        self.0.is_loading.set(false);
+        self.reservation.is_loading.set(false);
     }
 }

@@ -471,6 +471,7 @@ impl Connection {
         }
         if self.is_ended() {
             self.unblock(shared);
+            self.release_parcels(shared);
         }
         if self.intake == Intake::HasTurn {
             self.review_turn(shared);

@@ -294,6 +294,7 @@ impl Gather {
             }
         }
         if let Some(max_bytes) = self.too_long.filter(|_| self.commands.is_empty()) {
+            shared.note_reply_refused(max_bytes);
             let mut error = Error::reply_too_long(max_bytes);
             if self.writes {
                 error =

@@ -23,6 +23,20 @@ pub(super) enum Source {
     Parcel(Reference, Option<Box<Unit>>),
 }
 
+/// The request for the piece of a parcel that starts at `offset`.
+pub(super) fn fetch(parcel: Reference, offset: usize, slot: Option<u16>, shared: &mut Shared) -> Frame {
+    let mut program = ProgramWriter::default();
+    program.add_fetch(parcel, offset);
+    let procedure = Procedure {
+        slot,
+        databases: 0,
+        program: &program.finish(Protocol::Resp2, Asks::default()),
+        caller: &[],
+    };
+    let frames = shared.requests.frames();
+    frames.request(Operation::Job(procedure), RequestOptions::default())
+}
+
 #[derive(Debug)]
 pub(super) struct Parts {
     pub(super) source: Source,
@@ -102,20 +116,15 @@ impl Parts {
             Source::Query(query) => return Some(shared.requests.frames().resumed(query, next)),
             Source::Parcel(parcel, _) => *parcel,
         };
-        let mut program = ProgramWriter::default();
-        program.add_fetch(parcel, next.skip as usize);
-        let procedure = Procedure {
-            slot,
-            databases: 0,
-            program: &program.finish(Protocol::Resp2, Asks::default()),
-            caller: &[],
-        };
-        Some(
-            shared
-                .requests
-                .frames()
-                .request(Operation::Job(procedure), RequestOptions::default()),
-        )
+        Some(fetch(parcel, next.skip as usize, slot, shared))
+    }
+
+    /// The parcel that its leader still keeps for it, if any.
+    pub(super) fn unfetched(&self) -> Option<Reference> {
+        match self.source {
+            Source::Parcel(parcel, _) => self.next.map(|_| parcel),
+            Source::Query(_) => None,
+        }
     }
 
     /// The next part for the output, if one is due, and whether it is the last.

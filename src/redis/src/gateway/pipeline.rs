@@ -15,6 +15,7 @@ use super::parts::Parts;
 use super::render::Render;
 use super::route::legacy::Split;
 use crate::plan::{Place, Shape};
+use crate::procedure::parcels::Reference;
 use crate::procedure::program::Unit;
 use crate::value::{Error, Protocol, Value};
 
@@ -181,6 +182,8 @@ pub(super) struct Pipeline {
     pub(super) is_gathering: bool,
     /// While replies are switched off: the bytes of the output that are sent all the same.
     muted: Option<usize>,
+    /// The parcels of dropped entries, with their slots, until their leaders have been told.
+    pub(super) abandoned: Vec<(u16, Reference)>,
 }
 
 impl Pipeline {
@@ -197,6 +200,7 @@ impl Pipeline {
             protocol: Protocol::default(),
             is_gathering: false,
             muted: None,
+            abandoned: Vec::new(),
         }
     }
 
@@ -460,6 +464,11 @@ impl Pipeline {
 
     /// Drops all entries. The replies of those in flight are ignored.
     pub(super) fn clear(&mut self) {
+        self.abandoned
+            .extend(self.entries.iter().filter_map(|entry| match &entry.state {
+                State::Parts(parts) => Some((entry.slot, parts.unfetched()?)),
+                _ => None,
+            }));
         self.first = self.seqs().end;
         (self.entries, self.parked) = Default::default();
         (self.parked_live, self.request_bytes) = (0, 0);

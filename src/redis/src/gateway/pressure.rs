@@ -60,6 +60,8 @@ pub struct Memory {
     pub tolerated_bytes: usize,
     /// What the whole node has free.
     pub node_free_bytes: usize,
+    /// The most that the node could free.
+    pub node_possible_bytes: usize,
 }
 
 /// A connection that waits for room.
@@ -98,6 +100,10 @@ pub(super) struct Pressure {
     pub(super) uploads: Uploads,
     /// What the whole node had free at the last reading.
     pub(super) node_free_bytes: usize,
+    /// The most that it could free.
+    pub(super) node_possible_bytes: usize,
+    /// A command has been refused or held back for lack of free memory.
+    pub(super) has_refused: bool,
     /// What long replies may take until the next reading.
     room_bytes: usize,
     /// While the pool is empty: a ranking of the identities.
@@ -130,6 +136,8 @@ impl Pressure {
             paces_uploads: false,
             uploads: Uploads::default(),
             node_free_bytes: usize::MAX,
+            node_possible_bytes: 0,
+            has_refused: false,
             room_bytes: usize::MAX,
             shortage: None,
             uploader: None,
@@ -228,6 +236,11 @@ impl Gateway {
         self.buffered
     }
 
+    /// Whether a command has been refused or held back for lack of free memory since the last call.
+    pub const fn take_shortage(&mut self) -> bool {
+        std::mem::replace(&mut self.shared.pressure.has_refused, false)
+    }
+
     /// Follows a reading of the core's pool. A gateway that gets none has only its configured limits.
     pub fn follow_pool(&mut self, memory: Memory) {
         let (now, pressure) = (self.shared.now, &mut self.shared.pressure);
@@ -243,6 +256,7 @@ impl Gateway {
         pressure.tolerated_bytes = pressure.pool_bytes.min(self.shared.node.buffer_bytes);
         pressure.closing_bytes = pressure.tolerated_bytes;
         (pressure.room_bytes, pressure.node_free_bytes) = (room, memory.node_free_bytes);
+        pressure.node_possible_bytes = memory.node_possible_bytes;
         pressure.follow_buffers(self.buffered);
 
         let is_ranking_due = pressure.next_ranking.is_none_or(|next| next <= now);

@@ -113,6 +113,11 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    /// Notes that a reply was refused for exceeding `limit_bytes`. Below the configured limit, the cause is a lack of free memory.
+    pub(super) const fn note_reply_refused(&mut self, limit_bytes: usize) {
+        self.pressure.has_refused |= limit_bytes < self.config.max_output_bytes + self.config.long_request_bytes;
+    }
+
     pub(super) fn new(config: Config, node: Node, clock: Clock, now: Instant, unix_ms: u64) -> Self {
         Self {
             context: Context {

@@ -2,6 +2,7 @@
 //! does the same to leaders that run procedures.
 
 mod overlap;
+mod parcels;
 mod pressure;
 mod routes;
 mod unread;
@@ -588,6 +589,7 @@ fn a_command_that_the_memory_cannot_hold_is_skipped_and_answered() {
         admitted_bytes: 1 << 20,
         tolerated_bytes: 1 << 20,
         node_free_bytes: 20 << 20,
+        node_possible_bytes: 0,
     });
     let (piece, rest) = (
         vec![b'*'; 100_000],
@@ -604,6 +606,39 @@ fn a_command_that_the_memory_cannot_hold_is_skipped_and_answered() {
         replies[1].starts_with("-OOM ") && replies[1].contains("9000032 bytes"),
         "{replies:?}"
     );
+}
+
+#[test]
+fn a_command_waits_a_while_for_memory_that_the_node_can_free() {
+    for is_freed in [true, false] {
+        let mut core = Core::new(0, &["*3\r\n$3\r\nSET\r\n$1\r\na\r\n$9000000\r\n"]);
+        core.gateway.allow_long_values(512 << 20);
+        let memory = |node_free_bytes| super::Memory {
+            admitted_bytes: 64 << 20,
+            tolerated_bytes: 64 << 20,
+            node_free_bytes,
+            node_possible_bytes: 100 << 20,
+        };
+        core.gateway.follow_pool(memory(20 << 20));
+        core.turn();
+        assert_eq!(core.gateway.state(0), State::Full);
+        assert!(core.gateway.take_shortage());
+        core.gateway
+            .follow_pool(memory(if is_freed { 30 << 20 } else { 20 << 20 }));
+        core.moment.now += Duration::from_secs(3);
+        core.turn();
+        core.gateway.tick();
+        assert_eq!(core.gateway.state(0), State::Reading);
+        core.gateway
+            .received(0, &[&vec![b'x'; 9_000_000][..], b"\r\n"].concat());
+        core.turn();
+        assert_eq!(
+            core.outputs[0].contains("bytes of memory"),
+            !is_freed,
+            "{}",
+            core.outputs[0]
+        );
+    }
 }
 
 #[test]

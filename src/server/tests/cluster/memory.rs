@@ -1,5 +1,6 @@
 //! A node's process stays within the limit that it states.
 
+mod lending;
 mod limit;
 
 use std::fs;

@@ -45,6 +45,7 @@ struct Table {
     /// When a replica first found the budget exceeded, until the sum is within it again.
     exceeded_at: Option<Instant>,
     starting_cores: usize,
+    loads: usize,
 }
 
 impl Table {
@@ -97,6 +98,17 @@ impl Claims {
         self.table().starting_cores > 0
     }
 
+    /// Counts a snapshot as being loaded, until the result is dropped.
+    pub fn begin_load(&self) -> SnapshotLoad {
+        self.table().loads += 1;
+        SnapshotLoad(self.clone())
+    }
+
+    /// Whether the sum may include entries of a snapshot that are not in memory yet.
+    pub fn is_loading(&self) -> bool {
+        self.table().loads > 0
+    }
+
     /// Adds a claim.
     pub fn claim(&self, holding: Holding) -> Claim {
         let mut table = self.table();
@@ -118,6 +130,16 @@ pub struct StartingCore(Claims);
 impl Drop for StartingCore {
     fn drop(&mut self) {
         self.0.table().starting_cores -= 1;
+    }
+}
+
+/// A snapshot that a replica is loading.
+#[derive(Debug)]
+pub struct SnapshotLoad(Claims);
+
+impl Drop for SnapshotLoad {
+    fn drop(&mut self) {
+        self.0.table().loads -= 1;
     }
 }
 

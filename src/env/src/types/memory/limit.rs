@@ -63,6 +63,8 @@ pub struct MemoryBound {
     pub raised_bytes: u64,
     /// The memory of the machine or the control group, if that is known.
     pub machine_bytes: Option<u64>,
+    /// Whether the entries may [borrow](super::Lender) free memory beyond the budget.
+    pub lends: bool,
 }
 
 impl MemoryBound {

@@ -16,7 +16,7 @@
 //! - What cannot be taken back, such as connections and idempotency keys, never gets the memory that entries will need.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::MemoryBound;
@@ -62,9 +62,33 @@ pub struct Holdings {
     pub passing_bytes: u64,
 }
 
-/// The sums of all cores' [`Holdings`]. Clones are the same sums.
+/// The state that the pools of a node share. Clones are the same state.
 #[derive(Debug, Clone, Default)]
-pub struct PoolSignals(Arc<[AtomicU64; 2]>);
+pub struct PoolSignals(Arc<Signals>);
+
+#[derive(Debug, Default)]
+struct Signals {
+    /// The sums of all cores' [`Holdings`].
+    sums: [AtomicU64; 2],
+    is_short: AtomicBool,
+}
+
+impl PoolSignals {
+    /// Notes that work was refused or stopped for lack of free memory.
+    pub(super) fn note_shortage(&self) {
+        self.0.is_short.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that has happened since the last call.
+    pub(super) fn take_shortage(&self) -> bool {
+        self.0.is_short.swap(false, Ordering::Relaxed)
+    }
+}
+
+/// The part of a node's limit that clients cannot use.
+pub(super) fn reserve_bytes(limit_bytes: u64, cores: u64) -> u64 {
+    (RESERVE_BYTES + cores * CORE_RESERVE_BYTES + limit_bytes / 64).min(limit_bytes / 4)
+}
 
 /// A reading of a core's pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +101,8 @@ pub struct Room {
     pub lasting_bytes: usize,
     /// What is free in the whole node.
     pub node_bytes: usize,
+    /// The most that the node could have free: if all buffers drained, and the entries returned their [loan](super::Lender).
+    pub possible_bytes: usize,
 }
 
 impl Room {
@@ -111,6 +137,9 @@ pub struct Pool {
     /// This core's part of the signals.
     published: Holdings,
     lasting_bytes: usize,
+    possible_bytes: usize,
+    /// Work has lacked memory since the last release.
+    is_short: bool,
     /// Since when it has been empty, and for how long before that.
     empty_since: Option<Instant>,
     empty_time: Duration,
@@ -128,6 +157,8 @@ impl Pool {
             signals,
             published: Holdings::default(),
             lasting_bytes: 0,
+            possible_bytes: 0,
+            is_short: false,
             empty_since: None,
             empty_time: Duration::ZERO,
             next_reading: now,
@@ -147,25 +178,41 @@ impl Pool {
         self.empty_time
     }
 
+    /// Notes that work has lacked free memory. The next reading has the allocator return what it keeps, and a cache returns some of its loan.
+    pub fn note_shortage(&mut self) {
+        self.is_short = true;
+        self.signals.note_shortage();
+    }
+
     /// Measures what is free with the budget in force. `count` is called now and then.
     pub fn read(&mut self, now: Instant, budget_bytes: u64, count: impl FnOnce() -> Holdings) -> Room {
         let cores = u64::from(self.bound.footprint.cores.max(1));
         let limit = self.bound.limit_bytes(budget_bytes);
-        let reserve = (RESERVE_BYTES + cores * CORE_RESERVE_BYTES + limit / 64).min(limit / 4);
+        let reserve = reserve_bytes(limit, cores);
         let empty_at = limit - reserve;
         let mut resident = (self.probe.resident_bytes)();
-        if resident + reserve / 4 > empty_at && self.next_release <= now {
-            self.next_release = now + RELEASE_INTERVAL;
+        if (self.is_short || resident + reserve / 4 > empty_at) && self.next_release <= now {
+            (self.is_short, self.next_release) = (false, now + RELEASE_INTERVAL);
             (self.probe.release)();
             resident = (self.probe.resident_bytes)();
+        }
+        if resident > empty_at + reserve / 2 {
+            self.signals.note_shortage();
         }
         if self.next_count <= now {
             let all = self.publish(count());
             // Entries seldom take all that they may.
-            let awaited = budget_bytes
-                .saturating_add(budget_bytes / 8)
-                .saturating_sub(all.entry_bytes);
-            let taken = resident.saturating_sub(all.passing_bytes).saturating_add(awaited);
+            let full = budget_bytes.saturating_add(budget_bytes / 8);
+            let (awaited, beyond) = (
+                full.saturating_sub(all.entry_bytes),
+                all.entry_bytes.saturating_sub(full),
+            );
+            let borrowed = if self.bound.lends { beyond } else { 0 };
+            let possible = empty_at.saturating_sub(all.entry_bytes - borrowed);
+            self.possible_bytes = usize::try_from(possible).unwrap_or(usize::MAX);
+            let taken = resident
+                .saturating_sub(all.passing_bytes + borrowed)
+                .saturating_add(awaited);
             let left = empty_at.saturating_sub(taken.saturating_add(cores * CORE_BUFFER_BYTES)) / cores;
             self.lasting_bytes = usize::try_from(left).unwrap_or(usize::MAX);
             let is_short = left < CORE_BUFFER_BYTES;
@@ -186,6 +233,7 @@ impl Pool {
             tolerated_bytes: share(empty_at + reserve / 2),
             lasting_bytes: self.lasting_bytes,
             node_bytes: usize::try_from(free).unwrap_or(usize::MAX),
+            possible_bytes: self.possible_bytes,
         }
     }
 
@@ -194,7 +242,7 @@ impl Pool {
         let before = std::mem::replace(&mut self.published, own);
         let change = |place: usize, before: u64, after: u64| {
             let difference = after.wrapping_sub(before);
-            let sum = self.signals.0[place].fetch_add(difference, Ordering::Relaxed);
+            let sum = self.signals.0.sums[place].fetch_add(difference, Ordering::Relaxed);
             sum.wrapping_add(difference)
         };
         Holdings {

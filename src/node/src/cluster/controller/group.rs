@@ -222,7 +222,9 @@ impl RecordGroup {
 
     /// The nodes' budgets and the placement, by the newest records.
     pub(crate) fn topology(&self) -> Option<Topology> {
-        generation_placement::cluster::memory::topology(&self.records.get())
+        let recorded = generation_placement::cluster::memory::topology(&self.records.get())?;
+        let loans = &self.agreement.budgets.loans;
+        loans.add_to(recorded, |node| self.peers.is_alive(node))
     }
 
     /// Whether a majority confirms that this node leads. If so, its records are current.

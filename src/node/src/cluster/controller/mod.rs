@@ -37,6 +37,7 @@ mod founding;
 mod gossiping;
 mod group;
 mod leasing;
+mod lending;
 mod memory;
 pub(crate) mod persisted;
 mod planning;
@@ -250,7 +251,7 @@ impl Controller {
         (config, has_replicas): (&CoreConfig, bool),
         now: Instant,
     ) -> Self {
-        let survey = Rc::new(Survey::new(group.clone(), puller.clone(), config.gossip.clone(), now));
+        let survey = Rc::new(Survey::new(group.clone(), puller.clone(), config, now));
         let splitting = Rc::new(Splitting::new(group.clone(), survey.clone(), splitter, now));
         let planner = Rc::new(Planner::new(group.clone(), survey.clone(), splitting.clone(), now));
         Self {

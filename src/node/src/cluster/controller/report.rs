@@ -15,6 +15,7 @@
 //!     u64  the memory budget in its configuration file; 0: not known
 //!          votes on changes of placement, each: u8 0xdb, u16 shard, u8 database, u64 revision, u8 1 if closed
 //!          from format 9, if it has a memory limit: u8 0xce, u64 the largest budget that this allows
+//!          from format 10, if it lends free memory to its entries: u8 0x10, u64 the loan
 //! ```
 //! The fields after the shards are optional, and further ones are ignored, so that releases can be mixed.
 
@@ -31,6 +32,9 @@ const VOTE: u8 = 0xdb;
 /// The byte before the budget's ceiling.
 const CEILING: u8 = 0xce;
 
+/// The byte before the loan.
+const LOAN: u8 = 0x10;
+
 /// A load that is not known.
 const UNKNOWN: u64 = u64::MAX;
 
@@ -46,6 +50,8 @@ pub(crate) struct Report {
     pub(crate) file_budget_bytes: u64,
     /// The largest budget that its memory limit allows.
     pub(crate) ceiling_bytes: Option<u64>,
+    /// The free memory that its entries may use beyond its budget.
+    pub(crate) loan_bytes: u64,
     pub(crate) led: Vec<Led>,
 }
 
@@ -104,6 +110,10 @@ impl Report {
             out.put_u8(CEILING);
             out.put_u64_le(bytes);
         }
+        if self.loan_bytes > 0 {
+            out.put_u8(LOAN);
+            out.put_u64_le(self.loan_bytes);
+        }
         out.freeze()
     }
 
@@ -149,14 +159,19 @@ impl Report {
                 is_closed: bytes.try_get_u8().ok()? == 1,
             });
         }
-        let has_ceiling = bytes.try_get_u8() == Ok(CEILING);
+        let mut tagged = |tag: u8| {
+            bytes.first().filter(|first| **first == tag)?;
+            bytes.advance(1);
+            bytes.try_get_u64_le().ok()
+        };
         Some(Self {
             records,
             silent,
             has_failed,
             limit_bytes,
             file_budget_bytes,
-            ceiling_bytes: bytes.try_get_u64_le().ok().filter(|_| has_ceiling),
+            ceiling_bytes: tagged(CEILING),
+            loan_bytes: tagged(LOAN).unwrap_or(0),
             led,
         })
     }
@@ -177,6 +192,7 @@ mod tests {
             limit_bytes: 3 << 30,
             file_budget_bytes: 2 << 30,
             ceiling_bytes: Some(5 << 29),
+            loan_bytes: 3 << 28,
             led: vec![
                 Led {
                     shard: 3,
@@ -217,11 +233,11 @@ mod tests {
         );
         // Older releases end with the shards, with the failure, with the limit, or with the lags.
         let mut of_older = report;
-        (of_older.file_budget_bytes, of_older.ceiling_bytes) = (0, None);
+        (of_older.file_budget_bytes, of_older.ceiling_bytes, of_older.loan_bytes) = (0, None, 0);
         for led in &mut of_older.led {
             led.record = of_older.records;
         }
-        let len = bytes.len() - 9 - 3 * 8;
+        let len = bytes.len() - 2 * 9 - 3 * 8;
         assert_eq!(Report::decode(bytes.slice(..len)), Some(of_older.clone()));
         for lag in of_older.led.iter_mut().flat_map(|led| led.learners.values_mut()) {
             *lag = 0;

@@ -3,13 +3,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::format::Feature;
+use generation_env::types::config::CoreConfig;
 use generation_env::types::fitness::{DiskFault, Fitness};
-use generation_env::types::gossip::{Gossip, LeaderHint};
+use generation_env::types::gossip::LeaderHint;
 use generation_env::types::view::CONTROLLER;
 use generation_peers::{Kind, PeerId};
 use generation_placement::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Storage};
@@ -18,6 +18,7 @@ use generation_raft::replica::Replica;
 use super::access::PolicyState;
 use super::gossiping::Gossiping;
 use super::group::RecordGroup;
+use super::lending::Lending;
 use super::memory::BudgetGate;
 use super::pulling::Puller;
 use super::report::{Led, Report};
@@ -38,6 +39,7 @@ pub(crate) struct Survey {
     silence: Silence,
     policy: PolicyState,
     pub(super) budgets: BudgetGate,
+    lending: Lending,
     fitness: RefCell<Fitness>,
     is_stopping: Cell<bool>,
     /// Live nodes that cannot write to their disks, and whether that is only for lack of space.
@@ -49,19 +51,15 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    pub(super) fn new(
-        group: Rc<RecordGroup>,
-        puller: Rc<Puller>,
-        gossip: Option<Arc<dyn Gossip>>,
-        now: Instant,
-    ) -> Self {
+    pub(super) fn new(group: Rc<RecordGroup>, puller: Rc<Puller>, config: &CoreConfig, now: Instant) -> Self {
         Self {
             budgets: BudgetGate::new(Rc::clone(&group.agreement.budgets)),
+            lending: Lending::new(&config.node_limits),
             group,
             puller,
             reporter: Reporter::new(now),
             reports: PeerReports::default(),
-            gossiping: Gossiping::new(gossip),
+            gossiping: Gossiping::new(config.gossip.clone()),
             silence: Silence::default(),
             policy: PolicyState::new(now),
             fitness: RefCell::default(),
@@ -97,6 +95,7 @@ impl Survey {
     /// Stores another node's report.
     pub(crate) fn receive_report(&self, from: u64, payload: Bytes, at: Instant) {
         if let Some(report) = Report::decode(payload) {
+            self.group.agreement.budgets.loans.set(from, report.loan_bytes);
             self.reports.insert(from, report, at);
         }
     }
@@ -123,12 +122,16 @@ impl Survey {
             limit_bytes: self.group.agreement.memory_limit(self.group.own.limit_bytes),
             file_budget_bytes: self.group.agreement.file_budget(),
             ceiling_bytes: self.group.own.ceiling_bytes.filter(|_| has_ceilings),
+            loan_bytes: self.lending.loan_bytes(),
             led,
         }
     }
 
     pub(super) fn send_report(&self, now: Instant) {
+        self.lending.measure(&self.group, now);
         let report = self.own_report();
+        let loans = &self.group.agreement.budgets.loans;
+        loans.set(self.group.own.info.node, report.loan_bytes);
         // Every node is notified of a new policy at once: gossip takes too long for a revocation.
         let is_urgent = self
             .policy

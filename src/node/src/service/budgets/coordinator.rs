@@ -222,6 +222,7 @@ impl Office {
             }
         };
         Some(Topology {
+            starting: BTreeMap::new(),
             copy: None,
             nodes: nodes.iter().map(|node| (*node, bytes)).collect(),
             shards: vec![nodes; shards],

@@ -78,7 +78,7 @@ pub fn removal(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Removal,
     let graph = Graph::new(&Topology {
         nodes,
         shards,
-        copy: None,
+        ..Topology::default()
     });
     let total = |bytes: &[u64]| bytes.iter().fold(0_u64, |sum, bytes| sum.saturating_add(*bytes));
     let mut kept = vec![0; used.len()];

@@ -21,6 +21,10 @@ impl Connection {
         let len_bytes = self.parser.awaited();
         // What has been admitted is not checked again, until it has grown by half.
         if len_bytes <= self.admitted_bytes {
+            // The command that waited has been completed by bytes that were already on their way.
+            if matches!(self.intake, Intake::Waiting(_)) {
+                self.intake = Intake::Ordinary;
+            }
             return;
         }
         let command = self.parser.name(input).and_then(Command::find);

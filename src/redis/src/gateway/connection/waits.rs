@@ -17,7 +17,7 @@ use generation_proto::{Frame, Reply};
 use super::{Connection, MAX_RESENDS, Phase, target_of};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::introspection::clients::Interruption;
-use crate::gateway::parts::{Parts, Source};
+use crate::gateway::parts::{self, Parts, Source};
 use crate::gateway::pipeline::{NO_SLOT, State};
 use crate::gateway::requests::calls::{Ending, Owner};
 use crate::gateway::shared::Shared;
@@ -105,6 +105,10 @@ impl Connection {
             if !parts.is_asking() && len > limit {
                 // No further reply will arrive to wake the connection, so a timer makes the gather see this failure.
                 shared.timers.insert((shared.now, self.client.id));
+                let abandoned = parts.unfetched().map(|parcel| (entry.slot, parcel));
+                self.pipeline.abandoned.extend(abandoned);
+                self.release_parcels(shared);
+                shared.note_reply_refused(limit);
                 let error = Error::reply_too_long(limit);
                 return self.fail(seq, Ending::Refused(error), shared);
             }
@@ -125,6 +129,19 @@ impl Connection {
             Some((last, true)) => self.finish(seq, &Value::Encoded(last.into()), shared),
             Some((part, false)) => self.pipeline.output = part,
             None => {}
+        }
+    }
+
+    /// Has the leaders drop the replies that this connection will not fetch. Each could otherwise keep a replaced value for a minute.
+    #[cold]
+    pub(super) fn release_parcels(&mut self, shared: &mut Shared) {
+        for (slot, parcel) in std::mem::take(&mut self.pipeline.abandoned) {
+            // A leader drops a reply once its end has been fetched.
+            let frame = parts::fetch(parcel, parcel.len_bytes, (slot != NO_SLOT).then_some(slot), shared);
+            self.pending += 1;
+            shared
+                .requests
+                .start(self.client.id, Owner::Nobody, target_of(slot), frame.into());
         }
     }
 

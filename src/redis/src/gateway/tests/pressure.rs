@@ -29,6 +29,7 @@ fn read_pool(core: &mut Core, admitted_bytes: usize) {
         admitted_bytes,
         tolerated_bytes: 100 * MIB,
         node_free_bytes: admitted_bytes,
+        node_possible_bytes: 0,
     });
 }
 
@@ -160,6 +161,7 @@ fn a_reply_of_many_keys_is_gathered_only_as_far_as_the_node_has_memory() {
             admitted_bytes: 100 * MIB,
             tolerated_bytes: 100 * MIB,
             node_free_bytes: free_bytes,
+            node_possible_bytes: 0,
         });
         let keys: Vec<_> = (0..24).map(|key| key.to_string()).collect();
         let id = open(&mut core, "reader", format!("MGET {}\n", keys.join(" ")).as_bytes());

@@ -13,6 +13,7 @@ fn core(node_free_bytes: usize) -> Core {
     let shared = &mut core.gateway.shared;
     (shared.node.buffer_bytes, shared.config.max_output_bytes) = (4 * MIB, MIB);
     core.gateway.follow_pool(Memory {
+        node_possible_bytes: 0,
         admitted_bytes: 4 * MIB,
         tolerated_bytes: 4 * MIB,
         node_free_bytes,

@@ -6,31 +6,23 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
-use redis::{Connection, RedisResult};
+use redis::RedisResult;
 
+use super::lending::{LIMIT, client, limited_cache, stat};
 use super::{MIB, frozen_readers, number, overwrite, static_cluster, status_bytes};
-use crate::load::{block_on, connect};
-use crate::processes::{Cluster, PATIENCE, Serving, wait_until};
+use crate::processes::{Cluster, Serving, wait_until};
 
-const LIMIT: u64 = 512 * MIB;
 const TOKEN: &str = "gen_5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a";
 const TOKEN_SHA256: &str = "77eb94ff4b8e042f1b5e8d89d641f41ceceaa71534cfa7441433dd0d12ac04a7";
 
 /// Holds about 50 MB while it runs.
 const LARGE_SCRIPT: &str = "local t = {} for i = 1, 500 do t[i] = string.rep('x', 100000) .. i end return #t";
 
-fn client(cluster: &Cluster, id: usize) -> RedisResult<Connection> {
-    let client = redis::Client::open(format!("redis://:{TOKEN}@{}", cluster.redis(id)))?;
-    let connection = client.get_connection_with_timeout(PATIENCE)?;
-    connection.set_read_timeout(Some(PATIENCE))?;
-    Ok(connection)
-}
-
 /// A client that sends as much of these bytes as the node takes at once, and reads nothing.
 fn careless(cluster: &Cluster, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(cluster.redis(1)).unwrap();
     stream.set_write_timeout(Some(Duration::from_millis(20))).unwrap();
-    let _ = stream.write_all(&redis::cmd("AUTH").arg(TOKEN).get_packed_command());
+    let _ = stream.write_all(&redis::cmd("AUTH").arg(cluster.token()).get_packed_command());
     let _ = stream.write_all(bytes);
     stream
 }
@@ -110,13 +102,10 @@ fn a_full_node_stays_within_its_limit_under_all_pressure_and_through_a_resync_an
             cluster.redis(id)
         )
     });
+    fs::write(cluster.data().join("token"), TOKEN).unwrap();
     let mut nodes = [1, 2, 3].map(|id| Some(Serving::start_node(&cluster, id)));
     cluster.wait_until_alike(3);
-    let stat = |id: u64, name: &str| {
-        let stats = block_on(async { connect(&cluster.config()).await.stats().await });
-        let own = stats.into_iter().find(|(node, _)| *node == id);
-        own.and_then(|(_, stats)| stats.ok()?.get(name)).unwrap_or(0)
-    };
+    let stat = |id: u64, name: &str| stat(&cluster, id, name);
     let budget = stat(1, "node.memory_budget_bytes") as usize;
     assert_eq!(number(&cluster.status()["nodes"][0]["memory"]["bound_bytes"]), LIMIT);
     assert!(budget as u64 >= LIMIT / 100 * 40, "{budget}");
@@ -166,5 +155,47 @@ fn a_full_node_stays_within_its_limit_under_all_pressure_and_through_a_resync_an
     cluster.wait_until_alike(3);
     nodes.iter().flatten().for_each(note_peak);
     eprintln!("peaks of {peaks:?} MiB, with a budget of {} MiB", budget >> 20);
+    assert!(peaks.iter().all(|peak| peak * MIB <= LIMIT), "{peaks:?}");
+}
+
+#[test]
+#[ignore = "it needs both cores for minutes; `tests/run memory` runs it"]
+fn a_cache_that_has_lent_its_free_memory_stays_within_its_limit_under_all_pressure_and_through_a_move() {
+    let files = generation_host::preflight::raise_open_files();
+    let mut cluster = limited_cache(3);
+    let (written, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let (goes_on, all_bytes) = (|| !is_over.load(Ordering::Relaxed), 3 * LIMIT as usize);
+    let write_more = |bytes: usize| {
+        for _ in 0..8 {
+            let goal = written.load(Ordering::Relaxed) + bytes / 8;
+            wait_until("the writer to go on", || written.load(Ordering::Relaxed) >= goal);
+        }
+    };
+    let peak = |cluster: &Cluster, id| status_bytes(cluster.pid(id), "VmHWM:") / MIB;
+    thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        scope.spawn(|| drift(&cluster, &written, all_bytes, goes_on));
+        write_more(all_bytes);
+        let resident = status_bytes(cluster.pid(1), "VmRSS:");
+        assert!(resident > LIMIT / 100 * 70, "{} MiB", resident / MIB);
+        overwrite(&cluster.config(), (4, 24), 24, MIB as usize);
+
+        let idle: Vec<_> = (0..3_000.min(files / 4)).map(|_| careless(&cluster, b"")).collect();
+        scope.spawn(|| run_scripts(&cluster, goes_on));
+        let careless = (frozen_readers(&cluster.config(), 16), hogs(&cluster));
+        write_more(all_bytes / 2);
+        assert!(stat(&cluster, 1, "node.redis_connections") >= idle.len() as u64);
+        drop(careless);
+    });
+    // Its shards move to the others, which are full.
+    let mut peaks = vec![peak(&cluster, 3)];
+    cluster.restart_well(3);
+    let once = AtomicUsize::new(0);
+    wait_until("a large script to succeed", || {
+        once.store(0, Ordering::Relaxed);
+        run_scripts(&cluster, || once.fetch_add(1, Ordering::Relaxed) == 0) == 1
+    });
+    peaks.extend((1..=3).map(|id| peak(&cluster, id)));
+    eprintln!("peaks of {peaks:?} MiB in a cache");
     assert!(peaks.iter().all(|peak| peak * MIB <= LIMIT), "{peaks:?}");
 }

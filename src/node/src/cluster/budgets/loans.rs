@@ -1,0 +1,63 @@
+//! The free memory that the nodes of a cache [lend](generation_env::types::memory::Lender) to their entries, by their last reports.
+//!
+//! A loan changes too often to be a record, so every member of the controller keeps the loans in memory.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use generation_placement::budget::Topology;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Loans(RefCell<BTreeMap<u64, u64>>);
+
+impl Loans {
+    pub(crate) fn set(&self, node: u64, loan_bytes: u64) {
+        self.0.borrow_mut().insert(node, loan_bytes);
+    }
+
+    pub(crate) fn of(&self, node: u64) -> u64 {
+        self.0.borrow().get(&node).copied().unwrap_or(0)
+    }
+
+    /// Adds the loans to the nodes' budgets.
+    ///
+    /// `None`: some node lends, and a live one has not reported yet. Taking its loan for 0 would evict much of its entries.
+    pub(crate) fn add_to(&self, mut topology: Topology, is_alive: impl Fn(u64) -> bool) -> Option<Topology> {
+        let loans = self.0.borrow();
+        let is_lending = loans.values().any(|bytes| *bytes > 0);
+        for (node, budget_bytes) in &mut topology.nodes {
+            match loans.get(node) {
+                Some(loan_bytes) => *budget_bytes = budget_bytes.saturating_add(*loan_bytes),
+                None if is_lending && is_alive(*node) => return None,
+                None => {}
+            }
+        }
+        Some(topology)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_live_node_that_has_not_reported_is_waited_for_only_where_nodes_lend() {
+        let topology = Topology {
+            nodes: [(1, 100), (2, 100)].into(),
+            ..Topology::default()
+        };
+        let loans = Loans::default();
+        let budgets = |is_alive| {
+            Some(Vec::from_iter(
+                loans.add_to(topology.clone(), |_| is_alive)?.nodes.into_values(),
+            ))
+        };
+        loans.set(1, 0);
+        assert_eq!(budgets(true), Some(vec![100, 100]));
+        loans.set(1, 50);
+        assert_eq!([budgets(true), budgets(false)], [None, Some(vec![150, 100])]);
+        loans.set(2, 70);
+        assert_eq!(budgets(true), Some(vec![150, 170]));
+    }
+}
