@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use generation_client::cache::Utf8;
-use generation_client::{Client, ClientConfig, WatchEvent};
+use generation_client::{Client, ClientConfig, Error, WatchEvent};
 use generation_testkit::{Process, scratch_directory};
 use redis::{Commands as _, PushKind};
-use rustix::process::Signal;
+use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
@@ -208,19 +208,8 @@ fn what_needs_lasting_data_is_refused_with_the_reason() {
 
 #[test]
 fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
-    let cluster = Cluster::start(&["--as-cache", "--nodes", "3", "--shards", "1"]);
-    let owner = cluster.leader(0);
+    let (cluster, owner) = one_shard(&[]);
     let other = owner % 3 + 1;
-    wait_until("a controller that can spare the owner", || {
-        let mut command = cluster.command();
-        command.env("GENERATION_CONFIG", cluster.config());
-        command
-            .args(["cluster", "can-stop", &owner.to_string()])
-            .output()
-            .unwrap()
-            .status
-            .success()
-    });
     let url = format!("redis://:{}@{}/?protocol=resp3", cluster.token(), cluster.redis(other));
     let mut tracking = redis::Client::open(url).unwrap().get_connection().unwrap();
     let (sender, pushes) = mpsc::channel();
@@ -270,4 +259,75 @@ fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
         redis::cmd("PING").exec(&mut tracking).unwrap();
         pushes.try_iter().any(|push| push.kind == PushKind::Invalidate)
     });
+}
+
+/// A cache of three nodes and one shard, and the node that has the shard, once the cluster can spare that node.
+fn one_shard(options: &[&str]) -> (Cluster, usize) {
+    let cluster = Cluster::start(&[&["--as-cache", "--nodes", "3", "--shards", "1"], options].concat());
+    let owner = cluster.leader(0);
+    administer(&cluster, &format!("cluster can-stop {owner}"));
+    (cluster, owner)
+}
+
+/// Runs a command until it succeeds.
+fn administer(cluster: &Cluster, line: &str) {
+    wait_until(line, || {
+        let mut command = cluster.command();
+        command.env("GENERATION_CONFIG", cluster.config()).args(line.split(' '));
+        command.output().unwrap().status.success()
+    });
+}
+
+#[test]
+fn an_exactly_once_write_that_may_have_reached_a_lost_shard_is_in_doubt_and_not_repeated() {
+    let (cluster, owner) = one_shard(&[]);
+    block_on(async {
+        let client = connect(&cluster.config()).await.exactly_once();
+        client.put("key", "first").timeout(PATIENCE).await.unwrap();
+        kill_process(cluster.pid(owner), Signal::STOP).unwrap();
+        wait_until("every thread to stop", || {
+            let threads = fs::read_dir(format!("/proc/{}/task", cluster.pid(owner).as_raw_nonzero())).unwrap();
+            let mut states = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok());
+            states.all(|status| status.contains("(stopped)"))
+        });
+        let result = client.put("key", "second").timeout(PATIENCE).await;
+        assert!(matches!(result, Err(Error::InDoubt(_))), "{result:?}");
+        assert_eq!(until(async || client.get("key").await.ok()).await.into_value(), None);
+    });
+    cluster.kill(&[owner]);
+}
+
+#[test]
+fn a_drain_keeps_the_exact_order_of_eviction() {
+    let (cluster, owner) = one_shard(&["--max-records", "1000"]);
+    administer(&cluster, "cluster config set policy lru");
+    let url = format!("redis://:{}@{}", cluster.token(), cluster.redis(owner));
+    let mut redis = redis::Client::open(url).unwrap().get_connection().unwrap();
+    wait_until("the policy to be in force", || {
+        let setting = redis::cmd("CONFIG")
+            .arg(&["GET", "maxmemory-policy"])
+            .query::<Vec<String>>(&mut redis);
+        setting.unwrap()[1] == "allkeys-lru"
+    });
+    let keys = |name: &str, count| Vec::from_iter((0..count).map(|number| format!("{name}-{number}")));
+    let old = keys("old", 1_000);
+    let write = |keys: &[String]| {
+        block_on(async {
+            let client = connect(&cluster.config()).await;
+            for key in keys {
+                until(async || client.put(key, "value").await.ok()).await;
+            }
+        });
+    };
+    write(&old);
+    administer(&cluster, &format!("cluster drain {owner}"));
+    wait_until("the move to end", || cluster.replica(0, owner).is_none());
+    write(&keys("new", 70));
+    let found = block_on(async { connect(&cluster.config()).await.multi_get(&old).await });
+    let evicted = old
+        .iter()
+        .zip(found)
+        .filter(|(_, found)| !found.as_ref().unwrap().is_found());
+    let evicted = Vec::from_iter(evicted.map(|(key, _)| key.clone()));
+    assert!(evicted.len() >= 70 && evicted == old[..evicted.len()], "{evicted:?}");
 }
