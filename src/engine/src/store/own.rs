@@ -189,8 +189,12 @@ impl Store {
     }
 
     pub(super) fn make_newest(&mut self, entry: Ref, list: usize) {
-        if self.is_tracking {
+        // Only ages and walks keep positions, and those follow every database.
+        if self.tracked == u16::MAX {
             self.vacate(list, entry, 0);
+        }
+        if self.lists[list].newest == entry && self.kept[list] != NIL {
+            return;
         }
         if self.kept[list] == entry {
             self.kept[list] = self.entries.header(entry).newer.get();
