@@ -36,9 +36,16 @@ impl Shard {
         let is_crowded = |number: u8| {
             self.store.census().usage[usize::from(number)].bytes + bytes > self.quota(number)
                 && !(self.is_held() && self.is_database_spared(number))
+                && (self.is_evictable(number) || self.may_reclaim_expired_in(number))
         };
-        (self.evicts() || self.may_reclaim_expired())
-            && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.bounded).any(is_crowded)))
+        self.may_make_room()
+            && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.limited).any(is_crowded)))
+    }
+
+    /// Whether any entry may be removed to make room: one that can be evicted, or one that has expired.
+    #[inline]
+    pub fn may_make_room(&self) -> bool {
+        self.evicts() || self.may_reclaim_expired()
     }
 
     /// Whether victims of this cost are enough for one step under a lowered limit.
@@ -47,10 +54,12 @@ impl Shard {
         freed_bytes >= Self::MAX_VICTIM_BYTES_PER_CALL && self.exceeds_lowered_limit()
     }
 
-    /// Whether a database that evicts nothing is above its quota.
+    /// Whether a database that evicts nothing is above its quota, and has no expired entries that may make room.
     pub fn exceeds_fixed_quota(&self, database: u8) -> bool {
         let used = self.store.census().usage[usize::from(database)].bytes;
-        !self.is_evictable(database) && (1..used).contains(&self.quota(database))
+        !self.is_evictable(database)
+            && (1..used).contains(&self.quota(database))
+            && !self.may_reclaim_expired_in(database)
     }
 
     /// What an operation would add if it were applied next.
@@ -100,10 +109,11 @@ impl Shard {
     pub fn offer_room_within(&mut self, need: &mut Need, max_victims: usize, victims: &mut Vec<Victim>) -> bool {
         let (most_bytes, most_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
         let exceeds_quota = |number: u8| {
-            let (place, held) = (usize::from(number), self.unevictable_bytes(number));
-            self.quota(number) > 0
-                && need.by_database[place] > 0
-                && held + need.by_database[place] > self.quota_ceiling(number)
+            let added = need.by_database[usize::from(number)];
+            // How much of a database that does not evict has expired is not known yet.
+            let is_unknown = !self.is_evictable(number) && self.may_reclaim_expired_in(number);
+            let held = if is_unknown { 0 } else { self.unevictable_bytes(number) };
+            self.quota(number) > 0 && added > 0 && held + added > self.quota_ceiling(number)
         };
         if need.bytes > self.ceiling(most_bytes, self.tolerated.bytes)
             || need.records > self.ceiling(most_records, self.tolerated.records)
@@ -122,7 +132,9 @@ impl Shard {
             victims_left: max_victims,
             is_cut_short: false,
         };
-        for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
+        // Nothing is evicted for a write that a quota is going to refuse.
+        let may_fit = !self.has_quotas() || self.offer_expired(&need.by_database, &mut choice);
+        for number in numbers(self.rules.bounded).filter(|_| may_fit && !active(Mutant::QuotaIgnored)) {
             let (place, before) = (usize::from(number), choice.freed.0);
             let (added, held) = (need.by_database[place], self.store.census().usage[place].bytes);
             // What a paused procedure has added is for that to make room for.
@@ -142,6 +154,7 @@ impl Shard {
         }
         let (bytes, records) = (self.store.used_bytes() + need.bytes, self.store.len() + need.records);
         while (bytes - choice.freed.0 > most_bytes || records - choice.freed.1 > most_records)
+            && may_fit
             && choice.goes_on(choice.freed.0 < need.bytes || choice.freed.1 < need.records)
             && (choice.freed.0 < need.bytes || choice.freed.1 < need.records || !self.is_eviction_step(choice.freed.0))
             && !active(Mutant::BudgetIgnored)
@@ -154,6 +167,26 @@ impl Shard {
         }
         need.reached_bytes = Some(self.used_bytes() - choice.freed.0);
         !choice.is_cut_short && choice.victims.len() - choice.first < MAX_OFFERED
+    }
+
+    /// Offers expired entries of the databases that do not evict, until what a write adds fits their quotas. Returns `false` if there were
+    /// too few.
+    fn offer_expired(&mut self, by_database: &ByDatabase, choice: &mut Choice<'_>) -> bool {
+        self.with_fixed_quota().all(|number| {
+            let (place, before) = (usize::from(number), choice.freed.0);
+            let added = by_database[place];
+            if added == 0 || !self.may_reclaim_expired_in(number) {
+                return true;
+            }
+            let excess = (self.store.census().usage[place].bytes + added).saturating_sub(self.quota(number));
+            while choice.freed.0 - before < excess
+                && choice.goes_on(true)
+                && let Some(victim) = self.next_expired_in(number)
+            {
+                choice.take(self, victim);
+            }
+            choice.freed.0 - before >= excess
+        })
     }
 }
 

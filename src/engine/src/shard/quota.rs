@@ -1,4 +1,5 @@
 //! Makes room in the databases that evict at a quota. They give up their own oldest entries, and never a key that the writes name.
+//! A database that does not evict gives up only expired entries, for [one write at a time](Shard::offer_room).
 
 use super::Shard;
 use super::rules::numbers;
@@ -10,10 +11,15 @@ use crate::mutants::{Mutant, active};
 pub type ByDatabase = [u64; DATABASES as usize];
 
 impl Shard {
-    /// Whether any database evicts at a quota.
+    /// Whether any database has a quota.
     #[inline]
     pub const fn has_quotas(&self) -> bool {
-        self.rules.bounded != 0
+        self.rules.limited != 0
+    }
+
+    /// The databases that have a quota and do not evict.
+    pub(super) fn with_fixed_quota(&self) -> impl Iterator<Item = u8> + use<> {
+        numbers(self.rules.limited & !self.rules.bounded)
     }
 
     /// Whether so many bytes exceed the whole quota of the selected database.
@@ -35,7 +41,7 @@ impl Shard {
     }
 
     /// Offers what has to go so that `commands`, each with its database, fit their quotas, and a part of what a lowered quota leaves.
-    /// Returns whether they will fit.
+    /// Returns whether they will fit, as far as removals decide that. If not, each needs [`Shard::offer_room`].
     pub fn make_quota_room<'a, 'c: 'a>(
         &mut self,
         commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
@@ -51,7 +57,13 @@ impl Shard {
         max_victims: usize,
         victims: &mut Vec<Victim>,
     ) -> bool {
-        let mut fits = true;
+        let needs_expired = |number: u8| {
+            let own = commands.clone().filter(|(database, _)| *database == number);
+            let used = self.store.census().usage[usize::from(number)].bytes;
+            self.may_reclaim_expired_in(number)
+                && used + own.map(|(_, command)| command.max_cost()).sum::<u64>() > self.quota(number)
+        };
+        let mut fits = !self.with_fixed_quota().any(needs_expired);
         for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
             let (quota, ceiling) = (self.quota(number), self.quota_ceiling(number));
             let usage = self.store.census().usage[usize::from(number)];

@@ -28,6 +28,8 @@ pub(super) struct Rules {
     evictable: u16,
     /// The evictable ones that keep their entries without an expiry.
     volatile: u16,
+    /// Those with a quota.
+    pub(super) limited: u16,
     /// Those that evict at a quota.
     pub(super) bounded: u16,
     pub(super) followed: u16,
@@ -231,6 +233,7 @@ impl Shard {
             placed: mask(&|rule| rule.database.slot.is_some()),
             evictable,
             volatile,
+            limited,
             bounded: limited & evictable,
             followed: mask(&|rule| rule.database.is_followed),
             digest: if is_set { digest::entry(0, &bytes, 0, 0) } else { 0 },

@@ -15,6 +15,22 @@ impl Shard {
         self.store.may_have_expired(self.time_ms) && !self.has_lock() && !self.is_held()
     }
 
+    /// Whether expired entries of one database may make room.
+    pub(super) fn may_reclaim_expired_in(&self, database: u8) -> bool {
+        self.key_counts()[usize::from(database)].expiring > 0
+            && self.rules.followed >> database & 1 == 0
+            && self.may_reclaim_expired()
+    }
+
+    /// Offers an expired entry of a database.
+    pub(super) fn next_expired_in(&mut self, database: u8) -> Option<Victim> {
+        if !self.may_reclaim_expired_in(database) {
+            return None;
+        }
+        let (hash, version, _) = self.store.give_up_expired(self.time_ms, 1 << database)?;
+        Some(Victim { hash, version })
+    }
+
     /// Offers the next victim of the whole shard, which `lacks_bytes` or only has too many entries.
     #[inline]
     pub(super) fn next_victim(&mut self, lacks_bytes: bool) -> Option<Victim> {

@@ -1,5 +1,6 @@
 //! A shard that is used as its leader and a cache-aside application would use it.
 
+use crate::batch::Operation;
 use crate::databases::Database;
 use crate::{Command, Condition, Outcome, Policy, Rule, Shard, ShardConfig};
 
@@ -41,8 +42,17 @@ impl Cache {
         shard.begin(shard.current_index() + 1, self.now_ms);
         let scoped = commands.iter().map(|command| (database, command));
         if shard.may_need_room((commands.iter().map(Command::max_cost).sum(), commands.len() as u64)) {
-            shard.make_quota_room(&scoped, &mut victims);
+            let fits = shard.make_quota_room(&scoped, &mut victims);
             shard.make_room(scoped, (0, 0), &mut victims);
+            if let (false, true, &[command]) = (fits, victims.is_empty(), commands) {
+                let session = None;
+                let mut need = shard.need_of(&Operation::Command {
+                    command,
+                    session,
+                    database,
+                });
+                assert!(shard.offer_room(&mut need, &mut victims));
+            }
         }
         for victim in victims {
             let removal = shard.removal_of(victim);

@@ -130,7 +130,7 @@ impl Standalone {
         self.begin(times.1);
         let mut entry = self.writer.unlogged(&mut self.machine, self.history.as_mut());
         let commands = batch.iter().map(|(_, command)| (0, command));
-        let fits = !entry.shard().evicts() || entry.make_room(&commands);
+        let fits = !entry.shard().may_make_room() || entry.make_room(&commands);
         if !fits || entry.history.is_some() || entry.shard().positions() + batch.len() > MAX_OPERATIONS {
             return self.execute(times, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
         }

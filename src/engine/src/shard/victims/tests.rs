@@ -1,3 +1,4 @@
+use crate::databases::Retention;
 use crate::tests::cache::{Cache, EVICTING, skewed};
 use crate::{Command, Condition, Outcome, Policy, Version, cost};
 
@@ -20,6 +21,36 @@ fn expired_entries_go_before_live_ones() {
         let stats = cache.shard.stats();
         assert_eq!((stats.evictions, cache.kept(0, 0..3_200)), (0, 3_200), "{policy:?}");
         assert!(stats.expirations > 18_000);
+        cache.shard.check();
+    }
+}
+
+#[test]
+fn expired_entries_make_room_under_the_quota_of_a_database_that_does_not_evict() {
+    for policy in [Policy::NoEvict, Policy::Lru, Policy::S3Fifo] {
+        let mut cache = Cache::new(policy, 5_000);
+        cache.set_quota(1, 1_000 * cost(8, 100));
+        let mut rule = cache.shard.rules()[1];
+        rule.database.retention = Retention::NoEvict;
+        cache.shard.set_rule(1, rule);
+        let is_stored = |cache: &mut Cache, key, len| matches!(cache.put((1, key), len, 0), Outcome::Applied { .. });
+        cache.fill(1, 0..500);
+        for key in 500..1_000 {
+            cache.put((0, key), 100, 5_000);
+            cache.put((1, key), 100, 5_000);
+        }
+        assert!(!is_stored(&mut cache, 1_000, 100), "{policy:?}");
+        assert!(!cache.shard.may_need_room((cost(8, 100), 1)));
+
+        cache.now_ms += 10_000;
+        assert!((1_000..1_490).all(|key| is_stored(&mut cache, key, 100)), "{policy:?}");
+        assert_eq!(cache.shard.stats().expirations, 490, "{policy:?}");
+        // This value needs the room of the last ten.
+        assert!(is_stored(&mut cache, 1_490, 1_350), "{policy:?}");
+        assert!(!is_stored(&mut cache, 1_491, 100), "{policy:?}");
+        let stats = cache.shard.stats();
+        assert_eq!((stats.expirations, stats.evictions), (500, 0), "{policy:?}");
+        assert_eq!(cache.kept(1, 0..1_491), 991);
         cache.shard.check();
     }
 }
