@@ -169,6 +169,8 @@ pub struct Shard {
     counters: ShardStats,
     by_database: [DatabaseStats; DATABASES as usize],
     samples: AccessSamples,
+    /// The access samples that other replicas have sent.
+    noted_uses: u64,
     rules: Rules,
     catalog: Catalog,
     moves: moves::HashedMoves,
@@ -225,6 +227,7 @@ impl Shard {
             counters: ShardStats::default(),
             by_database: Default::default(),
             samples: AccessSamples::default(),
+            noted_uses: 0,
             rules: Rules::default(),
             catalog: Catalog::default(),
             moves: moves::HashedMoves::default(),

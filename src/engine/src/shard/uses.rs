@@ -81,6 +81,7 @@ impl Shard {
 
     /// Counts entries as used that another replica has served, by the hashes of their keys. What is not here is passed over.
     pub fn note_uses(&mut self, hashes: &[u64]) {
+        self.noted_uses += hashes.len() as u64;
         self.touch_all(hashes);
         for &hash in hashes {
             if self.store.curve.is_sampled(hash)
@@ -89,6 +90,11 @@ impl Shard {
                 self.store.replay_hit(hash, entry, false);
             }
         }
+    }
+
+    /// The number of hashes that [`Shard::note_uses`] was given.
+    pub const fn noted_uses(&self) -> u64 {
+        self.noted_uses
     }
 
     /// Moves the entries whose keys have these hashes up in the eviction order.

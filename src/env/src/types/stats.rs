@@ -22,6 +22,7 @@
 //!   `replica` (its id), `term`, `leads` (0 or 1), `votes` (0 or 1), `log_index` (the last entry of its log), `snapshot_index` (the last
 //!   entry in its newest snapshot), `journal_bytes` (of the files with live entries of its log), `quiesced` (0 or 1),
 //!   `snapshotting` (0 or 1), `recency_pending` (1 until it has fetched its eviction order),
+//!   `samples_received` (reads that other replicas have reported to it),
 //!   `leads_for_clients` (1 if it leads only because nearly all requests arrive through its node),
 //!   `log_term` and `log_leader` (the term and the replica that wrote the last entry of its log),
 //!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of

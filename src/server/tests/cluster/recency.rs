@@ -1,11 +1,12 @@
 //! The entries that are in use stay, however they are read and whichever replica leads, and `status` says what more memory would hit.
 
-use std::time::Duration;
-
 use generation_client::Client;
 
 use crate::load::{block_on, connect};
 use crate::processes::{Cluster, wait_until};
+
+/// The samples for each key that another replica has to get. Samples may be drawn at random, and with so many none of the keys is missed.
+const SAMPLES_PER_KEY: u64 = 20;
 
 fn keys(name: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{name}-{number}")).collect()
@@ -28,17 +29,49 @@ async fn fill(client: &Client, keys: &[String]) {
     }
 }
 
-/// Fills the shard, and reads its oldest entries for a while. Returns those.
-fn prepare(cluster: &Cluster, name: &str) -> Vec<String> {
+/// The sum of a counter of shard 0 over three nodes.
+fn total(cluster: &Cluster, counter: &str) -> u64 {
+    with_client(cluster, async |client| {
+        let mut sum = 0;
+        for node in 1..=3 {
+            let stats = client.stats_of(node).await.unwrap();
+            sum += stats.get(&format!("shard.0.{counter}")).unwrap();
+        }
+        sum
+    })
+}
+
+/// Repeats `read`, which reads each of `keys` once, until the two replicas that do not serve a key have heard of it often enough.
+fn read_until_sampled(cluster: &Cluster, keys: &[String], mut read: impl FnMut()) {
+    let wanted = total(cluster, "samples_received") + 2 * SAMPLES_PER_KEY * keys.len() as u64;
+    wait_until("the replicas to exchange samples", || {
+        for _ in 0..4 {
+            read();
+        }
+        total(cluster, "samples_received") >= wanted
+    });
+}
+
+fn read_all(cluster: &Cluster, keys: &[String]) {
+    with_client(cluster, async |client| {
+        assert!(client.multi_get(keys).await.iter().all(Result::is_ok));
+    });
+}
+
+/// Writes 1,800 entries, and returns the 200 oldest.
+fn populate(cluster: &Cluster, name: &str) -> Vec<String> {
     let hot = keys(&format!("{name}-hot"), 200);
     with_client(cluster, async |client| {
         fill(client, &hot).await;
         fill(client, &keys(&format!("{name}-cold"), 1_600)).await;
-        for _ in 0..6 {
-            assert!(client.multi_get(&hot).await.iter().all(Result::is_ok));
-            tokio::time::sleep(Duration::from_millis(150)).await;
-        }
     });
+    hot
+}
+
+/// Fills the shard, and reads its oldest entries until every replica knows of that. Returns those.
+fn prepare(cluster: &Cluster, name: &str) -> Vec<String> {
+    let hot = populate(cluster, name);
+    read_until_sampled(cluster, &hot, || read_all(cluster, &hot));
     cluster.wait_until_alike(3);
     hot
 }
@@ -122,7 +155,7 @@ fn hashes_that_are_read_in_any_way_survive_a_failover() {
     let hot = keys("hot", 150);
     for_each(connection, &hot, "HSET KEY field value", false);
     for_each(connection, &keys("cold", 1_800), "SET KEY v", false);
-    for _ in 0..6 {
+    read_until_sampled(&cluster, &hot, || {
         for_each(connection, &hot[..50], "HGET KEY field", false);
         for_each(follower, &hot[50..100], "HGET KEY field", false);
         for_each(
@@ -131,8 +164,7 @@ fn hashes_that_are_read_in_any_way_survive_a_failover() {
             "EVAL return(redis.call('HLEN',KEYS[1])) 1 KEY",
             false,
         );
-        std::thread::sleep(Duration::from_millis(150));
-    }
+    });
     cluster.wait_until_alike(3);
     cluster.kill(&[first]);
     wait_until("another leader", || cluster.leader(0) != first);

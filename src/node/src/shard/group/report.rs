@@ -147,6 +147,10 @@ impl Group {
                 "recency_pending",
                 u64::from(self.context.shards.lacks_eviction_order(self.shard)),
             ),
+            (
+                "samples_received",
+                replica.machine().with(|machine| machine.shard().noted_uses()),
+            ),
             ("diverged", u64::from(!replica.is_sound())),
             (
                 "clock_offset_ms",
