@@ -2,6 +2,8 @@
 //!
 //! Images, settings and the schedule's state travel as the nodes encode them, without a meaning here.
 
+pub mod order;
+
 use bytes::BytesMut;
 use zerocopy::byteorder::little_endian::{I64, U16, U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -62,6 +64,18 @@ pub enum Backup {
         shard: u16,
         /// The time from now on, of which at most [`MAX_FILL_MS`] count; 0 ends it.
         lease_ms: u32,
+    },
+    /// Puts a page of keys, hottest first, behind those of the earlier pages in the eviction order of the receiving node's replica. The
+    /// keys [follow the request](order) in its frame. The reply is an [`order::OrderReply`].
+    ImportOrder {
+        /// The shard.
+        shard: u16,
+        /// The index that the replica must have applied.
+        index: u64,
+        /// Whether the page begins an order.
+        is_first: bool,
+        /// Whether the page ends the order.
+        is_last: bool,
     },
 }
 
@@ -136,6 +150,7 @@ impl Backup {
             | Self::Read { shard, .. }
             | Self::Close { shard, .. }
             | Self::Fill { shard, .. }
+            | Self::ImportOrder { shard, .. }
             | Self::RaiseVersions { shard, .. } => Some(shard),
             Self::Schedule => None,
         }
@@ -143,7 +158,10 @@ impl Backup {
 
     /// Whether it changes nothing, so that a node's certificate may ask for it as well as an administrator's.
     pub const fn is_read_only(&self) -> bool {
-        !matches!(self, Self::RaiseVersions { .. } | Self::Fill { .. })
+        !matches!(
+            self,
+            Self::RaiseVersions { .. } | Self::Fill { .. } | Self::ImportOrder { .. }
+        )
     }
 
     pub(crate) fn to_wire(self) -> BackupWire {
@@ -154,6 +172,12 @@ impl Backup {
             Self::RaiseVersions { known_index, .. } => (4, 0, known_index, 0),
             Self::Schedule => (5, 0, 0, 0),
             Self::Fill { lease_ms, .. } => (6, 0, 0, lease_ms),
+            Self::ImportOrder {
+                index,
+                is_first,
+                is_last,
+                ..
+            } => (7, u64::from(is_first) | u64::from(is_last) << 1, index, 0),
         };
         BackupWire {
             verb,
@@ -185,6 +209,12 @@ impl Backup {
             6 => Self::Fill {
                 shard,
                 lease_ms: wire.len.get(),
+            },
+            7 => Self::ImportOrder {
+                shard,
+                index: position,
+                is_first: image & 1 != 0,
+                is_last: image & 2 != 0,
             },
             _ => return None,
         })

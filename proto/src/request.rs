@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use zerocopy::byteorder::little_endian::{I64, U16, U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::backup::{Backup, BackupWire};
+use crate::backup::{Backup, BackupWire, order};
 use crate::cluster::Verb;
 use crate::collection::{Load, Query};
 use crate::diagnostics::Topic;
@@ -584,7 +584,7 @@ impl<'a> Operation<'a> {
                 let body = std::mem::take(&mut rest);
                 Self::Access { verb, body }
             }
-            Opcode::Backup => Self::decode_backup(take(&mut rest).ok_or(cut)?)?,
+            Opcode::Backup => Self::decode_backup(take(&mut rest).ok_or(cut)?, &mut rest)?,
             Opcode::MoveShard => {
                 let [shard, core]: &[U16; 2] = take(&mut rest).ok_or(cut)?;
                 in_range("the shard", usize::from(shard.get()), 0, MAX_SHARDS - 1)?;
@@ -597,8 +597,11 @@ impl<'a> Operation<'a> {
         if rest.is_empty() { Ok(operation) } else { Err(cut) }
     }
 
-    fn decode_backup(wire: &BackupWire) -> Result<Self, RequestError> {
+    fn decode_backup(wire: &BackupWire, rest: &mut &[u8]) -> Result<Self, RequestError> {
         let backup = Backup::from_wire(wire).ok_or(RequestError::UnknownVerb(wire.verb))?;
+        if matches!(backup, Backup::ImportOrder { .. }) {
+            order::take_page(rest);
+        }
         let is_exact = backup.to_wire().as_bytes() == wire.as_bytes();
         is_exact
             .then_some(Self::Backup(backup))

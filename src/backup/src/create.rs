@@ -1,7 +1,8 @@
 //! Takes a backup: copies one shard after another from a replica to the destination, then commits the manifest.
 //!
 //! A shard whose replica fails or stalls is copied again from another, from its start, so every image is of one index. The next pieces
-//! are downloaded while one is written. Memory holds a few pieces of one image, whatever the size of the cluster.
+//! are downloaded while one is written. Memory holds a few pieces of one image and its [recency levels](crate::recency), whatever the size
+//! of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -24,6 +25,7 @@ use crate::entry::count_keys;
 use crate::manifest::{Contents, Image, KeyCounts, Manifest, Section};
 use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
+use crate::recency::{self, Recency, Summary};
 use crate::restore::settings;
 use crate::survey::Survey;
 use crate::{BackupId, Error, Item, access, dating, libraries};
@@ -113,6 +115,7 @@ pub(crate) async fn take(
         has_expiring_fields: false,
         founding: client.founding_shards(),
         copied: Vec::new(),
+        recency: BTreeMap::new(),
     };
     let result = copier.run(upload, subject).await;
     for download in copier.started.into_values() {
@@ -152,6 +155,8 @@ struct Copier<'a> {
     founding: u16,
     /// The slots of each image so far. Each slot comes from the first image that has it.
     copied: Vec<Slots>,
+    /// The recency levels that were stored, by shard.
+    recency: BTreeMap<u16, Summary>,
 }
 
 /// Whose fault it is that a shard was not copied.
@@ -195,6 +200,7 @@ impl Copier<'_> {
                 .chain([Section::of_keys(&self.keys)])
                 .chain(Section::of_collections(self.collections))
                 .chain(self.has_expiring_fields.then(Section::of_expiring_fields))
+                .chain(recency::section(&self.recency))
                 .collect(),
         };
         upload.commit(manifest.encode()).await?;
@@ -304,6 +310,7 @@ impl Copier<'_> {
         let slots = download
             .slots()
             .or_else(|| (shard < self.founding).then(|| Slots::even(shard, self.founding)));
+        let recency = download.take_recency();
         download.close().await;
         match written {
             Ok(()) => {
@@ -313,7 +320,19 @@ impl Copier<'_> {
             Err(error) if has_failed => return Err(Failure::Node(error, progressed_at)),
             Err(error) => return Err(Failure::Destination(error)),
         }
+        if let Some(recency) = recency {
+            self.store_recency(upload, shard, recency).await;
+        }
         Ok(Image { index, node, contents })
+    }
+
+    /// Stores a shard's recency levels. They are optional, so a failure only leaves them out.
+    async fn store_recency(&mut self, upload: &mut dyn Upload, shard: u16, recency: Recency) {
+        let summary = recency.summary();
+        match upload.write_recency(shard, recency.into_bytes()).await {
+            Ok(()) => self.recency.extend([(shard, summary)]),
+            Err(error) => tracing::warn!(shard, %error, "the backup lacks the eviction order of a shard"),
+        }
     }
 }
 

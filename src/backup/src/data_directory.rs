@@ -16,9 +16,10 @@ use generation_engine::split::Ownership;
 use generation_placement::cluster::Cluster;
 use tokio::io::AsyncReadExt as _;
 
-use crate::Error;
 use crate::destination::Batches;
+use crate::recency::Recency;
 use crate::snapshot::Parser;
+use crate::{Entry, Error};
 
 /// Bytes that are read at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -181,25 +182,57 @@ impl Snapshot {
     }
 
     pub(crate) async fn read(&self) -> Result<Batches<'static>, Error> {
-        let path = self.path.clone();
+        let batches = stream::try_unfold(Reading::begin(self).await?, async |mut reading| {
+            Ok(reading.next_batch().await?.map(|entries| (entries, reading)))
+        });
+        Ok(batches.boxed())
+    }
+
+    /// Reads the file for the recency levels of its keys. `None`: its shard evicts nothing.
+    pub(crate) async fn recency(&self) -> Result<Option<Recency>, Error> {
+        let mut reading = Reading::begin(self).await?;
+        while reading.next_batch().await?.is_some() {
+            if reading.parser.heads().is_some() && reading.parser.recency.is_none() {
+                break;
+            }
+        }
+        Ok(reading.parser.recency)
+    }
+}
+
+/// A snapshot file that is being read.
+struct Reading {
+    path: PathBuf,
+    file: tokio::fs::File,
+    parser: Parser,
+    buffer: Vec<u8>,
+}
+
+impl Reading {
+    async fn begin(snapshot: &Snapshot) -> Result<Self, Error> {
+        let path = snapshot.path.clone();
         let file = tokio::fs::File::open(&path)
             .await
             .map_err(|error| unreadable(&path, &error))?;
         let mut parser = Parser::new(path.display().to_string());
-        parser.taken.clone_from(&self.taken);
-        let state = (parser, file, path, vec![0; READ_BYTES]);
-        let batches = stream::try_unfold(state, async |(mut parser, mut file, path, mut buffer)| {
-            if parser.is_complete() {
-                return Ok(None);
-            }
-            let len = file
-                .read(&mut buffer)
-                .await
-                .map_err(|error| unreadable(&path, &error))?;
-            let entries = parser.feed(&buffer[..len], None)?;
-            Ok(Some((entries, (parser, file, path, buffer))))
-        });
-        Ok(batches.boxed())
+        parser.taken.clone_from(&snapshot.taken);
+        let buffer = vec![0; READ_BYTES];
+        Ok(Self {
+            path,
+            file,
+            parser,
+            buffer,
+        })
+    }
+
+    /// The next entries; `None` after the last.
+    async fn next_batch(&mut self) -> Result<Option<Vec<Entry>>, Error> {
+        if self.parser.is_complete() {
+            return Ok(None);
+        }
+        let read = self.file.read(&mut self.buffer).await;
+        let len = read.map_err(|error| unreadable(&self.path, &error))?;
+        self.parser.feed(&self.buffer[..len], None).map(Some)
     }
 }
 

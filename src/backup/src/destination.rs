@@ -1,8 +1,8 @@
 //! Where backups are kept.
 //!
-//! A destination stores, for each backup, the entries of each shard and a manifest. It does not interpret the manifest: a backup is
-//! complete exactly when its manifest is stored, and that happens atomically, after all entries are durable. Every call fails
-//! after a stated time without progress, and holds a bounded amount of memory.
+//! A destination stores, for each backup, the entries of each shard, optionally their recency levels, and a manifest. It interprets
+//! neither the levels nor the manifest. A backup is complete exactly when its manifest is stored, and that happens atomically, after all
+//! entries are durable. Every call fails after a stated time without progress, and holds a bounded amount of memory.
 
 mod address;
 mod common;
@@ -20,6 +20,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use self::address::Address;
+pub use self::common::MAX_RECENCY_LEN;
 use crate::{BackupId, Entry, Error, Item};
 
 /// A shard's entries, in batches of up to about a mebibyte, or of one longer entry.
@@ -55,6 +56,12 @@ pub trait Destination: Display + Send + Sync {
     /// What messages call the place of a shard's entries, or of the manifest for `None`: a path, an object or a table.
     fn part(&self, id: &BackupId, shard: Option<u16>) -> String;
 
+    /// The bytes that [`Upload::write_recency`] was given for a shard of a complete backup, or [`Error::Corrupt`] if there are none.
+    async fn recency(&self, id: &BackupId, shard: u16) -> Result<Vec<u8>, Error>;
+
+    /// What messages call the place of a shard's recency levels.
+    fn recency_part(&self, id: &BackupId, shard: u16) -> String;
+
     /// Removes a backup, complete or not. It stops being complete before any entry is removed. One that is absent is no error.
     ///
     /// Pruning goes through [`catalog::remove`](crate::catalog::remove), which respects protection.
@@ -82,6 +89,9 @@ pub trait Upload: Send {
     async fn write(&mut self, shard: u16, entries: Batches<'_>) -> Result<(), Error> {
         self.write_items(shard, entries.map_ok(Item::Batch).boxed()).await
     }
+
+    /// Stores a shard's recency levels, of at most [`MAX_RECENCY_LEN`] bytes. After an error the backup can go on without them.
+    async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error>;
 
     /// Stores the manifest, which is UTF-8 JSON, and so completes the backup. It fails if the backup was removed meanwhile.
     async fn commit(self: Box<Self>, manifest: Vec<u8>) -> Result<(), Error>;

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::cluster::{REQUEST_TIMEOUT, malformed};
 use crate::progress::{Limiter, wait_for};
+use crate::recency::Recency;
 use crate::snapshot::Parser;
 use crate::{Error, Item};
 
@@ -145,6 +146,11 @@ impl Download {
     /// The number of collections that have come.
     pub(crate) const fn collections(&self) -> u64 {
         self.parser.collections
+    }
+
+    /// Takes the levels of the keys that have come, if there are any.
+    pub(crate) fn take_recency(&mut self) -> Option<Recency> {
+        self.parser.recency.take().filter(|recency| !recency.is_empty())
     }
 
     /// Releases the image. The node does that by itself if the request fails.

@@ -7,7 +7,7 @@
 //! [`catalog`] lists and prunes backups, and [`schedule`] takes them at an interval.
 //!
 //! Memory does not grow with the data: entries pass through in batches of about a mebibyte. A longer value passes through
-//! a [`Spool`].
+//! a [`Spool`]. The recency levels of the shards that are being read take half a byte for each key, up to a limit.
 
 #![forbid(unsafe_code)]
 
@@ -29,6 +29,7 @@ mod long_strings;
 pub mod manifest;
 mod origin;
 mod progress;
+mod recency;
 mod restore;
 mod retention;
 pub mod schedule;

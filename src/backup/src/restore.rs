@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced
-//!   ─▶ set databases and libraries ─▶ write
+//!   ─▶ set databases and libraries ─▶ write ─▶ hand over the eviction order
 //! ```
 //! Nothing is changed before the third step. Strings are written as ordinary puts and large collections through a [`crate::Staging`] key. Both can be repeated, so a restore that was
 //! interrupted continues with the shards of the source that it had not finished.
@@ -12,6 +12,7 @@ mod checkpoint;
 mod collections;
 mod databases;
 mod fill;
+mod order;
 pub(crate) mod settings;
 mod writer;
 
@@ -29,11 +30,12 @@ use self::capacity::{Demand, Fit, max_value_len};
 use self::checkpoint::Checkpoint;
 pub use self::databases::occupied_databases;
 use self::databases::{Rounds, covered, occupied};
+use self::order::Order;
 use self::writer::Writer;
 use crate::access::{Plan, PolicyChoice, PolicyOutcome};
 use crate::cluster::{REQUEST_TIMEOUT, RETRY_PAUSE, Shard, named, persist};
 use crate::progress::Observer;
-use crate::{Error, Source, libraries};
+use crate::{Entry, Error, Source, libraries};
 
 /// Shards of the source that are written at once. Where the cluster has as many shards as the source, each goes to one leader.
 const CONCURRENT_SHARDS: usize = 4;
@@ -95,6 +97,15 @@ impl RestoreOptions {
     fn covers(&self, database: u8) -> bool {
         self.database.is_none_or(|one| one.into == database)
     }
+
+    /// The database of the cluster that receives an entry of the source; `None` if the entry is not among those to restore.
+    fn database_for(&self, entry: &Entry) -> Option<u8> {
+        let database = match self.database {
+            Some(one) => (entry.database_number() == one.from).then_some(one.into)?,
+            None => entry.database_number(),
+        };
+        entry.key.starts_with(&self.prefix).then_some(database)
+    }
 }
 
 /// What a restore did, or would do.
@@ -116,6 +127,8 @@ pub struct Restored {
     pub differing_settings: Vec<(String, String, String)>,
     /// The databases that were given settings of the backup.
     pub set_databases: Vec<u8>,
+    /// Why the source's eviction order was not restored completely, if it was not.
+    pub order_failure: Option<String>,
 }
 
 /// A restore that failed.
@@ -200,6 +213,7 @@ pub async fn restore(
             new_tokens: policy.new_tokens,
             differing_settings,
             set_databases: settings.changed(),
+            order_failure: None,
         });
     }
     await_features(client, &demand, options.patience).await?;
@@ -233,7 +247,8 @@ pub async fn restore(
             None => Ok(()),
         }
     };
-    let written = write(&writer, source, &shards, checkpoint, prepare).await;
+    let order = Order::new(client, source, options, (&target[0], &settings.after));
+    let written = write((&writer, &order), source, &shards, checkpoint, prepare).await;
     written.map_err(|error| RestoreError {
         error,
         is_partial: true,
@@ -245,6 +260,7 @@ pub async fn restore(
         new_tokens: policy.new_tokens,
         differing_settings,
         set_databases: settings.changed(),
+        order_failure: order.failure(),
         ..writer.counts()
     })
 }
@@ -334,7 +350,7 @@ async fn begin(client: &Client, source: &Source, options: &RestoreOptions, fit: 
 }
 
 async fn write(
-    writer: &Writer<'_>,
+    (writer, order): (&Writer<'_>, &Order<'_>),
     source: &Source,
     shards: &[u16],
     mut checkpoint: Checkpoint,
@@ -350,7 +366,7 @@ async fn write(
     }
     prepare.await?;
     let written = stream::iter(shards).map(async |&shard| {
-        writer.write(source.read(shard).await?).await?;
+        writer.write(order.read(shard).await?).await?;
         Ok::<u16, Error>(shard)
     });
     let mut written = written.buffer_unordered(CONCURRENT_SHARDS);
@@ -362,6 +378,9 @@ async fn write(
         Ok(())
     };
     writer.with_room(Box::pin(all)).await?;
+    let skipped = source.shards().into_iter().filter(|shard| !shards.contains(shard));
+    Box::pin(order.collect_written(skipped)).await;
+    Box::pin(order.hand_over()).await;
     checkpoint.remove();
     Ok(())
 }

@@ -15,6 +15,7 @@ use generation_proto::collection::Kind;
 use generation_proto::collection::expiry::Indexed;
 
 use crate::entry::{Part, Sequence};
+use crate::recency::{Recency, Scale};
 use crate::unfinished::{Unfinished, wall_time};
 use crate::{Entry, Error, Item, LongEntry, Spool};
 
@@ -38,6 +39,8 @@ pub(crate) struct Parser {
     unfinished: Option<Unfinished>,
     /// The directory for long values. `None`: they stay in memory.
     pub(crate) spool_directory: Option<PathBuf>,
+    /// The levels of the keys that were returned, if the shard evicts.
+    pub(crate) recency: Option<Recency>,
     /// The collections that were returned.
     pub(crate) collections: u64,
     /// Whether any collection was a marked hash, and whether the last one is.
@@ -60,6 +63,7 @@ impl Parser {
             sequence: Sequence::default(),
             unfinished: None,
             spool_directory: None,
+            recency: None,
             collections: 0,
             has_expiring_fields: false,
             is_marked: false,
@@ -100,6 +104,9 @@ impl Parser {
                     self.head = Some(head);
                     self.databases = state.rules.map(|rule| rule.database);
                     (self.ownership, self.catalog) = (state.ownership, state.catalog);
+                    let (policy, databases) = (head.configuration.policy, &self.databases);
+                    let evicts = databases.iter().any(|database| database.retention.evicts(policy));
+                    self.recency = evicts.then(|| Recency::new(Scale::of(policy)));
                 }
                 (Contents::Entries(found), Some(head)) => {
                     let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms.cast_signed());
@@ -119,6 +126,9 @@ impl Parser {
                             taken.expires_at_ms = taken.expires_at_ms.map(|at_ms| wall_time(at_ms, lead_ms));
                             self.collections +=
                                 u64::from(entry.part.is_some_and(|part| part.is_first && part.kind != STRING));
+                            if let Some(recency) = self.recency.as_mut().filter(|_| taken.begins_key()) {
+                                recency.push(entry.recency);
+                            }
                             if let Some(rest) = rest {
                                 items.push(Item::Batch(std::mem::take(&mut entries)));
                                 items.push(Item::Long(LongEntry { head: taken, rest }));

@@ -12,6 +12,7 @@ use crate::destination::{Batches, Destination};
 use crate::entry::{Sequence, count_keys};
 use crate::manifest::Contents;
 use crate::progress::{Observer, Progress, Stage};
+use crate::recency::Recency;
 use crate::{DataDirectory, Entry, Error, Manifest};
 
 /// Entries by shard. It displays as a name that tells it from every other source.
@@ -23,9 +24,27 @@ pub enum Source {
 }
 
 impl Source {
-    /// Reads everything, and checks every checksum. Returns the number of entries.
+    /// Reads all entries, and checks their checksums. Returns their number.
     pub async fn verify(&self, observer: Observer<'_>) -> Result<u64, Error> {
         self.scan(&self.shards(), observer, async |_| Ok(())).await
+    }
+
+    /// Checks the recency levels of a backup. A restore succeeds without them, so [`Source::verify`] leaves them out.
+    pub async fn verify_recency(&self) -> Result<(), Error> {
+        if matches!(self, Self::Backup(..)) {
+            for shard in self.shards() {
+                self.recency(shard).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The recency levels of a shard's keys, if it has any.
+    pub(crate) async fn recency(&self, shard: u16) -> Result<Option<Recency>, Error> {
+        match self {
+            Self::Backup(destination, manifest) => Recency::load(&**destination, manifest, shard).await,
+            Self::Snapshots(directory) => directory.snapshots[&shard].recency().await,
+        }
     }
 
     /// The index of each shard's image.

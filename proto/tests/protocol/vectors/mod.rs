@@ -224,6 +224,7 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         len: 65_536,
     };
     request("backup-read", plain, Operation::Backup(read));
+    request("backup-import-order", plain, import_order());
     let verb = generation_proto::access::Verb::Whoami;
     request("access-whoami", plain, Operation::Access { verb, body: &[] });
     let [txn, txn_read] = transactions();
@@ -719,5 +720,14 @@ fn command() -> Operation<'static> {
         databases: 1 << 2,
         program: program.leak(),
         caller: &[],
+    })
+}
+
+fn import_order() -> Operation<'static> {
+    Operation::Backup(generation_proto::backup::Backup::ImportOrder {
+        shard: 5,
+        index: 4096,
+        is_first: true,
+        is_last: false,
     })
 }

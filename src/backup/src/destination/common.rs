@@ -3,7 +3,7 @@
 use std::fmt::{Display, Write};
 
 use generation_proto::keyspace::DATABASES;
-use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
+use generation_proto::limits::{MAX_KEY_LEN, MAX_SHARDS, MAX_VALUE_LEN};
 
 use crate::{BackupId, Entry, Error};
 
@@ -16,11 +16,26 @@ pub(super) const BATCH_LEN: usize = 1 << 20;
 /// The longest manifest that is written or read.
 pub(super) const MAX_MANIFEST_LEN: usize = 64 << 20;
 
+/// The most bytes of recency levels of one shard.
+pub const MAX_RECENCY_LEN: usize = 32 << 20;
+
+/// The number in the file name of shard 0's recency levels.
+const FIRST_RECENCY_FILE: u16 = 50_000;
+
+const _: () = assert!(MAX_SHARDS <= FIRST_RECENCY_FILE as usize);
+const _: () = assert!(FIRST_RECENCY_FILE as usize + MAX_SHARDS <= u16::MAX as usize);
+
 const MANIFEST_NAME: &str = "manifest.json";
 
 /// The name of a shard's file or object, or of the manifest's for `None`.
 pub(super) fn file_name(shard: Option<u16>) -> String {
     shard.map_or_else(|| MANIFEST_NAME.to_owned(), |shard| format!("shard-{shard:05}.gbk"))
+}
+
+/// The number under which [`file_name`] names a shard's recency levels. No shard has it, and releases up to 0.6.0 remove only files with
+/// such names.
+pub(super) const fn recency_file(shard: u16) -> u16 {
+    FIRST_RECENCY_FILE.saturating_add(shard)
 }
 
 /// Whether [`file_name`] can return `name`.
@@ -105,8 +120,8 @@ pub(super) fn corrupt(part: impl Display, problem: impl Into<String>) -> Error {
     }
 }
 
-pub(super) fn manifest_too_long(part: impl Display) -> Error {
-    corrupt(part, format!("it is longer than {MAX_MANIFEST_LEN} bytes"))
+pub(super) fn too_long(part: impl Display, limit_bytes: usize) -> Error {
+    corrupt(part, format!("it is longer than {limit_bytes} bytes"))
 }
 
 pub(super) fn no_such_backup(place: impl Display, id: &BackupId) -> Error {

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::common::{
-    BATCH_LEN, MAX_MANIFEST_LEN, already_exists, blocking, check_manifest, corrupt, file_name, is_file_name,
-    manifest_too_long, no_such_backup, removed_meanwhile,
+    BATCH_LEN, MAX_MANIFEST_LEN, MAX_RECENCY_LEN, already_exists, blocking, check_manifest, corrupt, file_name,
+    is_file_name, no_such_backup, recency_file, removed_meanwhile, too_long,
 };
 use super::shard_file::{self, Chunks};
 use super::{Batches, Destination, Items, Stored, Upload};
@@ -78,6 +78,20 @@ impl Directory {
             Err(_) if directory.is_dir() => Err(corrupt(path.display(), "the file is missing")),
             Err(_) => Err(no_such_backup(self, id)),
         }
+    }
+
+    /// Reads a file of a complete backup that has at most `limit_bytes`.
+    async fn read_whole(&self, id: &BackupId, number: Option<u16>, limit_bytes: usize) -> Result<Vec<u8>, Error> {
+        let id = id.clone();
+        self.run(move |this| {
+            let (file, path) = this.open(&id, number)?;
+            let bytes = read_up_to(&file, limit_bytes + 1).map_err(failed("read", &path))?;
+            if bytes.len() > limit_bytes {
+                return Err(too_long(path.display(), limit_bytes));
+            }
+            Ok(bytes)
+        })
+        .await
     }
 
     fn list_blocking(&self) -> Result<Vec<Stored>, Error> {
@@ -179,16 +193,7 @@ impl Destination for Directory {
     }
 
     async fn manifest(&self, id: &BackupId) -> Result<Vec<u8>, Error> {
-        let id = id.clone();
-        self.run(move |this| {
-            let (file, path) = this.open(&id, None)?;
-            let manifest = read_up_to(&file, MAX_MANIFEST_LEN + 1).map_err(failed("read", &path))?;
-            if manifest.len() > MAX_MANIFEST_LEN {
-                return Err(manifest_too_long(path.display()));
-            }
-            Ok(manifest)
-        })
-        .await
+        self.read_whole(id, None, MAX_MANIFEST_LEN).await
     }
 
     async fn read(&self, id: &BackupId, shard: u16) -> Result<Batches<'static>, Error> {
@@ -206,6 +211,14 @@ impl Destination for Directory {
 
     fn part(&self, id: &BackupId, shard: Option<u16>) -> String {
         self.complete(id).join(file_name(shard)).display().to_string()
+    }
+
+    async fn recency(&self, id: &BackupId, shard: u16) -> Result<Vec<u8>, Error> {
+        self.read_whole(id, Some(recency_file(shard)), MAX_RECENCY_LEN).await
+    }
+
+    fn recency_part(&self, id: &BackupId, shard: u16) -> String {
+        self.part(id, Some(recency_file(shard)))
     }
 
     async fn remove(&self, id: &BackupId) -> Result<(), Error> {
@@ -316,6 +329,13 @@ impl Upload for DirectoryUpload {
             Err(error) if source_failed => Err(error),
             Err(error) => Err(Self::explain(&self.directory, &self.id, error)),
         }
+    }
+
+    async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error> {
+        let name = file_name(Some(recency_file(shard)));
+        let path = self.directory.partial(&self.id).join(name);
+        let written = self.write_file(&path, stream::iter([Ok(levels.into())]).boxed()).await;
+        written.map_err(|error| Self::explain(&self.directory, &self.id, error))
     }
 
     async fn commit(self: Box<Self>, manifest: Vec<u8>) -> Result<(), Error> {

@@ -26,8 +26,8 @@ use self::schema::Schema;
 use self::session::Session;
 use self::settings::Settings;
 use super::common::{
-    Env, MAX_MANIFEST_LEN, already_exists, check_manifest, corrupt, manifest_too_long, no_such_backup,
-    removed_meanwhile,
+    Env, MAX_MANIFEST_LEN, MAX_RECENCY_LEN, already_exists, check_manifest, corrupt, no_such_backup, removed_meanwhile,
+    too_long,
 };
 use super::{Batches, Destination, Items, Stored, Upload};
 use crate::{BackupId, Error};
@@ -120,7 +120,7 @@ impl Destination for Postgres {
         session.commit().await?;
         let manifest = manifest.ok_or_else(|| no_such_backup(self, id))?;
         Ok(manifest
-            .ok_or_else(|| manifest_too_long(self.part(id, None)))?
+            .ok_or_else(|| too_long(self.part(id, None), MAX_MANIFEST_LEN))?
             .into_bytes())
     }
 
@@ -165,6 +165,31 @@ impl Destination for Postgres {
             Some(shard) => format!("shard {shard} in table {} of {self}", self.schema.partition(id)),
             None => format!("the manifest of {id} in table {}.backups of {self}", self.schema),
         }
+    }
+
+    async fn recency(&self, id: &BackupId, shard: u16) -> Result<Vec<u8>, Error> {
+        let (schema, part) = (&self.schema, self.recency_part(id, shard));
+        let session = self.existing().await?.ok_or_else(|| no_such_backup(self, id))?;
+        if !schema.has_table(&session, "recency").await? {
+            return Err(corrupt(part, "the table is missing"));
+        }
+        let select = format!(
+            "SELECT (SELECT substr(levels, 1, {MAX_RECENCY_LEN} + 1) FROM {schema}.recency WHERE backup = id AND shard = $2)
+             FROM {schema}.backups WHERE id = $1 AND manifest IS NOT NULL"
+        );
+        let levels = session
+            .value::<Option<Vec<u8>>>(&select, &[(&id.as_str(), Type::TEXT), (&i32::from(shard), Type::INT4)])
+            .await?;
+        session.commit().await?;
+        match levels.ok_or_else(|| no_such_backup(self, id))? {
+            None => Err(corrupt(part, "the row is missing")),
+            Some(levels) if levels.len() > MAX_RECENCY_LEN => Err(too_long(part, MAX_RECENCY_LEN)),
+            Some(levels) => Ok(levels),
+        }
+    }
+
+    fn recency_part(&self, id: &BackupId, shard: u16) -> String {
+        format!("shard {shard} of {id} in table {}.recency of {self}", self.schema)
     }
 
     async fn remove(&self, id: &BackupId) -> Result<(), Error> {
@@ -268,6 +293,22 @@ impl Upload for PostgresUpload {
         session.execute(&record).await?;
         session.commit().await?;
         self.written.insert(shard, count);
+        self.session = Some(session);
+        Ok(())
+    }
+
+    async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error> {
+        let session = self.transaction().await?;
+        let (id, schema) = (&self.id, &self.place.schema);
+        if !schema.has_table(&session, "recency").await? {
+            session.execute(&schema.create_recency()).await?;
+        }
+        let insert = format!(
+            "INSERT INTO {schema}.recency (backup, shard, levels) VALUES ('{id}', {shard}, $1)
+             ON CONFLICT (backup, shard) DO UPDATE SET levels = excluded.levels"
+        );
+        session.query(&insert, &[(&levels, Type::BYTEA)]).await?;
+        session.commit().await?;
         self.session = Some(session);
         Ok(())
     }

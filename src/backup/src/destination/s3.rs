@@ -21,8 +21,8 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 
 use super::common::{
-    Env, MAX_MANIFEST_LEN, already_exists, check_manifest, corrupt, file_name, is_file_name, joined, manifest_too_long,
-    no_such_backup, removed_meanwhile,
+    Env, MAX_MANIFEST_LEN, MAX_RECENCY_LEN, already_exists, check_manifest, corrupt, file_name, is_file_name, joined,
+    no_such_backup, recency_file, removed_meanwhile, too_long,
 };
 use super::shard_file::{self, Chunks};
 use super::{Batches, Destination, Items, Stored, Upload};
@@ -186,7 +186,7 @@ impl Destination for S3 {
     async fn manifest(&self, id: &BackupId) -> Result<Vec<u8>, Error> {
         let len = self.manifest_len(id).await?;
         if len > MAX_MANIFEST_LEN as u64 {
-            return Err(manifest_too_long(self.part(id, None)));
+            return Err(too_long(self.part(id, None), MAX_MANIFEST_LEN));
         }
         let chunks = self.download(self.path(id, &file_name(None)), len);
         chunks.map_ok(Vec::from).try_concat().await
@@ -201,6 +201,20 @@ impl Destination for S3 {
 
     fn part(&self, id: &BackupId, shard: Option<u16>) -> String {
         self.url(&self.path(id, &file_name(shard)))
+    }
+
+    async fn recency(&self, id: &BackupId, shard: u16) -> Result<Vec<u8>, Error> {
+        let path = self.path(id, &file_name(Some(recency_file(shard))));
+        let (_, len) = tokio::try_join!(self.manifest_len(id), self.len(&path))?;
+        let len = len.ok_or_else(|| corrupt(self.url(&path), "the object is missing"))?;
+        if len > MAX_RECENCY_LEN as u64 {
+            return Err(too_long(self.url(&path), MAX_RECENCY_LEN));
+        }
+        self.download(path, len).map_ok(Vec::from).try_concat().await
+    }
+
+    fn recency_part(&self, id: &BackupId, shard: u16) -> String {
+        self.part(id, Some(recency_file(shard)))
     }
 
     async fn remove(&self, id: &BackupId) -> Result<(), Error> {
@@ -253,6 +267,12 @@ impl Upload for S3Upload {
         let len = writer::write(&self.place, &self.place.path(&self.id, &name), chunks).await?;
         self.written.insert(name, len);
         Ok(())
+    }
+
+    async fn write_recency(&mut self, shard: u16, levels: Vec<u8>) -> Result<(), Error> {
+        let path = self.place.path(&self.id, &file_name(Some(recency_file(shard))));
+        let chunks = stream::iter([Ok(levels.into())]).boxed();
+        writer::write(&self.place, &path, chunks).await.map(drop)
     }
 
     async fn commit(self: Box<Self>, manifest: Vec<u8>) -> Result<(), Error> {

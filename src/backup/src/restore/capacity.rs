@@ -128,13 +128,13 @@ pub(super) async fn measure(
 
 /// Keeps the entries that are to be restored, each with its database in the cluster. Returns how many of them have expired.
 pub(super) fn select(batch: &mut Vec<Entry>, options: &RestoreOptions, now_ms: u64) -> u64 {
-    batch.retain(|entry| entry.key.starts_with(&options.prefix));
-    if let Some(one) = options.database {
-        batch.retain(|entry| entry.database_number() == one.from);
-        for entry in &mut *batch {
-            entry.database = entry.database & Entry::PART | one.into;
-        }
-    }
+    batch.retain_mut(|entry| {
+        let Some(database) = options.database_for(entry) else {
+            return false;
+        };
+        entry.database = entry.database & Entry::PART | database;
+        true
+    });
     drop_expired(batch, now_ms)
 }
 

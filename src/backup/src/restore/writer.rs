@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use generation_client::core::collection::parts;
 use generation_client::{Client, Error as ClientError, Item, Rejected};
 use generation_proto::txn::{Action, Expiry, Program, Step, TxnReply};
@@ -17,7 +17,6 @@ use super::collections::Unpacker;
 use super::databases::{Rounds, covered, slot_table};
 use super::{RestoreOptions, Restored, fill};
 use crate::cluster::{Clock, RETRY_PAUSE, persist};
-use crate::destination::Batches;
 use crate::entry::Part;
 use crate::progress::{Limiter, Observer, Progress, Stage, wait_for};
 use crate::{Entry, Error, Source, Staging};
@@ -163,7 +162,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes the entries of one shard of the source.
-    pub(super) async fn write(&self, batches: Batches<'_>) -> Result<(), Error> {
+    pub(super) async fn write(&self, batches: impl Stream<Item = Result<Vec<Entry>, Error>>) -> Result<(), Error> {
         let limit_bytes = WRITE_BYTES.min(self.limiter.borrow().burst_bytes());
         let staging = &Cell::new(None);
         let writes = batches.and_then(|mut batch| async move {

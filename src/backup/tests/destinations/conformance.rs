@@ -13,6 +13,7 @@ pub(crate) async fn check(place: &dyn Destination) {
     an_unused_place_has_nothing(place).await;
     entries_come_back_as_written(place).await;
     spooled_values_come_back_whole_and_in_their_place(place).await;
+    recency_levels_come_back_and_go_with_their_backup(place).await;
     a_failed_shard_can_be_written_again(place).await;
     a_cancelled_shard_can_be_written_again(place).await;
     a_dropped_upload_is_never_complete(place).await;
@@ -59,6 +60,30 @@ async fn spooled_values_come_back_whole_and_in_their_place(place: &dyn Destinati
         .unwrap();
     upload.commit(MANIFEST.to_vec()).await.unwrap();
     assert_holds(place, &id, 0, &wanted).await;
+    place.remove(&id).await.unwrap();
+}
+
+async fn recency_levels_come_back_and_go_with_their_backup(place: &dyn Destination) {
+    let (id, levels) = (id(0), noise(1)[0].value.to_vec());
+    store(place, &id, &entries(1)).await;
+    assert_fails!(place.recency(&id, 0).await, Corrupt, &place.recency_part(&id, 0));
+    place.remove(&id).await.unwrap();
+
+    let mut upload = place.begin(&id).await.unwrap();
+    upload.write(0, batches(&entries(3))).await.unwrap();
+    for (shard, levels) in [(0, vec![1]), (0, levels.clone()), (4_095, vec![7])] {
+        upload.write_recency(shard, levels).await.unwrap();
+    }
+    assert_fails!(place.recency(&id, 0).await, NotFound);
+    upload.commit(MANIFEST.to_vec()).await.unwrap();
+    assert_holds(place, &id, 0, &entries(3)).await;
+    let found = place.recency(&id, 0).await.unwrap();
+    assert!(found.iter().eq(&levels));
+    assert_eq!(place.recency(&id, 4_095).await.unwrap(), [7]);
+    place.remove(&id).await.unwrap();
+
+    store(place, &id, &entries(1)).await;
+    assert_fails!(place.recency(&id, 0).await, Corrupt, &place.recency_part(&id, 0));
     place.remove(&id).await.unwrap();
 }
 

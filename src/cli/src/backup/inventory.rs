@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use generation_backup::catalog::{self, Listed, Retention, State};
 use generation_backup::destination::Destination;
-use generation_backup::{BackupId, Incarnation, Manifest, Source, destination};
+use generation_backup::{BackupId, Error, Incarnation, Manifest, Source, destination};
 use serde_json::{Value, json};
 
 use super::{Address, Bar, Choice, id_of, iec, now_ms, print, timestamp};
@@ -156,6 +156,13 @@ impl Verify {
             .source(Choice::of(self.id.as_ref(), Choice::Newest))
             .await?;
         let entries = verify(&source).await?;
+        source.verify_recency().await.map_err(|error| match error {
+            Error::Corrupt { part, problem } => Error::Corrupt {
+                part,
+                problem: format!("{problem}. The entries are intact: a restore loses only their eviction order"),
+            },
+            other => other,
+        })?;
         if !missing.is_empty() {
             eprintln!("warning: shards {missing:?} have no snapshot");
         }

@@ -135,6 +135,9 @@ impl Restore {
         if restored.evicts {
             warnings.push("the entries do not all fit: the cluster evicts some".to_owned());
         }
+        if let Some(failure) = &restored.order_failure {
+            warnings.push(format!("the eviction order is not restored completely: {failure}"));
+        }
         let policy = match restored.policy {
             PolicyOutcome::Unchanged => "unchanged",
             PolicyOutcome::Applied => "applied",

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use generation_proto::backup::Backup;
+use generation_proto::backup::{Backup, order};
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use generation_proto::reply::MultiResult;
 use generation_proto::{
@@ -54,11 +54,27 @@ impl Inner {
     /// Makes one attempt at a request of about `len` bytes that must finish by `deadline`. It waits for the reply until `until`, or longer
     /// while a large request or reply is in transit.
     #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in two places")]
-    pub(crate) async fn attempt(
+    pub(crate) fn attempt(
         self: &Arc<Self>,
         to: To,
         target: Target,
         operation: Operation<'_>,
+        len: usize,
+        options: RequestOptions,
+        times: (Instant, Instant),
+        allowed: Duration,
+    ) -> impl Future<Output = Result<Answer, Failure>> {
+        self.attempt_with(to, target, operation, [0_u8; 0], len, options, times, allowed)
+    }
+
+    /// [`Inner::attempt`] with a page of [keys that follow the request](order). An empty array costs other requests nothing.
+    #[allow(clippy::too_many_arguments, reason = "the parts of one attempt")]
+    pub(super) async fn attempt_with(
+        self: &Arc<Self>,
+        to: To,
+        target: Target,
+        operation: Operation<'_>,
+        page: impl AsRef<[u8]>,
         len: usize,
         mut options: RequestOptions,
         (deadline, until): (Instant, Instant),
@@ -109,6 +125,9 @@ impl Inner {
         let encode = |id, out: &mut BytesMut| {
             let start = out.len();
             encode(&Request { id, options, operation }, out);
+            if !page.as_ref().is_empty() {
+                order::append_page(out, start, page.as_ref());
+            }
             if is_detour {
                 forward::ask(out, start);
                 self.counters.forwarded.fetch_add(1, Ordering::Relaxed);

@@ -11,7 +11,7 @@ use generation_proto::reply::Stat;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Map, Operation, RequestOptions};
 
-use super::attempt::{TRACE, To};
+use super::attempt::{TRACE, To, request_len};
 use super::collection::{LoadCollection, ReadCollection};
 use super::config::{ClientConfig, Credential};
 use super::handle::Client;
@@ -548,6 +548,24 @@ impl Client {
             .call(to, Operation::Backup(request), options, None, Some(timeout))
             .await?;
         Ok((answer.meta, answer.body()))
+    }
+
+    /// Makes one attempt at a [`Backup::ImportOrder`] with a page of encoded keys, and returns the body of the reply. It is for
+    /// Generation's own tools, and is not part of the stable interface.
+    #[doc(hidden)]
+    pub async fn ask_backup_with_keys(
+        &self,
+        node: u64,
+        request: Backup,
+        page: &[u8],
+        timeout: Duration,
+    ) -> Result<Bytes, Error> {
+        let (inner, to, operation) = (&self.inner, To::Node(node), Operation::Backup(request));
+        let target = inner.target(to, operation.opcode(), 0)?;
+        let (len, options) = (request_len(&operation) + page.len(), RequestOptions::default());
+        let deadline = tokio::time::Instant::now() + timeout;
+        let attempt = inner.attempt_with(to, target, operation, page, len, options, (deadline, deadline), timeout);
+        Ok(attempt.await.map_err(|failure| failure.error)?.body())
     }
 
     /// Where the databases' keys are, as of the latest [map](Client::map). It is for Generation's own tools, and is not part of

@@ -4,6 +4,8 @@
 #[cfg(test)]
 mod tests;
 
+use generation_proto::backup::order::RankedKey;
+
 use super::Shard;
 use crate::arena::Ref;
 use crate::config::DATABASES;
@@ -138,6 +140,23 @@ impl Shard {
     /// Adopts a page of another replica's eviction order. Returns `false` if the pages before it have been forgotten.
     pub fn import_order(&mut self, page: &OrderPage, is_first: bool) -> bool {
         self.store.import_order(page, is_first)
+    }
+
+    /// Adopts a page of the eviction order of a backup, which names entries by their keys. Returns `false` if the pages before it have been
+    /// forgotten, or if nothing is evicted here.
+    pub fn import_ranked_keys<'k>(
+        &mut self,
+        keys: impl Iterator<Item = RankedKey<'k>>,
+        is_first: bool,
+        is_last: bool,
+    ) -> bool {
+        let evictable = keys.filter(|ranked| self.is_evictable(ranked.database));
+        let entries = evictable.map(|ranked| (self.hash_in(ranked.database, ranked.key), ranked.level));
+        let page = OrderPage {
+            next: (!is_last).into(),
+            entries: entries.collect(),
+        };
+        self.evicts() && self.store.import_order(&page, is_first)
     }
 
     /// Lets the miss-ratio curve follow the shard's limits, and ends the hand-overs of the eviction order that were abandoned. Call it

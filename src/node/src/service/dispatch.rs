@@ -35,7 +35,7 @@ use generation_env::types::ids::CoreId;
 use generation_env::types::mesh::{MeshMessage, WatchRequest};
 use generation_env::types::origin::Origin;
 use generation_proto::access::Verb as AccessVerb;
-use generation_proto::backup::Backup;
+use generation_proto::backup::{Backup, order};
 use generation_proto::cluster::Verb as ClusterVerb;
 use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
@@ -332,7 +332,7 @@ impl<'t> Dispatcher<'_, 't> {
             }
             Operation::TakeSnapshot { .. } => Admin::take_snapshot(self.shards, self.replies, origin, shard),
             Operation::MoveShard { core, .. } => self.admin.move_shard(self.shards, self.replies, origin, shard, core),
-            Operation::Backup(request) => self.backup(shard, origin, request),
+            Operation::Backup(request) => self.backup(admitted, shard, request),
             // Admission answers `Hello`, and `decode` passes a `Job` to `procedure`, so neither gets here.
             Operation::Hello(_) | Operation::Job(_) => {
                 let message = "internal error: misrouted operation";
@@ -845,13 +845,15 @@ impl<'t> Dispatcher<'_, 't> {
         self.replies.reply_part(origin, own);
     }
 
-    fn backup(&mut self, shard: u16, origin: Origin, request: Backup) {
+    fn backup(&mut self, admitted: &Admitted<'_>, shard: u16, request: Backup) {
+        let (origin, frame) = (admitted.origin, admitted.incoming.request.as_frame());
         let cx = &mut BackupContext {
             budgets: self.budgets,
             shards: self.shards,
             replies: self.replies,
             moment: self.moment,
             origin,
+            keys: frame.map(order::page_of).unwrap_or_default(),
             max_value_len: self.limits.max_value_len,
             session_window: self.session_window,
         };

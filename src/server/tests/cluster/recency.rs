@@ -2,8 +2,9 @@
 
 use generation_client::Client;
 
+use crate::backups::{assert_fails, json};
 use crate::load::{block_on, connect};
-use crate::processes::{Cluster, wait_until};
+use crate::processes::{Cluster, flip, wait_until};
 
 /// The samples for each key that another replica has to get. Samples may be drawn at random, and with so many none of the keys is missed.
 const SAMPLES_PER_KEY: u64 = 20;
@@ -86,6 +87,22 @@ fn survivors(cluster: &Cluster, hot: &[String]) -> usize {
             .filter(|read| read.as_ref().unwrap().value().is_some())
             .count()
     })
+}
+
+/// Starts a cluster with one shard of 2,000 entries.
+fn start_with_policy(nodes: &str, policy: &str) -> Cluster {
+    let cluster = Cluster::start(&["--nodes", nodes, "--shards", "1"]);
+    json(&cluster, &format!("cluster config set policy {policy}"));
+    json(&cluster, "cluster config set max_records 2000");
+    // The limit was set last, and a write carries both settings into the log.
+    wait_until("the settings to be in force", || {
+        let stats = with_client(&cluster, async |client| {
+            client.delete("absent").await.unwrap();
+            client.stats_of(1).await
+        });
+        stats.is_ok_and(|stats| stats.get("shard.0.max_records") == Some(2_000))
+    });
+    cluster
 }
 
 fn wait_for_order(cluster: &Cluster, node: usize) {
@@ -236,4 +253,55 @@ fn entries_in_use_survive_a_failover_and_the_return_of_a_restarted_leader() {
     }
     assert_eq!(survivors(&cluster, &hot), hot.len());
     cluster.stop();
+}
+
+#[test]
+fn entries_in_use_survive_a_backup_a_restore_and_a_failover() {
+    for policy in ["lru", "s3-fifo"] {
+        let mut cluster = start_with_policy("3", policy);
+        cluster.wait_until_alike(3);
+        let hot = prepare(&cluster, "a");
+        let reads = || [total(&cluster, "hits"), total(&cluster, "misses")];
+        let before = reads();
+        assert_eq!(json(&cluster, "backup create backups")[0]["settings"]["policy"], policy);
+        let restored = json(&cluster, "backup restore backups --replace");
+        assert_eq!(restored[0]["warnings"].to_string(), "[]");
+        assert_eq!(reads(), before);
+
+        let first = cluster.leader(0);
+        cluster.kill(&[first]);
+        wait_until("another leader", || cluster.leader(0) != first);
+        assert_eq!(survivors(&cluster, &hot), hot.len(), "{policy}");
+        cluster.restart_well(first);
+        cluster.stop();
+    }
+}
+
+#[test]
+fn the_order_reaches_other_shards_and_another_policy_and_its_damage_fails_no_restore() {
+    let directory = tempfile::tempdir().unwrap();
+    let to = directory.path().display();
+    let mut source = start_with_policy("1", "s3-fifo");
+    let hot = populate(&source, "a");
+    for _ in 0..3 {
+        read_all(&source, &hot);
+    }
+    let created = json(&source, &format!("backup create {to}"));
+    source.stop();
+
+    let mut target = Cluster::start(&["--shards", "3", "--max-records", "2100"]);
+    let restore = || json(&target, &format!("backup restore {to} --replace")).remove(0);
+    assert!(!restore()["warnings"].to_string().contains("eviction order"));
+    assert_eq!(survivors(&target, &hot), hot.len());
+
+    let levels = "shard-50000.gbk";
+    flip(
+        &directory.path().join(created[0]["id"].as_str().unwrap()).join(levels),
+        10,
+    );
+    assert_fails(&target, &format!("backup verify {to}"), 7, levels);
+    let restored = restore();
+    assert_eq!(restored["restored"], 1_800);
+    assert!(restored["warnings"].to_string().contains(levels), "{restored}");
+    target.stop();
 }

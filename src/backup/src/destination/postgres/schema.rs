@@ -70,6 +70,19 @@ impl Schema {
         )
     }
 
+    /// The statements that create the table of recency levels. Its foreign key makes every release remove them with their backup.
+    pub(super) fn create_recency(&self) -> String {
+        format!(
+            r#"SELECT pg_advisory_xact_lock({CREATION_LOCK});
+            CREATE TABLE IF NOT EXISTS {self}.recency (
+                backup text COLLATE "C" REFERENCES {self}.backups ON DELETE CASCADE,
+                shard integer,
+                levels bytea NOT NULL,
+                PRIMARY KEY (backup, shard)
+            )"#
+        )
+    }
+
     /// Whether `entries` has the columns for databases and pins.
     pub(super) async fn is_extended(&self, session: &Session) -> Result<bool, Error> {
         self.has_column(session, "entries", "database").await

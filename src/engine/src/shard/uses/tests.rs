@@ -1,3 +1,5 @@
+use generation_proto::backup::order::{HOTTEST, RankedKey};
+
 use super::Purpose;
 use crate::tests::cache::{Cache, EVICTING, skewed};
 
@@ -78,4 +80,39 @@ fn hand_overs_are_limited_and_an_abandoned_one_ends() {
     assert!(shard.export_order(pages[0].next, 1).is_some());
     shard.update_usage(60_000);
     assert!(shard.export_order(pages[0].next, 1).is_some() && shard.export_order(pages[1].next, 1).is_none());
+}
+
+#[test]
+fn keys_of_a_backup_take_their_order_without_counting_as_reads() {
+    let names: Vec<[u8; 8]> = (0..1_100_u64).map(u64::to_le_bytes).collect();
+    // The keys that were written first are the hottest, and the last hundred are absent.
+    let page = |range: std::ops::Range<usize>| {
+        let level = if range.start == 0 { HOTTEST } else { 0 };
+        let database = 1;
+        names[range].iter().map(move |key| RankedKey { database, level, key })
+    };
+    for (policy, quota) in EVICTING.into_iter().flat_map(|policy| [(policy, 0), (policy, 1 << 30)]) {
+        let mut cache = Cache::new(policy, 1_000);
+        cache.set_quota(1, quota);
+        cache.fill(1, 0..1_000);
+        let shard = &mut cache.shard;
+        shard.take_samples(64);
+        assert!(!shard.import_ranked_keys(page(0..200), false, false));
+        // A page is repeated when its reply was lost.
+        for (range, is_first) in [(0..200, true), (200..600, false), (200..600, false)] {
+            assert!(shard.import_ranked_keys(page(range), is_first, false));
+        }
+        assert!(shard.import_ranked_keys(page(600..1_100), false, true));
+        shard.check();
+        assert_eq!((shard.stats().hits, shard.stats().misses), (0, 0));
+        assert!(shard.take_samples(64).is_empty());
+        cache.fill(1, 2_000..2_400);
+        assert_eq!(
+            [cache.kept(1, 0..600), cache.kept(1, 600..1_000)],
+            [600, 0],
+            "{policy:?}"
+        );
+    }
+    let mut store = Cache::new(crate::Policy::NoEvict, 1_000);
+    assert!(!store.shard.import_ranked_keys(page(0..200), true, true));
 }

@@ -216,6 +216,9 @@ pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
         Operation::TakeSnapshot { shard } => Some(format!("shard {shard}")),
         Operation::MoveShard { shard, core } => Some(format!("shard {shard} to core {core}")),
         Operation::Backup(Backup::RaiseVersions { shard, .. }) => Some(format!("restore into shard {shard}")),
+        Operation::Backup(Backup::ImportOrder {
+            shard, is_first: true, ..
+        }) => Some(format!("eviction order of shard {shard}")),
         Operation::Backup(Backup::Describe { shard: 0 }) => Some("start of a backup or a restore".to_owned()),
         Operation::Cluster { verb, body } => match verb {
             Verb::Describe | Verb::Records | Verb::Progress => return None,

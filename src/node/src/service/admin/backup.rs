@@ -11,6 +11,7 @@ use generation_engine::settings::{Key, Settings};
 use generation_env::types::config::ScheduleReport;
 use generation_env::types::origin::Origin;
 use generation_proto::Status;
+use generation_proto::backup::order::{OrderReply, RankedKey};
 use generation_proto::backup::{Backup, Description, MAX_FILL_MS, MAX_PIECE_LEN, Piece};
 
 use super::images::{Images, Read};
@@ -27,6 +28,8 @@ pub(in crate::service) struct BackupContext<'a> {
     pub(in crate::service) budgets: &'a mut Budgets,
     pub(in crate::service) moment: Moment,
     pub(in crate::service) origin: Origin,
+    /// The encoded keys that follow the request in its frame.
+    pub(in crate::service) keys: &'a [u8],
     /// The cluster settings that no shard stores.
     pub(in crate::service) max_value_len: usize,
     pub(in crate::service) session_window: u64,
@@ -53,6 +56,7 @@ impl Backups {
             | Backup::Read { shard, .. }
             | Backup::Close { shard, .. }
             | Backup::Fill { shard, .. }
+            | Backup::ImportOrder { shard, .. }
             | Backup::RaiseVersions { shard, .. } => Some(shard),
             _ => None,
         }
@@ -93,6 +97,23 @@ impl Backups {
                 cx.budgets
                     .fill_until(shard, cx.moment.now + lease, cx.shards.node_budget());
                 describe(cx, shard);
+            }
+            Backup::ImportOrder {
+                shard,
+                index,
+                is_first,
+                is_last,
+            } => {
+                let reply = cx.shards.member_mut(shard).with(|state| {
+                    if state.applied_index() < index {
+                        OrderReply::Behind
+                    } else if state.import_ranked_keys(RankedKey::each(cx.keys), is_first, is_last) {
+                        OrderReply::Adopted
+                    } else {
+                        OrderReply::Declined
+                    }
+                });
+                cx.replies.ok(cx.origin, &[reply.unwrap_or(OrderReply::Declined) as u8]);
             }
             Backup::Schedule => {
                 let state = self.schedule.as_ref().map(|report| report());

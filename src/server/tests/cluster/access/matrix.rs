@@ -337,7 +337,14 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             let reading = reading.map(|request| native(Operation::Backup(request), BACKUPS));
             let raise = native(Operation::Backup(Backup::RaiseVersions { shard, known_index }), ADMIN);
             let fill = native(Operation::Backup(Backup::Fill { shard, lease_ms: 0 }), ADMIN);
-            reading.into_iter().chain([raise, fill]).collect()
+            let order = Backup::ImportOrder {
+                shard,
+                index: 0,
+                is_first: true,
+                is_last: true,
+            };
+            let order = native(Operation::Backup(order), ADMIN);
+            reading.into_iter().chain([raise, fill, order]).collect()
         }
         Opcode::Access => {
             let of_verb = |&verb: &access::Verb| {
