@@ -143,8 +143,8 @@ mod tests {
             decoder.feed(out.freeze());
             let frame = decoder.next_frame().unwrap().unwrap();
             assert_eq!(page_of(&frame), page);
-            let decoded = Request::decode(&frame, &limits).map_err(|error| error.status());
-            decoded.map(|decoded| assert_eq!(decoded, request))
+            let result = Request::decode(&frame, &limits).map_err(|error| error.status());
+            result.map(|read| assert_eq!(read, request))
         };
         assert_eq!(encoded(1, (15, 7), b"key"), b"\x0f\x07\x03\0key");
         for valid in [Vec::new(), encoded(MAX_PAGE_KEYS, (15, HOTTEST), b"key")] {

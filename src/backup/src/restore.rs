@@ -93,6 +93,15 @@ pub struct RestoreOptions {
 }
 
 impl RestoreOptions {
+    /// The access policy is about every database, so a restore of one keeps the cluster's unless it is told otherwise.
+    fn policy_choice(&self) -> PolicyChoice {
+        if self.database.is_some() && self.policy == PolicyChoice::Auto {
+            PolicyChoice::Keep
+        } else {
+            self.policy
+        }
+    }
+
     /// Whether the restore may change this database of the cluster.
     fn covers(&self, database: u8) -> bool {
         self.database.is_none_or(|one| one.into == database)
@@ -167,14 +176,7 @@ pub async fn restore(
     if resumed.is_none() && options.existing == Existing::Refuse {
         require_empty(client, options).await?;
     }
-    // The policy is about every database.
-    let keeps_policy = options.database.is_some() && options.policy == PolicyChoice::Auto;
-    let choice = if keeps_policy {
-        PolicyChoice::Keep
-    } else {
-        options.policy
-    };
-    let policy = Plan::new(client, source, choice, options.patience).await?;
+    let policy = Plan::new(client, source, options.policy_choice(), options.patience).await?;
     let mut shards = source.shards();
     shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));
     let deletes = resumed

@@ -309,7 +309,7 @@ fn a_drain_keeps_the_exact_order_of_eviction() {
             .query::<Vec<String>>(&mut redis);
         setting.unwrap()[1] == "allkeys-lru"
     });
-    let keys = |name: &str, count| Vec::from_iter((0..count).map(|number| format!("{name}-{number}")));
+    let keys = |name: &str, count| (0..count).map(|number| format!("{name}-{number}")).collect::<Vec<_>>();
     let old = keys("old", 1_000);
     let write = |keys: &[String]| {
         block_on(async {
@@ -328,6 +328,6 @@ fn a_drain_keeps_the_exact_order_of_eviction() {
         .iter()
         .zip(found)
         .filter(|(_, found)| !found.as_ref().unwrap().is_found());
-    let evicted = Vec::from_iter(evicted.map(|(key, _)| key.clone()));
+    let evicted: Vec<_> = evicted.map(|(key, _)| key.clone()).collect();
     assert!(evicted.len() >= 70 && evicted == old[..evicted.len()], "{evicted:?}");
 }

@@ -37,17 +37,17 @@ impl Server {
         let directory = directory()?;
         let certificates = certificates(kind, directory.path())?;
         let plain = free_addrs()?;
-        let served = if certificates.is_some() {
+        let for_clients = if certificates.is_some() {
             free_addrs()?
         } else {
             plain.clone()
         };
         let connector = RespConnector {
-            addr: served[0].to_string(),
+            addr: for_clients[0].to_string(),
             tls: tls_files(certificates.as_ref()),
             cluster: true,
         };
-        let name = format!("{}-{}", kind.name(), served.len());
+        let name = format!("{}-{}", kind.name(), for_clients.len());
         let mut server = Self::new(
             &name,
             version(path),
@@ -57,16 +57,16 @@ impl Server {
             directory,
         );
         let mut members = Vec::new();
-        for (index, (plain, served)) in plain.into_iter().zip(served).enumerate() {
+        for (index, (plain, for_clients)) in plain.into_iter().zip(for_clients).enumerate() {
             let (own, bus) = (server.directory.path().join(format!("node{index}")), free_port()?);
             std::fs::create_dir(&own).map_err(PeerError::system(own.display().to_string()))?;
             let mut command = supervised(path, cpus);
             redis::arguments(&mut command, &own, plain.port(), None);
             if let Some(certificates) = &certificates {
-                redis::tls_arguments(&mut command, served.port(), certificates);
+                redis::tls_arguments(&mut command, for_clients.port(), certificates);
             }
             redis::cluster_arguments(&mut command, bus);
-            server.spawn(command, served)?;
+            server.spawn(command, for_clients)?;
             members.push((plain, bus));
         }
         server.explain(redis::form_cluster(&name, &members))?;

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use generation_bench::compare::RowResult;
 use generation_bench::report::Report;
 
 #[test]
@@ -74,7 +75,7 @@ fn the_scenario_cache_measures_three_nodes_with_one_copy() {
     assert_eq!((&comparison.error, comparison.rows.len()), (&None, 2));
     assert_eq!(comparison.servers, ["generation-3", "generation-memory-3"]);
     assert!(comparison.environment.durability["generation-3"].starts_with("cache"));
-    for run in comparison.rows.iter().flat_map(|row| row.baseline_runs()) {
+    for run in comparison.rows.iter().flat_map(RowResult::baseline_runs) {
         assert_eq!((run.sent, run.misses), (run.completed + run.failed(), 0));
     }
 }

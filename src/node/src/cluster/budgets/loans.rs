@@ -49,9 +49,8 @@ mod tests {
         };
         let loans = Loans::default();
         let budgets = |is_alive| {
-            Some(Vec::from_iter(
-                loans.add_to(topology.clone(), |_| is_alive)?.nodes.into_values(),
-            ))
+            let nodes = loans.add_to(topology.clone(), |_| is_alive)?.nodes;
+            Some(nodes.into_values().collect::<Vec<_>>())
         };
         loans.set(1, 0);
         assert_eq!(budgets(true), Some(vec![100, 100]));
