@@ -44,6 +44,19 @@ pub fn text(capacity: &Capacity) -> String {
     )
 }
 
+/// A line on the free memory that the nodes of a cache lend to its entries, which the capacity does not count.
+pub(crate) fn loans_text(survey: &Survey) -> Option<String> {
+    let recorded = of(survey).filter(|_| survey.is_cache())?.budget_bytes;
+    let budgets = survey
+        .nodes()
+        .filter_map(|node| survey.get(node, "node.memory_budget_bytes"));
+    let lent = budgets.sum::<u64>().checked_sub(recorded).filter(|lent| *lent > 0)?;
+    Some(format!(
+        "beyond those budgets, the nodes lend {} of free memory to the entries\n",
+        iec(lent)
+    ))
+}
+
 /// What to do, if the shards leave memory or cores unused.
 #[must_use]
 pub fn advice(capacity: &Capacity) -> Option<String> {

@@ -337,6 +337,7 @@ impl Status {
         }
         text.extend(self.formats().as_ref().map(Formats::text));
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
+        text.extend(capacity::loans_text(&self.survey));
         text.extend(HitCurve::of(&self.survey).as_ref().map(HitCurve::text));
         text.push_str(&self.zones.text());
         text.extend(redundancy::warning(&self.shards).map(|warning| format!("note: {warning}\n")));

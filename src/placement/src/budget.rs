@@ -21,7 +21,7 @@ mod tests;
 
 pub use gauge::Gauge;
 pub(crate) use graph::Graph;
-pub use graph::Topology;
+pub use graph::{Start, Topology};
 pub use ledger::{Ledger, Order, Report, Round, Tenure, Terms};
 
 /// A shard keeps at least this fraction of its even share, as a divisor, so that its first writes need no loan.

@@ -270,6 +270,12 @@ impl Record {
                 out.display()
             )));
         }
+        let is_durability = |setting: &&String| setting.split('=').next().is_some_and(|key| key.trim() == "durability");
+        if let Some(setting) = args.settings.iter().find(is_durability).filter(|_| args.as_cache) {
+            return Err(Failure::usage(format!(
+                "--as-cache sets the durability: remove --set {setting} for a cache, or --as-cache for a store"
+            )));
+        }
         let mut id = [0; 16];
         getrandom::fill(&mut id).map_err(|error| Failure::new(Exit::Rejected, error.to_string()))?;
         Ok(Self {

@@ -16,8 +16,17 @@ pub struct Topology {
     pub shards: Vec<Vec<u64>>,
     /// A shard that is being split, and the nodes of its child. Until the split is published, the child has the parent's budget.
     pub copy: Option<(u16, Vec<u64>)>,
-    /// By shard, for those that are being recreated: the budget in bytes with which it starts, without an order.
-    pub starting: BTreeMap<u16, u64>,
+    /// The shards that are being recreated empty, by number.
+    pub starting: BTreeMap<u16, Start>,
+}
+
+/// The start of a shard that is recreated empty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Start {
+    /// Its new epoch.
+    pub epoch: u32,
+    /// The budget that it takes without an order.
+    pub budget_bytes: u64,
 }
 
 /// A [`Topology`] with nodes numbered from 0 in the order of their ids. Holders without a budget are left out.

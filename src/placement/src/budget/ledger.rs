@@ -225,6 +225,11 @@ impl Ledger {
         self.rounds += 1;
         self.planned_copy.take_if(|(_, until_ms)| *until_ms <= now_ms);
         self.reservations.retain(|_, reservation| reservation.until_ms > now_ms);
+        // The budget of a lost shard is lost with it. On its new nodes, others would evict to make room for that.
+        self.accounts.retain(|shard, account| {
+            let start = topology.starting.get(shard);
+            start.is_none_or(|start| start.epoch <= account.report.tenure.epoch)
+        });
         let graph = self.graph(topology);
         let accounts: Vec<Option<&Account>> = (0..)
             .take(topology.shards.len())
@@ -235,7 +240,7 @@ impl Ledger {
                 Demand::Reported(account.expected())
             }
             _ => {
-                let starting = topology.starting.get(&(shard as u16)).copied();
+                let starting = topology.starting.get(&(shard as u16)).map(|start| start.budget_bytes);
                 Demand::Frozen(account.map(Account::ceiling).max(starting).unwrap_or(0))
             }
         };

@@ -225,14 +225,29 @@ fn a_replica_is_admitted_only_after_room_was_made() {
 }
 
 #[test]
-fn room_is_made_for_a_recreated_shard_before_it_has_a_leader() {
-    let topology = Topology {
-        starting: [(1, MIB / 4)].into(),
-        ..one_node(48 * MIB, 2)
-    };
-    let mut cluster = Obedient::new(topology, vec![idle(48 * MIB, 48 * MIB)]);
-    cluster.settle();
-    assert_eq!(cluster.budgets(), [48 * MIB - MIB / 4]);
+fn room_is_made_for_the_start_of_a_recreated_shard_and_not_for_the_budget_that_it_had() {
+    for has_reported in [false, true] {
+        let start = Start {
+            epoch: 1,
+            budget_bytes: MIB / 4,
+        };
+        let topology = Topology {
+            starting: [(1, start)].into(),
+            ..one_node(48 * MIB, 2)
+        };
+        let mut cluster = Obedient::new(topology, vec![idle(48 * MIB, 48 * MIB)]);
+        if has_reported {
+            let lost = Report {
+                shard: 1,
+                members: vec![2],
+                usage: idle(40 * MIB, 40 * MIB),
+                ..Report::default()
+            };
+            cluster.ledger.hear(2, lost, 0);
+        }
+        cluster.settle();
+        assert_eq!(cluster.budgets(), [48 * MIB - MIB / 4], "{has_reported}");
+    }
 }
 
 /// Shard 1 is on node 2 all the same: it is leaving that node, or has the copy for its split there.

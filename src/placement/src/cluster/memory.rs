@@ -15,10 +15,10 @@ use generation_engine::format::Feature;
 use generation_engine::settings::Key;
 
 use super::observed::Observed;
-use super::records::{NodeState, RECORD_VERSION};
+use super::records::{NodeState, RECORD_VERSION, Shard};
 use super::step::Step;
 use super::view::Cluster;
-use crate::budget::{MIN_SHARE, Topology};
+use crate::budget::{MIN_SHARE, Start, Topology};
 
 /// The key of the record.
 pub const KEY: &[u8] = b"memory";
@@ -82,7 +82,7 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
         starting: cluster
             .shards()
             .filter(|shard| shard.is_forming())
-            .filter_map(|shard| Some((shard.number, starting_budget(cluster, &shard.targets)?)))
+            .filter_map(|shard| Some((shard.number, start_of(cluster, shard)?)))
             .collect(),
     };
     let is_complete = topology
@@ -93,10 +93,17 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
     (is_recorded(cluster) && is_complete).then_some(topology)
 }
 
-/// The budget with which a shard starts that is recreated on these nodes: the minimum share.
-fn starting_budget(cluster: &Cluster, nodes: &[u64]) -> Option<u64> {
-    let largest = nodes.iter().filter_map(|node| budget_of(cluster, *node)).max()?;
-    Some((largest / u64::from(cluster.config()?.shards.max(1))).div_ceil(MIN_SHARE))
+/// How a shard starts that is being recreated: with the minimum share.
+fn start_of(cluster: &Cluster, shard: &Shard) -> Option<Start> {
+    let largest = shard
+        .targets
+        .iter()
+        .filter_map(|node| budget_of(cluster, *node))
+        .max()?;
+    Some(Start {
+        epoch: shard.epoch,
+        budget_bytes: (largest / u64::from(cluster.config()?.shards.max(1))).div_ceil(MIN_SHARE),
+    })
 }
 
 /// Whether the cluster's policy is known to evict.

@@ -207,6 +207,13 @@ fn what_needs_lasting_data_is_refused_with_the_reason() {
 }
 
 #[test]
+fn setup_refuses_to_make_a_store_of_a_cache() {
+    let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
+    let message = site.refusal("setup --cluster prod --as-cache --set durability=sync 127.0.0.1", 2);
+    assert!(message.contains("remove --set durability=sync"), "{message}");
+}
+
+#[test]
 fn near_caches_watches_tracking_clients_and_loads_learn_of_a_loss() {
     let (cluster, owner) = one_shard(&[]);
     let other = owner % 3 + 1;

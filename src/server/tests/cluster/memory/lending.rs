@@ -65,6 +65,17 @@ fn a_cache_fills_its_free_memory_and_gives_it_back_to_a_long_command_and_to_a_bu
     let full = held(&mut connection);
     assert!(full > LIMIT / 2, "{} MiB", full / MIB);
 
+    let mut status = cluster.command();
+    let status = status
+        .args(["status", "--config"])
+        .arg(cluster.config())
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&status.stdout).contains("the nodes lend"),
+        "{status:?}"
+    );
+
     let long = vec![7_u8; 24 << 20];
     wait_until("room for a long value", || match connection.set("long", &long) {
         Ok(()) => true,
