@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use generation_engine::slots::Slots;
+use generation_node::Durability;
 
 use crate::administrator::Order;
 use crate::history::{Event, Owned};
@@ -86,15 +87,20 @@ impl Observer {
         if elapsed < self.next {
             return;
         }
-        let mut any = false;
+        let mut running = BTreeSet::new();
         for node in 0..nodes {
             for seen in sim.see(node) {
-                any = true;
+                running.insert((node, seen.shard, seen.epoch));
                 self.note(seen, clients);
             }
         }
+        let any = !running.is_empty();
+        let replication = plan.setup.replication.as_ref();
+        let is_cache = replication.is_some_and(|replication| replication.durability == Durability::Cache);
         for node in 0..nodes {
-            self.note_budgets(sim, node, clients);
+            // The replicas of a cache end with their process, although the last members of a lost shard still name the node.
+            let exists = |seen: &ReplicaState| !is_cache || running.contains(&(node, seen.shard, seen.epoch));
+            self.note_budgets(sim, node, exists, clients);
         }
         if plan.orders.iter().any(|(_, order)| matches!(order, Order::Split(_))) {
             self.note_owners(elapsed, clients);
@@ -137,8 +143,15 @@ impl Observer {
     }
 
     /// A shard that was never written holds nothing, and has no budget in its log.
-    fn note_budgets(&mut self, sim: &Sim, node: usize, clients: &mut dyn Clients) {
-        let is_held = |seen: &&ReplicaState| seen.time_ms > 0 && seen.members.contains(&(node as u64 + 1));
+    fn note_budgets(
+        &mut self,
+        sim: &Sim,
+        node: usize,
+        exists: impl Fn(&ReplicaState) -> bool,
+        clients: &mut dyn Clients,
+    ) {
+        let is_held =
+            |seen: &&ReplicaState| seen.time_ms > 0 && seen.members.contains(&(node as u64 + 1)) && exists(seen);
         let allotted = self.newest.values().filter(is_held).map(|seen| seen.budget).sum();
         if self.allotted.insert(node, allotted).unwrap_or(0) != allotted {
             clients.note(Event::Budgets {
