@@ -1,8 +1,8 @@
 //! The first phase of a stop in a cache with one copy: the node serves on until its shards have moved to other nodes.
 //!
 //! The node announces its stop, and the planner moves the shards. All cores wait for each other, because each serves clients of every
-//! shard, and core 0 renews the lease. A core gives up when no other node can take a shard, when the lease has ended, and after
-//! [`NodeLimits::evacuation`](generation_env::types::config::NodeLimits::evacuation).
+//! shard, and core 0 renews the lease. A core gives up when no other node can take a shard, when those nodes or the lease have been
+//! missing for [`GRACE`], and after [`NodeLimits::evacuation`](generation_env::types::config::NodeLimits::evacuation).
 
 use std::time::{Duration, Instant};
 
@@ -18,11 +18,16 @@ use crate::shard::group::GroupContext;
 /// The least wait, in which the planner learns of the stop and this node of the replicas that it was given before that.
 const NOTICE: Duration = Duration::from_millis(600);
 
+/// For how long the other nodes may seem down, or the lease be missing. On a busy machine both happen for a moment.
+const GRACE: Duration = Duration::from_secs(3);
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Evacuation {
     timeout: Duration,
     started_at: Option<Instant>,
+    /// Since when no shard could have moved.
+    blocked_since: Option<Instant>,
     is_done_here: bool,
     /// Other cores that still wait.
     waiting_cores: CoreId,
@@ -34,6 +39,7 @@ impl Evacuation {
         (config.is_cache() && !active(Mutant::StopUnevacuated)).then_some(Self {
             timeout: config.node_limits.evacuation,
             started_at: None,
+            blocked_since: None,
             is_done_here: false,
             waiting_cores: cores - 1,
         })
@@ -51,7 +57,7 @@ impl Evacuation {
             controller.survey.note_stop();
         }
         let is_late = elapsed >= self.timeout;
-        if !self.is_done_here && (is_late || !can_move(context) || elapsed >= NOTICE && is_empty(context)) {
+        if !self.is_done_here && (is_late || self.is_hopeless(now, context) || elapsed >= NOTICE && is_empty(context)) {
             if is_late {
                 let shards = context.shards.here();
                 tracing::warn!(
@@ -64,18 +70,29 @@ impl Evacuation {
         }
         is_late || self.is_done_here && self.waiting_cores == 0
     }
+
+    /// Whether waiting cannot move the shards.
+    fn is_hopeless(&mut self, now: Instant, context: &GroupContext) -> bool {
+        let successors = successors(context);
+        if !context.has_lost_lease() && successors.iter().any(|node| context.transport.is_alive(*node)) {
+            self.blocked_since = None;
+            return false;
+        }
+        successors.is_empty() || *self.blocked_since.get_or_insert(now) + GRACE <= now
+    }
 }
 
-/// Whether the shards have one copy, the controller works, and another node can take them.
-fn can_move(context: &GroupContext) -> bool {
+/// The nodes that could take the shards if they are up. There are none unless the shards have one copy.
+fn successors(context: &GroupContext) -> Vec<u64> {
     let (view, fitness) = (context.views.get(), context.leadership.fitness());
-    let mut others = view
+    if !view.cluster.as_deref().is_some_and(cache::has_one_copy) {
+        return Vec::new();
+    }
+    let others = view
         .members
         .iter()
-        .filter(|(node, member)| **node != context.node && member.may_lead);
-    view.cluster.as_deref().is_some_and(cache::has_one_copy)
-        && !context.has_lost_lease()
-        && others.any(|(node, _)| context.transport.is_alive(*node) && !fitness.stopping.contains(node))
+        .filter(|(node, member)| **node != context.node && member.may_lead && !fitness.stopping.contains(node));
+    others.map(|(node, _)| *node).collect()
 }
 
 fn is_empty(context: &GroupContext) -> bool {
