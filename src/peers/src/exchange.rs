@@ -300,6 +300,7 @@ impl Exchange {
         let Some(code) = code else { return };
         let leaves = [close_code::SHUTTING_DOWN, close_code::STOPPED].contains(&code);
         if leaves && incarnation != 0 && incarnation == self.pool.nodes[node].incarnation {
+            self.pool.nodes[node].ended_incarnation = Some(incarnation);
             self.monitor.set_exited(&mut self.pool, driver, node);
         }
     }

@@ -156,6 +156,11 @@ impl Shards {
         Ok(())
     }
 
+    /// Makes this core join no more groups. In a cache, a group of one that gave this node a vote would lose its majority at the stop.
+    pub fn stop_joining(&self) {
+        self.0.has_stopped_joining.set(true);
+    }
+
     /// Has every shard seen to whose replica is not as it is to be. To be called now and then.
     pub fn review(&self) {
         // A new view begins a full pass, so the wanted shards come first.
@@ -301,7 +306,7 @@ impl Shards {
     async fn come_or_go(&self, shard: u16, placed: &Placed) {
         let placement = &placed.placement;
         let mut told = false;
-        while !self.journal().is_stopped() {
+        while !self.journal().is_stopped() && !self.0.has_stopped_joining.get() {
             let replica = self.replica(shard);
             let wanted = placement.is_wanted(shard);
             let machine = &placed.machine.recovered(placement.recoveries(shard));

@@ -181,6 +181,8 @@ pub(crate) struct Inner {
     pub(crate) marks: RefCell<BTreeSet<(u16, u16)>>,
     /// Nodes that are being let in, by shard.
     pub(crate) admissions: RefCell<BTreeSet<(u16, u64)>>,
+    /// The node is about to stop, and joins no more groups.
+    pub(crate) has_stopped_joining: Cell<bool>,
     /// Shards whose members are being changed by this node.
     pub(crate) changes: RefCell<BTreeSet<u16>>,
     /// States that have come from another core, for the replicas that are about to be started.
@@ -288,6 +290,7 @@ impl Shards {
             wanted: RefCell::default(),
             marks: RefCell::new(marks),
             admissions: RefCell::default(),
+            has_stopped_joining: Cell::new(false),
             changes: RefCell::default(),
             carried: RefCell::default(),
             legacy_leases: legacy::LegacyLeases::default(),

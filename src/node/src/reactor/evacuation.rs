@@ -57,7 +57,8 @@ impl Evacuation {
             controller.survey.note_stop();
         }
         let is_late = elapsed >= self.timeout;
-        if !self.is_done_here && (is_late || self.is_hopeless(now, context) || elapsed >= NOTICE && is_empty(context)) {
+        if !self.is_done_here && (is_late || self.cannot_finish(now, context) || elapsed >= NOTICE && is_empty(context))
+        {
             if is_late {
                 let shards = context.shards.here();
                 tracing::warn!(
@@ -66,13 +67,14 @@ impl Evacuation {
                 );
             }
             self.is_done_here = true;
+            context.shards.stop_joining();
             service.broadcast(|| MeshMessage::Evacuated);
         }
         is_late || self.is_done_here && self.waiting_cores == 0
     }
 
     /// Whether waiting cannot move the shards.
-    fn is_hopeless(&mut self, now: Instant, context: &GroupContext) -> bool {
+    fn cannot_finish(&mut self, now: Instant, context: &GroupContext) -> bool {
         let successors = successors(context);
         if !context.has_lost_lease() && successors.iter().any(|node| context.transport.is_alive(*node)) {
             self.blocked_since = None;

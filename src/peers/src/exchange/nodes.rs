@@ -48,7 +48,9 @@ pub(super) struct Node {
     pub(super) is_relayed: bool,
     /// Identifies its process; 0 if unknown.
     pub(super) incarnation: u64,
-    /// The address of that process's last hello on core 0. Other cores know it only for a monitored node.
+    /// The process that has announced its end. Its other cores may be heard for a while after that.
+    pub(super) ended_incarnation: Option<u64>,
+    /// The address of its process's last hello on core 0. Other cores know it only for a monitored node.
     pub(super) answers_at: Option<SocketAddr>,
     /// The data directory that its hello named, and the one that it must name.
     pub(super) directory: Option<u128>,
@@ -68,6 +70,11 @@ impl Node {
 
     pub(super) const fn is_alive(&self) -> bool {
         self.alive
+    }
+
+    /// Whether its last known process has announced its end.
+    pub(super) fn is_ending(&self) -> bool {
+        self.ended_incarnation == Some(self.incarnation)
     }
 
     /// Whether it has left the cluster, or was listed again with another number of cores.
@@ -154,6 +161,7 @@ impl NodeTable {
             was_sent_traffic: false,
             is_relayed: false,
             incarnation: 0,
+            ended_incarnation: None,
             answers_at: None,
             directory: None,
             expected: node.directory,

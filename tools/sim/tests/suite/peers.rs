@@ -7,8 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use generation_node::env::CoreId;
 use generation_node::peers::{Call, Handler, Liveness, PeerError, PeerId, PeerLimits, PeerStats, Peers, Request};
+use generation_proto::Operation;
 use generation_proto::peer::Refusal;
 use generation_sim::{Bandwidth, Bottleneck, Host, Kill, NodeSetup, Sim, Weather};
+
+use crate::common::{call, lane_of};
 
 /// What a handler was told, in order.
 #[derive(Debug, Default)]
@@ -606,6 +609,29 @@ fn a_peer_that_stops_in_good_order_is_gone_at_once() {
     assert!(cluster.sim.now() - stopped < Duration::from_millis(5));
     // Its own calls end too.
     assert_eq!(cluster.call(1, 0, ECHO, "x"), Err(PeerError::Stopped));
+}
+
+#[test]
+fn a_peer_stays_down_while_its_last_core_stops() {
+    let mut cluster = Mesh::new(22, 2, 2);
+    cluster.settle();
+    // Core 0 waits for a client that is cut off to acknowledge its last reply.
+    let client = cluster.sim.client(generation_quic::Limits::default());
+    let lane = lane_of(&mut cluster.sim, client, 1);
+    call(&mut cluster.sim, lane, Operation::Get { key: b"key" });
+    cluster.sim.partition(&[Host::Client(client)], &[Host::Node(1)]);
+    // The failure detector hears the end of core 1 on this connection.
+    let deadline = cluster.sim.now() + Duration::from_secs(5);
+    let echo = cluster.peers(0, 0).call(id(1, 1), 5, ECHO, Bytes::new(), deadline);
+    cluster.end(0, echo).unwrap();
+    cluster.sim.stop(1);
+    cluster.sim.until(|sim| (!sim.peers(0, 0).is_alive(2)).then_some(()));
+    let down_at = cluster.sim.now();
+    cluster.sim.until(|sim| sim.has_stopped(1).then_some(()));
+    assert!(cluster.sim.now() - down_at > Duration::from_millis(300));
+    assert_eq!(told(&cluster, 0, 0, 1), [Liveness::Up, Liveness::Down]);
+    cluster.restart(1);
+    cluster.settle();
 }
 
 #[test]

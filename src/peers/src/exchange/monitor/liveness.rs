@@ -125,8 +125,11 @@ impl Monitor {
     }
 
     /// Records a message from a node. `is_traffic`: it is not a control message.
+    ///
+    /// The cores of a node stop one after the other. If the last of them made it count as up again, it would be given leaderships and
+    /// replicas that it takes with it.
     pub(in crate::exchange) fn heard(&mut self, pool: &mut Pool, driver: &mut Driver, node: usize, is_traffic: bool) {
-        if pool.nodes[node].is_removed() {
+        if pool.nodes[node].is_removed() || pool.nodes[node].is_ending() {
             return;
         }
         pool.nodes[node].heard_at = Some(pool.now);

@@ -241,6 +241,19 @@ fn a_rolling_restart_and_a_drain_keep_the_entries() {
 }
 
 #[test]
+fn a_stop_waits_out_a_brief_suspicion_of_the_other_nodes() {
+    let (mut sim, lanes) = cache(11, 1, 1);
+    write_all(&mut sim, &lanes, 0);
+    sim.partition(&[Host::Node(2)], &[Host::Node(0), Host::Node(1)]);
+    sim.until(|sim| [1, 2].iter().all(|id| !sim.peers(2, 0).is_alive(*id)).then_some(()));
+    sim.stop(2);
+    sim.run_for(Duration::from_millis(100));
+    sim.heal();
+    sim.until(|sim| sim.has_stopped(2).then_some(()));
+    assert_all(&mut sim, &lanes[..2], 0);
+}
+
+#[test]
 fn a_group_of_one_keeps_no_log_and_writes_nothing_to_its_disk() {
     let (mut sim, lanes) = cache(10, 1, 1);
     let key = key_on(&mut sim, lanes[0], 0);
