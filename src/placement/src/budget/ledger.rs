@@ -185,7 +185,11 @@ impl Ledger {
     }
 
     /// Whether `node` has room for a replica of `shard`. If not, the next rounds make room, for as long as this is asked again.
+    ///
+    /// A shard gets one new replica at a time, so this withdraws its request for another node, which would evict for nothing.
     pub fn admit(&mut self, topology: &Topology, shard: u16, node: u64, now_ms: u64) -> bool {
+        self.reservations
+            .retain(|(other, _), reservation| *other != shard || reservation.is_granted);
         let mut load = 0_u64;
         for (other, targets) in (0..).zip(&topology.shards) {
             let account = self.accounts.get(&other);

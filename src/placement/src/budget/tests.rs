@@ -225,6 +225,22 @@ fn a_replica_is_admitted_only_after_room_was_made() {
 }
 
 #[test]
+fn no_room_is_made_on_a_node_that_a_replica_is_no_longer_meant_for() {
+    let topology = Topology {
+        nodes: [(1, 4 * MIB), (2, 4 * MIB), (3, 4 * MIB)].into(),
+        shards: vec![vec![1], vec![2], vec![3]],
+        ..Topology::default()
+    };
+    let mut cluster = Obedient::new(topology.clone(), vec![idle(4 * MIB, 4 * MIB); 3]);
+    cluster.settle();
+    for node in [2, 3] {
+        assert!(!cluster.ledger.admit(&topology, 0, node, cluster.now_ms));
+    }
+    cluster.settle();
+    assert_eq!(cluster.budgets(), [2 * MIB, 4 * MIB, 2 * MIB]);
+}
+
+#[test]
 fn room_is_made_for_the_start_of_a_recreated_shard_and_not_for_the_budget_that_it_had() {
     for has_reported in [false, true] {
         let start = Start {

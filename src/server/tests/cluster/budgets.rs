@@ -158,12 +158,12 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
     }
     text(&cluster, "cluster rebalance --wait 2m");
     set_budget(&cluster, 6, 4);
-    // About 1.9. A shard evicts if other nodes are late with a loan, as on a busy machine.
-    wait_until("six nodes to hold 1.7 times as much as three", || {
-        fill(&cluster, "k", 9_000);
-        held(&cluster, "k") * 10 >= by_three * 17
-    });
+    // Capacity is what a cluster holds under lasting load. A write waits only briefly for a loan and then evicts, so a first import
+    // can end before its shards have the budget of the new nodes.
+    (0..3).for_each(|_| fill(&cluster, "k", 9_000));
     let by_six = held(&cluster, "k");
+    // About 1.9, depending on the placement.
+    assert!(by_six * 10 >= by_three * 17, "{by_three}, then {by_six}");
     assert_eq!(
         json(&cluster, "cluster status")["nodes"][5]["memory_budget_bytes"],
         4 * MIB
@@ -173,11 +173,6 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
         .as_u64()
         .unwrap();
     assert!((1..3 * MIB).contains(&evicted), "{evicted}");
-    text(&cluster, "cluster config set policy no-evict");
-    assert!(refusal(&cluster, "cluster decommission 6").contains("add a node, or memory"));
-    assert_eq!(json(&cluster, "cluster status")["nodes"][5]["state"], "up");
-
-    text(&cluster, "cluster config set policy lru");
     let removal = run(&cluster, "cluster decommission 6 --wait 2m");
     assert!(
         removal.status.success() && String::from_utf8_lossy(&removal.stderr).contains("evicts about"),
@@ -191,6 +186,11 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
     wait_until("every node within its budget", || {
         (1..=5).all(|node| sum(&cluster, node, "budget_bytes") <= 4 * MIB)
     });
+
+    // This comes last: the shards adopt a policy one by one, and those that may evict would meanwhile make room for all.
+    text(&cluster, "cluster config set policy no-evict");
+    assert!(refusal(&cluster, "cluster decommission 5").contains("add a node, or memory"));
+    assert_eq!(json(&cluster, "cluster status")["nodes"][4]["state"], "up");
 }
 
 /// A new replica applies the log of its shard, whose writes and evictions must not count as load when it comes to lead.

@@ -23,17 +23,24 @@ impl Loans {
     /// Adds the loans to the nodes' budgets.
     ///
     /// `None`: some node lends, and a live one has not reported yet. Taking its loan for 0 would evict much of its entries.
-    pub(crate) fn add_to(&self, mut topology: Topology, is_alive: impl Fn(u64) -> bool) -> Option<Topology> {
+    pub(crate) fn add_to(&self, topology: Topology, is_alive: impl Fn(u64) -> bool) -> Option<Topology> {
         let loans = self.0.borrow();
         let is_lending = loans.values().any(|bytes| *bytes > 0);
+        let is_awaited = |node: &u64| !loans.contains_key(node) && is_alive(*node);
+        (!is_lending || !topology.nodes.keys().any(is_awaited)).then(|| self.add_known_to(topology))
+    }
+
+    /// Adds the loans that have been reported.
+    pub(crate) fn add_known_to(&self, mut topology: Topology) -> Topology {
         for (node, budget_bytes) in &mut topology.nodes {
-            match loans.get(node) {
-                Some(loan_bytes) => *budget_bytes = budget_bytes.saturating_add(*loan_bytes),
-                None if is_lending && is_alive(*node) => return None,
-                None => {}
-            }
+            *budget_bytes = budget_bytes.saturating_add(self.of(*node));
         }
-        Some(topology)
+        topology
+    }
+
+    /// Forgets the nodes that are no members.
+    pub(crate) fn retain(&self, is_member: impl Fn(u64) -> bool) {
+        self.0.borrow_mut().retain(|node, _| is_member(*node));
     }
 }
 

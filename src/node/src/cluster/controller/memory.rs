@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::settings::Key;
-use generation_placement::budget::{MIN_SHARE, Topology};
+use generation_placement::budget::MIN_SHARE;
 use generation_placement::cluster::planner::Plan;
 use generation_placement::cluster::records::{Cause, RecordKey, Shard, parse_key};
 use generation_placement::cluster::{Cluster, Observed, Step, memory};
@@ -65,21 +65,13 @@ impl BudgetGate {
         let Some(topology) = memory::topology(cluster) else {
             return true;
         };
-        let topology = self.with_loans(topology);
+        let topology = self.shared.loans.add_known_to(topology);
         let Some(open) = &mut *self.shared.open.borrow_mut() else {
             return false;
         };
         let now_ms = open.now_ms(now);
         open.has_news = true;
         joining.all(|node| open.ledger.admit(&topology, number, *node, now_ms))
-    }
-
-    /// A loan that is not known counts as none, which only delays an admission.
-    fn with_loans(&self, mut topology: Topology) -> Topology {
-        for (node, budget_bytes) in &mut topology.nodes {
-            *budget_bytes = budget_bytes.saturating_add(self.shared.loans.of(*node));
-        }
-        topology
     }
 
     /// Tells the coordinator if replicas are being moved or are about to be, and nothing holds that up.
@@ -112,7 +104,7 @@ impl BudgetGate {
     pub(super) fn admits_copy(&self, cluster: &Cluster, parent: u16, targets: &[u64], now: Instant) -> bool {
         let mut open = self.shared.open.borrow_mut();
         open.as_mut()
-            .zip(memory::topology(cluster).map(|topology| self.with_loans(topology)))
+            .zip(memory::topology(cluster).map(|topology| self.shared.loans.add_known_to(topology)))
             .is_some_and(|(open, topology)| {
                 let now_ms = open.now_ms(now);
                 open.has_news = true;

@@ -167,6 +167,8 @@ impl Survey {
         ) {
             let others = self.group.roster.others();
             self.reports.retain(&others);
+            let is_member = |node| node == self.group.own.info.node || others.binary_search(&node).is_ok();
+            self.group.agreement.budgets.loans.retain(is_member);
             self.silence
                 .update(now, &others, |node| self.group.peers.is_alive(node));
         }
