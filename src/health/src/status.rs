@@ -137,7 +137,8 @@ impl Status {
                     votes: counter("votes").map(|votes| votes == 1),
                     applied: counter("index"),
                     last: counter("log_index").max(counter("index")),
-                    snapshot: counter("snapshot_index"),
+                    // A cache keeps no snapshots, although Raft counts its state as one.
+                    snapshot: counter("snapshot_index").filter(|_| !self.survey.is_cache()),
                     journal_bytes: counter("journal_bytes"),
                     records: counter("records"),
                     state_hash: hash.map(|(high, low)| u128::from(high) << 64 | u128::from(low)),

@@ -55,7 +55,7 @@ impl StopCheck {
         let mut lost = self.groups.clone();
         // A node of a cache moves its only copies to the others before it stops.
         let can_evacuate = self.survey.is_cache() && self.survey.nodes().any(|node| !stopped.contains(&node));
-        let moves = |health: &Health| can_evacuate && health.group != Group::Controller && health.voters == 1;
+        let moves = |health: &Health| can_evacuate && is_single_copy(health);
         lost.retain(|health| 2 * health.left_without(&stopped) <= health.voters && !moves(health));
         let mut reasons = survey::summarise(leaderless.chain(lost.iter().map(|health| {
             let (left, voters) = (health.left_without(&stopped), health.voters);
@@ -72,6 +72,12 @@ impl StopCheck {
         reasons
     }
 
+    /// Whether this is a cache with one copy, whose nodes move their shards to the others before they stop.
+    #[must_use]
+    pub fn moves_shards(&self) -> bool {
+        self.survey.is_cache() && self.groups.iter().any(is_single_copy)
+    }
+
     /// Why a node that responds cannot be relied on. The replicas of an idle shard look current even if their node is cut off,
     /// or its disk hangs.
     fn exclusion(&self, node: u64) -> Option<String> {
@@ -80,6 +86,10 @@ impl StopCheck {
             .or_else(|| (!is_connected).then(|| "no other node is connected to it".to_owned()))
             .or_else(|| warnings::faults(&self.survey, node).into_iter().next())
     }
+}
+
+fn is_single_copy(health: &Health) -> bool {
+    health.group != Group::Controller && health.voters == 1
 }
 
 /// Describes the reservation of a node's stop, if there is one.
@@ -118,6 +128,7 @@ mod tests {
             let mut check = check("node.cache", is_cache.into());
             (check.groups[0].voters, check.groups[0].members) = (1, [(1, Member::Voter)].into());
             assert_eq!(check.reasons_against(&[1]).is_empty(), is_cache);
+            assert_eq!(check.moves_shards(), is_cache);
             assert!(!check.reasons_against(&[1, 2, 3]).is_empty());
         }
     }

@@ -62,8 +62,13 @@ fn reservation_time(text: &str) -> Result<Duration, &'static str> {
 
 /// The answer to whether nodes can be stopped.
 enum Verdict {
-    /// They can. The stop of these is reserved.
-    Agreed(Vec<u64>),
+    /// They can.
+    Agreed {
+        /// The nodes whose stop is reserved.
+        reserved: Vec<u64>,
+        /// Whether their shards move to the other nodes first.
+        moves_shards: bool,
+    },
     /// They cannot, for these reasons.
     Refused(Vec<String>),
 }
@@ -104,8 +109,13 @@ impl CanStop {
                 let message = format!("do not stop {named} now:\n  {}", reasons.join("\n  "));
                 Err(Failure::new(Exit::ConditionFailed, message).with_state(State::Rejected))
             }
-            Verdict::Agreed(reserved) => {
-                let mut text = format!("{named} can be stopped: every shard keeps its majority");
+            Verdict::Agreed { reserved, moves_shards } => {
+                let reason = if moves_shards {
+                    "a graceful stop moves the shards to the other nodes, which evict the entries that do not fit"
+                } else {
+                    "every shard keeps its majority"
+                };
+                let mut text = format!("{named} can be stopped: {reason}");
                 if let Some(time) = self.reserve.map(humantime::format_duration) {
                     text.extend(nodes.iter().map(|node| {
                         if reserved.contains(node) {
@@ -128,8 +138,12 @@ impl CanStop {
             if !reasons.is_empty() {
                 return Ok(Verdict::Refused(reasons));
             }
+            let agreed = |reserved| Verdict::Agreed {
+                reserved,
+                moves_shards: check.moves_shards(),
+            };
             let Some(duration) = self.reserve else {
-                return Ok(Verdict::Agreed(Vec::new()));
+                return Ok(agreed(Vec::new()));
             };
             let running: Vec<u64> = nodes
                 .iter()
@@ -151,7 +165,7 @@ impl CanStop {
             };
             let outcome = attempt.await;
             if matches!(outcome, Ok(true)) {
-                return Ok(Verdict::Agreed(running));
+                return Ok(agreed(running));
             }
             // A mark that cannot be withdrawn expires.
             let _ = mark(Duration::ZERO).await;
