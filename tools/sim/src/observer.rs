@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use generation_engine::slots::Slots;
 use generation_node::Durability;
+use generation_node::raft::types::recoveries_of;
 
 use crate::administrator::Order;
 use crate::history::{Event, Owned};
@@ -97,9 +98,15 @@ impl Observer {
         let any = !running.is_empty();
         let replication = plan.setup.replication.as_ref();
         let is_cache = replication.is_some_and(|replication| replication.durability == Durability::Cache);
+        let lost = if is_cache {
+            self.lost_shards(sim, nodes)
+        } else {
+            BTreeSet::new()
+        };
         for node in 0..nodes {
             // The replicas of a cache end with their process, although the last members of a lost shard still name the node.
-            let exists = |seen: &ReplicaState| !is_cache || running.contains(&(node, seen.shard, seen.epoch));
+            let is_running = |seen: &ReplicaState| running.contains(&(node, seen.shard, seen.epoch));
+            let exists = |seen: &ReplicaState| !is_cache || is_running(seen) && !lost.contains(&seen.shard);
             self.note_budgets(sim, node, exists, clients);
         }
         if plan.orders.iter().any(|(_, order)| matches!(order, Order::Split(_))) {
@@ -110,6 +117,17 @@ impl Observer {
         if any {
             sim.wake_at(sim.now() + LOOK);
         }
+    }
+
+    /// The shards whose newest group has been given up by a record. That ends their budgets, also on a node that is cut off and has
+    /// yet to discard its replica: such a node gets no writes for the shards that borrow the budget either.
+    fn lost_shards(&self, sim: &Sim, nodes: usize) -> BTreeSet<u16> {
+        let cores: Vec<Replicas> = (0..nodes).flat_map(|node| sim.replicas(node)).collect();
+        let is_lost = |seen: &&ReplicaState| {
+            let mut recorded = cores.iter().map(|core| core.recorded_recoveries(seen.shard));
+            recorded.any(|recoveries| recoveries > recoveries_of(seen.replica))
+        };
+        self.newest.values().filter(is_lost).map(|seen| seen.shard).collect()
     }
 
     fn note_owners(&mut self, at: Duration, clients: &mut dyn Clients) {
