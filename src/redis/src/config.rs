@@ -105,6 +105,8 @@ pub struct Node {
     pub is_durable: bool,
     /// How long a script may run.
     pub script_time: Duration,
+    /// The silence after which another node counts as down.
+    pub peer_timeout: Duration,
     /// The time from which a request is slow, and how many of those the node's log keeps.
     pub slow_log: (Duration, usize),
     /// Bytes that all connections of this core may buffer. Above it, those with the most are closed.

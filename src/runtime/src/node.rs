@@ -697,7 +697,10 @@ fn core_config(
             directory: cache_identity(config, node).unwrap_or(start.directory),
             // 0 would say that it is not known.
             incarnation: word(&incarnation) | 1,
-            limits: PeerLimits::default(),
+            limits: PeerLimits {
+                suspect_after: config.limits.peer_timeout,
+                ..PeerLimits::default()
+            },
             addresses: None,
         },
         gossip: None,

@@ -70,6 +70,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "script_time",
             "script_slice",
             "idle_timeout",
+            "peer_timeout",
             "drain",
             "evacuation",
         ],

@@ -204,6 +204,9 @@ pub struct Limits {
     /// Silence after which a connection is given up.
     #[serde(deserialize_with = "duration")]
     pub idle_timeout: Duration,
+    /// Silence after which another node counts as down.
+    #[serde(deserialize_with = "duration")]
+    pub peer_timeout: Duration,
     /// How long a stop waits.
     #[serde(deserialize_with = "duration")]
     pub drain: Duration,
@@ -305,8 +308,11 @@ impl Default for Sessions {
 }
 
 impl Limits {
-    /// A limit of scripts that is out of its range, with that range.
-    fn misfit_of_scripts(&self) -> Option<(&'static str, &'static str)> {
+    /// A time limit that is out of its range, with that range.
+    fn time_out_of_range(&self) -> Option<(&'static str, &'static str)> {
+        if !(Duration::from_millis(500)..=Duration::from_secs(10)).contains(&self.peer_timeout) {
+            return Some(("limits.peer_timeout", "must be from 500ms to 10s"));
+        }
         if !(Duration::from_millis(10)..=Duration::from_mins(1)).contains(&self.script_time) {
             return Some(("limits.script_time", "must be from 10ms to 1m"));
         }
@@ -337,6 +343,7 @@ impl Default for Limits {
             log: None,
             buffers: None,
             idle_timeout: Duration::from_secs(30),
+            peer_timeout: Duration::from_millis(500),
             drain: Duration::from_secs(1),
             evacuation: Duration::from_mins(1),
         }
@@ -536,7 +543,7 @@ impl Config {
         if self.limits.connections_per_core == 0 {
             return wrong("limits.connections_per_core", "must be at least 1");
         }
-        if let Some((key, range)) = self.limits.misfit_of_scripts() {
+        if let Some((key, range)) = self.limits.time_out_of_range() {
             return wrong(key, range);
         }
         if self.limits.connections_per_address == 0 {
@@ -723,6 +730,7 @@ mod tests {
             ("limits.connections_per_core = 0", "limits.connections_per_core"),
             ("limits.script_time = \"2m\"", "limits.script_time"),
             ("limits.script_slice = \"5ms\"", "limits.script_slice"),
+            ("limits.peer_timeout = \"100ms\"", "limits.peer_timeout"),
             ("limits.connections_per_address = 0", "limits.connections_per_address"),
             ("limits.idle_timeout = \"1ms\"", "limits.idle_timeout"),
             ("limits.drain = \"1h\"", "limits.drain"),

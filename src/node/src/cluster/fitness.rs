@@ -73,11 +73,11 @@ pub(crate) struct Assessor {
 
 impl Assessor {
     pub(crate) fn new(config: &CoreConfig, timing: Timing, peers: Peers, now: Instant) -> Self {
-        let ping_interval = config.peers.limits.ping_interval;
+        let limits = &config.peers.limits;
         let silences = Silences::new(
             now,
-            ping_interval,
-            timing.election_min,
+            limits.ping_interval,
+            timing.election_min.max(limits.suspect_after * 3 / 5),
             config.node_limits.sweep_interval,
         );
         Self {

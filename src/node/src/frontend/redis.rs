@@ -148,6 +148,7 @@ impl RedisFrontend {
             shards: config.shards,
             is_replicated: replication.is_some(),
             script_time: config.node_limits.script_time,
+            peer_timeout: config.peers.limits.suspect_after,
             slow_log: (
                 config.node_limits.slow_request,
                 SLOW_REQUESTS * usize::from(env.cores()),

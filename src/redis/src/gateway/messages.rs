@@ -85,7 +85,7 @@ impl Messages {
             promises: Promises::default(),
             tracking: Tracking::default(),
             events: Switches::new(config.keyspace_events),
-            sequencer: Sequencer::default(),
+            sequencer: Sequencer::new(node.peer_timeout),
             unfollowed: UnfollowedDatabases::default(),
             remote_targets: BTreeSet::new(),
             preparations: Vec::new(),

@@ -198,6 +198,7 @@ impl Core {
             is_durable: true,
             slow_log: (Duration::ZERO, 0),
             script_time: Duration::from_secs(5),
+            peer_timeout: Duration::from_millis(500),
             buffer_bytes: 1 << 20,
             seed: u128::from(core) << 64,
             script_seed: core.into(),

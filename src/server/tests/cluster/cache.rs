@@ -34,7 +34,8 @@ impl Cache {
         let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
         site.run(&format!(
             "setup --cluster prod --as-cache --no-redis --memory 64MiB --set data_dir=data --set cores=2 --set shards=6 --set pin=false \
-             --set journal.segment=4MiB --set limits.max_value=16KiB --set cluster.heartbeat=200ms {}",
+             --set journal.segment=4MiB --set limits.max_value=16KiB --set cluster.heartbeat=200ms \
+             --set limits.peer_timeout=3s {}",
             hosts::<3>().join(" ")
         ));
         let nodes = (1..=3).map(|id| serve(&site, id)).collect();

@@ -76,10 +76,10 @@ pub(super) struct Silences {
 }
 
 impl Silences {
-    pub(super) fn new(now: Instant, ping_interval: Duration, election_min: Duration, period: Duration) -> Self {
+    pub(super) fn new(now: Instant, ping_interval: Duration, least: Duration, period: Duration) -> Self {
         Self {
             ping_interval,
-            least: election_min.max(ping_interval * 3),
+            least: least.max(ping_interval * 3),
             period,
             found_at: now,
             lateness: Worst::new(now),

@@ -17,8 +17,7 @@ use generation_proto::watch::{Notice, NoticeKind};
 
 use crate::notifications::{ChangeNote, Event, KeyspaceEvents, Label, MISSING};
 
-/// How long a change waits for its label, and a label for its changes.
-const CHANGE_WAIT: Duration = Duration::from_millis(500);
+/// How long a label waits for its changes.
 const LABEL_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a label waits for changes that are sure to come. A long unit holds them up for as long as it runs.
@@ -191,6 +190,8 @@ fn preludes(place: (u8, u16), key: &[u8], had_expired: bool, is_new: bool) -> im
 /// The keyspace events that wait for their labels or for delivery.
 #[derive(Debug, Default)]
 pub(crate) struct Sequencer {
+    /// How long a change waits for its label.
+    change_wait: Duration,
     lanes: BTreeMap<(u8, u16), Lane>,
     waiting_bytes: usize,
     due: VecDeque<Announcement>,
@@ -198,6 +199,13 @@ pub(crate) struct Sequencer {
 }
 
 impl Sequencer {
+    pub(crate) fn new(change_wait: Duration) -> Self {
+        Self {
+            change_wait,
+            ..Self::default()
+        }
+    }
+
     /// Takes a change or a mark. `awaits`: the flags whose events come in labels.
     pub(crate) fn add_notice(&mut self, database: u8, notice: &Notice<'_>, awaits: KeyspaceEvents, now: Instant) {
         let place = (database, notice.shard);
@@ -230,7 +238,7 @@ impl Sequencer {
             is_write,
             is_removal: notice.kind == NoticeKind::Delete && !is_edit,
             waits_for_label: waits,
-            deadline: now + CHANGE_WAIT,
+            deadline: now + self.change_wait,
         });
         self.advance(place, now);
     }
@@ -362,7 +370,8 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test needs some instant to start from")]
     fn events_follow_the_log_whichever_arrives_first() {
-        let (mut sequencer, start) = (Sequencer::default(), Instant::now());
+        const CHANGE_WAIT: Duration = Duration::from_millis(500);
+        let (mut sequencer, start) = (Sequencer::new(CHANGE_WAIT), Instant::now());
         let change = |sequencer: &mut Sequencer, kind, version| {
             let notice = Notice {
                 kind,
