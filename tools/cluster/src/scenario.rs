@@ -37,6 +37,8 @@ pub(crate) fn run(script: &Script, hosts: &Hosts, program: &Program, stop: &Atom
     let settling = match settle(&cluster) {
         // The other hosts may still have every acknowledged write.
         Err(_) if !hosts.failures().is_empty() => None,
+        // The event is the cause, and only the report names it.
+        Err(_) if events.iter().any(|event| event.error.is_some()) => None,
         settled => Some(settled?),
     };
     let keeps = script.cluster.policy == "no-evict";

@@ -672,8 +672,10 @@ async fn look_until(
     let until = tokio::time::Instant::now() + wait;
     loop {
         let view = match View::of(client).await {
-            // The node that was asked may have been removed just now.
-            Err(failure) if failure.exit == Exit::Unavailable && tokio::time::Instant::now() < until => {
+            // The node that was asked may have been removed or stopped just now.
+            Err(failure)
+                if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt) && tokio::time::Instant::now() < until =>
+            {
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use bytes::Bytes;
 use bytesize::ByteSize;
 use generation_client::Client;
 use generation_health::capacity;
@@ -37,14 +38,24 @@ pub(super) fn unreadable(error: impl std::fmt::Display) -> Failure {
     Failure::new(Exit::Rejected, format!("cannot decode the cluster's response: {error}"))
 }
 
+/// Asks a node of an earlier map. One that has been removed since is unavailable, although the client rejects its id.
+async fn ask_node(client: &Client, node: u64, verb: Verb) -> Result<Bytes, Failure> {
+    client.ask_cluster(Some(node), verb, &[]).await.map_err(|error| {
+        if client.known_map().node(node).is_none() {
+            Failure::new(Exit::Unavailable, format!("node {node} has left the cluster"))
+        } else {
+            error.into()
+        }
+    })
+}
+
 /// The records of the first of `nodes` that is in a cluster, and that node.
 pub(super) async fn records_of(client: &Client, nodes: impl Iterator<Item = u64>) -> Result<(u64, Cluster), Failure> {
     let mut last = Err(Failure::new(Exit::Unavailable, "no node responds"));
     for node in nodes {
-        let records = client.ask_cluster(Some(node), Verb::Records, &[]).await;
-        last = match records {
+        last = match ask_node(client, node, Verb::Records).await {
             Ok(records) => Ok((node, Cluster::decode(&records).map_err(unreadable)?)),
-            Err(error) => Err(error.into()),
+            Err(failure) => Err(failure),
         };
         if matches!(&last, Ok((_, records)) if records.config().is_some()) {
             break;
@@ -74,8 +85,7 @@ impl View {
         let mut progress = Progress::default();
         // A node that is in no cluster is asked too: its refusal says what to do.
         if records.config().is_none() || controller(&survey, &records, 0).has_majority() {
-            let answer = client.ask_cluster(Some(source), Verb::Progress, &[]).await;
-            match answer.map_err(Failure::from) {
+            match ask_node(client, source, Verb::Progress).await {
                 Ok(body) => {
                     progress = Progress::decode(&body).ok_or_else(|| unreadable("invalid controller progress"))?;
                     let newest = [progress.leader, source].into_iter();
