@@ -70,7 +70,7 @@ impl Stop {
             evacuation: Evacuation::of(config, cores),
             is_drained: false,
             undrained_cores: cores - 1,
-            farewell: Farewell::default(),
+            farewell: Farewell::new(config.peers.limits.suspect_after),
         }
     }
 

@@ -14,9 +14,6 @@ use generation_peers::{Kind, Liveness, PeerId, Peers};
 use super::envelope::Envelope;
 use crate::shard::group::GroupContext;
 
-/// How long a stop waits for a node to confirm.
-const TIMEOUT: Duration = Duration::from_millis(500);
-
 /// For how long a farewell holds while its node is up. A core does not always see that a node has restarted.
 const LIFETIME: Duration = Duration::from_secs(10);
 
@@ -24,13 +21,22 @@ const LIFETIME: Duration = Duration::from_secs(10);
 const ECHO: Duration = Duration::from_secs(3);
 
 /// The farewell of this core.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Farewell {
+    /// How long a stop waits for a node to confirm.
+    timeout: Duration,
     /// The nodes that have yet to confirm it; `None` until it is sent.
     unconfirmed: Option<Rc<Cell<usize>>>,
 }
 
 impl Farewell {
+    pub(crate) const fn new(timeout: Duration) -> Self {
+        Self {
+            timeout,
+            unconfirmed: None,
+        }
+    }
+
     pub(crate) const fn is_sent(&self) -> bool {
         self.unconfirmed.is_some()
     }
@@ -70,7 +76,7 @@ impl Farewell {
                 },
                 envelope.wrap(&cores.to_le_bytes()),
             );
-            let call = peers.call(to, CONTROLLER, Kind::Broadcast.code(), payload, now + TIMEOUT);
+            let call = peers.call(to, CONTROLLER, Kind::Broadcast.code(), payload, now + self.timeout);
             let (unconfirmed, ready) = (Rc::clone(unconfirmed), Rc::clone(&context.ready));
             unconfirmed.update(|count| count + 1);
             context.shards.spawn(async move {
