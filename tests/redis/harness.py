@@ -146,6 +146,17 @@ class Cluster(DevCluster):
         wait_until("a leader", is_led)
         return int(found[0]["leader"]), int(found[0]["term"])
 
+    def leaderships(self) -> list[tuple[int, int]]:
+        """Each shard's leader and its term, once all have a leader."""
+        found: list[Any] = []
+
+        def are_led() -> bool:
+            found[:] = self.shards()
+            return bool(found) and all(shard["leader"] for shard in found)
+
+        wait_until("leaders", are_led)
+        return [(int(shard["leader"]), int(shard["term"])) for shard in found]
+
     def leader(self, shard: int = 0) -> int:
         return self.leadership(shard)[0]
 

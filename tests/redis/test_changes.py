@@ -1,16 +1,18 @@
 """What clients are told of the changes of keys: keyspace events and invalidations, beside those of Valkey."""
 
-import functools
 import signal
 import unittest
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, ClassVar
 
 from harness import Cluster, Command, Error, Valkey, Wire, wait_until
-from test_pubsub import NODES, drain, started, subscribed
+from test_pubsub import NODES, STALL_TOLERANT, drain, drain_pattern, started, subscribed, wait_until_connected
 
 EVERYTHING = (">", [b"invalidate", ("_", "")])
+
+# The lifetime of a key or field that a test must read before it expires. It is far longer than a stall of the machine.
+LIFETIME_MS = 5_000
 
 WRITES = """
     SET s 1 | SET s 2 EX 900 | SETNX s 3 | INCR s | DECRBY s 2 | INCRBYFLOAT s 0.5 | APPEND s 0 | SETRANGE s 0 7
@@ -32,21 +34,6 @@ def invalidation(*keys: str) -> tuple[str, list[Any]]:
     return (">", [b"invalidate", [key.encode() for key in keys]])
 
 
-def attempted(test: Callable[[Any], None]) -> Callable[[Any], None]:
-    """On a loaded machine a node can seem lost, or a command's events come late. A test that fails starts again."""
-
-    @functools.wraps(test)
-    def run(self: Any) -> None:
-        for _ in range(2):
-            try:
-                return test(self)
-            except (AssertionError, EOFError, OSError) as error:
-                print(f"{test.__name__} starts again: {error!r}")
-        return test(self)
-
-    return run
-
-
 class Base(unittest.TestCase):
     cluster: ClassVar[Cluster]
 
@@ -64,15 +51,31 @@ class Base(unittest.TestCase):
 class Changes(Base):
     @classmethod
     def setUpClass(cls) -> None:
-        cls.cluster = started("--cores", "2")
+        # A replica that waits a second for its disk closes its subscribers, so these nodes have none.
+        cls.cluster = started("--cores", "2", "--durability", "memory")
         cls.addClassCleanup(cls.cluster.stop)
-        cls.cluster.run("database", "set", "1", "--unsharded")
+        for database in ("1", "4"):
+            cls.cluster.run("database", "set", database, "--unsharded")
+
+    def setUp(self) -> None:
+        """Waits until all replicas have applied the writes of earlier tests, whose events would reach this one."""
+
+        def is_applied() -> bool:
+            indexes = [{replica["applied"] for replica in shard["replicas"]} for shard in self.cluster.shards()]
+            return bool(indexes) and all(len(applied) == 1 for applied in indexes)
+
+        wait_until_connected(self.cluster)
+        wait_until("the replicas", is_applied)
 
     def set_flags(self, flags: str) -> None:
-        self.assertEqual(self.cluster.connect(3)("CONFIG", "SET", "notify-keyspace-events", flags), "OK")
-        self.addCleanup(self.cluster.run, "cluster", "config", "set", "notify_keyspace_events", "")
+        """Sets the flags for one test. `CONFIG SET`, unlike the command line, returns when all cores apply them."""
 
-    @attempted
+        def configure(value: str) -> None:
+            self.assertEqual(self.cluster.connect(3)("CONFIG", "SET", "notify-keyspace-events", value), "OK")
+
+        configure(flags)
+        self.addCleanup(configure, "")
+
     def test_events_are_those_of_valkey(self) -> None:
         valkey, seen = Valkey(), []
         self.addCleanup(valkey.stop)
@@ -81,7 +84,7 @@ class Changes(Base):
         commands: list[Command] = [step.split() for step in WRITES.strip().replace("\n", "|").split("|")]
         for connect in (lambda _: valkey.connect(), self.cluster.connect):
             wire, events = connect(1), []
-            wire.pipeline([["SELECT", 1], ["FLUSHDB"]])
+            wire("SELECT", 1)
             listener = subscribed(connect(2), "__keyspace@1__:*", command="PSUBSCRIBE")
             for is_pipelined in (False, True):
                 replies = wire.pipeline(commands) if is_pipelined else [wire(*command) for command in commands]
@@ -92,7 +95,6 @@ class Changes(Base):
             seen.append(events)
         self.assertEqual(seen[1], seen[0])
 
-    @attempted
     def test_events_are_set_for_the_cluster_and_obey_grants(self) -> None:
         token, wire = self.cluster.tenant("own", "watch:own:"), self.cluster.connect()
         events = subscribed(self.cluster.connect(2), "__keyevent@*__:*", command="PSUBSCRIBE")
@@ -110,16 +112,21 @@ class Changes(Base):
         wire.pipeline([["SELECT", 0], ["INCR", "own:a"]])
         self.assertEqual([own.read()[2:], drain(own)], [[b"__keyspace@0__:own:a", b"incrby"], []])
 
-    @attempted
     def test_a_star_gets_the_events_of_the_keys_that_it_may_watch(self) -> None:
         self.set_flags("E$")
         own = subscribed(
             self.cluster.connect(2, self.cluster.tenant("star", "watch:{s}own")), "*", command="PSUBSCRIBE"
         )
         self.cluster.connect()("MSET", "{s}other", 1, "{s}own", 1)
-        self.assertEqual([own.read()[2:], drain(own)], [[b"__keyevent@0__:set", b"{s}own"], []])
+        got: list[Any] = []
 
-    @attempted
+        def has_event() -> bool:
+            got.extend(drain_pattern(own))
+            return bool(got)
+
+        wait_until("the event", has_event)
+        self.assertEqual([event[2:] for event in got + drain_pattern(own)], [[b"__keyevent@0__:set", b"{s}own"]])
+
     def test_a_redirect_that_breaks_after_a_write_and_a_read_is_reported(self) -> None:
         target, writer = self.cluster.connect(), self.cluster.connect(2)
         number = target("CLIENT", "ID")
@@ -130,26 +137,48 @@ class Changes(Base):
         writer("SET", "redirected", 2)
         self.assertEqual(reader.read(), (">", [b"tracking-redir-broken", number]))
 
-    @attempted
     def test_cluster_clients_get_each_event_from_one_master(self) -> None:
         self.set_flags("E$")
-        nodes = [self.cluster.connect(n, listener="redis_cluster") for n in NODES]
-        wires = [subscribed(wire, "__keyevent@0__:set") for wire in nodes if wire("ROLE")[0] == b"master"]
-        keys, got = [b"event:%d" % n for n in range(30)], list[bytes]()
+        wires = {node: self.cluster.connect(node, listener="redis_cluster") for node in NODES}
+        keys, got = [b"event:%d" % n for n in range(30)], {node: list[bytes]() for node in NODES}
+        shards = [wires[1]("CLUSTER", "KEYSLOT", key) * 3 // 16_384 for key in keys]
+        settled: list[tuple[int, int]] = []
+
+        # A former master announces a shard's events for another second, and redirects its keys only after that.
+        def is_settled() -> bool:
+            settled[:] = self.cluster.leaderships()
+            return all(
+                [isinstance(reply, int) for reply in wire.pipeline([["EXISTS", key] for key in keys])]
+                == [settled[shard][0] == node for shard in shards]
+                for node, wire in wires.items()
+            )
+
+        wait_until("every node to redirect to the leaders", is_settled)
+        masters = {leader for leader, _ in settled}
+        for wire in wires.values():
+            subscribed(wire, "__keyevent@0__:set")
         self.cluster.connect()("MSET", *(word for key in keys for word in (key, b"1")))
 
-        def has_all() -> bool:
-            got.extend(message[2] for wire in wires for message in drain(wire))
-            return len(got) >= len(keys)
+        def received(nodes: Iterable[int]) -> list[bytes]:
+            for node, wire in wires.items():
+                got[node] += [message[2] for message in drain(wire)]
+            return [key for node in nodes for key in got[node]]
 
-        wait_until("the events", has_all)
-        self.assertCountEqual(got, keys)
+        def has_new_term() -> bool:
+            return self.cluster.leaderships() != settled
 
-    @attempted
+        # No event is lost in any case. Only a change of leader may repeat one, or move it to another node.
+        wait_until("the events", lambda: set(received(NODES)) >= set(keys))
+        wait_until("the masters' events", lambda: len(received(masters)) >= len(keys) or has_new_term())
+        of_masters = received(masters)
+        self.assertEqual(set(received(NODES)), set(keys))
+        if not has_new_term():
+            self.assertCountEqual(of_masters, keys, (settled, got))
+
     def test_a_listed_replica_has_the_events_of_its_master(self) -> None:
         self.set_flags("E$")
-        wires = [subscribed(self.cluster.connect(n, listener="redis_cluster"), "__keyevent@1__:set") for n in NODES]
-        self.cluster.connect().pipeline([["SELECT", 1], ["SET", "everywhere", 1]])
+        wires = [subscribed(self.cluster.connect(n, listener="redis_cluster"), "__keyevent@4__:set") for n in NODES]
+        self.cluster.connect().pipeline([["SELECT", 4], ["SET", "everywhere", 1]])
         self.assertEqual([wire.read()[2] for wire in wires], [b"everywhere"] * 3)
 
     def test_flags_that_were_just_cleared_are_set_again(self) -> None:
@@ -159,7 +188,6 @@ class Changes(Base):
             self.assertEqual(wire("CONFIG", "SET", "notify-keyspace-events", "gE"), "OK")
             self.assertEqual(self.cluster.run("cluster", "config", "get", "notify_keyspace_events").split()[1:], ["gE"])
 
-    @attempted
     def test_an_application_only_adds_events(self) -> None:
         self.set_flags("Eg")
         application = self.cluster.connect(2, self.cluster.tenant("application", "read,write,watch"))
@@ -169,7 +197,6 @@ class Changes(Base):
             self.assertEqual([wire("CONFIG", "SET", name, flags), narrow("CONFIG", "GET", name)[1]], ["OK", after])
         self.assertRegex(narrow("CONFIG", "SET", name, "K"), "^NOPERM ")
 
-    @attempted
     def test_any_change_invalidates_once(self) -> None:
         reader, writer = self.tracking(), self.cluster.connect(2)
         changes: list[tuple[Command, Callable[[], object]]] = [
@@ -184,11 +211,26 @@ class Changes(Base):
             self.assertNotIsInstance(reader(*read), Error)
             change()
             self.assertEqual(reader.read(), invalidation(str(read[1])))
-        reader.pipeline([["SELECT", 2], ["SET", "short", 1, "PX", 1_000], ["GET", "short"]])
-        self.assertEqual(reader.read(), invalidation("short"))
+        reader.pipeline([["SELECT", 2], ["SET", "short", 1, "PX", LIFETIME_MS]])
+        self.assertEqual(reader("GET", "short"), b"1")
+        self.assertEqual([reader.read(), reader("EXISTS", "short")], [invalidation("short"), 0])
         # Its own write is announced with the reply.
         reader("GET", "mine")
         self.assertEqual([reader("SET", "mine", 1), *drain(reader)], ["OK", invalidation("mine")])
+
+    def test_the_expiry_of_a_field_is_announced_invalidates_and_aborts_a_block(self) -> None:
+        self.set_flags("Kgh")
+        wire, reader = self.cluster.connect(), self.tracking(node=3)
+        events = subscribed(self.cluster.connect(2), "__keyspace@0__:fields")
+        wire("HSETEX", "fields", "EX", 900, "FIELDS", 1, "last", 1)
+        wire("HSETEX", "fields", "PX", LIFETIME_MS, "FIELDS", 1, "first", 1)
+        self.assertEqual([wire("WATCH", "fields"), reader("HLEN", "fields")], ["OK", 2])
+        self.assertEqual(reader.read(), invalidation("fields"))
+        self.assertEqual(wire.pipeline([["MULTI"], ["HLEN", "fields"], ["EXEC"]])[-1], ("*", "-1"))
+        # Fields that are removed together share an event, so this one gets its time after the other has gone.
+        self.assertEqual(wire("HPEXPIRE", "fields", 50, "FIELDS", 1, "last"), [1])
+        expected = [b"hset", b"hexpire", b"hset", b"hexpire", b"hexpired", b"hexpire", b"hexpired", b"del"]
+        self.assertEqual([events.read()[2] for _ in expected], expected)
 
     def test_no_old_value_comes_after_its_invalidation(self) -> None:
         reader, writer = self.tracking(), self.cluster.connect(2)
@@ -204,7 +246,6 @@ class Changes(Base):
                 cached = reader.read()
             drain(reader)
 
-    @attempted
     def test_modes_choose_the_keys(self) -> None:
         writer, keys = self.cluster.connect(2), ["{m}no", "{m}yes"]
         opt_in, opt_out, no_loop = self.tracking("OPTIN"), self.tracking("OPTOUT"), self.tracking("NOLOOP")
@@ -217,7 +258,6 @@ class Changes(Base):
         for wire in (opt_in, opt_out, no_loop, by_prefix):
             self.assertEqual([wire.read(), drain(wire)], [invalidation(keys[1]), []])
 
-    @attempted
     def test_invalidations_are_redirected_to_the_same_identity(self) -> None:
         token, target = self.cluster.tenant("reader", "read:open:"), self.cluster.connect()
         number = target("CLIENT", "ID")
@@ -256,7 +296,7 @@ class Changes(Base):
 
 class Failures(Base):
     def test_what_cannot_be_followed_is_not_cached(self) -> None:
-        Failures.cluster = Cluster("--nodes", "4", "--shards", "4")
+        Failures.cluster = Cluster("--nodes", "4", "--shards", "4", env=STALL_TOLERANT)
         self.addCleanup(self.cluster.stop)
         keys, wire = [f"key:{n}" for n in range(24)], self.cluster.connect()
 

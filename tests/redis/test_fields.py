@@ -11,8 +11,6 @@ import redis
 from redis.cache import CacheConfig
 
 from harness import NIL, Cluster, Command, Wire, wait_until
-from test_changes import attempted
-from test_pubsub import started, subscribed
 
 LATE = 4 * 10**12
 # Its position is 0, which the index of the expiries takes for itself.
@@ -33,7 +31,7 @@ class Fields(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.cluster = started()
+        cls.cluster = Cluster("--nodes", "3", "--shards", "3")
         cls.addClassCleanup(cls.cluster.stop)
         cls.cluster.run("database", "set", "1", "--unsharded")
 
@@ -98,22 +96,6 @@ class Fields(unittest.TestCase):
         wait_until("the sweep", lambda: self.items("h")["total"] == 1)
         self.assertEqual([self.wire("HINCRBY", "h", FIRST, 1), self.wire("HGETALL", "h")], [2, [FIRST, b"2"]])
         self.assertEqual([self.wire("HDEL", "h", FIRST), self.wire("EXISTS", "h")], [1, 0])
-
-    @attempted
-    def test_a_removal_is_announced_invalidates_and_aborts_a_block(self) -> None:
-        # An earlier attempt may have left its watch and its fields.
-        wire, key = self.cluster.connect(), f"h{time.monotonic_ns()}"
-        wire("CONFIG", "SET", "notify-keyspace-events", "Kgh")
-        self.addCleanup(self.cluster.run, "cluster", "config", "set", "notify_keyspace_events", "")
-        events, reader = subscribed(self.cluster.connect(2), f"__keyspace@0__:{key}"), self.cluster.connect(3)
-        reader.pipeline([["HELLO", 3], ["CLIENT", "TRACKING", "ON"]])
-        put(wire, key, range(1), "PX", 1_500)
-        put(wire, key, range(1, 2), "PX", 2_500)
-        self.assertEqual([wire("WATCH", key), reader("HLEN", key)], ["OK", 2])
-        self.assertEqual(reader.read(), (">", [b"invalidate", [key.encode()]]))
-        self.assertEqual(wire.pipeline([["MULTI"], ["HLEN", key], ["EXEC"]])[-1], ("*", "-1"))
-        expected = [b"hset", b"hexpire", b"hset", b"hexpire", b"hexpired", b"hexpired", b"del"]
-        self.assertEqual([events.read()[2] for _ in expected], expected)
 
     def test_the_cache_of_redis_py_drops_a_field_that_expires(self) -> None:
         client = redis.Redis.from_url(self.cluster.url(1), protocol=3, cache_config=CacheConfig())

@@ -1,12 +1,10 @@
 """Publish and subscribe: the replies of Valkey, and what holds across cores, nodes and failures."""
 
-import functools
-import gc
 import re
 import signal
 import socket
 import unittest
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ClassVar
 
@@ -15,6 +13,11 @@ import redis
 from harness import TIMEOUT, Cluster, Command, Error, Valkey, Wire, wait_until
 
 NODES = (1, 2, 3)
+
+# A node that seems lost closes all subscribers and flushes all clients' caches, and one that reports a command late
+# causes an extra keyspace event. By default a stall of half a second does both, which a busy machine can cause.
+# A node that stops in order seems lost too, if its drain ends before the others have confirmed its stop.
+STALL_TOLERANT = {"GENERATION_LIMITS_PEER_TIMEOUT": "4s", "GENERATION_LIMITS_DRAIN": "2s"}
 
 
 def subscribed(wire: Wire, *names: str, command: str = "SUBSCRIBE") -> Wire:
@@ -34,34 +37,27 @@ def drain(wire: Wire) -> list[Any]:
     return replies
 
 
+def drain_pattern(wire: Wire) -> list[Any]:
+    """Like `drain`, without the Sentinel events that patterns such as `*` get whenever a leader changes."""
+    return [message for message in drain(wire) if not re.fullmatch(rb"[-+][-a-z]+", message[2])]
+
+
 def started(*options: str) -> Cluster:
-    """A cluster whose nodes have told each other of the messages that they missed while they started."""
-    cluster = Cluster("--nodes", "3", "--shards", "3", *options)
-    for node in NODES:
-        wait_until("publishing", lambda n=node: cluster.connect(n)("PUBLISH", "ready", "") == 0)  # type: ignore[misc]
+    """Starts three nodes for tests that keep subscribers or tracking clients."""
+    cluster = Cluster("--nodes", "3", "--shards", "3", *options, env=STALL_TOLERANT)
+    wait_until_connected(cluster)
     return cluster
 
 
-def undisturbed(test: Callable[[Any], None]) -> Callable[[Any], None]:
-    """On a loaded machine a node can seem lost, which closes all subscribers. A test that fails so starts again."""
+def wait_until_connected(cluster: Cluster) -> None:
+    """Waits until the nodes reach each other and have reported missed messages, which would close new subscribers."""
 
-    @functools.wraps(test)
-    def run(self: Any) -> None:
-        def closed() -> int:
-            return sum(self.cluster.counter("redis_connections_missed", node) for node in NODES)
+    def is_connected(node: int) -> bool:
+        wire = cluster.connect(node)
+        others = wire("SENTINEL", "sentinels", "db0")
+        return isinstance(others, list) and len(others) == 2 and wire("PUBLISH", "ready", "") == 0
 
-        for _ in range(2):
-            before = closed()
-            try:
-                return test(self)
-            except (AssertionError, EOFError, OSError):
-                if closed() == before:
-                    raise
-            gc.collect()
-            self.setUp()
-        return test(self)
-
-    return run
+    wait_until("connected nodes", lambda: all(map(is_connected, NODES)))
 
 
 class Messages(unittest.TestCase):
@@ -77,8 +73,8 @@ class Messages(unittest.TestCase):
         wire = self.cluster.connect()
         questions: list[Command] = [["PUBSUB", "CHANNELS"], ["PUBSUB", "SHARDCHANNELS"], ["PUBSUB", "NUMPAT"]]
         wait_until("earlier subscribers to leave", lambda: wire.pipeline(questions) == [[], [], 0])
+        wait_until_connected(self.cluster)
 
-    @undisturbed
     def test_replies_are_those_of_valkey(self) -> None:
         valkey = Valkey()
         self.addCleanup(valkey.stop)
@@ -105,7 +101,6 @@ class Messages(unittest.TestCase):
                     seen.append([first.split()[0] if isinstance(first, Error) else first, *map(drain, wires[:2])])
                 self.assertEqual(seen[1], seen[0], f"RESP{protocol}: {step}")
 
-    @undisturbed
     def test_every_subscriber_gets_each_publishers_messages_once_and_in_order(self) -> None:
         count, channels = 600, [f"channel:{n}" for n in range(5)]
         wires = [subscribed(self.cluster.connect(node), *channels) for node in NODES * 3]
@@ -126,7 +121,6 @@ class Messages(unittest.TestCase):
             for node in NODES:
                 self.assertEqual([n for sender, n in got if sender == node], list(range(count)))
 
-    @undisturbed
     def test_a_subscriber_reads_what_was_written_before_its_message(self) -> None:
         script = "redis.call('publish', 'changed', ARGV[1]) redis.call('set', 'k', ARGV[1])"
         for node in NODES:
@@ -143,7 +137,6 @@ class Messages(unittest.TestCase):
                 self.assertEqual([listener.read()[2], reader("GET", "k")], [b"%d" % n] * 2)
                 drain(writer)
 
-    @undisturbed
     def test_what_is_not_committed_publishes_nothing(self) -> None:
         listener, wire = subscribed(self.cluster.connect(2), "news"), self.cluster.connect()
         wire("WATCH", "k")
@@ -151,14 +144,21 @@ class Messages(unittest.TestCase):
         self.assertEqual(wire.pipeline([["MULTI"], ["PUBLISH", "news", 1], ["EXEC"]])[-1], ("*", "-1"))
         publish = "redis.call('publish', 'news', 2) "
         self.assertRegex(wire("EVAL", publish + "redis.call('get', 'other')", 1, "k"), "^CROSSSLOT ")
-        self.assertRegex(wire("EVAL", f"while true do {publish} end", 1, "k"), "has changed nothing")
+        replies: list[str] = []
+
+        # This script runs for seconds. If changes of leader keep interrupting it, the node asks the client to resend.
+        def is_executed() -> bool:
+            replies.append(wire("EVAL", f"while true do {publish} end", 1, "k"))
+            return not replies[-1].startswith("TRYAGAIN ")
+
+        wait_until("the endless script to be stopped", is_executed)
+        self.assertRegex(replies[-1], "has changed nothing")
         self.assertRegex(wire("EVAL_RO", publish, 1, "k"), "read-only")
         self.assertEqual(drain(listener), [])
         # This one starts again at its key's leader, and keeps its writes in spite of its error.
         self.assertRegex(wire("EVAL", publish + "redis.call('del', 'k') error('late')", 0), "late")
         self.assertEqual(drain(listener), [[b"message", b"news", b"2"]])
 
-    @undisturbed
     def test_channels_are_under_the_access_policy(self) -> None:
         token = self.cluster.tenant("chat", "write,watch@2:chat:", "write@2:feed:")
         admin, wire = self.cluster.connect(), self.cluster.connect(2, token)
@@ -183,17 +183,15 @@ class Messages(unittest.TestCase):
         self.cluster.run("access", "role", "set", "chat", "--grant", "write:chat:")
         self.assertEqual(listener.rest(), b"")
 
-    @undisturbed
     def test_a_confirmed_subscription_gets_what_it_may(self) -> None:
         token, wire = self.cluster.tenant("app", "watch:app/", "watch:+1"), self.cluster.connect()
         everything, signs = (subscribed(self.cluster.connect(2, token), p, command="PSUBSCRIBE") for p in ("*", "+*"))
         phones = subscribed(self.cluster.connect(3), "+*", command="PSUBSCRIBE")
         channels = ["app/news", "secret", "+15550100", "+44"]
         self.assertEqual([wire("PUBLISH", channel, "") for channel in channels], [1, 0, 3, 1])
-        got = [[message[2].decode() for message in drain(one)] for one in (everything, signs, phones)]
+        got = [[message[2].decode() for message in drain_pattern(one)] for one in (everything, signs, phones)]
         self.assertEqual(got, [["app/news", "+15550100"], ["+15550100"], ["+15550100", "+44"]])
 
-    @undisturbed
     def test_one_identity_uses_up_no_limit_of_another(self) -> None:
         token = self.cluster.tenant("small", "watch:small:")
         small = subscribed(self.cluster.connect(token=token), "small:a")
@@ -210,7 +208,6 @@ class Messages(unittest.TestCase):
         self.assertEqual([int(message[3]) for message in drain(cheap)], list(range(1, 601)))
         self.assertEqual([costly.rest(), drain(small)], [b"", []])
 
-    @undisturbed
     def test_a_script_gets_the_counts_of_its_messages(self) -> None:
         wires = [subscribed(self.cluster.connect(node), "all", f"only:{node}") for node in NODES]
         script = """
@@ -223,7 +220,6 @@ class Messages(unittest.TestCase):
         self.assertEqual([replies[1], replies[2], *replies[-1]], [[run, 3, 0, 1] for run in (1, 2, 3)])
         self.assertEqual([len(drain(wire)) for wire in wires], [3, 3, 6])
 
-    @undisturbed
     def test_an_own_message_follows_its_reply(self) -> None:
         wire, message = self.cluster.connect(), (">", [b"message", b"own", b"text"])
         wire.pipeline([["HELLO", 3], ["SUBSCRIBE", "own"]])
@@ -233,7 +229,6 @@ class Messages(unittest.TestCase):
         self.assertEqual([wire.pipeline(block)[-1], wire.read()], [[1, "OK"], message])
         self.assertIn(b" db=2 ", wire("CLIENT", "INFO")[1])
 
-    @undisturbed
     def test_replies_are_switched_off_but_messages_are_not(self) -> None:
         wire = self.cluster.connect()
         wire.pipeline([["HELLO", 3], ["SUBSCRIBE", "own"], ["DEL", "hits", "long"]])
@@ -257,7 +252,6 @@ class Messages(unittest.TestCase):
         self.assertEqual([control("CLIENT", "UNBLOCK", ids[1], "ERROR"), workers[1].read()[:9]], [1, "UNBLOCKED"])
         self.assertEqual([self.cluster.connect()("CLIENT", "KILL", "ID", ids[2]), workers[2].rest()], [1, b""])
 
-    @undisturbed
     def test_while_another_node_restarts_in_order_a_subscriber_stays(self) -> None:
         wires = [subscribed(self.cluster.connect(), "news") for _ in range(4)]
         self.assertEqual(self.cluster.connect(3)("PUBLISH", "news", "before"), 4)
