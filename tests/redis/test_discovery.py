@@ -44,18 +44,6 @@ class Base(unittest.TestCase):
         wait_until(f"the master of {name}", is_named)
         return leader
 
-    def in_one_term(self, shard: int, check: Callable[[int], None]) -> int:
-        """Checks with the shard's leader, and returns that. A check that fails across an election is repeated."""
-        for _ in range(4):
-            before = self.cluster.leadership(shard)
-            try:
-                check(before[0])
-                return before[0]
-            except AssertionError:
-                if self.cluster.leadership(shard) == before:
-                    raise
-        self.fail(f"shard {shard} keeps no leader")
-
 
 class Replies(Base):
     def test_a_sentinel_names_the_leader_and_announces_the_next(self) -> None:
@@ -182,25 +170,45 @@ class Replies(Base):
         self.settle()
         wires = {node: self.cluster.connect(node, listener="redis_role") for node in NODES}
 
-        def check_roles(database: int, master: int) -> None:
-            replicas = [[*self.address(node, "redis_role"), b"0"] for node in NODES if node != master]
-            as_replica = [b"slave", b"127.0.0.1", self.cluster.port(master, "redis_role"), b"connected", 0]
+        def replicas(master: int) -> list[list[bytes]]:
+            return [[*self.address(node, "redis_role"), b"0"] for node in NODES if node != master]
+
+        def role(node: int, master: int) -> list[Any]:
+            if node == master:
+                return [b"master", 0, replicas(master)]
+            return [b"slave", b"127.0.0.1", self.cluster.port(master, "redis_role"), b"connected", 0]
+
+        def reports(node: int, shard: int) -> tuple[int, list[Any]]:
+            """The shard's leader, and a node's replies between two `ROLE` commands that both agree with it."""
+            commands: list[Command] = [["ROLE"], ["HELLO", 2], ["INFO", "replication"], ["INFO"], ["ROLE"]]
+            master, replies = 0, []
+
+            def knows_the_leader() -> bool:
+                nonlocal master, replies
+                master, replies = self.cluster.leader(shard), wires[node].pipeline(commands)
+                return bool(replies[0] == replies[-1] == role(node, master))
+
+            wait_until("its role", knows_the_leader)
+            return master, replies[1:-1]
+
+        def check_roles(database: int, shard: int) -> int:
+            """Checks what each node reports while it knows the shard's leader. Returns the last leader."""
             self.cluster.connect().pipeline([["SELECT", database], ["DEL", "n"]])
             for node, wire in wires.items():
                 wire.pipeline([["AUTH", "replica", self.cluster.token], ["SELECT", database]])
-                role = [b"master", 0, replicas] if node == master else as_replica
-                wait_until("its role", lambda w=wire, r=role: w("ROLE") == r)  # type: ignore[misc]
-                self.assertEqual(wire("HELLO", 2)[11], b"master" if node == master else b"replica")
-                self.assertIn(wire("INFO", "replication"), wire("INFO"))
-                self.assertIn(b"role:%s" % role[0], wire("INFO"))
+                master, (hello, replication, info) = reports(node, shard)
+                self.assertEqual(hello[11], b"master" if node == master else b"replica")
+                self.assertIn(replication, info)
+                self.assertIn(b"role:%s" % role(node, master)[0], info)
+                listed = re.findall(rb"slave\d:ip=(.*),port=(\d+),state=online,offset=(0)", info)
+                self.assertEqual([list(fields) for fields in listed], replicas(master) if node == master else [])
                 self.assertEqual(wire("INCR", "n"), node)
                 # No replica names the Redis port as its master.
                 self.assertEqual(self.cluster.connect(node)("ROLE"), [b"master", 0, []])
-            listed = re.findall(rb"slave\d:ip=(.*),port=(\d+),state=online,offset=(0)", wires[master]("INFO"))
-            self.assertEqual([list(fields) for fields in listed], replicas)
+            return master
 
-        self.in_one_term(0, lambda master: check_roles(0, master))
-        master = self.in_one_term(self.home, lambda master: check_roles(1, master))
+        check_roles(0, 0)
+        master = check_roles(1, self.home)
 
         # The majority may have another master.
         for node in set(NODES) - {master}:
