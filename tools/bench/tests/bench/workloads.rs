@@ -69,7 +69,12 @@ impl Node {
 
     /// Sends exactly 200 operations on 20 keys, and checks that the reports have no token.
     fn run(&self, target: &str, options: &str, code: i32) -> RunResult {
-        let trace: Vec<_> = (0..200).map(|access| (access % 20).to_string()).collect();
+        self.run_operations(200, target, options, code)
+    }
+
+    /// Like [`Self::run`], with any number of operations.
+    fn run_operations(&self, count: u64, target: &str, options: &str, code: i32) -> RunResult {
+        let trace: Vec<_> = (0..count).map(|access| (access % 20).to_string()).collect();
         std::fs::write(self.path("trace.txt"), trace.join("\n")).unwrap();
         self.harness(
             &format!("run --target {target} --closed --trace trace.txt --once {options}"),
@@ -84,6 +89,18 @@ impl Node {
         let run = self.run(target, &format!("{options} --require failed<=0"), 0);
         assert_eq!((run.completed, run.misses), (200, 0), "{target} {options}");
         run
+    }
+
+    /// Reads through a near cache, and returns its hits.
+    ///
+    /// The cache answers once its watch has started, which takes a few round trips. Until then each read takes one too, so this run
+    /// outlasts the start on a machine of any speed.
+    fn near_hits(&self, options: &str) -> u64 {
+        const READS: u64 = 10_000;
+        let options = format!("--mix get --reads stale:1m --near-cache 1 --require failed<=0 {options}");
+        let run = self.run_operations(READS, "generation-client", &options, 0);
+        assert_eq!((run.completed, run.misses), (READS, 0), "{options}");
+        run.near_hits
     }
 }
 
@@ -147,12 +164,7 @@ fn every_read_level_works_with_exactly_once_writes_and_the_near_cache_answers() 
         }
         assert_eq!(node.run_well(target, "--mix put --transactions").conflicts, 0);
     }
-    // The cache answers once its watch has started, which a short run can precede.
-    assert!((0..20).any(|_| {
-        node.run_well("generation-client", "--mix get --reads stale:1m --near-cache 1")
-            .near_hits
-            > 0
-    }));
+    assert!(node.near_hits("") > 0);
 }
 
 #[test]
@@ -160,8 +172,7 @@ fn get_or_load_loads_each_key_once_and_uses_the_near_cache() {
     let node = Node::start(&[]);
     let run = node.run("generation-client", "--mix get --get-or-load --no-load", 0);
     assert_eq!((run.completed, run.misses, run.near_hits), (200, 20, 0));
-    let near = "--mix get --get-or-load --reads stale:1m --near-cache 1";
-    assert!((0..20).any(|_| node.run_well("generation-client", near).near_hits > 0));
+    assert!(node.near_hits("--get-or-load") > 0);
 }
 
 #[test]
