@@ -79,11 +79,11 @@ use self::mobility::Mobility;
 pub use self::moves::MovedClient;
 pub use self::native::{Refusal, Standing, Terms};
 pub use self::pressure::Memory;
-pub use self::requests::calls::ConnectionId;
-use self::requests::calls::{Ending, Owner};
 pub use self::requests::{Wait, WaitedKey};
 pub use self::shared::Counters;
 use self::shared::Shared;
+pub use crate::scheduler::ConnectionId;
+use crate::scheduler::{Ending, Owner};
 use generation_proto::submission::Submission;
 
 use crate::board::gauges::{RateMeter, Sample, UsedBytes};

@@ -21,6 +21,7 @@
 mod board;
 mod config;
 mod gateway;
+mod scheduler;
 mod topology;
 mod usage;
 

@@ -13,11 +13,10 @@ use generation_proto::{Operation, Reply, RequestOptions};
 use slab::Slab;
 
 use super::Gateway;
-use super::chain::{self, UnitOutcome};
 use super::host::Host;
 use super::pipeline::State;
-use super::requests::calls::{Candidate, ConnectionId, Ending, Owner, Target};
 use crate::procedure::program::{Asks, Member, ProgramWriter};
+use crate::scheduler::{Candidate, ConnectionId, Ending, Owner, Target, UnitOutcome, outcomes};
 use crate::value::Protocol;
 
 /// The members and the bytes at which a batch takes no more.
@@ -141,7 +140,7 @@ impl Gateway {
     /// Answers the members that a batch has run, and sends the others by themselves.
     pub(super) fn batch_ended(&mut self, key: usize, reply: &Reply<'_>, ending: &Ending) {
         let (members, deadline) = self.batches.0.remove(key);
-        for (Candidate { connection: id, seq }, outcome) in members.into_iter().zip(chain::outcomes(reply)) {
+        for (Candidate { connection: id, seq }, outcome) in members.into_iter().zip(outcomes(reply)) {
             let (connection, shared) = (&mut self.connections[id], &mut self.shared);
             match (ending, outcome) {
                 (Ending::InDoubt, _) => connection.end_member(seq, UnitOutcome::Forgotten, reply, shared),

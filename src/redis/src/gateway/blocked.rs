@@ -21,7 +21,6 @@ use generation_proto::format::Feature;
 
 use super::pipeline::{Entry, Pipeline};
 use super::queries;
-use super::requests::calls::ConnectionId;
 use super::requests::{Wait, WaitedKey};
 use super::shared::Shared;
 use crate::collections::stream::read::Reading;
@@ -30,6 +29,7 @@ use crate::command::{Command, Kind};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::Place;
 use crate::procedure::program::{Guard, Unit};
+use crate::scheduler::ConnectionId;
 use crate::value::{Error, PAGE, Value};
 
 /// Keys of one command that blocks, and their bytes.

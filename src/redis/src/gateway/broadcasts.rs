@@ -14,10 +14,10 @@ use super::messages::outbox::{
     MATCH_WITHIN, MONITOR, Question, REDIRECT, REDIRECT_REMOTE, WITHDRAW, Waiting,
 };
 use super::messages::registry::{Audience, Topic};
-use super::requests::calls::ConnectionId;
 use crate::message::Message;
 use crate::procedure::program::{put_string, take_string};
 use crate::scan::GLOB_STEPS;
+use crate::scheduler::ConnectionId;
 use crate::value::{Error, Protocol, Value};
 
 /// The names that all cores of a node list in one answer, in bytes.

@@ -7,19 +7,17 @@
 use bytes::BytesMut;
 use generation_mutants::{Mutant, active};
 use generation_proto::format::Feature;
-use generation_proto::procedure::{Procedure, ProcedureReply};
+use generation_proto::procedure::Procedure;
 use generation_proto::submission::{Submission, Verb};
-use generation_proto::txn::{Outcome, Program};
-use generation_proto::{Consistency, Frame, Operation, Reply, RequestOptions};
+use generation_proto::txn::Program;
+use generation_proto::{Consistency, Frame, Operation, RequestOptions};
 
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
 use super::render::Render;
-use super::requests::calls::ConnectionId;
 use super::shared::Shared;
-use crate::plan::error_of;
-use crate::procedure::program::{Asks, ProgramWriter, UnitResult};
+use crate::procedure::program::{Asks, ProgramWriter};
 use crate::procedure::query;
-use crate::value::Error;
+use crate::scheduler::ConnectionId;
 
 /// Units of a chain, and the bytes after which it takes no more.
 pub(super) const MAX_UNITS: usize = 1_024;
@@ -165,46 +163,4 @@ fn add_request(
         },
     }
     Some(())
-}
-
-/// What became of one entry of a chain.
-#[derive(Debug)]
-pub(super) enum UnitOutcome<'r> {
-    Result(UnitResult<'r>),
-    /// The shard has refused it.
-    Refused(Error),
-    /// It has had no effect, and is to be sent again.
-    NotRun,
-    /// It may have had an effect, and its result is not known.
-    Forgotten,
-}
-
-/// The outcomes of an executed chain's entries, in their order. It does not end.
-pub(super) fn outcomes<'r>(reply: &Reply<'r>) -> impl Iterator<Item = UnitOutcome<'r>> + use<'r> {
-    let procedure = ProcedureReply::decode(reply.body).unwrap_or(ProcedureReply {
-        applied: u16::MAX,
-        refusal: Some(Outcome::TooLarge),
-        results: None,
-    });
-    // Without its results, a procedure that has written nothing is as good as not run.
-    let is_void = procedure.results.is_none() && reply.meta.version == 0 && procedure.applied != u16::MAX;
-    let (mut results, explained) = (
-        procedure.results.unwrap_or_default(),
-        super::render::lack_of_room(reply),
-    );
-    (0..).map(
-        move |place: usize| match (place.cmp(&procedure.applied.into()), procedure.refusal) {
-            (std::cmp::Ordering::Less, _) if is_void => UnitOutcome::NotRun,
-            (std::cmp::Ordering::Less, _) => {
-                UnitResult::take(&mut results).map_or(UnitOutcome::Forgotten, UnitOutcome::Result)
-            }
-            (std::cmp::Ordering::Equal, Some(reason)) if place == 0 || !is_void => {
-                UnitOutcome::Refused(explained.clone().unwrap_or_else(|| error_of(reason)))
-            }
-            (std::cmp::Ordering::Equal, None) => {
-                UnitResult::take(&mut results).map_or(UnitOutcome::NotRun, UnitOutcome::Result)
-            }
-            _ => UnitOutcome::NotRun,
-        },
-    )
 }

@@ -38,13 +38,13 @@ use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::pressure::LONG_REPLY_BYTES;
 use super::queries;
 use super::render::{Render, transaction};
-use super::requests::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::requests::overtakers::Overtakers;
 use super::route::legacy::Split;
 use super::shared::{LegacyProcedure, Shared};
 use super::tasks::Advance;
 use crate::parser::{ParseLimits, Parser, Remainder};
 use crate::procedure::query::is_long;
+use crate::scheduler::{Call, ConnectionId, Ending, Owner, Target};
 use crate::value::{Error, Value};
 
 /// What a client of a Sentinel's port that asks for no password may send in one command.

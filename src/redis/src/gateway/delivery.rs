@@ -8,8 +8,8 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use super::Gateway;
 use super::messages::backlog::Chunk;
 use super::messages::registry::{Match, Offer, Reach, Source};
-use super::requests::calls::ConnectionId;
 use crate::message::Message;
+use crate::scheduler::ConnectionId;
 use crate::value::{Protocol, put_bulk, put_length};
 
 /// The work after which a turn offers no further message, in steps of matching. Events have as much again.

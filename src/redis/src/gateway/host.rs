@@ -1,6 +1,6 @@
 //! The services that a gateway needs of its node.
 
-use super::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 use crate::script::Sharing;
 
 /// The error for a connection that finds no room. [`Host::authenticate`] may give it as its reason.

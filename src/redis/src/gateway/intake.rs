@@ -6,9 +6,9 @@
 use std::time::{Duration, Instant};
 
 use super::pressure::{ARGUMENT_BYTES, MAX_ARGUMENTS};
-use super::requests::calls::ConnectionId;
 use super::shared::Shared;
 use crate::procedure::parcels::{check_memory, crowded};
+use crate::scheduler::ConnectionId;
 use crate::value::{Error, out_of_memory};
 
 /// The copies of a long string that its node may hold at once: in the input, in the leader's parcel, and in the store.

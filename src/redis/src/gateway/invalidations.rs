@@ -16,8 +16,8 @@ use super::messages::backlog::Chunk;
 use super::messages::outbox::Waiting;
 use super::messages::registry::Topic;
 use super::messages::tracking::{CHANNEL, Mode, Options};
-use super::requests::calls::ConnectionId;
 use crate::procedure::program::{put_string, take_string};
+use crate::scheduler::ConnectionId;
 use crate::value::{Protocol, Value};
 
 impl Gateway {

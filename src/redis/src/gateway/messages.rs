@@ -47,11 +47,11 @@ use self::registry::Registry;
 use self::sequencer::{Announcement, Sequencer};
 use self::silence::Promises;
 use self::tracking::Tracking;
-use super::requests::calls::ConnectionId;
 use crate::board::Board;
 use crate::config::{Config, Node};
 use crate::notifications::Switches;
 use crate::procedure::program::put_string;
+use crate::scheduler::ConnectionId;
 
 /// Decides which connections of a core receive which messages, and which commands must wait. It knows connections only by their ids.
 pub(super) struct Messages {

@@ -5,7 +5,7 @@ use super::Gateway;
 use super::host::Host;
 use super::introspection::monitor::{Collected, MAX_MONITORS, Monitors};
 use super::messages::outbox::{Scope, Waiting};
-use super::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 use crate::value::{Error, Value};
 
 impl Gateway {

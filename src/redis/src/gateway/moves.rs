@@ -14,7 +14,7 @@ use super::Gateway;
 use super::connection::Connection;
 use super::dispatch::Settings;
 use super::mobility::Mobility;
-use super::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 use crate::value::Protocol;
 
 /// A connection between two gateways.

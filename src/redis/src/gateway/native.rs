@@ -24,10 +24,10 @@ use generation_proto::{
     Frame, Idempotency, Limits, Operation, Reply, ReplyMeta, Request, RequestOptions, Session, Status, overload,
 };
 
-use super::requests::calls::Ending;
 use super::requests::frames::Frames;
 use crate::procedure::numbered::{NUMBER_USED, as_numbered};
 use crate::procedure::program::{Asks, ProgramWriter, as_retry};
+use crate::scheduler::Ending;
 use crate::value::Protocol;
 
 /// The parameters of an exchange, which its first request carries.

@@ -3,8 +3,8 @@
 use generation_proto::{Opcode, Reply, Status};
 
 use super::Gateway;
-use super::requests::calls::Owner;
 use crate::rope::LongString;
+use crate::scheduler::Owner;
 use crate::value::put_long_bulk;
 
 impl Gateway {

@@ -15,9 +15,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Gateway;
-use super::requests::calls::ConnectionId;
 use super::uploads::Uploads;
 use crate::rows::{COPIES, LEAST_ROOM_BYTES};
+use crate::scheduler::ConnectionId;
 
 /// What all connections together may hold however empty the pool is.
 const LEAST_BYTES: usize = 4 << 20;

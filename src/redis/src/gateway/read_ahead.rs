@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use super::input::BACKLOG_BYTES;
 use super::intake::Intake;
-use super::requests::calls::ConnectionId;
 use super::shared::Shared;
+use crate::scheduler::ConnectionId;
 use crate::value::Error;
 
 /// For how long a client has taken no reply before its commands are read ahead, and before they are refused for lack of

@@ -5,7 +5,7 @@ use generation_proto::txn::{Outcome, StepResult, TxnReply};
 use generation_proto::{Opcode, Reply, Status};
 
 use crate::plan::{Shape, error_of};
-use crate::procedure::out_of_memory;
+use crate::scheduler::lack_of_room;
 use crate::value::{Error, Value};
 
 /// One command of a block.
@@ -110,13 +110,6 @@ pub(super) fn render_block<'r>(pieces: &[Piece], mut results: &[StepResult<'r>],
         }
     });
     Value::Array(values.collect())
-}
-
-/// The error for a write that was executed and did not fit, if its leader has said why.
-#[inline]
-pub(super) fn lack_of_room(reply: &Reply<'_>) -> Option<Error> {
-    let reason = reply.options.message?;
-    matches!(reply.meta.status()?, Status::Ok | Status::OutOfMemory).then(|| out_of_memory(reason).into())
 }
 
 /// The results of an executed transaction.

@@ -1,21 +1,18 @@
 //! The native requests that a core sends for its connections.
 
-pub(super) mod calls;
 pub(super) mod frames;
 pub(super) mod functions;
 pub(super) mod overtakers;
-pub(super) mod pacing;
-pub(super) mod sessions;
 
 use std::time::Instant;
 
 use bytes::Bytes;
 use generation_proto::submission::Submission;
 
-use self::calls::{Calls, ConnectionId, Owner, Target};
 use self::frames::Frames;
 use self::functions::Functions;
 use crate::config::Node;
+use crate::scheduler::{Calls, ConnectionId, Owner, Target};
 
 /// What a blocked client waits for.
 #[derive(Debug)]

@@ -12,12 +12,12 @@ use super::introspection::Introspection;
 use super::messages::Messages;
 use super::pressure::Pressure;
 use super::requests::Requests;
-use super::requests::calls::ConnectionId;
 use crate::command::Command;
 use crate::config::{Config, Node};
 use crate::parser::Args;
 use crate::plan::Context;
 use crate::procedure::program::Unit;
+use crate::scheduler::ConnectionId;
 use crate::script::{Clock, CoreScripts, Interpreter};
 use crate::value::Protocol;
 

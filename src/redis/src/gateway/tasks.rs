@@ -19,7 +19,6 @@ use super::flush::Flush;
 use super::host::Host;
 use super::info::{self, Figures};
 use super::listing::{Listing, UNREADABLE};
-use super::requests::calls::{ConnectionId, Ending};
 use super::settings;
 use super::shared::Shared;
 use super::slowlog::Slowlog;
@@ -27,6 +26,7 @@ use crate::command::Command;
 use crate::notifications::KeyspaceEvents;
 use crate::parser::Args;
 use crate::scan::{ScanArgs, check_flush};
+use crate::scheduler::{ConnectionId, Ending};
 use crate::value::{Error, Value};
 
 /// What a task needs next.

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 
 /// The longest of the shorter commands.
 const SHORT_BYTES: usize = 512 << 10;

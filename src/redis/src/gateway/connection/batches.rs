@@ -6,11 +6,10 @@ use generation_proto::Reply;
 use generation_proto::format::Feature;
 
 use super::Connection;
-use crate::gateway::chain::UnitOutcome;
 use crate::gateway::pipeline::{Entry, Pipeline, State};
-use crate::gateway::requests::calls::{Candidate, Ending};
 use crate::gateway::shared::Shared;
 use crate::procedure::program::UnitResult;
+use crate::scheduler::{Candidate, Ending, UnitOutcome};
 
 /// The longest unit that joins a batch, in bytes.
 const MAX_MEMBER_BYTES: usize = 4 << 10;

@@ -3,14 +3,14 @@
 use generation_proto::Reply;
 
 use super::{Connection, MAX_RESENDS};
-use crate::gateway::chain::{self, UnitOutcome};
+use crate::gateway::chain;
 use crate::gateway::oversized::unit_of;
 use crate::gateway::pipeline::{Class, Entry, State};
-use crate::gateway::requests::calls::Ending;
 use crate::gateway::shared::Shared;
 use crate::plan::is_too_large;
 use crate::procedure::BRIEF_REPLY_BYTES;
 use crate::procedure::program::UnitResult;
+use crate::scheduler::{Ending, UnitOutcome, outcomes};
 use crate::value::Error;
 
 const NOT_RUN: Error =
@@ -57,7 +57,7 @@ impl Connection {
             shared.messages.outbox_mut().flush(true);
         }
         let (mut seq, mut rest, protocol) = (first, Rest::default(), self.pipeline.protocol);
-        for (place, outcome) in chain::outcomes(reply).take(count).enumerate() {
+        for (place, outcome) in outcomes(reply).take(count).enumerate() {
             let Some(mut held) = self.pipeline.begin(seq).and_then(State::unchained) else {
                 // The connection has ended.
                 return;

@@ -5,10 +5,10 @@ use generation_proto::Reply;
 use super::Connection;
 use crate::gateway::barrier::Barrier;
 use crate::gateway::messages::outbox::{LIBRARIES, Question, Scope, Waiting};
-use crate::gateway::requests::calls::Ending;
 use crate::gateway::requests::functions::CatalogRequest;
 use crate::gateway::shared::Shared;
 use crate::libraries::Answer;
+use crate::scheduler::Ending;
 use crate::value::Error;
 
 const UNREAD: Error = Error::new("TRYAGAIN The command was not executed: the libraries of functions could not be read");

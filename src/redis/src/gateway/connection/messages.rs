@@ -9,15 +9,14 @@ use std::rc::Rc;
 use generation_proto::Reply;
 
 use super::{Connection, Phase};
-use crate::gateway::chain::{self, UnitOutcome};
 use crate::gateway::messages::backlog::{Backlog, Chunk};
 use crate::gateway::messages::outbox::{COUNT, Publication, Scope, Waiting};
 use crate::gateway::messages::registry::{Match, Offer, Source};
 use crate::gateway::pipeline::State;
-use crate::gateway::requests::calls::Ending;
 use crate::gateway::shared::Shared;
 use crate::message::Message;
 use crate::procedure::program::UnitResult;
+use crate::scheduler::{Ending, UnitOutcome, outcomes};
 use crate::value::{Protocol, Value};
 
 /// The output up to which a message is copied into it. Beyond that, subscribers share the message.
@@ -187,10 +186,7 @@ impl Connection {
     #[cold]
     pub(super) fn salvage_messages(&mut self, first: u64, count: usize, reply: &Reply<'_>, ending: &Ending) -> bool {
         let mut is_whole = true;
-        for outcome in chain::outcomes(reply)
-            .take(count)
-            .filter(|_| *ending == Ending::Executed)
-        {
+        for outcome in outcomes(reply).take(count).filter(|_| *ending == Ending::Executed) {
             match outcome {
                 UnitOutcome::Result(UnitResult::Published { messages, .. }) => {
                     _ = self.hold_messages(first, &[], messages);

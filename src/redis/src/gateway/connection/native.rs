@@ -8,12 +8,11 @@ use super::{Connection, Phase};
 use crate::command::Kind;
 use crate::gateway::barrier::Barrier;
 use crate::gateway::blocked::is_nil;
-use crate::gateway::chain::{self, UnitOutcome};
 use crate::gateway::native::{Native, Standing, Terms};
-use crate::gateway::requests::calls::{Ending, Owner};
 use crate::gateway::shared::Shared;
 use crate::procedure::parcels::Reference;
 use crate::procedure::program::UnitResult;
+use crate::scheduler::{Ending, Owner, UnitOutcome, outcomes};
 use crate::value::{Error, Protocol, Value};
 
 const UNFINISHED: Error =
@@ -106,7 +105,7 @@ impl Connection {
             return self.pipeline.push_reply(&Value::Encoded(withheld.into()));
         }
         let blocks = native.command.is_some_and(|command| command.spec().blocking.is_some());
-        let (bytes, messages) = match chain::outcomes(reply).next().filter(|_| *ending == Ending::Executed) {
+        let (bytes, messages) = match outcomes(reply).next().filter(|_| *ending == Ending::Executed) {
             None => return native.verdict = Some(Standing::Lost),
             Some(UnitOutcome::Refused(error)) => return self.pipeline.push_reply(&error.into()),
             Some(UnitOutcome::Result(UnitResult::Reply(bytes))) => (Some(bytes), &[][..]),

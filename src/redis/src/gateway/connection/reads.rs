@@ -7,9 +7,9 @@ use super::Connection;
 use crate::gateway::pipeline::{Class, State};
 use crate::gateway::pressure::LONG_REPLY_BYTES;
 use crate::gateway::render::Render;
-use crate::gateway::requests::calls::{Ending, Owner};
 use crate::gateway::shared::Shared;
 use crate::plan::Shape;
+use crate::scheduler::{Ending, Owner};
 
 /// How often a read is repeated together with its predecessor. After that it waits for its own turn.
 const MAX_JOINT_REPEATS: u8 = 3;

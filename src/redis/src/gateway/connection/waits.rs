@@ -19,10 +19,10 @@ use crate::gateway::barrier::Barrier;
 use crate::gateway::introspection::clients::Interruption;
 use crate::gateway::parts::{self, Parts, Source};
 use crate::gateway::pipeline::{NO_SLOT, State};
-use crate::gateway::requests::calls::{Ending, Owner};
 use crate::gateway::shared::Shared;
 use crate::gateway::{queries, transfer};
 use crate::procedure::query::is_long;
+use crate::scheduler::{Ending, Owner};
 use crate::value::{Error, Value};
 
 const LOST: Error =

@@ -20,7 +20,7 @@ use generation_proto::placement::Placement;
 use super::Discovery;
 use super::{Listed, Member};
 use crate::config::Config;
-use crate::gateway::requests::calls::Calls;
+use crate::scheduler::Calls;
 use crate::topology::{Endpoint, Port};
 use crate::value::Value;
 

@@ -15,8 +15,8 @@ use crate::gateway::blocked::Streak;
 use crate::gateway::gather::Gathers;
 use crate::gateway::introspection::clients::Interruption;
 use crate::gateway::native::Native;
-use crate::gateway::requests::calls::ConnectionId;
 use crate::gateway::subscriber::{Publications, Subscriptions};
+use crate::scheduler::ConnectionId;
 use crate::topology::Port;
 use crate::value::Error;
 

@@ -10,11 +10,11 @@ use generation_proto::{Operation, RequestOptions};
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys, integer};
 use crate::gateway::barrier::Barrier;
-use crate::gateway::requests::calls::{Owner, Target};
 use crate::gateway::requests::functions::CatalogRequest;
 use crate::libraries::{Change, Libraries, Library, Policy, Request, SLOT};
 use crate::parser::Args;
 use crate::scan::GLOB_STEPS;
+use crate::scheduler::{Owner, Target};
 use crate::script::{Function, Script};
 use crate::value::{Error, Value, shown};
 

@@ -7,8 +7,8 @@ use super::{Dispatcher, Progress, only_slot};
 use crate::command::{Command, Flags, Kind, Word};
 use crate::gateway::native::{Effect, Native, Standing};
 use crate::gateway::pipeline::NO_SLOT;
-use crate::gateway::requests::calls::{Owner, Target};
 use crate::parser::Args;
+use crate::scheduler::{Owner, Target};
 use crate::value::Error;
 
 const SEVERAL_SLOTS: Error = Error::new(

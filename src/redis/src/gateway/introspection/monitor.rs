@@ -21,9 +21,9 @@ use bytes::Buf as _;
 
 use crate::command::{Command, Flags};
 use crate::gateway::messages::outbox::{MONITOR, Outbox, Scope, Waiting};
-use crate::gateway::requests::calls::ConnectionId;
 use crate::parser::Args;
 use crate::procedure::program::{put_string, take_string};
+use crate::scheduler::ConnectionId;
 
 /// The monitors of a cluster.
 pub(crate) const MAX_MONITORS: usize = 4;

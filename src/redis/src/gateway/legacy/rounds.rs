@@ -15,10 +15,10 @@ use super::view::View;
 use crate::command::Command;
 use crate::gateway::connection::Connection;
 use crate::gateway::render::{Failure, transaction};
-use crate::gateway::requests::calls::{ConnectionId, Ending, Owner, Target};
 use crate::gateway::shared::{LegacyProcedure, Shared};
 use crate::procedure::program::{Asks, Item, Kind, ProgramWriter, Unit, UnitResult};
 use crate::procedure::{Run, Runner};
+use crate::scheduler::{ConnectionId, Ending, Owner, Target};
 use crate::value::{Error, Value};
 
 /// The keys of one procedure. Each takes a comparison and a step to commit.

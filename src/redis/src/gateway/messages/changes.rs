@@ -12,10 +12,10 @@ use generation_proto::{Opcode, Operation, Reply, Status};
 
 use super::Messages;
 use super::tracking::{Cause, Mode, Seen};
-use crate::gateway::requests::calls::{Call, ConnectionId, Owner};
 use crate::notifications::{ChangeNote, KeyspaceEvents, Label};
 use crate::plan::Context;
 use crate::procedure::events;
+use crate::scheduler::{Call, ConnectionId, Owner};
 
 /// How often a connection is told to drop everything while the changes of its prefixes are not followed.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use super::hold::Hold;
 use super::silence::Silence;
-use crate::gateway::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 
 /// The conditions under which commands may not start.
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::gateway::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 
 /// For how long a move waits for the writes that have begun.
 const DRAIN: Duration = Duration::from_millis(500);

@@ -14,7 +14,7 @@ use super::Messages;
 use super::outbox::{ASK_SILENCE, HOLD, LISTENERS, Notice, Scope, UNREACHED, WITHDRAW, Waiting};
 use super::silence::Promises;
 use crate::gateway::host::Host;
-use crate::gateway::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 
 /// How far a planned move of a shard is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

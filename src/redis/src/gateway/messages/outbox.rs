@@ -38,9 +38,9 @@ use bytes::Bytes;
 
 use super::silence::Promises;
 use super::tracking::Options;
-use crate::gateway::requests::calls::ConnectionId;
 use crate::message::Message;
 use crate::notifications::{KeyspaceEvents, Label};
+use crate::scheduler::ConnectionId;
 use crate::value::Value;
 
 pub(crate) const DELIVER: u8 = 0;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use generation_proto::glob::Glob;
 
 use super::backlog::Held;
-use crate::gateway::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 use crate::value::Error;
 
 /// Subscriptions of one connection, and patterns of one identity. Every pattern is tried on every message.

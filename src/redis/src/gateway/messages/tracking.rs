@@ -22,7 +22,7 @@ use generation_proto::keyspace::DATABASES;
 pub(crate) use self::reads::Seen;
 use self::reads::{Read, Reads};
 use self::recent::Recent;
-use crate::gateway::requests::calls::ConnectionId;
+use crate::scheduler::ConnectionId;
 
 /// The channel on which a RESP2 connection gets the invalidations that are redirected to it.
 pub(crate) const CHANNEL: &[u8] = b"__redis__:invalidate";

@@ -5,9 +5,10 @@ use generation_proto::collection::{Query, Resume};
 use generation_proto::placement::Routing;
 use generation_proto::submission::{Chunks, Plain, Submission, Verb};
 use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
-use generation_proto::{Consistency, Frame, Limits, Operation, Request, RequestOptions};
+use generation_proto::{Consistency, Frame, Limits, Operation, RequestOptions};
 
 use crate::plan::Place;
+use crate::scheduler::frame;
 use crate::value::{Error, PAGE};
 
 /// The length from which a value is not copied out of an input that it has nearly to itself, in bytes.
@@ -195,18 +196,4 @@ impl Frames {
         });
         Frame { payload, ..*frame }
     }
-}
-
-/// Encodes a request that is not plain.
-pub(crate) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: RequestOptions) -> Frame {
-    let len = match operation {
-        Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
-        Operation::Job(procedure) => procedure.program.len(),
-        Operation::Query(query) => query.program.len() + query.keys().map(|key| key.len() + 2).sum::<usize>(),
-        Operation::Keys(scan) | Operation::Scan(scan) => scan.prefix.len(),
-        Operation::DeletePrefix(step) => step.prefix.len(),
-        _ => 0,
-    };
-    let id = 0;
-    chunks.frame(&Request { id, options, operation }, len)
 }

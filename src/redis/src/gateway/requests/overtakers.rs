@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use generation_proto::Reply;
 use generation_proto::submission::Submission;
 
-use super::calls::Ending;
+use crate::scheduler::Ending;
 
 /// The end of a read's call.
 #[derive(Debug)]

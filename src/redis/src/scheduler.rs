@@ -3,6 +3,12 @@
 //! On a replicated node every write carries a session, so it can be sent again when it is in doubt. From then on only an answer that it
 //! was executed settles it. A refusal says nothing about the earlier attempt.
 
+mod call;
+mod encoding;
+mod pacing;
+mod results;
+mod sessions;
+
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
@@ -14,11 +20,15 @@ use generation_proto::submission::{Chunks, Submission};
 use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status, overload};
 use slab::Slab;
 
-use super::frames::frame;
-use super::pacing::{Paced, Pacing};
-use super::sessions::{Sessions, Ticket, Write};
+pub use self::call::ConnectionId;
+pub(crate) use self::call::{Call, Candidate, Ending, Owner, Target};
+pub(crate) use self::encoding::frame;
+use self::encoding::mark_retry;
+use self::pacing::{Paced, Pacing};
+pub(crate) use self::results::{UnitOutcome, lack_of_room, outcomes};
+use self::sessions::{Sessions, Write};
 use crate::config::Node;
-use crate::procedure::program::{Asks, ProgramWriter, as_retry};
+use crate::procedure::program::{Asks, ProgramWriter};
 use crate::value::{Error, Protocol};
 
 /// The first and the longest pause between attempts.
@@ -27,75 +37,6 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// The wait from which a refused write gives up its number in the session.
 const LONG_WAIT: Duration = Duration::from_secs(1);
-
-/// Identifies a connection on its core. It is reused after the connection is released.
-pub type ConnectionId = usize;
-
-/// Who gets a call's ending.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Owner {
-    /// An entry of the connection's pipeline.
-    Entry(u64),
-    /// So many entries of one slot, from this one on.
-    Chain(u64, usize),
-    /// The members of the batch with this key, which may be of other connections too.
-    Batch(usize),
-    /// A part of an entry that was split.
-    Part(u64),
-    /// The connection's task, for this shard.
-    Task(u16),
-    /// The connection's request about the libraries of functions.
-    Libraries,
-    /// The round of this slot.
-    Round(u16),
-    /// Nobody: it only lets a shard forget the replies that its session has kept.
-    Nobody,
-}
-
-/// An entry that waits to join a batch.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::gateway) struct Candidate {
-    pub(in crate::gateway) connection: ConnectionId,
-    pub(in crate::gateway) seq: u64,
-}
-
-/// Where a call goes.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Target {
-    Slot(u16),
-    Shard(u16),
-    /// This node, which needs no session.
-    Node,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Ending {
-    /// The reply holds the result.
-    Executed,
-    /// It was not executed, and would be refused again.
-    Refused(Error),
-    /// It was not executed by its deadline.
-    TimedOut(Error),
-    /// It may have been executed.
-    InDoubt,
-    /// It was not executed, and the client has to go elsewhere.
-    Stopping,
-}
-
-#[derive(Debug)]
-pub(crate) struct Call {
-    pub(crate) connection: ConnectionId,
-    pub(crate) owner: Owner,
-    pub(crate) request: Submission,
-    deadline: Instant,
-    /// The shard, if it needs a session there.
-    shard: Option<u16>,
-    /// The slot that the shard follows from.
-    slot: Option<u16>,
-    ticket: Option<Ticket>,
-    attempts: u8,
-    is_in_doubt: bool,
-}
 
 #[derive(Debug)]
 pub(crate) struct Calls {
@@ -137,11 +78,11 @@ impl Calls {
     }
 
     /// The entries whose calls start when the turn has read all its commands.
-    pub(in crate::gateway) const fn candidates(&mut self) -> &mut Vec<Candidate> {
+    pub(crate) const fn candidates(&mut self) -> &mut Vec<Candidate> {
         &mut self.candidates
     }
 
-    pub(in crate::gateway) const fn has_candidates(&self) -> bool {
+    pub(crate) const fn has_candidates(&self) -> bool {
         !self.candidates.is_empty()
     }
 
@@ -207,7 +148,7 @@ impl Calls {
 
     /// Ends the call of a read that was executed.
     #[inline]
-    pub(in crate::gateway) fn end_read(&mut self, reply: &Reply<'_>) -> Call {
+    pub(crate) fn end_read(&mut self, reply: &Reply<'_>) -> Call {
         self.slab.remove(reply.id as usize)
     }
 
@@ -448,22 +389,5 @@ impl Calls {
             Status::ReadOnly | Status::DiskFailed => Ending::Refused(error("MISCONF")),
             _ => Ending::Refused(error("ERR")),
         })
-    }
-}
-
-/// Has a procedure that is in doubt logged even if it writes nothing. Otherwise its earlier attempt could still run, and its reply be lost.
-fn mark_retry(request: &mut Submission, chunks: &mut Chunks) {
-    let Ok(decoded) = request.decode(&generation_proto::Limits::default()) else {
-        return;
-    };
-    if let Operation::Job(procedure) = decoded.operation
-        && let Some(program) = &as_retry(procedure.program)
-    {
-        *request = frame(
-            chunks,
-            Operation::Job(Procedure { program, ..procedure }),
-            decoded.options,
-        )
-        .into();
     }
 }

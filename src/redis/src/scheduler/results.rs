@@ -1,0 +1,56 @@
+//! Reads the reply to a procedure.
+
+use generation_proto::procedure::ProcedureReply;
+use generation_proto::txn::Outcome;
+use generation_proto::{Reply, Status};
+
+use crate::plan::error_of;
+use crate::procedure::out_of_memory;
+use crate::procedure::program::UnitResult;
+use crate::value::Error;
+
+/// What became of one entry of a chain.
+#[derive(Debug)]
+pub(crate) enum UnitOutcome<'r> {
+    Result(UnitResult<'r>),
+    /// The shard has refused it.
+    Refused(Error),
+    /// It has had no effect, and is to be sent again.
+    NotRun,
+    /// It may have had an effect, and its result is not known.
+    Forgotten,
+}
+
+/// The outcomes of an executed chain's entries, in their order. It does not end.
+pub(crate) fn outcomes<'r>(reply: &Reply<'r>) -> impl Iterator<Item = UnitOutcome<'r>> + use<'r> {
+    let procedure = ProcedureReply::decode(reply.body).unwrap_or(ProcedureReply {
+        applied: u16::MAX,
+        refusal: Some(Outcome::TooLarge),
+        results: None,
+    });
+    // Without its results, a procedure that has written nothing is as good as not run.
+    let is_void = procedure.results.is_none() && reply.meta.version == 0 && procedure.applied != u16::MAX;
+    let (mut results, explained) = (procedure.results.unwrap_or_default(), lack_of_room(reply));
+    (0..).map(
+        move |place: usize| match (place.cmp(&procedure.applied.into()), procedure.refusal) {
+            (std::cmp::Ordering::Less, _) if is_void => UnitOutcome::NotRun,
+            (std::cmp::Ordering::Less, _) => {
+                UnitResult::take(&mut results).map_or(UnitOutcome::Forgotten, UnitOutcome::Result)
+            }
+            (std::cmp::Ordering::Equal, Some(reason)) if place == 0 || !is_void => {
+                UnitOutcome::Refused(explained.clone().unwrap_or_else(|| error_of(reason)))
+            }
+            (std::cmp::Ordering::Equal, None) => {
+                UnitResult::take(&mut results).map_or(UnitOutcome::NotRun, UnitOutcome::Result)
+            }
+            _ => UnitOutcome::NotRun,
+        },
+    )
+}
+
+/// The error for a write that was executed and did not fit, if its leader has said why.
+#[inline]
+pub(crate) fn lack_of_room(reply: &Reply<'_>) -> Option<Error> {
+    let reason = reply.options.message?;
+    matches!(reply.meta.status()?, Status::Ok | Status::OutOfMemory).then(|| out_of_memory(reason).into())
+}
